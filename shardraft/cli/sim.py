@@ -69,6 +69,7 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
     metavar="NAME,NAME,...",
     help='Only faults of these kinds, named as in the report: "crash leader,slow disk". Default: the seed chooses.',
 )
+@click.option("--crowded", is_flag=True, help="More tasks than may call at a time, slow lines, and low limits.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per seed.")
 def sim_command(
     seed: int,
@@ -83,6 +84,7 @@ def sim_command(
     shrink: bool,
     only_faults: tuple[int, ...] | None,
     kinds: tuple[str, ...] | None,
+    crowded: bool,
     as_json: bool,
 ) -> int:
     """Run a cluster in the simulated world and check its promises.
@@ -106,6 +108,7 @@ def sim_command(
             upgrades=upgrades,
             only_faults=only_faults,
             kinds=kinds,
+            crowded=crowded,
         )
         report = _shrink(options) if shrink else _run(options, print if trace else None)
         if report is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from random import Random
@@ -9,11 +10,14 @@ from typing import Any, Final, Protocol
 
 from shardraft.requests import ClientRequest
 from shardraft.sim.clock import Agenda, DriftingClock
+from shardraft.sim.crowd import Crowd
 from shardraft.sim.network import Network, Node, Stream, StreamEnd
 from shardraft.sim.process import Process
 from shardraft_router.core import NEVER_US, RouterCore
 from shardraft_router.core.calls import Call
 
+_LOOKS: Final = 8
+"""How often a client looks at what has left, within the time in which it finds a silent host."""
 _RETRY_US: Final = (50_000, 250_000)
 """The wait between two attempts to connect to one endpoint."""
 
@@ -58,6 +62,12 @@ class SimClient:
         self._wake_us: int | None = None
         self._wake_deadline_us = 0
         """The deadline for which it will wake then, on its own clock."""
+        self._late: deque[tuple[str, Stream, int, int]] = deque()
+        """What had not left at once: to where and on what, when it was sent on its own clock, and when it leaves."""
+        self.crowd: Crowd | None = None
+        """Who may call, where not all tasks may at a time."""
+        self.given_up = 0
+        """How often the core gave up a host that was connected."""
 
     def pump(self) -> None:
         """Let the core say what it wants, and do it. Call it after any input."""
@@ -125,7 +135,8 @@ class SimClient:
             self.pump()
             return
         number, theirs = process.new_connection()
-        ours = StreamEnd(self.node, partial(self._received, endpoint), partial(self._closed, endpoint))
+        received, closed = partial(self._received, endpoint), partial(self._closed, endpoint)
+        ours = StreamEnd(self.node, received, closed, partial(self._heard, endpoint))
         stream = self._streams[endpoint] = self._network.open_stream(ours, theirs)
         process.opened(number, stream, 1)
         assert process.host is not None
@@ -140,7 +151,36 @@ class SimClient:
     def _send(self, endpoint: str, request: ClientRequest) -> None:
         stream = self._streams.get(endpoint)
         assert stream is not None, f"the core sent to {endpoint}, which is not connected"
-        stream.send(0, request)
+        left_us = stream.send(0, request)
+        if left_us > self._agenda.now_us:
+            if not self._late:
+                self._look_later()
+            self._late.append((endpoint, stream, self.clock.now_us(), left_us))
+
+    def _look_later(self) -> None:
+        self._agenda.after(self.core.limits.silence_ms_max * 1000 // _LOOKS, self._look_at_queues)
+
+    def _look_at_queues(self) -> None:
+        """Tell the core what has still not left, as a driver does who asks the kernel."""
+        told: dict[str, None] = {}
+        late, self._late = self._late, deque()
+        for endpoint, stream, sent_us, left_us in late:
+            if left_us <= self._agenda.now_us or self._streams.get(endpoint) is not stream:
+                continue
+            if not self._reaches(endpoint):
+                continue
+            if endpoint not in told:
+                told[endpoint] = None
+                self.core.held_up(endpoint, sent_us, self.clock.now_us())
+            self._late.append((endpoint, stream, sent_us, left_us))
+        if self._late:
+            self._look_later()
+
+    def _reaches(self, endpoint: str) -> bool:
+        return self._network.reaches(self.node, self._directory.process_at(endpoint).node)
+
+    def _heard(self, endpoint: str) -> None:
+        self.core.heard(endpoint, self.clock.now_us())
 
     def _received(self, endpoint: str, replies: Any) -> None:
         now_us = self.clock.now_us()
@@ -161,6 +201,7 @@ class SimClient:
         """The core gave the host up and counts it as disconnected already."""
         stream = self._streams.get(endpoint)
         if stream is not None:
+            self.given_up += 1
             stream.close(0)
             self._streams[endpoint] = None
             self._agenda.after(self._random.randrange(*_RETRY_US), self._try_again, endpoint)

@@ -31,7 +31,7 @@ def bytes_of(message: object) -> int:
 class _Parcel:
     size_bytes: int
     hear: Callable[[], None]
-    leave: Callable[[], None]
+    leave: Callable[[], object]
 
 
 class NarrowLinks:
@@ -47,7 +47,9 @@ class NarrowLinks:
         """Whether what is sent there has to wait for its turn."""
         return direction in self._waiting or self._rate_of(direction) > 0
 
-    def send(self, direction: _Direction, message: object, hear: Callable[[], None], leave: Callable[[], None]) -> None:
+    def send(
+        self, direction: _Direction, message: object, hear: Callable[[], None], leave: Callable[[], object]
+    ) -> None:
         """Let ``leave`` happen once the message has passed, and ``hear`` with each part of it."""
         waiting = self._waiting.setdefault(direction, deque())
         waiting.append(_Parcel(bytes_of(message), hear, leave))

@@ -22,12 +22,15 @@ from typing import Any, Final, TypeAlias
 import attrs
 
 from shardraft.sim.clock import Agenda
+from shardraft.sim.lines import size_of
 from shardraft.sim.narrow import NarrowLinks
 
 Node: TypeAlias = int
 Direction: TypeAlias = tuple[Node, Node]
 """From the first to the second."""
 
+_HEARD_US = 20_000
+"""Between two parts of a message that arrives slowly."""
 _BREAK_NOTICED_US = (20_000, 1_500_000)
 """An end of a stream that fell silent notices after this: keep-alives, or a reset that comes late."""
 _FORGOTTEN_US: Final = 60_000_000
@@ -79,6 +82,8 @@ class Network:
         self.special: dict[Direction, LinkQuality] = {}
         self.cut: set[Direction] = set()
         """Directions in which nothing arrives. Only asked for membership, so its order never matters."""
+        self.lines: dict[Node, int] = {}
+        """Bytes per second that pass each stream of a node, in each direction, where that matters."""
         self.frames_sent = 0
         self.frames_lost = 0
         self.frames_doubled = 0
@@ -186,6 +191,7 @@ class Stream:
         "_arrives_us",
         "_broken",
         "_directions",
+        "_free_us",
         "_network",
         "_open",
         "_severed",
@@ -209,30 +215,48 @@ class Stream:
         self.sent_in_vain = [0, 0]
         """How many messages of each end were swallowed."""
         self._arrives_us = [0, 0]
+        self._free_us = [0, 0]
+        """When all that was sent from either end has left."""
 
-    def send(self, end: int, message: object) -> None:
-        """Send from ``end`` to the other; order is kept."""
+    def send(self, end: int, message: object) -> int:
+        """Send from ``end`` to the other; order is kept. Returns when it has left, as far as that is known."""
         direction, narrow = self._directions[end], self._network.narrow
-        if narrow.holds_up(direction):
-            narrow.send(direction, message, partial(self._hear_part, end), partial(self._leave, end, message))
-        else:
-            self._leave(end, message)
+        if not narrow.holds_up(direction):
+            return self._leave(end, message)
+        narrow.send(direction, message, partial(self._hear_part, end), partial(self._leave, end, message))
+        return self._agenda.now_us
 
     def _hear_part(self, end: int) -> None:
+        """Part of a message of ``end`` arrives."""
         heard = self.ends[1 - end].heard
         if heard is not None and self._open[1 - end] and not self._severed[end]:
             heard()
 
-    def _leave(self, end: int, message: object) -> None:
+    def _leave(self, end: int, message: object) -> int:
+        agenda = self._agenda
         if not self._open[end] or self._severed[end]:
             self.sent_in_vain[end] += self._swallowed[end]
-            return
-        agenda = self._agenda
-        arrives_us = agenda.now_us + self._network.delay_us(self._directions[end])
+            return agenda.now_us
+        left_us = self._pass_line(end, message) if self._network.lines else agenda.now_us
+        arrives_us = left_us + self._network.delay_us(self._directions[end])
         if arrives_us < self._arrives_us[end]:
             arrives_us = self._arrives_us[end]
         self._arrives_us[end] = arrives_us
         agenda.at(arrives_us, self._deliver, end, message)
+        return left_us
+
+    def _pass_line(self, end: int, message: object) -> int:
+        """When the last byte of ``message`` has left."""
+        now_us = self._agenda.now_us
+        rates = [rate for node in self._directions[end] if (rate := self._network.lines.get(node)) is not None]
+        if not rates:
+            return now_us
+        begins_us = max(now_us, self._free_us[end])
+        left_us = self._free_us[end] = begins_us + size_of(message) * 1_000_000 // min(rates)
+        if self.ends[1 - end].heard is not None:
+            for heard_us in range(begins_us + _HEARD_US, left_us, _HEARD_US):
+                self._agenda.at(heard_us, self._hear_part, end)
+        return left_us
 
     def _deliver(self, end: int, message: object) -> None:
         if self._severed[end] or not self._open[1 - end]:

@@ -21,6 +21,7 @@ class SimulationOptions:
     seed's faults that strike, where not all of them shall; ``kinds`` names the kinds of faults, as reports call
     them, where the seed shall not choose. ``config`` and ``workload``
     None let the seed choose: limits small enough that logs are compacted and copies sent within seconds.
+    ``crowded``: clients have more tasks than may call at a time, slow lines, and hosts with limits unknown to them.
     """
 
     seed: int
@@ -35,6 +36,7 @@ class SimulationOptions:
     kinds: tuple[str, ...] | None = None
     config: HostConfig | None = None
     workload: WorkloadOptions | None = None
+    crowded: bool = False
 
     @property
     def replay(self) -> str:
@@ -53,6 +55,8 @@ class SimulationOptions:
             command += f' --kinds "{",".join(self.kinds)}"'
         if self.only_faults is not None:
             command += f" --only-faults {','.join(map(str, self.only_faults)) or 'none'}"
+        if self.crowded:
+            command += " --crowded"
         return command
 
 
@@ -124,4 +128,28 @@ def vary_workload(random: Random) -> WorkloadOptions:
         hot=random.choice((0.3, 0.9)),
         hurry=random.choice((0.05, 0.5)),
         hurry_ms=random.choice((50, 600, 2_500)),
+    )
+
+
+def lower_limits(config: HostConfig, seed: int) -> HostConfig:
+    """The same with limits that clients do not know of. Drawn apart, so that other worlds stay what they are."""
+    pick = Random(seed).choice
+    limits = attrs.evolve(
+        config.limits,
+        value_bytes_max=pick((300, 1 << 20)),
+        batch_operations_max=pick((2, 3, 4096)),
+        read_keys_max=pick((1, 3, 4096)),
+    )
+    return attrs.evolve(config, limits=limits)
+
+
+def crowd(workload: WorkloadOptions, seed: int) -> WorkloadOptions:
+    """The same with too many tasks, behind slow lines. Drawn apart as well."""
+    pick = Random(seed + 1).choice
+    return attrs.evolve(
+        workload,
+        tasks=pick((4, 8)),
+        think_ms=40 * workload.clients,
+        places=pick((1, 2, 3)),
+        bytes_per_second=pick((0, 3_000, 20_000)),
     )

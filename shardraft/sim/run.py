@@ -12,6 +12,7 @@ from shardraft.requests import Consistency
 from shardraft.sim.checks.history import Operation, OperationKind
 from shardraft.sim.checks.linearizable import check
 from shardraft.sim.client import SimClient
+from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.schedule import Faults
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.report import Report
@@ -74,10 +75,21 @@ class Simulation:
             if progress is not None:
                 progress(world.agenda.now_us / end_us)
         self.faults.stop()
+        self._check_clients()
         recovery_ms = self._recover()
         self._read_everything()
         compared = self._judge()
         return self._report(recovery_ms, compared)
+
+    def _check_clients(self) -> None:
+        """No call has taken a place for good, and nobody is given up where nothing breaks."""
+        for client in self.world.clients:
+            try:
+                self.world.workload.check_places(client)
+            except SimulationFailure as failure:
+                raise self.world.failure(failure.reason) from failure
+            if client.given_up and not self.faults.count:
+                raise self.world.failure(f"client {client.node} gave up a host that answers it")
 
     # Healing.
 

@@ -8,18 +8,21 @@ linearizability checker at the end.
 
 from __future__ import annotations
 
+from functools import partial
 from random import Random
 from typing import Final
 
 import attrs
 
-from shardraft.errors import Conflict, ShardraftError
+from shardraft.config import Limits
+from shardraft.errors import Conflict, InvalidArgument, ShardraftError, TooLarge
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, Outcome
 from shardraft.requests import Consistency
 from shardraft.sim.checks.history import Operation, OperationKind
 from shardraft.sim.checks.judge import Judge
 from shardraft.sim.client import SimClient
 from shardraft.sim.clock import Agenda
+from shardraft.sim.failure import SimulationFailure
 from shardraft_router.core.calls import AtomicCall, Call, ReadCall, WriteCall, WriteGroup
 
 HOT_KEYS: Final = tuple(b"hot-%d" % number for number in range(3))
@@ -37,7 +40,8 @@ class WorkloadOptions:
 
     ``think_ms``: a task's longest wait between two operations. ``stale``: the part of all reads that any
     replica may answer. ``hot``: the part of all operations that goes to the few hot keys. ``hurry``: the
-    part whose deadline is at most ``hurry_ms`` away.
+    part whose deadline is at most ``hurry_ms`` away. ``places``: how many tasks of a client may have a call under way,
+    if not all. ``bytes_per_second``: what passes the line of a client, where that matters.
     """
 
     clients: int = 4
@@ -47,6 +51,8 @@ class WorkloadOptions:
     hot: float = 0.5
     hurry: float = 0.1
     hurry_ms: int = 400
+    places: int = 0
+    bytes_per_second: int = 0
 
 
 @attrs.define(slots=True)
@@ -99,7 +105,9 @@ class Task:
 class Workload:
     """Draws operations, submits them, and records what became of each."""
 
-    def __init__(self, agenda: Agenda, random: Random, options: WorkloadOptions, judge: Judge) -> None:
+    def __init__(
+        self, agenda: Agenda, random: Random, options: WorkloadOptions, judge: Judge, limits: Limits | None = None
+    ) -> None:
         self.history = History()
         self.counts = WorkloadCounts()
         self.running = True
@@ -107,6 +115,7 @@ class Workload:
         self._random = random
         self._options = options
         self._judge = judge
+        self._value_bytes_max = (limits or Limits()).value_bytes_max
         self.refused_values: set[bytes] = set()
         """Values that some client was told were certainly not written. Only asked for membership."""
         self._written = 0
@@ -128,8 +137,25 @@ class Workload:
             self._agenda.after(self._random.randrange(1000, 100_000), Task(self, client, reads).go_on)
 
     def begin(self, task: Task) -> None:
-        """The next operation of ``task``."""
+        """The next operation of ``task``, once there is a place for it."""
         if not self.running:
+            return
+        crowd = task.client.crowd
+        if crowd is None:
+            self._begin(task)
+        else:
+            crowd.enter(partial(self._begin, task), partial(self._rest, task))
+
+    def _rest(self, task: Task) -> None:
+        self._agenda.after(self._random.randrange(0, self._options.think_ms * 1000), task.go_on)
+
+    def _leave(self, task: Task) -> None:
+        if task.client.crowd is not None:
+            task.client.crowd.leave()
+
+    def _begin(self, task: Task) -> None:
+        if not self.running:
+            self._leave(task)
             return
         started = (
             self._random.choice(self._writes)(task) if self._random.random() >= task.reads else self._begin_get(task)
@@ -225,12 +251,14 @@ class Workload:
         else:
             assert isinstance(call, AtomicCall)
             self._atomic_done(started, call)
-        pause_us = self._random.randrange(0, self._options.think_ms * 1000)
-        self._agenda.after(pause_us, started.task.go_on)
+        self._leave(started.task)
+        self._rest(started.task)
 
     def _read_done(self, started: Started, call: ReadCall) -> None:
         operation = started.operations[0]
         if call.error is not None:
+            if isinstance(call.error, TooLarge | InvalidArgument):
+                raise SimulationFailure(f"a read of {operation.key!r} was refused for another: {call.error}")
             self.counts.refused += 1
             return
         value, revision = call.values[0], call.revisions[0]
@@ -253,6 +281,8 @@ class Workload:
         if isinstance(error, Conflict):
             self._told(operation, Outcome.CONFLICT, error.found_revision)
         elif error is not None:
+            if isinstance(error, TooLarge | InvalidArgument) and len(operation.value or b"") <= self._value_bytes_max:
+                raise SimulationFailure(f"a write of {operation.key!r} was refused for another: {error}")
             self._failed(operation, error.applied)
         elif operation.kind is OperationKind.PUT:
             self._judge.write_was_told(operation.key, revision, operation.value)
@@ -288,6 +318,10 @@ class Workload:
         if isinstance(call.error, Conflict):
             self.counts.refused += 1  # Whose condition failed is not told, so nothing was seen of any one key.
             return
+        if isinstance(call.error, TooLarge):
+            for operation in started.operations:  # One of the values is too large, and all are refused.
+                self._failed(operation, call.error.applied)
+            return
         for place, operation in enumerate(started.operations):
             self._write_done(operation, call.error, 0 if call.error else call.revisions[place])
 
@@ -305,7 +339,13 @@ class Workload:
             elif not isinstance(call, ReadCall):
                 self._failed(operation, applied)
         started.task.client.pump()
+        self._leave(started.task)
         started.task.go_on()
+
+    def check_places(self, client: SimClient) -> None:
+        """Raise ``SimulationFailure`` when a place of ``client`` was lost."""
+        if client.crowd is not None:
+            client.crowd.check(sum([started.task.client is client for started in self._under_way]))
 
     def finish(self) -> list[Operation]:
         """Stop; the whole history, in which what is still under way has an unknown outcome."""

@@ -37,6 +37,7 @@ from shardraft.sim.checks.settled import is_caught_up, is_settled
 from shardraft.sim.client import SimClient
 from shardraft.sim.clock import Agenda, DriftingClock
 from shardraft.sim.codec import PlainCodec
+from shardraft.sim.crowd import Crowd
 from shardraft.sim.disk import SimDisk
 from shardraft.sim.failure import TRAIL_LINES, SimulationFailure
 from shardraft.sim.faults.crash_points import CrashPoint
@@ -45,7 +46,7 @@ from shardraft.sim.levels import LevelLinks
 from shardraft.sim.narration import Standings, show
 from shardraft.sim.network import LinkQuality, Network, Node
 from shardraft.sim.operator import Operator
-from shardraft.sim.options import SimulationOptions, vary_config, vary_router, vary_workload
+from shardraft.sim.options import SimulationOptions, crowd, lower_limits, vary_config, vary_router, vary_workload
 from shardraft.sim.peers import ParentLink, PeerLinks
 from shardraft.sim.process import Process
 from shardraft.sim.report import FULL, REFUSED, SENT_BY_FOLLOWER, STOPPED, TORN
@@ -70,6 +71,8 @@ class World:
         self.trace = Trace(listener)
         self.network = Network(self.agenda, self.random)
         self.config: HostConfig = options.config or vary_config(self.random)
+        if options.crowded:
+            self.config = lower_limits(self.config, options.seed)
         self.codec = PlainCodec()
         self.trail: deque[str] = deque(maxlen=TRAIL_LINES)
         self.happened: dict[str, int] = {}
@@ -93,11 +96,17 @@ class World:
         if options.upgrades:
             self._make_programs()
         workload = options.workload or vary_workload(self.random)
+        if options.crowded:
+            workload = crowd(workload, options.seed)
         self.judge = Judge(self.shard_map, self.invariants)
-        self.workload = Workload(self.agenda, self.random, workload, self.judge)
+        self.workload = Workload(self.agenda, self.random, workload, self.judge, self.config.limits)
         self.clients: list[SimClient] = []
         for _ in range(workload.clients):
-            self.add_client(vary_router(self.random, self.config))
+            client = self.add_client(vary_router(self.random, self.config))
+            if workload.places:
+                client.crowd = Crowd(workload.places, self.agenda, self.random)
+            if workload.bytes_per_second:
+                self.network.lines[client.node] = workload.bytes_per_second
 
     # Making it.
 
@@ -291,6 +300,7 @@ class World:
         self.note("heal")
         self.network.quality = LinkQuality()
         self.network.special.clear()
+        self.network.lines.clear()
         self.network.cut.clear()
         if self.programs is not None:
             self.programs.finish()

@@ -73,12 +73,14 @@ class PlantedBug:
             name = option.removeprefix("--")
             if name in ("hosts", "spares", "shards"):
                 given[name] = int(value)
-            elif name == "upgrades":
+            elif name in ("upgrades", "crowded"):
                 given[name] = value == "yes"
             elif name == "seconds":
                 given[name] = float(value)
             elif name == "learners":
                 given[name] = tuple(int(count) for count in value.split(",") if count != "0")
+            elif name == "only-faults" and value == "none":
+                given["only_faults"] = ()
             elif name == "kinds":
                 given[name] = tuple(value.split(","))
             else:

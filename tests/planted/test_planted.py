@@ -89,6 +89,12 @@ KNOWN = {
         "highest-sequence-instead-of-a-set",
         "one-revision-per-entry",
     ),
+    "clients": (
+        "granted-place-not-kept",
+        "slow-link-taken-for-silent",
+        "refusal-fails-neighbours",
+        "halves-lose-their-positions",
+    ),
 }
 """Mistakes against docs/protocol.md, and those that Raft's papers and other programs' histories warn of."""
 

@@ -49,7 +49,8 @@ def world_of(seed: int) -> SimulationOptions:
     )
     spares = random.choice((0, 0, 2, 3)) if hosts == 3 else 0
     stories = (*MOVES, *MEANWHILE) if spares else (*LINKS, *MEANWHILE)
-    return attrs.evolve(options, spares=spares, kinds=random.choice((None, stories)))
+    kinds = random.choice((None, stories))
+    return attrs.evolve(options, spares=spares, kinds=kinds, crowded=random.random() < 0.2)
 
 
 def run(options: SimulationOptions) -> tuple[SimulationOptions, Failed | None]:

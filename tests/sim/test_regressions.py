@@ -29,6 +29,7 @@ def test_a_world_comes_back_from_its_file(tmp_path: Path, only: tuple[int, ...] 
         upgrades=True,
         only_faults=only,
         kinds=("flap",),
+        crowded=True,
     )
     assert load(save(options, "two leaders\nand more", tmp_path)) == options
 
@@ -40,6 +41,7 @@ def test_a_soak_varies_its_worlds_and_a_seed_is_always_the_same_one() -> None:
     assert len({world.shards for world in worlds}) > 2
     assert len({world.learners for world in worlds}) > 2
     assert {bool(world.spares) and bool(world.kinds) for world in worlds} == {False, True}
+    assert {world.crowded for world in worlds} == {False, True}
 
 
 def test_a_soak_counts_and_keeps_what_fails(tmp_path: Path) -> None:

@@ -282,7 +282,8 @@ class RouterCore:
 
     def heard(self, endpoint: str, now_us: int) -> None:
         """A part of a reply arrived, which may be a long one: the host is alive."""
-        self._links.at(endpoint).heard_us = now_us
+        link = self._links.at(endpoint)
+        link.heard_us = link.parts_us = now_us
 
     def held_up(self, endpoint: str, since_us: int, until_us: int) -> None:
         """What was sent to ``endpoint`` from ``since_us`` on waited to leave until ``until_us`` at least, behind other
@@ -369,8 +370,8 @@ class RouterCore:
     def _check_silence(self, link: Link, now_us: int) -> None:
         """Drop ``link`` if its host said nothing for too long; give up what it passed over for far too long.
 
-        On a slow link a request waits for those before it, and its reply for others. So time counts from when it left,
-        and it is lost once the host has answered what left long after it.
+        On a slow link a request waits for those before it, so time counts from when it left. While long replies arrive,
+        its own may be behind them: then it is lost only once the host has answered what left long after it.
         """
         silence_us, unanswered_us = self.limits.silence_ms_max * 1000, self.limits.unanswered_ms_max * 1000
         for request_id, attempt in list(link.pending.items()):
@@ -379,8 +380,11 @@ class RouterCore:
                 self._drop(link, now_us, f"it said nothing for {self.limits.silence_ms_max} ms")
                 return
             lost_us = attempt.left_us + unanswered_us
-            if link.answered_us < lost_us:
-                self._exchange.wake_at(min(silent_us, max(lost_us, now_us + _DOUBT_US)))
+            if now_us < lost_us:
+                self._exchange.wake_at(min(silent_us, lost_us))
+                return
+            if now_us < link.parts_us + silence_us and link.answered_us < lost_us:
+                self._exchange.wake_at(min(silent_us, now_us + _DOUBT_US))
                 return
             del link.pending[request_id]
             attempt.lost(link, now_us, Unavailable(f"{link.endpoint}: a request went unanswered"))

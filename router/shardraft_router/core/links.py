@@ -46,11 +46,13 @@ class Link:
     """One endpoint. ``host`` is 0 and ``tier`` meaningless until its hello, or the map, told them.
 
     ``pending`` holds what was sent and not answered by request id, oldest first. ``answered_us``: when the latest
-    request left that was answered. ``surveyed``: the host told once since it was first wanted which learners it knows,
-    or could not be reached.
+    request left that was answered. ``parts_us``: when a part of a long reply arrived last. ``surveyed``: the host told
+    once since it was first wanted which learners it knows, or could not be reached.
     """
 
-    __slots__ = ("answered_us", "endpoint", "heard_us", "host", "pending", "reason", "state", "surveyed", "tier")
+    __slots__ = (
+        "answered_us", "endpoint", "heard_us", "host", "parts_us", "pending", "reason", "state", "surveyed", "tier",
+    )  # fmt: skip
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
@@ -60,6 +62,7 @@ class Link:
         self.pending: dict[int, Attempt] = {}
         self.heard_us = 0
         self.answered_us = 0
+        self.parts_us = 0
         self.surveyed = False
         self.reason = ""
         """Why it is down."""
