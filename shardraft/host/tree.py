@@ -8,6 +8,7 @@ from shardraft.config import HostConfig
 from shardraft.errors import ProtocolError
 from shardraft.host.flushing import Flushing
 from shardraft.host.learning import LearnerReplica
+from shardraft.host.messages import LinkMessage
 from shardraft.host.outbox import Outbox
 from shardraft.host.replica import Replica
 from shardraft.host.voter import Voter
@@ -138,6 +139,18 @@ class Tree:
         replica.log.persisted(write)
         if not replica.installing:
             self.learner.persisted(write.shard, replica.log.persisted_index)
+
+    # Proofs.
+
+    def ask(self, shard: ShardId, number: int, ask: LinkMessage, now_us: int) -> None:
+        """Send a learner's newest ask for a proof upward, for the first time or again."""
+        assert self.learner is not None, "a voter asks its leader"
+        if self.learner.is_attached:
+            self._outbox.to_link(self.learner.connection, ask)
+
+    def proved(self, connection: int, shard: ShardId, number: int, index: Index, now_us: int) -> bool:
+        """A proof arrived, perhaps for an ask that was answered before; whether it is of a parent, and so counts."""
+        return self.learner is not None and self.learner.is_linked_by(connection)
 
     # Turns.
 

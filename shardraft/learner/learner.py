@@ -102,7 +102,7 @@ class Learner:
         self._lacks_us = limits.parent_lacks_ms_max * 1000
         self._shards: dict[ShardId, _Followed] = {}
         self._descendants: tuple[DescendantPlace, ...] = ()
-        self._connection = 0
+        self.connection = 0
         self._is_connected = False
         self._heard_us = 0
         self._ask_again_us: int | None = None
@@ -159,7 +159,7 @@ class Learner:
         """A link to a parent is up; a former one is given up."""
         if self._is_connected:
             self._close("another link took its place")
-        self._connection = connection
+        self.connection = connection
         self._is_connected = True
         self._heard_us = now_us
         self._leave_us = now_us + self._lacks_us
@@ -167,13 +167,13 @@ class Learner:
 
     def disconnected(self, connection: int) -> None:
         """The link is gone. Every shard keeps serving what it holds."""
-        if self._is_connected and connection == self._connection:
+        if self._is_connected and connection == self.connection:
             self._note(WHOLE_LINK, "the link to the parent closed")
             self._forget_link()
 
     def received(self, connection: int, message: LearnerMessage, now_us: int) -> None:
         """One message of the parent; what a former link still delivers is ignored."""
-        if not self._is_connected or connection != self._connection:
+        if not self._is_connected or connection != self.connection:
             return
         self._heard_us = now_us
         try:
@@ -192,7 +192,7 @@ class Learner:
 
     def heard(self, connection: int, now_us: int) -> None:
         """Part of a message of the parent arrived: it is not silent, and before it is attached it may be saying so."""
-        if self._is_connected and connection == self._connection:
+        if self._is_connected and connection == self.connection:
             self._heard_us = now_us
             if not self.is_attached:
                 self._leave_us = now_us + self._lacks_us
@@ -234,7 +234,7 @@ class Learner:
             self._messages.append(FeedAck(shard, followed.persisted_index))
         self._acks.clear()
         ready = LearnerReady(
-            self._connection,
+            self.connection,
             tuple(self._messages),
             self._shard_map_heard,
             tuple(self._closes),
@@ -255,7 +255,7 @@ class Learner:
 
     def is_linked_by(self, connection: int) -> bool:
         """Whether that connection is the one to the parent, attached or not yet."""
-        return self._is_connected and connection == self._connection
+        return self._is_connected and connection == self.connection
 
     @property
     def tier(self) -> int | None:
@@ -391,7 +391,7 @@ class Learner:
 
     def _close(self, why: str) -> None:
         self._note(WHOLE_LINK, f"link closed: {why}")
-        self._closes.append(self._connection)
+        self._closes.append(self.connection)
         self._forget_link()
 
     def _forget_link(self) -> None:
