@@ -16,9 +16,9 @@ from shardraft.errors import InvalidArgument
 from shardraft.requests import STALE, ClientRequest
 from shardraft.wire.client import add_request
 from shardraft_router.core.calls import Call, ReadCall, ReadGroup
-from shardraft_router.core.checks import Given
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.exchange import Output
+from shardraft_router.core.limits import Given
 from shardraft_router.core.places import Places
 from shardraft_router.waiting import Waiting
 

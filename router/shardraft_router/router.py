@@ -10,7 +10,7 @@ from shardraft.kv.commands import ANY_REVISION, DELETE, PUT
 from shardraft.requests import Consistency, LearnerPlace, MapRequest, StatusReply, StatusRequest
 from shardraft_router.admin import Admin
 from shardraft_router.core import Call, HostCall, Question, WriteGroup
-from shardraft_router.core.checks import check_scan
+from shardraft_router.core.limits import check_scan
 from shardraft_router.driver import Driver
 from shardraft_router.readings import Reading, reading_of
 from shardraft_router.scan import Scan

@@ -11,7 +11,7 @@ import click
 
 from shardraft.cli.common import SHARDS_MAX, host_count, print_json, tiers
 from shardraft.cli.failures import EXIT_REFUSED
-from shardraft.cli.reporting import counting, portion
+from shardraft.cli.terminal import counting, portion
 
 if TYPE_CHECKING:
     from shardraft.sim.options import SimulationOptions

@@ -103,7 +103,7 @@ def _print_tables(view: ClusterView, silent: Sequence[HostUnreachable]) -> None:
     from rich.console import Console
     from rich.text import Text
 
-    from shardraft.cli.tables import print_table
+    from shardraft.cli.terminal import print_table
 
     console = Console()
     leads = Counter(shard.leader for shard in view.shards)

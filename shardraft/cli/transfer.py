@@ -33,7 +33,7 @@ from shardraft.cli.importing import (
     records_of_lines,
 )
 from shardraft.cli.records import record_line
-from shardraft.cli.reporting import progress
+from shardraft.cli.terminal import progress
 
 if TYPE_CHECKING:
     from shardraft_router import Router

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 import attrs
 
 from shardraft.config import RaftConfig
 from shardraft.errors import Conflict, InvalidArgument, NotLeader, ShardraftError, Unavailable, WrongShard
 from shardraft.host.changing import change_members
-from shardraft.host.cutting import Cutting
+from shardraft.host.commits import Commits
+from shardraft.host.compaction import compaction_at
+from shardraft.host.copies.copying import Copying
+from shardraft.host.events import StopAsked
 from shardraft.host.flushing import Flushing
+from shardraft.host.followers import held_by_live_followers
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.replica import Replica
 from shardraft.host.voter import Voter
+from shardraft.learner.feed import Feed
+from shardraft.learner.messages import AttachOutcome
 from shardraft.raft.ready import Role
 from shardraft.requests import (
     ChangeMembersReply,
@@ -24,6 +31,39 @@ from shardraft.requests import (
     TransferRequest,
 )
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Index, ShardId, Term
+
+_FED: Final = (AttachOutcome.STREAMING, AttachOutcome.PARKED)
+
+
+class CompactionOnRequest:
+    """Cuts a log at the flushed state, but for what somebody who lives lacks: a cut would cost him a full copy."""
+
+    def __init__(self, voters: dict[ShardId, Voter], feed: Feed, copying: Copying, commits: Commits) -> None:
+        self._voters = voters
+        self._feed = feed
+        self._copying = copying
+        self._commits = commits
+
+    def cut(self, replica: Replica, now_us: int) -> None:
+        """Drop every entry that is flushed here and held by all live followers, and by all children."""
+        compaction = compaction_at(replica, min([replica.machine.flushed_index, *self._held(replica, now_us)]))
+        if compaction is not None:
+            replica.compact(compaction[1])
+            self._commits.compact(compaction)
+
+    def _held(self, replica: Replica, now_us: int) -> list[Index]:
+        shard = replica.shard
+        held = [
+            status.acknowledged_index
+            for child in self._feed.children()
+            for status in child.shards
+            if status.shard == shard and status.outcome in _FED
+        ]
+        voter = self._voters.get(shard)
+        if voter is not None:
+            held += held_by_live_followers(voter, now_us)
+        copied = self._copying.needed_above(shard)
+        return held if copied is None else [*held, copied]
 
 
 @attrs.frozen(slots=True)
@@ -69,7 +109,7 @@ class Administration:
         replicas: dict[ShardId, Replica],
         pending: PendingRequests,
         flushing: Flushing,
-        cutting: Cutting,
+        on_request: CompactionOnRequest,
         config: RaftConfig,
         touch: Callable[[Voter], None],
     ) -> None:
@@ -78,7 +118,7 @@ class Administration:
         self._replicas = replicas
         self._pending = pending
         self._flushing = flushing
-        self._cutting = cutting
+        self._on_request = on_request
         self._election_timeout_ms_max = 2 * config.election_timeout_ms
         self._touch = touch
         self._transfers: list[_Transfer] = []
@@ -202,7 +242,7 @@ class Administration:
                 self._flushing.want()  # The flush that was under way when the request came ended too early.
             return False
         if not replica.installing:
-            self._cutting.cut(replica, now_us)
+            self._on_request.cut(replica, now_us)
         log = replica.log
         reply = SnapshotReply(
             pending.request.request_id,
@@ -226,3 +266,41 @@ def _voter_on(voter: Voter, host: HostId) -> int:
     if replica not in membership.voters:
         raise InvalidArgument(f"host {host} has no vote in shard {voter.shard}: it is still catching up, or leaving")
     return replica
+
+
+class Departure:
+    """How a host leaves office before it stops: every shard that it leads is handed to another voter (thesis 3.10).
+
+    The leaderships that a host is giving up; the host goes on serving, and the driver ends it.
+
+    Without it, clients wait for an election; with it, for the one round in which the successor is elected.
+    """
+
+    def __init__(self, voters: dict[ShardId, Voter], touch: Callable[[Voter], None]) -> None:
+        self._voters = voters
+        self._touch = touch
+        self._asked = False
+        self._leaving: list[Voter] = []
+
+    def asked(self, event: StopAsked) -> None:
+        """Hand over everything that is led at this moment; what nobody else can lead is kept."""
+        self._asked = True
+        self._leaving = [voter for voter in self._voters.values() if voter.raft.role is Role.LEADER]
+        for voter in self._leaving:
+            try:
+                voter.raft.transfer(None, event.now_us)
+            except Conflict:
+                continue  # It is the only voter, or hears no other: there is nobody to hand over to.
+            self._touch(voter)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether every successor is known here, so that clients are sent to it, or was given up on."""
+        return self._asked and all(_has_left_office(voter) for voter in self._leaving)
+
+
+def _has_left_office(voter: Voter) -> bool:
+    raft = voter.raft
+    if raft.role is Role.LEADER:
+        return raft.transferee == NO_REPLICA
+    return raft.leader != NO_REPLICA

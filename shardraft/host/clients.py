@@ -10,12 +10,12 @@ from shardraft.host.administration import Administration
 from shardraft.host.events import RequestReceived
 from shardraft.host.followers import followers_of
 from shardraft.host.levels import Levels
+from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.places import Places
 from shardraft.host.reads import AnswerableReads
 from shardraft.host.replica import Replica
-from shardraft.host.residence import Residence
 from shardraft.host.room import RoomWatch
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter
@@ -57,7 +57,7 @@ class Clients:
         tree: Tree,
         administration: Administration,
         places: Places,
-        residence: Residence,
+        lifecycle: ReplicaLifecycle,
         levels: Levels,
         room: RoomWatch,
         touch: Callable[[Voter], None],
@@ -73,7 +73,7 @@ class Clients:
         self._answerable = answerable
         self._tree = tree
         self._places = places
-        self._residence = residence
+        self._lifecycle = lifecycle
         self._levels = levels
         self._room = room
         self._touch = touch
@@ -119,7 +119,7 @@ class Clients:
         """A shard of the map that is not here is on other hosts, and its range is no other than the client believes."""
         shard_map = self.shard_map
         if shard_map is not None and any(known.shard == shard for known in shard_map.shards):
-            leader = self._residence.leader_hint(shard)
+            leader = self._lifecycle.leader_hint(shard)
             return NotLeader("this host does not hold the shard", leader=leader, shard=shard)
         return WrongShard("this host does not hold the shard", epoch=shard_map.epoch if shard_map else 0, shard=shard)
 

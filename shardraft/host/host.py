@@ -7,18 +7,15 @@ from random import Random
 
 from shardraft.config import HostConfig
 from shardraft.host import events
-from shardraft.host.administration import Administration
+from shardraft.host.administration import Administration, CompactionOnRequest, Departure
 from shardraft.host.clients import Clients
 from shardraft.host.commits import Commits
 from shardraft.host.compaction import Compaction
 from shardraft.host.copies.copying import Copying
 from shardraft.host.copies.outbound import OutboundCopies
-from shardraft.host.cutting import Cutting
-from shardraft.host.deadlines import Deadlines
-from shardraft.host.departure import Departure
-from shardraft.host.disk_watch import DiskWatch
 from shardraft.host.flushing import Flushing
 from shardraft.host.levels import Levels
+from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.making import ReplicaMaker, first_state
 from shardraft.host.messages import (
     CopyChunk,
@@ -37,11 +34,9 @@ from shardraft.host.places import Places
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store
 from shardraft.host.reads import AnswerableReads
 from shardraft.host.replica import Replica
-from shardraft.host.residence import Residence
 from shardraft.host.room import RoomWatch
 from shardraft.host.rounds import Rounds
-from shardraft.host.telling import Telling
-from shardraft.host.timing import Timing
+from shardraft.host.timing import Deadlines, DiskWatch, Piggybacking, Timing
 from shardraft.host.tree import Tree
 from shardraft.host.turn import Outcome, Turn
 from shardraft.host.voter import Voter
@@ -87,7 +82,7 @@ class Host:
         self.commits = Commits(config.limits.turns_in_flight_max)
         self.voters: dict[ShardId, Voter] = {}
         self._deadlines = Deadlines(self.voters)
-        self._telling = Telling(self.outbox)
+        self._piggybacking = Piggybacking(self.outbox)
         disk_watch = DiskWatch(self.commits, self.voters, config.raft, self.touch)
         self._turn = 0
         self._touched: dict[ShardId, Voter] = {}
@@ -100,7 +95,7 @@ class Host:
         learner = Learner(self.host, endpoint, config.limits, known_map, parents) if is_learner else None
         self.tree = Tree(self.host, config, self.outbox, self.flushing, self.commits.write, known_map, learner)
         self.replicas: dict[ShardId, Replica] = {}
-        self.residence = Residence(
+        self.lifecycle = ReplicaLifecycle(
             self.host, self.voters, self.replicas, self._maker, self.outbox, self.flushing, self.tree, self.touch,
             known_map,
         )  # fmt: skip
@@ -111,9 +106,9 @@ class Host:
         )
         self._timing = self._make_timing(disk_watch)
         self.compaction = Compaction(config.limits, self.flushing, self.copying, self.commits.compact, self.outbox)
-        cutting = Cutting(self.voters, self.tree.feed, self.copying, self.commits)
+        on_request = CompactionOnRequest(self.voters, self.tree.feed, self.copying, self.commits)
         self.administration = Administration(
-            self.host, self.voters, self.replicas, self.pending, self.flushing, cutting, config.raft, self.touch
+            self.host, self.voters, self.replicas, self.pending, self.flushing, on_request, config.raft, self.touch
         )
         voters_map = None if is_learner else known_map
         self.places = Places(self.host, voters_map, self.voters, config.limits, self.outbox, self.tree.tell_map)
@@ -131,7 +126,7 @@ class Host:
     def _make_timing(self, disk_watch: DiskWatch) -> Timing:
         return Timing(
             self._deadlines,
-            self._telling,
+            self._piggybacking,
             disk_watch,
             self.rounds,
             self.pending,
@@ -152,7 +147,7 @@ class Host:
             self.tree,
             self.administration,
             self.places,
-            self.residence,
+            self.lifecycle,
             self.levels,
             self.room,
             self.touch,
@@ -162,7 +157,7 @@ class Host:
 
     def _begin(self, recovered: Recovered, is_learner: bool, now_us: int) -> None:
         if not is_learner:
-            self.residence.begin(recovered, now_us)
+            self.lifecycle.begin(recovered, now_us)
             return
         for stored in recovered.shards:
             self._add_followed(stored)
@@ -200,7 +195,7 @@ class Host:
             events.CopyInstalled: self.copying.installed,
             events.CopyRejected: self.copying.rejected,
             events.ReplicaCreated: self._replica_created,
-            events.ReplicaRemoved: self.residence.removed,
+            events.ReplicaRemoved: self.lifecycle.removed,
             events.ShardMapKept: self._shard_map_kept,
             events.LevelRaised: self._level_raised,
             events.LevelHeld: self.levels.held,
@@ -239,10 +234,10 @@ class Host:
     def _peer_message(self, host: HostId, message: ShardMessage, now_us: int) -> None:
         voter = self.voters.get(message.shard)
         if voter is None or message.to_replica != voter.raft.replica:
-            self.residence.misdirected(host, message, now_us)
+            self.lifecycle.misdirected(host, message, now_us)
             return
         if not voter.hears(message, host):
-            self.residence.stranger(voter, host, message)
+            self.lifecycle.stranger(voter, host, message)
             return
         if voter.stopped:
             return
@@ -258,10 +253,10 @@ class Host:
         elif isinstance(message, HashCheck):
             voter.check_hash(message, host)
         elif isinstance(message, RemovalNotice):
-            self.residence.told(voter, host, now_us)
+            self.lifecycle.told(voter, host, now_us)
         else:
             if type(message) is RequestPreVote:
-                self.residence.asked_for_vote(voter, host, message.from_replica)
+                self.lifecycle.asked_for_vote(voter, host, message.from_replica)
             voter.raft.step(message, now_us)
 
     def _peer_connected(self, event: events.PeerConnected) -> None:
@@ -331,7 +326,7 @@ class Host:
             self.compaction.consider(replica, now_us)
 
     def _replica_created(self, event: events.ReplicaCreated) -> None:
-        self.residence.created(event)
+        self.lifecycle.created(event)
         voter = self.voters.get(event.shard)
         if voter is not None:
             self.room.tell(voter, event.now_us)
@@ -364,14 +359,14 @@ class Host:
         self.rounds.send(now_us)
         self.tree.turn(now_us)
         self.copying.turn(now_us)
-        self._telling.turn()
+        self._piggybacking.turn()
         self.reads.turn()
         self.administration.turn(now_us)
         outbox = self.outbox
         state_batch = self.flushing.take(now_us)
         log_batch = self.commits.submit(self._turn, now_us)
         self.copying.begin_installs(self.commits.has_unsubmitted)
-        self.residence.turn(self.copying, self.commits.has_unsubmitted, now_us)
+        self.lifecycle.turn(self.copying, self.commits.has_unsubmitted, now_us)
         return Turn(
             number=self._turn,
             messages=outbox.take_peer_messages(),
@@ -380,7 +375,7 @@ class Host:
             log_batch=log_batch,
             state_batch=state_batch,
             copies=outbox.take_copies(),
-            replicas=self.residence.take_commands(),
+            replicas=self.lifecycle.take_commands(),
             shard_map=self.places.take_map() or self.tree.take_map_heard(),
             places=self.places.take_places(),
             closes=outbox.take_closes(),
@@ -392,7 +387,7 @@ class Host:
         if voter.stopped:
             return
         if voter.is_quiet:
-            self._telling.turn_of(voter)  # An answer that changed nothing else: every second one of two followers.
+            self._piggybacking.turn_of(voter)  # An answer that changed nothing else: every second one of two followers.
             return
         if voter.collect(now_us):
             self.copying.leadership_lost(voter.shard, now_us)
@@ -400,14 +395,14 @@ class Host:
             self._give_to_nobody(voter, now_us)
             return
         if voter.is_unanswered:
-            self.residence.ask_elsewhere(voter, self.places.others)
-        self._telling.turn_of(voter)
+            self.lifecycle.ask_elsewhere(voter, self.places.others)
+        self._piggybacking.turn_of(voter)
         for replica in voter.take_copies_wanted():
             self.copying.wanted_by_follower(voter, replica, now_us)
         if voter.applied_behind:
             self._apply(voter, now_us)
         if voter.machine.membership is not voter.judged_membership:
-            self.residence.judge(voter, now_us)
+            self.lifecycle.judge(voter, now_us)
             if voter.stopped:
                 return
         voter.compare()
@@ -444,7 +439,7 @@ class Host:
                 self.tree.persisted(write)
         for host, message in submitted.messages:
             self.outbox.to_host(host, message)
-        self._telling.released()
+        self._piggybacking.released()
         return Outcome(self.outbox.take_peer_messages())
 
     # What others ask.

@@ -6,7 +6,7 @@ serve stale reads, are flushed and compacted alike, and may be a source of the r
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import attrs
@@ -15,20 +15,18 @@ from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, WrongShard
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.kv.commands import ApplyResult, Batch, BatchCodec
-from shardraft.kv.machine import Machine
+from shardraft.kv.machine import HASH_CHECKS_MAX, Machine
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
 from shardraft.raft.log import RaftLog
 from shardraft.raft.membership import decode_membership
 from shardraft.requests import ReadReply, ReadRequest, ScanReply, ScanRequest
-from shardraft.types import Index, ShardId
+from shardraft.types import HostId, Index, ShardId
 
 _APPLY_BYTES_MAX: Final = 4 << 20
 """Entry bytes applied per shard in one turn; more follow in the next, so that a turn stays short."""
 _APPLY_LOOKUPS_MAX: Final = 1024
 """The same for keys that the store was asked for: a delete takes as long as dozens of puts."""
 
-# Asked for with every entry, and a member that is looked up on its class costs five times a constant.
-_BATCH: Final = int(EntryKind.BATCH)
 
 _READ_KEY_BYTES: Final = 1024
 """Looking a key up takes about as long as copying so many bytes."""
@@ -97,7 +95,7 @@ class Replica:
 
     def apply_entry(self, entry: Entry) -> None:
         machine = self.machine
-        if entry.kind == _BATCH:
+        if entry.kind == EntryKind.BATCH:
             batch = self.batch_of(entry)
             result = machine.apply_batch(entry.index, entry.term, entry.time_us, entry.checksum, batch)
             self.applied_batch(entry, result)
@@ -202,3 +200,34 @@ class Replica:
                 raise InvalidArgument(f"a read names 1 to {self._limits.read_keys_max} keys", shard=self.shard)
         elif request.limit <= 0 or (request.end and request.end <= request.start):
             raise InvalidArgument("a scan needs a positive limit and an end after its start", shard=self.shard)
+
+
+class Comparing:
+    """Replicas compare what they have applied (docs/protocol.md, "Comparing replicas").
+
+    Each replica notes its rolling hash at every so many entries (``hash_check_entries``). The leader tells its own
+    to the others, and each compares it with its own at the same index, at once or when it gets there. A difference
+    means that a log holds something that was never agreed on: that replica stops, and says so.
+
+    What one replica was told by leaders and has not applied yet (``expected``).
+    """
+
+    __slots__ = ("expected",)
+
+    def __init__(self) -> None:
+        self.expected: dict[Index, tuple[int, HostId]] = {}
+
+    def expect(self, index: Index, applied_hash: int, host: HostId) -> None:
+        """``host`` has ``applied_hash`` at ``index``. Of more than ``HASH_CHECKS_MAX`` the lowest is forgotten."""
+        self.expected[index] = applied_hash, host
+        if len(self.expected) > HASH_CHECKS_MAX:
+            del self.expected[min(self.expected)]
+
+    def difference(self, hashes: Mapping[Index, int], last_applied: Index) -> tuple[Index, HostId] | None:
+        """Where this replica differs and from whom, as far as it has applied; what is compared is forgotten."""
+        due = sorted(index for index in self.expected if index <= last_applied)
+        told = [(index, *self.expected.pop(index)) for index in due]
+        for index, applied_hash, host in told:
+            if hashes.get(index, applied_hash) != applied_hash:
+                return index, host
+        return None

@@ -10,12 +10,11 @@ from typing import Final
 from shardraft.config import HostConfig
 from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError
 from shardraft.host.commits import Commits
-from shardraft.host.comparing import Comparing
 from shardraft.host.messages import CopyOrderReply, CopyReply, HashCheck, OrderedChunk
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.reads import AnswerableReads
-from shardraft.host.replica import Replica
+from shardraft.host.replica import Comparing, Replica
 from shardraft.host.roster import Roster
 from shardraft.host.turn import ReplicaStopped
 from shardraft.kv.commands import DELETE, ApplyResult, Batch, BatchCodec, Refusal
@@ -32,10 +31,6 @@ from shardraft.raft.messages import (
 from shardraft.raft.ready import RaftNote, Ready, Reconfigured, Role, StateLost
 from shardraft.requests import WriteReply, WriteRequest
 from shardraft.types import NEVER_US, NO_HOST, TERM_MAX, HostId, Index, ReplicaId, ShardId, Term
-
-_BATCH: Final = int(EntryKind.BATCH)
-_LEADER: Final = Role.LEADER
-"""Every turn asks for these, and a member that is looked up on its class costs five times a constant."""
 
 _ANSWERS: Final = (
     AppendEntriesReply,
@@ -110,8 +105,8 @@ class Voter(Replica):
         if self.stopped:
             return NEVER_US
         leading, expiry_us = self.raft.leading, self._expiry_check_us
-        is_telling = leading is not None and leading.push.is_pending
-        deadline_us = leading.pulse.due_us if leading is not None and is_telling else self.raft.deadline_us
+        is_pushing = leading is not None and leading.push.is_pending
+        deadline_us = leading.pulse.due_us if leading is not None and is_pushing else self.raft.deadline_us
         return deadline_us if deadline_us < expiry_us else expiry_us
 
     def host_of(self, replica: ReplicaId) -> HostId:
@@ -145,7 +140,7 @@ class Voter(Replica):
                 return
             batch = self._codec.decode_batch(request.payload)
             self.machine.check(batch, self._slot_bytes)
-            entry = self.raft.propose(_BATCH, request.payload, now_us)
+            entry = self.raft.propose(EntryKind.BATCH, request.payload, now_us)
         except ShardraftError as error:
             error.shard = self.shard
             self._pending.fail(pending, error)
@@ -209,7 +204,7 @@ class Voter(Replica):
     def is_quiet(self) -> bool:
         """Whether a turn would find nothing here to say, to write, to apply, to answer or to judge."""
         raft, machine = self.raft, self.machine
-        if raft.has_ready or machine.last_applied < raft.commit_index or self._leads is not (raft.role is _LEADER):
+        if raft.has_ready or machine.last_applied < raft.commit_index or self._leads is not (raft.role is Role.LEADER):
             return False
         if self._reads_arrived or self._reads_ready or self._comparing.expected:
             return False
@@ -224,7 +219,7 @@ class Voter(Replica):
             self._ask_read_index(now_us)
         if self.raft.has_ready:
             self._take(self.raft.take_ready())
-        led, self._leads = self._leads, self.raft.role is _LEADER
+        led, self._leads = self._leads, self.raft.role is Role.LEADER
         if self._leads:
             return False
         if self._appended or self._reads_arrived:

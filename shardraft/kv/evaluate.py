@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 import attrs
 
@@ -21,13 +21,6 @@ from shardraft.types import Revision
 Read: TypeAlias = Callable[[bytes], Stored | None]
 Changes: TypeAlias = Mapping[bytes, Record | None]
 
-_WRITTEN: Final = int(Outcome.WRITTEN)
-_DELETED: Final = int(Outcome.DELETED)
-_MISSING: Final = int(Outcome.MISSING)
-_CONFLICT: Final = int(Outcome.CONFLICT)
-_WRONG_SHARD: Final = int(Outcome.WRONG_SHARD)
-_ABORTED: Final = int(Outcome.ABORTED)
-
 
 def evaluate(batch: Batch, first_revision: Revision, key_range: KeyRange, read: Read) -> tuple[BatchResult, Changes]:
     """The result of ``batch`` and the keys it changes (None: deleted), read from the state through ``read``.
@@ -38,14 +31,14 @@ def evaluate(batch: Batch, first_revision: Revision, key_range: KeyRange, read: 
     keys = batch.keys
     is_inside = key_range.holds_all(keys)
     if batch.atomic and not is_inside:
-        outcomes = bytes(_ABORTED if key_range.holds(key) else _WRONG_SHARD for key in keys)
+        outcomes = bytes(Outcome.ABORTED if key_range.holds(key) else Outcome.WRONG_SHARD for key in keys)
         return BatchResult(first_revision, outcomes), {}
     evaluation = _Evaluation(read)
     for place, key in enumerate(keys):
         if is_inside or key_range.holds(key):
             evaluation.take(batch, place, key, first_revision + place)
         else:
-            evaluation.outcomes.append(_WRONG_SHARD)
+            evaluation.outcomes.append(Outcome.WRONG_SHARD)
         if batch.atomic and evaluation.found_revisions:
             return _aborted(len(keys), place, first_revision, evaluation), {}
     result = BatchResult(first_revision, bytes(evaluation.outcomes), tuple(evaluation.found_revisions))
@@ -63,7 +56,7 @@ def only_puts(batch: Batch, key_range: KeyRange) -> bool:
 def all_written(count: int) -> bytes:
     """The outcomes of so many operations, if all were written."""
     # One object for all results of a size, because the session tables keep very many of them.
-    return bytes([_WRITTEN]) * count
+    return bytes([Outcome.WRITTEN]) * count
 
 
 def select(batch: Batch, places: Sequence[int]) -> Batch:
@@ -96,16 +89,16 @@ class _Evaluation:
         if condition != ANY_REVISION or kind == DELETE:
             found_revision = self._revision_of(key)
         if condition not in (ANY_REVISION, found_revision):
-            self.outcomes.append(_CONFLICT)
+            self.outcomes.append(Outcome.CONFLICT)
             self.found_revisions.append(found_revision)
         elif kind == PUT:
             self.changes[key] = encode_record(key, Stored(revision, batch.values[place]))
-            self.outcomes.append(_WRITTEN)
+            self.outcomes.append(Outcome.WRITTEN)
         else:
             assert kind == DELETE, f"an operation of unknown kind {kind} was appended"
             if found_revision:
                 self.changes[key] = None
-            self.outcomes.append(_DELETED if found_revision else _MISSING)
+            self.outcomes.append(Outcome.DELETED if found_revision else Outcome.MISSING)
 
     def _revision_of(self, key: bytes) -> Revision:
         """The revision that the key has by now, 0 when it is absent."""
@@ -117,6 +110,6 @@ class _Evaluation:
 
 
 def _aborted(count: int, failed: int, first_revision: Revision, evaluation: _Evaluation) -> BatchResult:
-    outcomes = bytearray([_ABORTED]) * count
-    outcomes[failed] = _CONFLICT
+    outcomes = bytearray([Outcome.ABORTED]) * count
+    outcomes[failed] = Outcome.CONFLICT
     return BatchResult(first_revision, bytes(outcomes), tuple(evaluation.found_revisions))

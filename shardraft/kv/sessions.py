@@ -21,10 +21,6 @@ from shardraft.config import Limits
 from shardraft.kv.commands import Batch, BatchResult, Outcome, Refusal
 from shardraft.types import Revision, SessionId
 
-_WRONG_SHARD: Final = int(Outcome.WRONG_SHARD)
-_CONFLICT: Final = int(Outcome.CONFLICT)
-_ABORTED: Final = int(Outcome.ABORTED)
-
 
 @attrs.frozen(slots=True)
 class SessionRecord:
@@ -237,12 +233,12 @@ def split_result(result: BatchResult) -> list[OperationResult]:
     """The result of each operation by itself."""
     found = iter(result.found_revisions)
     # Only an atomic batch has ABORTED operations beside one that is WRONG_SHARD: it was turned away as a whole.
-    passing = (_WRONG_SHARD, _ABORTED) if _WRONG_SHARD in result.outcomes else ()
+    passing = (Outcome.WRONG_SHARD, Outcome.ABORTED) if Outcome.WRONG_SHARD in result.outcomes else ()
     return [
         OperationResult(
             outcome,
             result.revision_of(place),
-            next(found) if outcome == _CONFLICT else 0,
+            next(found) if outcome == Outcome.CONFLICT else 0,
             outcome not in passing,
         )
         for place, outcome in enumerate(result.outcomes)
@@ -256,6 +252,6 @@ def join_results(operations: Sequence[OperationResult]) -> BatchResult:
     return BatchResult(
         first,
         bytes(operation.outcome for operation in operations),
-        tuple(operation.found_revision for operation in operations if operation.outcome == _CONFLICT),
+        tuple(operation.found_revision for operation in operations if operation.outcome == Outcome.CONFLICT),
         () if revisions == tuple(range(first, first + len(revisions))) else revisions,
     )

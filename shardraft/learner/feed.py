@@ -36,7 +36,7 @@ from shardraft.learner.messages import (
 )
 from shardraft.learner.ports import CommittedLog
 from shardraft.learner.ready import NOTHING_TO_FEED, WHOLE_LINK, ChildShardStatus, ChildStatus, FeedReady, LearnerNote
-from shardraft.learner.shard_feed import Cursor, HashAt, Link, Place, ShardFeed
+from shardraft.learner.shard_feed import Cursor, CursorState, HashAt, Link, ShardFeed
 from shardraft.types import HostId, Index, ShardId
 
 _IDLE_HEARTBEAT: Final = FeedHeartbeat(())
@@ -152,7 +152,7 @@ class Feed:
             return
         cursor.acknowledge(ack.applied_index)
         feed = self._shards[ack.shard]
-        if cursor.place is Place.SHARD_FULL and feed.has_room(cursor):
+        if cursor.place is CursorState.SHARD_FULL and feed.has_room(cursor):
             self._reopen(ack.shard, cursor)
         self._reopen_waiting(link)
 
@@ -160,7 +160,7 @@ class Feed:
         """The child holds a full copy of ``shard`` at ``index``: entries follow, or another copy."""
         link = self._links.get(connection)
         cursor = link.cursors.get(shard) if link is not None else None
-        if link is None or cursor is None or cursor.place is not Place.COPYING:
+        if link is None or cursor is None or cursor.place is not CursorState.COPYING:
             return
         feed = self._shards[shard]
         feed.copy_finished(cursor, index)
@@ -177,7 +177,7 @@ class Feed:
             return
         feed.can_copy = False
         cursor = link.cursors.get(shard) if link is not None else None
-        if link is not None and cursor is not None and cursor.place is Place.COPYING:
+        if link is not None and cursor is not None and cursor.place is CursorState.COPYING:
             feed.turn_away(cursor)
             self._reopen_waiting(link)
 
@@ -287,7 +287,7 @@ class Feed:
         """
         if link.waiting and 2 * link.in_flight_bytes <= self._limits.feed_link_bytes_in_flight_max:
             for shard, cursor in tuple(link.waiting.items()):
-                if cursor.place is Place.LINK_FULL:
+                if cursor.place is CursorState.LINK_FULL:
                     self._reopen(shard, cursor)
 
     def _list_descendants(self) -> None:

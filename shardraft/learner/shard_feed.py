@@ -33,7 +33,7 @@ _MARKS_MAX: Final = 256
 """Sent and unacknowledged messages told apart by one cursor; beyond it the last two count as one."""
 
 
-class Place(Enum):
+class CursorState(Enum):
     """Where a cursor is; see the module."""
 
     OPEN = AttachOutcome.STREAMING
@@ -79,7 +79,7 @@ class Cursor:
     acknowledged_index: Index
     child_term: Term
     child_hash: int
-    place: Place = Place.OPEN
+    place: CursorState = CursorState.OPEN
     in_flight_bytes: int = 0
     marks: deque[tuple[Index, int]] = attrs.field(factory=deque)
     """(last index, entry bytes) of each message that was sent and not acknowledged."""
@@ -171,7 +171,7 @@ class ShardFeed:
     def reopen(self, cursor: Cursor) -> None:
         """What ``cursor`` was full of was acknowledged; the next round finds out whether that is enough."""
         self._leave(cursor)
-        self._enter(cursor, Place.OPEN)
+        self._enter(cursor, CursorState.OPEN)
 
     def give_round(self) -> int:
         """Give every open child that is behind one message; returns the entry bytes given."""
@@ -197,11 +197,11 @@ class ShardFeed:
             return 0
         if not self.has_room(cursor):
             self._leave(cursor)
-            self._enter(cursor, Place.SHARD_FULL)
+            self._enter(cursor, CursorState.SHARD_FULL)
             return 0
         if not self._link_has_room(cursor.link):
             self._leave(cursor)
-            self._enter(cursor, Place.LINK_FULL)
+            self._enter(cursor, CursorState.LINK_FULL)
             return 0
         found = made.get(cursor.next_index)
         if found is None:
@@ -251,20 +251,20 @@ class ShardFeed:
         if outcome is AttachOutcome.COPYING and not self.can_copy:
             return self.turn_away(cursor)
         cursor.link.post(AttachReply(self.shard, outcome, self.commit_index))
-        self._enter(cursor, Place(outcome))
+        self._enter(cursor, CursorState(outcome))
         return outcome
 
-    def _enter(self, cursor: Cursor, place: Place) -> None:
+    def _enter(self, cursor: Cursor, place: CursorState) -> None:
         cursor.place = place
         connection = cursor.link.connection
-        if place is Place.OPEN:
+        if place is CursorState.OPEN:
             self.open[connection] = cursor
-        elif place is Place.PARKED:
+        elif place is CursorState.PARKED:
             self._parked[connection] = cursor
             self.parked_index_min = min(self.parked_index_min, cursor.next_index - 1)
-        elif place is not Place.DIVERGED:
+        elif place is not CursorState.DIVERGED:
             cursor.link.waiting[self.shard] = cursor
-            if place is Place.COPYING:
+            if place is CursorState.COPYING:
                 self.copies_wanted[connection] = self.shard
 
     def _leave(self, cursor: Cursor) -> None:

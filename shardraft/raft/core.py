@@ -13,14 +13,12 @@ from typing import Final
 from shardraft.config import RaftConfig
 from shardraft.errors import NotLeader
 from shardraft.raft.candidate import Candidate, PreCandidate
-from shardraft.raft.checks import impossible
-from shardraft.raft.configurations import Configurations
 from shardraft.raft.contact import Contact, Place
 from shardraft.raft.entry import Entry, EntryKind
 from shardraft.raft.follower import Follower
 from shardraft.raft.group import Group
 from shardraft.raft.leader import Leader
-from shardraft.raft.log import RaftLog
+from shardraft.raft.log import Configurations, RaftLog
 from shardraft.raft.membership import MembershipChange
 from shardraft.raft.messages import (
     AppendEntries,
@@ -36,7 +34,7 @@ from shardraft.raft.messages import (
     TimeoutNow,
 )
 from shardraft.raft.ready import COMMIT_STEP, BecameFollower, BecameLeader, Campaigned, HardState, LogWrite, Ready, Role
-from shardraft.raft.table import HANDLERS, STALE
+from shardraft.raft.table import HANDLERS, STALE, impossible
 from shardraft.types import NO_REPLICA, TERM_MAX, HostId, Index, Membership, ReplicaId, ShardId, Term
 
 _NOTHING: Final = Ready()

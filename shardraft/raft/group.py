@@ -4,20 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import Final
 
 from shardraft.config import RaftConfig
-from shardraft.raft.configurations import Configurations
 from shardraft.raft.contact import Contact
 from shardraft.raft.entry import Entry, EntryKind
-from shardraft.raft.log import RaftLog
+from shardraft.raft.log import Configurations, RaftLog
 from shardraft.raft.membership import decode_membership
 from shardraft.raft.messages import AppendEntriesReply, RequestPreVote, RequestVote, ShardMessage
-from shardraft.raft.outbox import Outbox
-from shardraft.raft.ready import HardState, RaftNote, Reconfigured, Refused
+from shardraft.raft.ready import HardState, RaftNote, ReadyBuilder, Reconfigured, Refused
 from shardraft.types import NO_HOST, NO_REPLICA, TERM_MAX, HostId, Index, Membership, ReplicaId, ShardId, Term
-
-_MEMBERSHIP: Final = int(EntryKind.MEMBERSHIP)
 
 
 class Group:
@@ -107,7 +102,7 @@ class Group:
         self.acknowledged_term: Term = hard_state.current_term
         self.time_floor_us = time_us
         self.restoring: Index | None = None
-        self.outbox = Outbox()
+        self.outbox = ReadyBuilder()
         self.leader: ReplicaId = NO_REPLICA
         self.deadline_us = 0
         self.has_ready = self.term != hard_state.current_term
@@ -170,7 +165,7 @@ class Group:
         """Append what a leader sent; a configuration among it takes effect at once (section 6)."""
         for entry in entries:
             self.log.add(entry)
-            if entry.kind == _MEMBERSHIP:
+            if entry.kind == EntryKind.MEMBERSHIP:
                 self.configure(entry.index, decode_membership(entry.payload))
 
     def truncate_from(self, index: Index) -> None:

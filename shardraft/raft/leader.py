@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import TYPE_CHECKING, ClassVar, Final
 
 from shardraft.errors import Overloaded
-from shardraft.raft.commit_push import CommitPush
+from shardraft.raft.contact import Contact, Place
 from shardraft.raft.entry import Entry, EntryKind, encode_entry
 from shardraft.raft.handover import Handover
-from shardraft.raft.lease import Lease
-from shardraft.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply
+from shardraft.raft.messages import AppendEntries, AppendEntriesReply, CommitAdvance, Heartbeat, HeartbeatReply
 from shardraft.raft.progress import Progress
-from shardraft.raft.pulse import Pulse
 from shardraft.raft.quorum import quorum_index
-from shardraft.raft.read_index import ReadIndex
+from shardraft.raft.read_index import Lease, ReadIndex
 from shardraft.raft.ready import ReadState, Role
 from shardraft.raft.reconfiguration import Reconfiguration
-from shardraft.raft.rest import Rest
 from shardraft.raft.role import RoleState
-from shardraft.types import NO_HOST, NO_REPLICA, HostId, Index, ReplicaId
+from shardraft.types import NEVER_US, NO_HOST, NO_REPLICA, HostId, Index, ReplicaId
 
 if TYPE_CHECKING:
     from shardraft.raft.core import Raft
@@ -28,6 +26,250 @@ _Batches = dict[Index, tuple[tuple[Entry, ...], int]]
 
 HANDOVER_MS: Final = 10
 """What a client whose proposal meets a handover is asked to wait; most take a few milliseconds."""
+
+
+class HeartbeatTimer:
+    """When a leader's group is due for a round of its own, which is what a heartbeat is (section 5.2; thesis 6.2, 6.4).
+
+    The beat of one leader: ``due_us`` is when ``beat`` must be called, ``round_wanted`` whether a round is to leave.
+
+    Entries do for a heartbeat: they are messages of the leader, and their acknowledgements answers. So while all
+    followers take entries as they come and answer, a beat passes without a round, and the next is due a heartbeat's
+    time after the entries that were sent last to whom they were sent first.
+    """
+
+    __slots__ = ("_leader", "_round_sent_us", "due_us", "round_wanted")
+
+    def __init__(self, leader: Leader) -> None:
+        self._leader = leader
+        self._round_sent_us = 0
+        self.due_us = NEVER_US
+        self.round_wanted = False
+
+    def beat(self) -> None:
+        """It is due: want a round, unless everybody has heard of the leader since the last."""
+        raft = self._leader.raft
+        fed_us = self._all_fed_us()
+        if raft.now_us - fed_us >= raft.heartbeat_us:
+            self.round_wanted = True
+        self.start(raft.now_us if self.round_wanted else fed_us)
+
+    def start(self, since_us: int) -> None:
+        """The next beat is due a heartbeat's time after ``since_us``."""
+        leader = self._leader
+        self.due_us = since_us + leader.raft.heartbeat_us
+        leader.raft.deadline_us = min(self.due_us, leader.push.due_us)
+
+    def round_sent(self) -> None:
+        """A round leaves, whatever for."""
+        self.round_wanted = False
+        self._round_sent_us = self._leader.raft.now_us
+
+    def _all_fed_us(self) -> int:
+        """Since when every follower was sent something that does for a heartbeat; 0 when a round is needed.
+
+        Entries do where they are taken as they come and answered. A read waits for a round and nothing else, a lease is
+        made of rounds, changes of the membership and handovers rest on them, and answers say whose disk has room.
+        """
+        leader, raft = self._leader, self._leader.raft
+        if leader.reads.unacknowledged:
+            return self._round_sent_us  # Nothing but a round answers them, and this one may have been lost.
+        if raft.lease_us or leader.engaged or leader.handover.is_looking or not leader.followers:
+            return 0
+        answered_us = raft.now_us - raft.heartbeat_us
+        return max(self._round_sent_us, min(progress.fed_us(answered_us) for progress in leader.followers))
+
+
+class CommitPush:
+    """One leader's commit index on its way to those who do not know it; ``due_us``: when it leaves alone.
+
+    Entries carry it along, and any frame of the host may (``ride``), so under load no frame is sent for its sake.
+    It is not answered. What is lost the next heartbeat repeats.
+    """
+
+    __slots__ = ("_leader", "due_us")
+
+    def __init__(self, leader: Leader) -> None:
+        self._leader = leader
+        self.due_us = NEVER_US
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether somebody waits to be told."""
+        return self.due_us != NEVER_US
+
+    def soon(self) -> None:
+        """Some follower is to learn the commit index, if no entries tell it within ``commit_push_ms``."""
+        if not self.is_pending:
+            raft = self._leader.raft
+            self.due_us = raft.now_us + raft.commit_push_us
+            raft.deadline_us = min(raft.deadline_us, self.due_us)
+
+    def at_once(self) -> None:
+        """It leaves with the next messages."""
+        self.due_us = self._leader.raft.now_us
+
+    def send(self) -> None:
+        """Tell it to those who hold what is committed and were not told, if it is time."""
+        leader, raft = self._leader, self._leader.raft
+        if raft.now_us < self.due_us:
+            return
+        self._end()
+        for progress in leader.followers:
+            told = progress.untold_commit(raft.commit_index)
+            if told:
+                raft.outbox.messages.append(self._advance(progress, told))
+
+    def carried(self) -> None:
+        """Entries left, and the commit index with them: perhaps nobody is left to be told."""
+        if self.is_pending:
+            commit_index = self._leader.raft.commit_index
+            for progress in self._leader.followers:
+                if progress.untold_commit(commit_index):
+                    return
+            self._end()
+
+    def ride(self, hosts: Container[HostId]) -> list[CommitAdvance]:
+        """What may be told now to followers on ``hosts``, for whom frames leave anyway."""
+        if not self.is_pending:
+            return []
+        leader, raft = self._leader, self._leader.raft
+        untold = [progress for progress in leader.followers if progress.untold_commit(raft.commit_index)]
+        riding = [progress for progress in untold if raft.host_of(progress.replica) in hosts]
+        if len(riding) == len(untold):
+            self._end()
+        return [self._advance(progress, progress.untold_commit(raft.commit_index)) for progress in riding]
+
+    def _advance(self, progress: Progress, told: Index) -> CommitAdvance:
+        raft = self._leader.raft
+        progress.commit_sent = told
+        return CommitAdvance(raft.shard, raft.term, raft.replica, progress.replica, told)
+
+    def _end(self) -> None:
+        """Nobody is left to be told."""
+        self.due_us = NEVER_US
+        self._leader.raft.deadline_us = self._leader.pulse.due_us
+
+
+class Rest:
+    """Whether one leader's group rests, and on which contacts.
+
+    It rests when nothing is under way and every follower that lives holds everything, durably, and
+    knows that it is committed. A follower that was silent for an election timeout is left out: a connection that
+    opens wakes the group when it is back, and where none was closed the leader asks it now and then. Rounds between
+    hosts serve the timers only, and stand for a follower only as long as it has answered a round of the group's own
+    since the last rest. Reads, leases and changes of the membership always rest on rounds of the group's own.
+    """
+
+    __slots__ = ("_leader", "_left_out", "_on", "_settled_index", "_settled_round", "resting")
+
+    def __init__(self, leader: Leader) -> None:
+        self._leader = leader
+        self._on: dict[Progress, Contact] = {}
+        self._left_out: list[Progress] = []
+        """Followers that may come back without anybody else noticing."""
+        self._settled_index = 0
+        self._settled_round = 0
+        self.resting = False
+
+    def begin(self) -> bool:
+        """Rest if nothing speaks against it; asked when a round of the group's own is due."""
+        raft = self._leader.raft
+        if not self._is_possible() or not self._is_settled():
+            return False
+        on = self._live_contacts()
+        if on is None:
+            return False
+        self._on = on
+        for progress, contact in on.items():
+            contact.lead(Place(raft.shard, raft.term, raft.replica, progress.replica), progress.active_us)
+        self._left_out = [each for each in self._leader.followers if each not in on and self._is_connected(each)]
+        self.resting = True
+        self._wait()
+        return True
+
+    def _wait(self) -> None:
+        raft = self._leader.raft
+        raft.deadline_us = raft.now_us + raft.election_timeout_us_max if self._left_out else NEVER_US
+
+    def ask_left_out(self) -> None:
+        """Ask those who were left out whether they are back."""
+        leader, raft = self._leader, self._leader.raft
+        for progress in self._left_out:
+            commit_index = min(raft.commit_index, progress.match_index)
+            raft.send(Heartbeat(raft.shard, raft.term, raft.replica, progress.replica, commit_index, leader.round))
+        self._wait()
+
+    def answered(self, progress: Progress) -> None:
+        """``progress`` answers while the group rests: one that was left out is back."""
+        if progress not in self._on:
+            self._leader.wake()
+
+    def heard_us(self, progress: Progress) -> int:
+        """When ``progress`` was heard last; while the group rests on its host, by the rounds of that."""
+        contact = self._on.get(progress)
+        return progress.active_us if contact is None else max(progress.active_us, contact.answered_us)
+
+    def end(self) -> None:
+        """Something happens: go on with the group's own rounds."""
+        if not self.resting:
+            return
+        for progress in self._on:
+            progress.active_us = self.heard_us(progress)
+        on, self._on = self._on, {}
+        self.resting = False
+        for contact in on.values():
+            contact.wake(self._leader.raft.shard)
+        self._settled_round = self._leader.round + 1
+        self._leader.pulse.start(self._leader.raft.now_us)
+
+    def _is_possible(self) -> bool:
+        """A lease wants rounds of its own, and so does an eye on a preferred replica that lives and could lead."""
+        leader, raft = self._leader, self._leader.raft
+        if raft.contact_of is None or raft.lease_us or leader.engaged or leader.reads.count or leader.push.is_pending:
+            return False
+        if raft.lacks_room:
+            return not leader.handover.makes_way
+        if raft.awaited == NO_REPLICA:
+            return True
+        preferred = leader.progress.get(raft.awaited)
+        if preferred is None or preferred.lacks_room:
+            return True
+        return raft.now_us - preferred.active_us > raft.election_timeout_us_max
+
+    def _is_settled(self) -> bool:
+        """Whether all is committed, and a round that said so has been sent."""
+        raft, last_index = self._leader.raft, self._leader.raft.log.last_index
+        if raft.commit_index != last_index or raft.log.persisted_index != last_index:
+            return False
+        if self._settled_index != last_index:
+            self._settled_index, self._settled_round = last_index, self._leader.round + 1
+            return False
+        return True
+
+    def _is_connected(self, progress: Progress) -> bool:
+        """Whether the connection to its host is not known to be closed."""
+        raft = self._leader.raft
+        assert raft.contact_of is not None
+        return raft.contact_of(raft.host_of(progress.replica)).is_open
+
+    def _live_contacts(self) -> dict[Progress, Contact] | None:
+        """Each follower that lives, with its host; None while one of them may lack anything."""
+        raft = self._leader.raft
+        assert raft.contact_of is not None
+        on = {}
+        for progress in self._leader.followers:
+            host = raft.host_of(progress.replica)
+            if host == NO_HOST:
+                return None
+            if raft.now_us - self._leader.sign_of_life_us(progress) > raft.election_timeout_us_max:
+                continue
+            if raft.now_us - progress.active_us > 2 * raft.heartbeat_us:
+                return None  # It may be dying; resting now would prolong the time until that is known.
+            if progress.match_index < self._settled_index or progress.round < self._settled_round:
+                return None
+            on[progress] = raft.contact_of(host)
+        return on
 
 
 class Leader(RoleState):
@@ -60,7 +302,7 @@ class Leader(RoleState):
         self.progress: dict[ReplicaId, Progress] = {}
         self.reads = ReadIndex()
         self.round = 0
-        self.pulse = Pulse(self)
+        self.pulse = HeartbeatTimer(self)
         self.push = CommitPush(self)
         self.committed_own_term = False
         self._uncommitted_bytes = log.bytes_between(raft.commit_index + 1, log.last_index + 1)

@@ -1,4 +1,4 @@
-"""One replica's log: terms and sizes of every kept entry, and the recent entries themselves.
+"""One replica's log: terms and sizes of every kept entry, the recent entries, and the configurations among them.
 
 The log is the in-memory face of what lies in the store. It knows three boundaries::
 
@@ -24,13 +24,59 @@ from itertools import accumulate
 from typing import Final
 
 from shardraft.errors import Compacted, StorageError
-from shardraft.raft.entry import Entry, decode_entry
+from shardraft.raft.entry import Entry, EntryKind, decode_entry
+from shardraft.raft.membership import MembershipError, decode_membership
 from shardraft.raft.ready import HardState, LogReader, LogSummary, LogWrite
-from shardraft.raft.terms import Terms
-from shardraft.types import Index, ShardId, Term
+from shardraft.types import Index, Membership, ReplicaId, ShardId, Term
 
 _CUT_BLOCK: Final = 4_096
 """A log's sizes are added up in blocks of so many entries: a held log may have millions."""
+
+_SCAN_BYTES_MAX: Final = 1 << 20
+
+
+class Terms:
+    """Where each term begins. The log asks only for what it holds; terms never fall along it (section 5.3)."""
+
+    __slots__ = ("_firsts", "_terms")
+
+    def __init__(self, first_index: Index, terms: tuple[Term, ...]) -> None:
+        """``terms`` names that of each entry from ``first_index`` on."""
+        self._firsts: list[Index] = []
+        self._terms: list[Term] = []
+        for index, term in enumerate(terms, first_index):
+            self.append(index, term)
+
+    def append(self, index: Index, term: Term) -> None:
+        """The next entry, at ``index``, has ``term``."""
+        if not self._terms or self._terms[-1] != term:
+            self._firsts.append(index)
+            self._terms.append(term)
+
+    def at(self, index: Index) -> Term:
+        """The term of an entry that the log holds."""
+        if index >= self._firsts[-1]:
+            return self._terms[-1]
+        return self._terms[bisect_right(self._firsts, index) - 1]
+
+    def last_index_of_term_at_most(self, term: Term, last_index: Index) -> Index:
+        """The largest index up to ``last_index`` whose term is at most ``term``.
+
+        It lies before the first entry when there is none.
+        """
+        run = bisect_right(self._terms, term)
+        return last_index if run == len(self._terms) else min(last_index, self._firsts[run] - 1)
+
+    def truncate_from(self, index: Index) -> None:
+        """The entries from ``index`` up are gone."""
+        while self._firsts and self._firsts[-1] >= index:
+            self._firsts.pop()
+            self._terms.pop()
+
+    def compact_to(self, index: Index) -> None:
+        """The entries up to and with ``index`` are gone; what is known of the last run stands for what follows."""
+        while len(self._firsts) > 1 and self._firsts[1] <= index + 1:
+            del self._firsts[0], self._terms[0]
 
 
 class RaftLog:
@@ -310,3 +356,84 @@ class RaftLog:
         self._cache.clear()
         self._cache_first = self.last_index + 1
         self._cache_bytes = 0
+
+
+class Configurations:
+    """Configurations by the index of their entry, ascending; the last one is in effect (section 6).
+
+    The first is the base: what was in effect where the kept log begins. It is never truncated,
+    since what lies below it is committed.
+    """
+
+    __slots__ = ("_kept",)
+
+    def __init__(self, index: Index, membership: Membership) -> None:
+        self._kept = [(index, membership)]
+
+    @classmethod
+    def of_log(cls, index: Index, membership: Membership, log: RaftLog) -> Configurations:
+        """``membership`` as of ``index``, and every later one that ``log`` holds.
+
+        Raises ``StorageError`` for a configuration that cannot be read.
+        """
+        found = cls(index, membership)
+        low = max(index + 1, log.first_index)
+        while low <= log.last_index:
+            entries = log.entries(low, log.last_index + 1, _SCAN_BYTES_MAX)
+            for entry in entries:
+                if entry.kind == EntryKind.MEMBERSHIP:
+                    found.append(entry.index, _stored_membership(entry))
+            low = entries[-1].index + 1
+        return found
+
+    @property
+    def index(self) -> Index:
+        """The index of the configuration in effect."""
+        return self._kept[-1][0]
+
+    @property
+    def latest(self) -> Membership:
+        """The configuration in effect."""
+        return self._kept[-1][1]
+
+    def until(self, index: Index) -> list[tuple[Index, Membership]]:
+        """The base and every later configuration up to ``index``, ascending, each with the index of its entry."""
+        return [self._kept[0], *[each for each in self._kept[1:] if each[0] <= index]]
+
+    def at(self, index: Index) -> Membership:
+        """The configuration in effect at ``index``; below the base, the base."""
+        return self.since(index)[0]
+
+    def since(self, index: Index) -> list[Membership]:
+        """The configuration in effect at ``index`` and every later one, ascending."""
+        kept = self._kept
+        first = max((place for place, (at, _) in enumerate(kept) if at <= index), default=0)
+        return [membership for _, membership in kept[first:]]
+
+    def knows(self, replica: ReplicaId) -> bool:
+        """Whether ``replica`` is or was a member, as far as the kept log tells."""
+        return any(membership.host_of(replica) for _, membership in self._kept)
+
+    def append(self, index: Index, membership: Membership) -> None:
+        """The entry at ``index`` brings a configuration."""
+        assert index > self.index, "configurations come in the order of the log"
+        self._kept.append((index, membership))
+
+    def truncate_from(self, index: Index) -> bool:
+        """The entries from ``index`` up are gone; True when a configuration went with them."""
+        kept = len(self._kept)
+        while len(self._kept) > 1 and self._kept[-1][0] >= index:
+            self._kept.pop()
+        return len(self._kept) < kept
+
+    def compact_to(self, index: Index) -> None:
+        """The entries up to ``index`` are gone; the configuration in effect there becomes the base."""
+        while len(self._kept) > 1 and self._kept[1][0] <= index:
+            del self._kept[0]
+
+
+def _stored_membership(entry: Entry) -> Membership:
+    try:
+        return decode_membership(entry.payload)
+    except MembershipError as error:
+        raise StorageError(f"the configuration stored at {entry.index} cannot be read: {error}") from error

@@ -17,7 +17,6 @@ bytes. *Copy*: a snapshot is on its way and no entries are sent.
 from __future__ import annotations
 
 from enum import Enum
-from typing import Final
 
 from shardraft.config import RaftConfig
 from shardraft.types import Index, ReplicaId
@@ -29,11 +28,6 @@ class ProgressState(Enum):
     PROBE = "probe"
     REPLICATE = "replicate"
     COPY = "copy"
-
-
-# Every turn asks for these, and a member that is looked up on its class costs five times a constant.
-_PROBE: Final = ProgressState.PROBE
-_REPLICATE: Final = ProgressState.REPLICATE
 
 
 class Progress:
@@ -104,18 +98,18 @@ class Progress:
 
     def wants_append(self, last_index: Index) -> bool:
         """Whether an AppendEntries should leave: for entries, or as a probe."""
-        if self.state is _REPLICATE:
+        if self.state is ProgressState.REPLICATE:
             return self._nudged or (self.next_index <= last_index and not self.window_full)
-        return self.state is _PROBE and not self._probing
+        return self.state is ProgressState.PROBE and not self._probing
 
     def fed_us(self, answered_us: int) -> int:
         """When it was last sent an AppendEntries, if it takes them as they come and answered since ``answered_us``."""
-        return self._sent_us if self.state is _REPLICATE and self.active_us > answered_us else 0
+        return self._sent_us if self.state is ProgressState.REPLICATE and self.active_us > answered_us else 0
 
     def untold_commit(self, commit_index: Index) -> Index:
         """Up to where it holds what is committed and was not told so; 0 when nothing is untold."""
         told = min(commit_index, self.match_index)
-        return told if told > self.commit_sent and self.state is _REPLICATE else 0
+        return told if told > self.commit_sent and self.state is ProgressState.REPLICATE else 0
 
     def sent(self, last_index: Index, entry_bytes: int, commit_index: Index, now_us: int) -> None:
         """An AppendEntries that ends at ``last_index`` leaves; one with entries counts as in flight."""

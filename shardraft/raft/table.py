@@ -1,4 +1,4 @@
-"""The protocol's table of contents: what each role does with each message of its own term.
+"""The protocol's table of contents: what each role does with each message of its own term, and what all refuse.
 
 A message of a later term makes its receiver a follower in that term first (section 5.1), except
 for the question before an election and its grant, which change nobody's term; ``Raft.step`` sees
@@ -15,8 +15,10 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from shardraft.raft.candidate import Candidate, PreCandidate
+from shardraft.raft.entry import Entry, EntryKind
 from shardraft.raft.follower import Follower
 from shardraft.raft.leader import Leader
+from shardraft.raft.membership import MembershipError, decode_membership
 from shardraft.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -27,10 +29,12 @@ from shardraft.raft.messages import (
     RequestPreVoteReply,
     RequestVote,
     RequestVoteReply,
+    ShardMessage,
     TimeoutNow,
 )
 from shardraft.raft.ready import Role
 from shardraft.raft.role import RoleState
+from shardraft.types import TERM_MAX
 
 # A handler takes a role's object and a message of its row; the table itself pairs their types.
 Handler = Callable[[Any, Any], None]
@@ -98,3 +102,92 @@ STALE: Final[dict[type[Any], Handler]] = {
     HeartbeatReply: RoleState.ignore,
     TimeoutNow: RoleState.ignore,
 }
+
+
+_NO_LEADER: Final = "nobody campaigns for term 0 or leads it"
+
+
+def _vote(message: RequestVote | RequestPreVote) -> str | None:
+    if not 0 <= message.last_log_index <= TERM_MAX or not 0 <= message.last_log_term < message.term:
+        return "a candidate's log ends in an impossible index or term"
+    return None
+
+
+def _append_entries(message: AppendEntries) -> str | None:
+    """Entries follow one another from ``prev_log_index``; their terms never fall nor pass the leader's."""
+    index, term = message.prev_log_index, message.prev_log_term
+    if not 0 <= index <= TERM_MAX or not 0 <= term <= message.term or not 0 <= message.leader_commit <= TERM_MAX:
+        return "an impossible index or term in AppendEntries"
+    if (index == 0) != (term == 0):
+        return "only the start of a log has index 0 and term 0"
+    if message.term == 0:
+        return _NO_LEADER
+    term = term or 1
+    for entry in message.entries:
+        index += 1
+        if entry.index != index or not term <= entry.term <= message.term:
+            return f"{entry!r} where entry {index} of term {term} to {message.term} belongs"
+        term = entry.term
+        if entry.kind == EntryKind.MEMBERSHIP and not _is_configuration(entry):
+            return f"{entry!r}, which is no configuration"
+    return None
+
+
+def _is_configuration(entry: Entry) -> bool:
+    try:
+        decode_membership(entry.payload)
+    except MembershipError:
+        return False
+    return True
+
+
+def _append_entries_reply(message: AppendEntriesReply) -> str | None:
+    if not 0 <= message.match_index <= TERM_MAX or not 0 <= message.conflict_index <= TERM_MAX:
+        return "an impossible index in an AppendEntriesReply"
+    if message.term == 0:
+        return _NO_LEADER
+    return None if 0 <= message.conflict_term <= TERM_MAX else "an impossible term in an AppendEntriesReply"
+
+
+def _commit_advance(message: CommitAdvance) -> str | None:
+    if message.term == 0:
+        return _NO_LEADER
+    return None if 0 <= message.commit_index <= TERM_MAX else "an impossible commit index in a CommitAdvance"
+
+
+def _heartbeat(message: Heartbeat) -> str | None:
+    if message.term == 0 or message.round < 0:
+        return _NO_LEADER if message.term == 0 else "an impossible round"
+    return None if 0 <= message.commit_index <= TERM_MAX else "an impossible commit index in a Heartbeat"
+
+
+def _heartbeat_reply(message: HeartbeatReply) -> str | None:
+    if message.term == 0:
+        return _NO_LEADER
+    return None if message.round >= 0 else "an impossible round"
+
+
+def _elected(message: RequestVoteReply | TimeoutNow) -> str | None:
+    return _NO_LEADER if message.term == 0 else None
+
+
+_CHECKS: Final[dict[type[Any], Any]] = {
+    RequestPreVote: _vote,
+    RequestVote: _vote,
+    RequestVoteReply: _elected,
+    AppendEntries: _append_entries,
+    AppendEntriesReply: _append_entries_reply,
+    CommitAdvance: _commit_advance,
+    Heartbeat: _heartbeat,
+    HeartbeatReply: _heartbeat_reply,
+    TimeoutNow: _elected,
+}
+
+
+def impossible(message: ShardMessage) -> str | None:
+    """Why ``message`` cannot come from a correct replica; None when it can. Its addresses are not looked at."""
+    if not 0 <= message.term <= TERM_MAX:
+        return f"term {message.term} is impossible"
+    check = _CHECKS.get(type(message))
+    reason: str | None = check(message) if check is not None else None
+    return reason

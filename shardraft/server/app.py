@@ -2,23 +2,190 @@
 
 from __future__ import annotations
 
+import ctypes
+import os
+import resource
+import signal
 import sys
-from typing import Final
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any, Final
 
 import attrs
 import trio
 
+from shardraft.config import HostConfig
 from shardraft.errors import InvalidArgument, StorageError
-from shardraft.server.open_files import fit_open_files
+from shardraft.host.ports import Recovered
+from shardraft.server.boot import is_first_start, open_joining_store, open_learner_store, open_voter_store
+from shardraft.server.disk import as_storage_error
+from shardraft.server.joining import hear_cluster_id, hear_shard_map
 from shardraft.server.options import ServerOptions
-from shardraft.server.process import PortRefused, Process
+from shardraft.server.running import Running
 from shardraft.server.telemetry import Telemetry, log_to_stderr
-from shardraft.transport.sockets import check_listen_address
+from shardraft.storage.directory import DataDirectory
+from shardraft.storage.inspection import DATA_NAME, REPLACE_HOST
+from shardraft.storage.store import DiskStore
+from shardraft.transport.sockets import check_listen_address, open_listeners, why_not_connected
 
 EXIT_REFUSED: Final = 1
 EXIT_USAGE: Final = 2
 _SWITCH_SECONDS: Final = 0.0005
 """How long a disk thread may keep the loop from running Python; the interpreter's own default is ten times that."""
+
+STOP_SECONDS_MAX: Final = 10.0
+"""A graceful stop that takes longer is cut short; nothing that was promised depends on it."""
+EXIT_FAILED: Final = 1
+EXIT_SIGNAL: Final = 128
+"""Added to the number of a signal that cut a graceful stop short, as shells do."""
+
+OTHER_FILES_MAX: Final = 128
+"""Environments, the newest files of the log and some older ones, copies on their way, links to other hosts, the event
+loop."""
+
+_HANDLER: Final = ctypes.CFUNCTYPE(None, ctypes.c_int)
+_kept: list[Any] = []
+"""Handlers that the system may call: Python must not free them."""
+
+
+def end_with_a_word(environment: Path, line_of: Callable[[StorageError], bytes], exit_code: int) -> None:
+    """What a host says whose state lies on a sector that cannot be read any more.
+
+    LMDB maps its file, so the system answers such a read with a signal, SIGBUS, which ends a process without a word.
+    The read cannot go on, and Python's own handlers run only after it: a host with one would hang. A handler that
+    the system calls itself can still write one line and end the process.
+
+    From now on, have a bad sector under the file of ``environment`` end the process with a line that says so.
+
+    ``line_of`` makes the line; it is called in the middle of anything, and may neither wait nor take a lock.
+    """
+    path = environment / DATA_NAME
+    error = StorageError(f"{path} cannot be read, since the disk fails or the file was cut off: {REPLACE_HOST}")
+    output = sys.stderr.fileno()
+
+    def end(_: int) -> None:
+        try:
+            os.write(output, line_of(error))
+        finally:
+            os._exit(exit_code)
+
+    handler = _HANDLER(end)
+    _kept.append(handler)
+    set_handler = ctypes.CDLL(None).signal
+    set_handler.restype = ctypes.c_void_p
+    set_handler(int(signal.SIGBUS), handler)
+
+
+def fit_open_files(config: HostConfig, telemetry: Telemetry) -> HostConfig:
+    """How many files the operating system lets this process open, which every connection counts against.
+
+    A host that runs out of them could not open its own files any more, and would have to end. So the soft limit is
+    raised to what ``connections_max`` needs, and where the hard limit is lower than that, ``connections_max`` is
+    lowered.
+
+    ``config``, with ``connections_max`` lowered, and a word about it, where the process may not open that many.
+    """
+    others = OTHER_FILES_MAX + config.transport.refusals_max
+    wanted = config.limits.connections_max + others
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        if soft < wanted:
+            connections_max = max(1, soft - others)
+            telemetry.warn("few-open-files", open_files_max=soft, connections_max=connections_max)
+            return attrs.evolve(config, limits=attrs.evolve(config.limits, connections_max=connections_max))
+    return config
+
+
+class PortRefused(Exception):
+    """The process cannot listen where it was told to; the text says why."""
+
+
+class ServerProcess:
+    """Opens the port, then the data directory, then serves. ``run`` returns the exit code."""
+
+    def __init__(self, options: ServerOptions, telemetry: Telemetry) -> None:
+        self._options = options
+        self._telemetry = telemetry
+        self._scope = trio.CancelScope()
+        self._running: Running | None = None
+        self._exit_code = 0
+
+    async def run(self) -> int:
+        """Run until stopped. Raises ``StorageError`` and ``PortRefused``, inside groups."""
+        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals, self._scope:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._watch_signals, signals)
+                await self._open_and_serve()
+                nursery.cancel_scope.cancel()
+        if not self._exit_code:
+            self._telemetry.say("stopped")
+        return self._exit_code
+
+    async def _open_and_serve(self) -> None:
+        # The port first: a second process for the same host must not even look at the disk.
+        listeners = await self._listen()
+        store, recovered = await self._open_store()
+        running = self._running = Running(
+            self._options, store, recovered, self._telemetry, on_failure=self._disk_failed
+        )
+        try:
+            await running.serve(listeners)
+        finally:
+            if not await running.close_disks():
+                self._end_at_once()
+            store.close()
+
+    async def _listen(self) -> list[trio.SocketListener]:
+        options = self._options
+        try:
+            return await open_listeners(options.listen, insecure=options.insecure)
+        except OSError as error:
+            raise PortRefused(f"cannot listen on {options.listen}: {why_not_connected(error)}") from error
+
+    async def _open_store(self) -> tuple[DiskStore, Recovered]:
+        options = self._options
+        end_with_a_word(DataDirectory(options.data_dir).state, self._telemetry.last_line, EXIT_FAILED)
+        if options.join:
+            return await open_joining_store(options, lambda: hear_shard_map(options, self._telemetry))
+        if not options.parents:
+            return open_voter_store(options)
+        cluster_id = None
+        if is_first_start(options.data_dir):
+            cluster_id = await hear_cluster_id(options, self._telemetry)
+        return open_learner_store(options, cluster_id)
+
+    def _disk_failed(self, error: BaseException) -> None:
+        """After a failed commit nothing that the disk says is believed; the process ends.
+
+        See docs/protocol.md, "Promises".
+        """
+        if self._exit_code != EXIT_FAILED:  # The first of several reasons is the one to tell.
+            self._telemetry.fail(as_storage_error(error))
+        self._exit_code = EXIT_FAILED
+        self._scope.cancel()
+
+    def _end_at_once(self) -> None:
+        """The disk hangs inside a write, and waiting for it, or closing its files under it, would hang as well."""
+        self._telemetry.fail(StorageError("the disk does not answer; ending without it, nothing promised is lost"))
+        os._exit(EXIT_FAILED)
+
+    async def _watch_signals(self, signals: AsyncIterator[int]) -> None:
+        """The first SIGTERM or Ctrl-C stops gracefully, within a bound; a second one at once."""
+        number = await anext(signals)
+        self._telemetry.say("stopping", signal=signal.Signals(number).name)
+        if self._running is None:
+            self._scope.cancel()  # Nothing was served yet, so there is nothing to end gracefully.
+            return
+        self._running.request_stop()
+        exit_code, reason = EXIT_FAILED, f"it took longer than {STOP_SECONDS_MAX:g} s"
+        with trio.move_on_after(STOP_SECONDS_MAX):
+            again = await anext(signals)
+            exit_code, reason = EXIT_SIGNAL + again, f"{signal.Signals(again).name} came as well"
+        self._exit_code = exit_code
+        self._telemetry.warn("stop-cut-short", reason=reason, next_start="replays from the log what was not flushed")
+        self._scope.cancel()
 
 
 def run(options: ServerOptions) -> int:
@@ -39,7 +206,7 @@ def run(options: ServerOptions) -> int:
     exit_code = EXIT_REFUSED
     try:
         options = attrs.evolve(options, config=fit_open_files(options.config, telemetry))
-        exit_code = trio.run(Process(options, telemetry).run)
+        exit_code = trio.run(ServerProcess(options, telemetry).run)
     except* (StorageError, PortRefused) as errors:
         telemetry.fail(_leaf(errors))
     return exit_code

@@ -21,9 +21,9 @@ from shardraft.host.met_starts import Start
 from shardraft.requests import ErrorReply, PlaceRequest
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import ClientIntake, Gate, LinkIntake, PeerIntake
-from shardraft.server.network import Network
+from shardraft.server.joining import PlaceChecks
 from shardraft.server.peer_book import PeerBook
-from shardraft.server.place_checks import PlaceChecks
+from shardraft.server.turns import Network
 from shardraft.storage.log.clock import now_us
 from shardraft.transport.connection import Connection
 from shardraft.transport.flow import nothing

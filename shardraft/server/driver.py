@@ -43,8 +43,7 @@ from shardraft.host.turn import (
 from shardraft.server.arrivals import LogCommitted
 from shardraft.server.disk import STOP_SECONDS_MAX, DiskThread
 from shardraft.server.inbox import Inbox
-from shardraft.server.network import Network
-from shardraft.server.turns import Turns
+from shardraft.server.turns import Network, Turns
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.storage.log.clock import now_us
 from shardraft.storage.log.commits import LogCommits, LogStore, nothing

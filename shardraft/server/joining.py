@@ -1,31 +1,42 @@
-"""A process's first start in a running cluster: it asks which one it joins, since its data directory must say so."""
+"""Asks who answers at an address: the cluster that a new process joins, or the host that an operator names."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final, TypeAlias, TypeVar
 
 import trio
 
 from shardraft.config import HostConfig
-from shardraft.errors import ErrorCode, ProtocolError
-from shardraft.requests import MapReply, MapRequest
+from shardraft.errors import Conflict, ErrorCode, Overloaded, ProtocolError, ShardraftError
+from shardraft.host.events import Event, RequestReceived
+from shardraft.requests import MapReply, MapRequest, PlaceRequest
 from shardraft.server.options import ServerOptions
 from shardraft.server.telemetry import Telemetry
 from shardraft.shards.shard_map import ShardMap
+from shardraft.storage.log.clock import now_us
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import shake_hands_as_client
 from shardraft.transport.notes import ConnectFailed, ConnectionRefused
 from shardraft.transport.sockets import connect_tcp, why_not_connected
-from shardraft.types import Endpoint
+from shardraft.types import Endpoint, Identity, is_endpoint
 from shardraft.wire.client import decode_reply, encode_request
-from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role
+from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, HelloReply, Role
 
 Heard = TypeVar("Heard")
 
 _WAIT_SECONDS_MIN: Final = 0.1
 _WAIT_SECONDS_MAX: Final = 5.0
 """The wait before those that may know are asked again doubles from the one to the other."""
+
+CHECKS_AT_ONCE_MAX: Final = 16
+"""Further ones are refused as Overloaded: clients must not make a host connect to any number of places at once."""
+ANSWER_SECONDS_MAX: Final = 1.0
+"""Below ``RouterLimits.silence_ms_max``, after which a client gives up the host that looks."""
+
+RETRY_MS: Final = 200
+
+Refuse: TypeAlias = Callable[[int, ShardraftError], None]
 
 
 async def hear_cluster_id(options: ServerOptions, telemetry: Telemetry) -> bytes:
@@ -101,3 +112,68 @@ async def converse_once(
         )
         await connection.run(converse)
     return heard[0]
+
+
+class PlaceChecks:
+    """Where an operator says that a host listens is looked at before anything changes: does that host answer there?
+
+    A slip would otherwise cut a host off that is well, and every client would be told it.
+
+    Lets a ``PlaceRequest`` on to the host, by ``put``, once it proved true; ``run`` carries the checks.
+    """
+
+    def __init__(self, identity: Identity, config: HostConfig, put: Callable[[Event], None]) -> None:
+        self._identity = identity
+        self._config = config
+        self._put = put
+        self._under_way = 0
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Check until cancelled."""
+        async with trio.open_nursery() as self._nursery:
+            task_status.started()
+            await trio.sleep_forever()
+
+    def begin(self, request: PlaceRequest, connection: int, refuse: Refuse) -> None:
+        """Look there in the background; ``refuse`` answers if the host that is named does not."""
+        assert self._nursery is not None, "clients are served once checks can run"
+        if self._under_way == CHECKS_AT_ONCE_MAX:
+            refuse(request.request_id, Overloaded(f"{CHECKS_AT_ONCE_MAX} places are being looked at"))
+            return
+        self._under_way += 1
+        self._nursery.start_soon(self._check, request, connection, refuse)
+
+    async def _check(self, request: PlaceRequest, connection: int, refuse: Refuse) -> None:
+        try:
+            if is_endpoint(request.endpoint):  # What is none the host refuses in its own words.
+                await self._find(request)
+        except (Conflict, Overloaded) as wrong:
+            refuse(request.request_id, wrong)
+        else:
+            self._put(RequestReceived(now_us(), connection, request))
+        finally:
+            self._under_way -= 1
+
+    async def _find(self, request: PlaceRequest) -> None:
+        """Raise ``Conflict`` when another answers there, and ``Overloaded`` while nobody does: it may be starting."""
+        endpoint, here = Endpoint.of(request.endpoint), self._identity
+
+        async def ask(connection: Connection) -> HelloReply:
+            return await shake_hands_as_client(connection, Hello(role=Role.CLIENT, cluster_id=here.cluster_id))
+
+        try:
+            with trio.fail_after(ANSWER_SECONDS_MAX):
+                reply = await converse_once(endpoint, HELLO_BYTES_MAX, ask, self._config)
+        except ProtocolError as error:
+            raise Conflict(f"no host of this cluster answers at {endpoint}: {error}") from error
+        except (OSError, trio.TooSlowError) as error:
+            raise Overloaded(
+                f"host {here.host} cannot reach host {request.host} at {endpoint} ({why_not_connected(error)}): "
+                "start it first, or correct the address",
+                retry_after_ms=RETRY_MS,
+            ) from error
+        if reply.tier:
+            raise Conflict(f"learner {reply.host} answers at {endpoint}, and a learner does not vote")
+        if reply.host != request.host:
+            raise Conflict(f"host {reply.host} answers at {endpoint}, not host {request.host}: correct the address")

@@ -16,9 +16,9 @@ from shardraft.learner.parents import Parents
 from shardraft.server.connections import ANSWERS_LEVEL, Connections
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import LinkIntake
-from shardraft.server.network import Network
 from shardraft.server.poller import AT_THE_END
 from shardraft.server.telemetry import Telemetry
+from shardraft.server.turns import Network
 from shardraft.shards.shard_map import HostPlace
 from shardraft.storage.log.clock import now_us
 from shardraft.transport.connection import Connection, Readers

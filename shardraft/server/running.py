@@ -19,12 +19,12 @@ from shardraft.server.collector import spare_the_collector
 from shardraft.server.connections import Connections, hello_of
 from shardraft.server.driver import Driver
 from shardraft.server.inbox import Inbox
+from shardraft.server.joining import PlaceChecks
 from shardraft.server.links import ParentLink, PeerLinks, Surroundings
-from shardraft.server.network import Network
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
-from shardraft.server.place_checks import PlaceChecks
 from shardraft.server.telemetry import Telemetry
+from shardraft.server.turns import Network
 from shardraft.storage.log.clock import now_us
 from shardraft.storage.store import DiskStore
 from shardraft.transport.listener import Listener

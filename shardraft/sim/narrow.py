@@ -9,6 +9,7 @@ from typing import Final, TypeAlias
 import attrs
 
 from shardraft.raft.entry import Entry
+from shardraft.requests import ReadReply, ReadRequest, ScanReply, WriteRequest
 from shardraft.sim.clock import Agenda
 
 _PART_US: Final = 50_000
@@ -16,6 +17,23 @@ _PART_US: Final = 50_000
 _HEADER_BYTES: Final = 40
 
 _Direction: TypeAlias = tuple[int, int]
+
+_REST_BYTES: Final = 64
+"""About what a message has besides what it carries."""
+
+
+def size_of(message: object) -> int:
+    """About how many bytes a message of a client, or what a host sends it at once, has."""
+    if isinstance(message, list | tuple):
+        return sum([size_of(each) for each in message])
+    size = _REST_BYTES
+    if isinstance(message, WriteRequest):
+        size += len(message.payload)
+    elif isinstance(message, ReadRequest):
+        size += sum([len(key) for key in message.keys])
+    elif isinstance(message, ReadReply | ScanReply):
+        size += sum([len(value) for value in message.values if value is not None])
+    return size
 
 
 def bytes_of(message: object) -> int:

@@ -22,8 +22,7 @@ from typing import Any, Final, TypeAlias
 import attrs
 
 from shardraft.sim.clock import Agenda
-from shardraft.sim.lines import size_of
-from shardraft.sim.narrow import NarrowLinks
+from shardraft.sim.narrow import NarrowLinks, size_of
 
 Node: TypeAlias = int
 Direction: TypeAlias = tuple[Node, Node]

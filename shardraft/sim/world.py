@@ -30,20 +30,18 @@ from shardraft.host.messages import LevelNotice, PeerMessage
 from shardraft.host.turn import Turn
 from shardraft.raft.ready import BecameLeader, Role
 from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.sim.checks.elections import Leases
 from shardraft.sim.checks.invariants import Invariants
 from shardraft.sim.checks.judge import Judge
-from shardraft.sim.checks.leases import Leases
 from shardraft.sim.checks.settled import is_caught_up, is_settled
-from shardraft.sim.client import SimClient
+from shardraft.sim.client import Crowd, SimClient
 from shardraft.sim.clock import Agenda, DriftingClock
 from shardraft.sim.codec import PlainCodec
-from shardraft.sim.crowd import Crowd
 from shardraft.sim.disk import SimDisk
 from shardraft.sim.failure import TRAIL_LINES, SimulationFailure
 from shardraft.sim.faults.crash_points import CrashPoint
 from shardraft.sim.faults.programs import Programs
 from shardraft.sim.levels import LevelLinks
-from shardraft.sim.narration import Standings, show
 from shardraft.sim.network import LinkQuality, Network, Node
 from shardraft.sim.operator import Operator
 from shardraft.sim.options import SimulationOptions, crowd, lower_limits, vary_config, vary_router, vary_workload
@@ -51,7 +49,7 @@ from shardraft.sim.peers import ParentLink, PeerLinks
 from shardraft.sim.process import Process
 from shardraft.sim.report import FULL, REFUSED, SENT_BY_FOLLOWER, STOPPED, TORN
 from shardraft.sim.store import SimStore
-from shardraft.sim.trace import Listener, Trace
+from shardraft.sim.trace import Listener, Standings, Trace, show
 from shardraft.sim.workload import Workload
 from shardraft.types import FEATURE_LEVEL, HostId, ShardId
 from shardraft_router.core import RouterCore, RouterLimits

@@ -9,9 +9,9 @@ import pytest
 
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import NotLeader, Unavailable
-from shardraft.host.comparing import Comparing
 from shardraft.host.events import PeerFrameReceived
 from shardraft.host.messages import HashCheck
+from shardraft.host.replica import Comparing
 from shardraft.host.turn import ReplicaStopped
 from shardraft.kv.machine import HASH_CHECKS_MAX
 from shardraft.raft.ready import Refused

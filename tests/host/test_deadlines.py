@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from shardraft.host.deadlines import Deadlines
+from shardraft.host.timing import Deadlines
 from tests.host.cluster import Cluster
 
 pytestmark = pytest.mark.replaces_code

@@ -119,7 +119,7 @@ def test_a_replica_that_was_away_while_all_others_were_replaced_learns_that_it_l
     holders = {process.host.host for process in cluster.holders()} - {3}
     cluster.run(10)
     assert SHARD not in away.host.voters
-    assert away.host.residence.leader_hint(SHARD) in holders, "who told it"
+    assert away.host.lifecycle.leader_hint(SHARD) in holders, "who told it"
 
 
 def test_a_host_whose_old_replica_knows_nobody_any_more_can_hold_the_shard_again() -> None:

@@ -21,9 +21,9 @@ class Parts:
         self.touched: list[Any] = []
         self.due: list[Any] = []
         self.others = [SimpleNamespace(deadline_us=None) for _ in range(8)]
-        deadlines, telling, disk_watch, rounds, pending = self.others[:5]
+        deadlines, piggybacking, disk_watch, rounds, pending = self.others[:5]
         deadlines.take_due = lambda now_us: self.due
-        telling.take_due = lambda now_us: []
+        piggybacking.take_due = lambda now_us: []
         disk_watch.tick = lambda now_us: None
         rounds.tick = self.looks.append
         pending.expire = lambda now_us: None

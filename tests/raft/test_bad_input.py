@@ -12,7 +12,6 @@ from typing import Any, get_args
 import attrs
 import pytest
 
-from shardraft.raft.checks import impossible
 from shardraft.raft.core import Raft
 from shardraft.raft.entry import Entry, EntryKind, encode_entry
 from shardraft.raft.membership import UNKNOWN, encode_membership
@@ -30,6 +29,7 @@ from shardraft.raft.messages import (
     TimeoutNow,
 )
 from shardraft.raft.ready import Ready, Refused, Role
+from shardraft.raft.table import impossible
 from shardraft.types import TERM_MAX, Membership
 from tests.raft.cluster import Cluster
 from tests.raft.law import SHARD

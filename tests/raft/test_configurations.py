@@ -6,9 +6,8 @@ import attrs
 import pytest
 
 from shardraft.errors import StorageError
-from shardraft.raft.configurations import Configurations
 from shardraft.raft.entry import EntryKind, encode_entry
-from shardraft.raft.log import RaftLog
+from shardraft.raft.log import Configurations, RaftLog
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.messages import AppendEntries
 from shardraft.types import NEVER_US

@@ -8,7 +8,6 @@ import pytest
 
 from shardraft.config import RaftConfig
 from shardraft.raft.core import Raft
-from shardraft.raft.lease import Lease
 from shardraft.raft.messages import (
     Heartbeat,
     HeartbeatReply,
@@ -18,6 +17,7 @@ from shardraft.raft.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
+from shardraft.raft.read_index import Lease
 from shardraft.raft.ready import ReadState, Role
 from tests.raft.cluster import Cluster
 from tests.raft.law import SHARD

@@ -14,8 +14,8 @@ from shardraft.host.turn import CopyImpossible, HostNote, StageChunk
 from shardraft.server.boot import open_voter_store
 from shardraft.server.driver import Driver
 from shardraft.server.inbox import Inbox
-from shardraft.server.network import Network
 from shardraft.server.options import ServerOptions
+from shardraft.server.turns import Network
 from shardraft.storage.log.clock import now_us
 from shardraft.types import Endpoint
 from shardraft.wire.client import CapnpBatchCodec

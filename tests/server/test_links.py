@@ -31,11 +31,11 @@ from shardraft.raft.messages import TimeoutNow
 from shardraft.server.connections import Connections
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import PeerIntake
+from shardraft.server.joining import PlaceChecks
 from shardraft.server.links import ParentLink, PeerLink, Surroundings
-from shardraft.server.network import Network
 from shardraft.server.peer_book import PeerBook
-from shardraft.server.place_checks import PlaceChecks
 from shardraft.server.telemetry import Telemetry
+from shardraft.server.turns import Network
 from shardraft.types import Endpoint, HostId, Identity
 from shardraft.wire.hello import Hello, HelloReply, Role, encode_hello_reply
 from shardraft.wire.peer import (

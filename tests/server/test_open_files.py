@@ -12,7 +12,7 @@ from tests.rules import ROOT
 FIT = """
 import resource, sys
 from shardraft.config import HostConfig
-from shardraft.server.open_files import fit_open_files
+from shardraft.server.app import fit_open_files
 from shardraft.server.telemetry import Telemetry, log_to_stderr
 resource.setrlimit(resource.RLIMIT_NOFILE, (int(sys.argv[1]), int(sys.argv[2])))
 log_to_stderr("info", "text")

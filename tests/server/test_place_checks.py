@@ -12,7 +12,7 @@ from shardraft.config import HostConfig
 from shardraft.errors import Conflict, Overloaded, ShardraftError
 from shardraft.host.events import Event, RequestReceived
 from shardraft.requests import PlaceRequest
-from shardraft.server.place_checks import CHECKS_AT_ONCE_MAX, PlaceChecks
+from shardraft.server.joining import CHECKS_AT_ONCE_MAX, PlaceChecks
 from shardraft.transport.sockets import bound_endpoint
 from shardraft.types import Identity
 from shardraft.wire.hello import HelloReply, encode_hello_reply

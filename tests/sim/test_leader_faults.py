@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.config import HostConfig, RaftConfig
-from shardraft.raft.lease import Lease
+from shardraft.raft.read_index import Lease
 from shardraft.sim.cluster import Cluster
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import SimulationOptions

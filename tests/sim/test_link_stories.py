@@ -6,8 +6,8 @@ import pytest
 
 from shardraft.config import HostConfig, Limits
 from shardraft.sim.cluster import Cluster
-from shardraft.sim.faults.kinds import name_of
 from shardraft.sim.faults.links import LinkFaults
+from shardraft.sim.faults.schedule import name_of
 from shardraft.sim.network import Direction, LinkQuality, both_ways
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import Simulation

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from shardraft.sim.failure import SimulationFailure
-from shardraft.sim.faults.kinds import name_of
 from shardraft.sim.faults.members import MemberFaults
+from shardraft.sim.faults.schedule import name_of
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import Simulation
 from shardraft.types import Endpoint

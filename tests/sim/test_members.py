@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 import pytest
 
-from shardraft.raft.configurations import Configurations
 from shardraft.raft.entry import EntryKind, encode_entry
+from shardraft.raft.log import Configurations
 from shardraft.raft.membership import UNKNOWN
 from shardraft.raft.quorum import majority_index
 from shardraft.raft.ready import LogWrite

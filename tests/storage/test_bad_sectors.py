@@ -15,7 +15,7 @@ READS_WHAT_IS_GONE = """
 import os, sys, threading
 from pathlib import Path
 from shardraft.kv.commands import Stored
-from shardraft.server.bad_sectors import end_with_a_word
+from shardraft.server.app import end_with_a_word
 from shardraft.server.telemetry import Telemetry, log_to_stderr
 from shardraft.storage.store import open_store
 from tests.contracts.store_world import flush, state_at

@@ -25,13 +25,11 @@ from shardraft_router.core.calls import (
     WriteCall,
     WriteGroup,
 )
-from shardraft_router.core.checks import Given, check_key, check_keys, check_puts, check_value
 from shardraft_router.core.exchange import Exchange, Output
-from shardraft_router.core.host_calls import HostCalls
+from shardraft_router.core.host_calls import HostCalls, MapSource
 from shardraft_router.core.lanes import Lanes, to_routing_keys
-from shardraft_router.core.limits import RouterLimits
+from shardraft_router.core.limits import Given, RouterLimits, check_key, check_keys, check_puts, check_value
 from shardraft_router.core.links import Link, Links
-from shardraft_router.core.map_source import MapSource
 from shardraft_router.core.outcomes import expire_batch, expire_calls
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.replicas import Replicas

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import Enum
-from typing import Final, Protocol
+from typing import Protocol
 
 from shardraft.errors import ShardraftError, Unavailable
 from shardraft.requests import ClientReply
@@ -38,10 +38,6 @@ class LinkState(Enum):
     DOWN = "down"
 
 
-_UP: Final = LinkState.UP
-"""Each request asks for it, and a member that is looked up on its class costs five times a constant."""
-
-
 class Link:
     """One endpoint. ``host`` is 0 and ``tier`` meaningless until its hello, or the map, told them.
 
@@ -69,7 +65,7 @@ class Link:
 
     @property
     def up(self) -> bool:
-        return self.state is _UP
+        return self.state is LinkState.UP
 
 
 class Links:

@@ -31,9 +31,6 @@ def may_concern_one(error: ShardraftError) -> bool:
     return not isinstance(error, Unimplemented)
 
 
-_WRITTEN: Final = int(Outcome.WRITTEN)
-_CONFLICT: Final = int(Outcome.CONFLICT)
-_WRONG_SHARD: Final = int(Outcome.WRONG_SHARD)
 _OUTCOMES: Final = bytes(Outcome)
 _OUTCOMES_UNLESS_ABORTED: Final = bytes(outcome for outcome in Outcome if outcome is not Outcome.ABORTED)
 
@@ -51,11 +48,12 @@ def check_result(batch: FrozenBatch, result: BatchResult) -> None:
     is_atomic = isinstance(first, AtomicCall)
     operations = batch.operations
     outcomes = result.outcomes
-    if len(outcomes) == operations and is_all(outcomes, _WRITTEN) and not (result.found_revisions or result.revisions):
+    all_written = len(outcomes) == operations and is_all(outcomes, Outcome.WRITTEN)
+    if all_written and not (result.found_revisions or result.revisions):
         return  # As nearly every result is.
-    conflicts = outcomes.count(_CONFLICT)
+    conflicts = outcomes.count(Outcome.CONFLICT)
     # Only a conflict or a key outside the shard can abort the other operations of an atomic batch.
-    aborts = is_atomic and (conflicts or _WRONG_SHARD in outcomes)
+    aborts = is_atomic and (conflicts or Outcome.WRONG_SHARD in outcomes)
     if (
         len(outcomes) != operations
         or len(result.found_revisions) != conflicts

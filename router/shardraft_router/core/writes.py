@@ -32,12 +32,6 @@ from shardraft_router.core.pacing import Pace
 from shardraft_router.core.route import LeaderTarget, ShardRoute
 from shardraft_router.core.sessions import Session, SessionSource
 
-_WRITTEN: Final = int(Outcome.WRITTEN)
-_CONFLICT: Final = int(Outcome.CONFLICT)
-_WRONG_SHARD: Final = int(Outcome.WRONG_SHARD)
-_MISSING: Final = int(Outcome.MISSING)
-
-
 _LARGE_BYTES: Final = 64 << 10
 """A smaller batch is not what a slow link is busy with."""
 _LOST_MAX: Final = 3
@@ -299,7 +293,7 @@ class WriteLane:
         outcomes = result.outcomes
         if isinstance(first, AtomicCall):
             self._take_atomic_result(batch, first, result)
-        elif outcomes.count(_WRITTEN) == len(outcomes) and not result.revisions:
+        elif outcomes.count(Outcome.WRITTEN) == len(outcomes) and not result.revisions:
             self._settle(batch)
             complete_all(batch.calls, result.first_revision, self._exchange)
         else:
@@ -311,13 +305,13 @@ class WriteLane:
         positions: list[int] = []
         batch.calls = calls = singles(batch.calls)
         for place, (call, outcome) in enumerate(zip(calls, result.outcomes, strict=True)):
-            if outcome == _CONFLICT:
+            if outcome == Outcome.CONFLICT:
                 self._exchange.fail(call, self._conflict(next(found)))
-            elif outcome == _WRONG_SHARD:
+            elif outcome == Outcome.WRONG_SHARD:
                 moved.append(call)
                 positions.append(batch.positions[place] if batch.positions else place)
             else:
-                call.revision = 0 if outcome == _MISSING else result.revision_of(place)
+                call.revision = 0 if outcome == Outcome.MISSING else result.revision_of(place)
                 self._exchange.complete(call)
         if not moved:
             self._settle(batch)
@@ -329,7 +323,7 @@ class WriteLane:
         self._exchange.strays.append(rest)
 
     def _take_atomic_result(self, batch: FrozenBatch, call: AtomicCall, result: BatchResult) -> None:
-        if _WRONG_SHARD in result.outcomes:
+        if Outcome.WRONG_SHARD in result.outcomes:
             batch.maybe_applied, batch.cause = False, WrongShard(shard=self.route.shard.shard)
             self._leave(batch)
             return

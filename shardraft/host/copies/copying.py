@@ -11,12 +11,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from shardraft.config import Limits
-from shardraft.host.copies.admission import CopyAdmission
 from shardraft.host.copies.copy import CopyReceiver, CopyTarget, Received
-from shardraft.host.copies.ordered import OrderedCopies
-from shardraft.host.copies.orders import CopyOrders
+from shardraft.host.copies.ordered import CopyAdmission, OrderedCopies
+from shardraft.host.copies.orders import CopyOrders, CopyRetries
 from shardraft.host.copies.outbound import OutboundCopies
-from shardraft.host.copies.retries import CopyRetries
 from shardraft.host.events import (
     ChunkStaged,
     CopyInstalled,

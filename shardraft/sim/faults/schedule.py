@@ -7,13 +7,13 @@ and any number of hosts may be down at once: disks survive, so everything is rec
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from random import Random
-from typing import Final
+from typing import Final, TypeAlias
 
+from shardraft.errors import InvalidArgument
 from shardraft.sim.faults.crash_points import OF_A_COPY, CrashPoint, Point
 from shardraft.sim.faults.disks import DOWN_US, DiskFaults
-from shardraft.sim.faults.kinds import Fault, name_of, named
 from shardraft.sim.faults.leaders import LeaderFaults
 from shardraft.sim.faults.links import LinkFaults
 from shardraft.sim.faults.members import MemberFaults
@@ -25,6 +25,28 @@ from shardraft.sim.world import World
 _BETWEEN_US: Final = (50_000, 2_500_000)
 """The wait from one fault to the next; several may be under way."""
 _KINDS_MIN: Final = 3
+
+Fault: TypeAlias = Callable[[], bool | None]
+"""Breaks something; False when there was nothing to break."""
+
+
+def name_of(fault: Fault) -> str:
+    """A kind of fault as the trace and the report call it."""
+    return fault.__name__.strip("_").replace("_", " ")
+
+
+def named(kinds: Sequence[Fault], names: Sequence[str]) -> list[Fault]:
+    """Those of ``kinds`` that ``names`` names, in the order of the kinds.
+
+    Raises ``InvalidArgument`` for a name that is none of them.
+    """
+    by_name = {name_of(kind): kind for kind in kinds}
+    for name in names:
+        if name not in by_name:
+            raise InvalidArgument(
+                f'this world has no faults of the kind "{name}"; its kinds are {", ".join(sorted(by_name))}'
+            )
+    return [kind for name, kind in by_name.items() if name in names]
 
 
 class Faults:

@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 from shardraft.host.turn import LogBatch
 from shardraft.raft.ready import HardState, LogWrite
 from shardraft.storage.log.blocks import Block, ItemKind
 from shardraft.storage.log.shard_logs import ShardLogs, base_item, hard_state_item, truncation_item
 from shardraft.types import Index, ShardId, Term
-
-_ENTRY: Final = int(ItemKind.ENTRY)
-_HARD_STATE: Final = int(ItemKind.HARD_STATE)
-_TRUNCATION: Final = int(ItemKind.TRUNCATION)
-_BASE: Final = int(ItemKind.BASE)
 
 
 def bytes_of(batch: LogBatch) -> int:
@@ -58,26 +52,26 @@ class _Making:
     def end(self) -> None:
         """Add what only the last batch says."""
         for shard, hard_state in self._hard_states.items():
-            self._block.add(_HARD_STATE, hard_state_item(shard, hard_state))
+            self._block.add(ItemKind.HARD_STATE, hard_state_item(shard, hard_state))
 
     def _append(self, write: LogWrite) -> None:
         index = self._last(write.shard)
         for entry in write.entries:
             index += 1
             assert entry.index == index, "appended entries follow the log without a gap"
-            self._block.add(_ENTRY, entry.encoded)
+            self._block.add(ItemKind.ENTRY, entry.encoded)
         self._lasts[write.shard] = index
 
     def _truncate(self, shard: ShardId, index: Index) -> None:
         assert self._base(shard) < index, "what is compacted is committed and never truncated"
-        self._block.add(_TRUNCATION, truncation_item(shard, index))
+        self._block.add(ItemKind.TRUNCATION, truncation_item(shard, index))
         self.only_appends = False
         self._lasts[shard] = min(self._last(shard), index - 1)
 
     def _compact(self, shard: ShardId, index: Index, term: Term) -> None:
         if index > self._base(shard):
             assert index <= self._last(shard), "only what the log holds is compacted"
-            self._block.add(_BASE, base_item(shard, index, term))
+            self._block.add(ItemKind.BASE, base_item(shard, index, term))
             self.only_appends = False
 
     def _base(self, shard: ShardId) -> Index:

@@ -29,9 +29,6 @@ _TRUNCATION: Final = struct.Struct("<IQ")
 _STANDING: Final = struct.Struct("<IQ")
 _HARD_STATE_ITEM: Final = struct.Struct("<IIQQ")
 
-# Compared with plain numbers for each item of each commit, which an enumeration makes dear.
-_ENTRY: Final = int(ItemKind.ENTRY)
-_HARD_STATE: Final = int(ItemKind.HARD_STATE)
 _OF_SEGMENTS: Final = frozenset({ItemKind.HEAD, ItemKind.GONE, ItemKind.SEAL})
 _OF_A_LOG: Final = frozenset(
     {ItemKind.TRUNCATION, ItemKind.BASE, ItemKind.RESET, ItemKind.REMOVAL, ItemKind.STANDING}
@@ -147,9 +144,9 @@ class ShardLogs:
         Raises ``StorageError`` for an item that does not fit what was before.
         """
         for kind, start, end in items(body):
-            if kind == _ENTRY:
+            if kind == ItemKind.ENTRY:
                 self._take_entry(segment, begin + start, body, start, end)
-            elif kind == _HARD_STATE:
+            elif kind == ItemKind.HARD_STATE:
                 shard, voted_for, current_term, commit_index = _HARD_STATE_ITEM.unpack_from(body, start)
                 self._log(shard).hard_state = HardState(current_term, voted_for, commit_index)
             else:

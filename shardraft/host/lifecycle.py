@@ -29,7 +29,7 @@ from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, ReplicaId, ShardId
 
 
-class Residence:
+class ReplicaLifecycle:
     """The one who puts voters into the tables of a host and takes them out.
 
     A replica on its way out is *leaving*: it is stopped, and goes once nothing of it can reach the disk
