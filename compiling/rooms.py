@@ -34,8 +34,8 @@ ROOMS: Final = (
     "shardraft/storage/log/shard_logs.py",
     "shardraft/transport/flow.py",
     "shardraft_router/core",
-    "shardraft_router/berths.py",
-    "shardraft_router/desk.py",
+    "shardraft_router/wait_slots.py",
+    "shardraft_router/dispatcher.py",
     "shardraft_router/readings.py",
 )
 """The pure rooms, nearly all of whose time is Python that a compiler sees, what makes bytes of their values, what a

@@ -36,6 +36,7 @@ ROOMS: dict[str, frozenset[str]] = {
     "server": SHELL,
     "sim": CORE | {ROUTER_CORE},
     "cli": SHELL | {"sim", ROUTER_FACES, ROUTER_CORE},
+    "testing": SHELL | {"cli", ROUTER_FACES},
     ROUTER_CORE: KEYS | {"requests"},
     ROUTER_FACES: KEYS | {"requests", ROUTER_CORE, "wire"},
 }

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-import anyio
-
 from shardraft.errors import (
     Applied,
     Conflict,
@@ -36,7 +34,8 @@ from shardraft.requests import (
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
 from shardraft_router.core import Question
-from shardraft_router.desk import now_us
+from shardraft_router.core.checks import check_key
+from shardraft_router.dispatcher import now_us
 from shardraft_router.driver import Driver
 from shardraft_router.values import HostUnreachable
 
@@ -99,6 +98,12 @@ class Admin:
         reply = await self._ask_leader(shard, question, self._driver.begin(timeout_seconds))
         assert isinstance(reply, ChangeMembersReply), reply
         return reply
+
+    async def shard_of(self, key: bytes, *, timeout_seconds: float | None = None) -> ShardId:
+        """The shard that holds ``key``, by the map that this router knows."""
+        check_key(key, self._driver.limits)
+        shard_map = await self._map(self._driver.begin(timeout_seconds))
+        return shard_map.locate(key)[0].shard
 
     async def places(self, *, timeout_seconds: float | None = None) -> dict[HostId, str]:
         """Where each voter host of the cluster listens, those that are down included."""
@@ -226,4 +231,4 @@ class Admin:
             if not isinstance(cause, DeadlineExceeded):
                 text += f" ({cause})"
             raise DeadlineExceeded(text, applied=applied, shard=cause.shard) from cause
-        await anyio.sleep(seconds)
+        await self._driver.sleep(seconds)

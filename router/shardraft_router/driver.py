@@ -15,11 +15,11 @@ from anyio.abc import ByteStream, TaskGroup
 
 from shardraft.errors import Applied, DeadlineExceeded, Unavailable
 from shardraft.requests import ClientReply
-from shardraft.wire.client import CapnpBatchCodec
+from shardraft.wire.client import CapnpBatchCodec, encode_requests
 from shardraft_router.channels import Channel
 from shardraft_router.connection import Connection
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
-from shardraft_router.desk import Desk, encode_all, now_us
+from shardraft_router.dispatcher import Dispatcher, now_us
 from shardraft_router.waiting import Child, Signal, Waiting, nobody_waits, waiting_here
 
 _PASSES_TO_READ: Final = 3
@@ -29,7 +29,7 @@ _LOOKS: Final = 8
 
 
 class Driver:
-    """The shell around one ``RouterCore``: what waits, for tasks and for connections. Calls go through its ``desk``."""
+    """The shell around one ``RouterCore``: tasks and connections. Calls go through its ``dispatcher``."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Driver:
         self._waiting: Waiting = waiting_here()
         self._flush_wanted = Signal(self._waiting)
         self._time_changed = Signal(self._waiting)
-        self.desk = Desk(
+        self.dispatcher = Dispatcher(
             self.core,
             self._waiting,
             timeout_seconds=timeout_seconds,
@@ -64,6 +64,7 @@ class Driver:
         self._look_us = limits.silence_ms_max * 1000 // _LOOKS
         self._connections: dict[str, Connection] = {}
         self._tasks: TaskGroup | None = None
+        self._unstarted: list[Child] = [self._keep_flushing, self._keep_time]
         self._scope = anyio.CancelScope()
         self._finished = anyio.Event()
 
@@ -71,13 +72,13 @@ class Driver:
 
     def begin(self, timeout_seconds: float | None) -> int:
         """The deadline of a call that starts and takes no turn; RuntimeError where the router cannot be used."""
-        return self.desk.deadline_us(timeout_seconds)
+        return self.dispatcher.deadline_us(timeout_seconds)
 
     def wait(self, call: Call) -> Awaitable[None]:
         """Wait until ``call``, just submitted to the core, is done. Unavailable where the router was closed since."""
-        if self.desk.closed:
+        if self.dispatcher.closed:
             raise self._ended("no")
-        return self.desk.wait(call)
+        return self.dispatcher.wait(call)
 
     async def wait_for_hosts(self, calls: Sequence[HostCall], applied: Applied = "no") -> None:
         """Wait until all questions are answered or failed. Unavailable when the router is closed first.
@@ -86,35 +87,54 @@ class Driver:
         """
         try:
             for call in calls:
-                if not call.done and not self.desk.closed:
-                    await self.desk.wait(call)
+                if not call.done and not self.dispatcher.closed:
+                    await self.dispatcher.wait(call)
         finally:
             for call in calls:
                 self.core.cancel(call)
-        if self.desk.closed and any(call.reply is None for call in calls):
+        if self.dispatcher.closed and any(call.reply is None for call in calls):
             is_unknown = any(call.error is not None and call.error.applied == "unknown" for call in calls)
             raise self._ended("unknown" if is_unknown else applied)
 
     async def take_turn(self, timeout_seconds: float | None) -> int:
         """Wait for a place; the deadline of the call, which must begin at once. Raises DeadlineExceeded."""
-        desk = self.desk
-        deadline_us = desk.deadline_us(timeout_seconds)
-        turn = desk.places.join()
+        dispatcher = self.dispatcher
+        deadline_us = dispatcher.deadline_us(timeout_seconds)
+        turn = dispatcher.places.join()
         has_place = False
         try:
             with anyio.move_on_after(max(0.0, (deadline_us - now_us()) / 1e6)) as scope:
                 await self._waiting.wait(turn, nobody_waits)
             has_place = turn.granted and not scope.cancelled_caught
         finally:
-            desk.places.come(turn)
+            dispatcher.places.come(turn)
             if not has_place:
-                desk.grant_places()
-        if desk.closed:
-            raise desk.closed_error()
+                dispatcher.grant_places()
+        if dispatcher.closed:
+            raise dispatcher.closed_error()
         if not has_place:
-            raise DeadlineExceeded(f"{desk.in_flight} calls were under way all the time", applied="no")
-        desk.flush_soon()  # Then it is seen whether the call took the place: it may be refused before it begins.
+            raise DeadlineExceeded(f"{dispatcher.in_flight} calls were under way all the time", applied="no")
+        dispatcher.flush_soon()  # Then it is seen whether the call took the place: it may be refused at once.
         return deadline_us
+
+    async def sleep(self, seconds: float) -> None:
+        await anyio.sleep(seconds)
+
+    async def wait_until(self, signal: Signal, deadline_us: int) -> bool:
+        """Wait for ``signal``; False when the deadline came first."""
+        with anyio.move_on_after(max(0.0, (deadline_us - now_us()) / 1e6)) as scope:
+            await signal.wait()
+        return not scope.cancelled_caught
+
+    def cancel_scope(self, *, shield: bool = False) -> anyio.CancelScope:
+        return anyio.CancelScope(shield=shield)
+
+    def spawn(self, work: Child) -> None:
+        """Run ``work`` in the background until it returns or the router is closed."""
+        if self._tasks is None:
+            self._unstarted.append(work)
+        elif not self.dispatcher.closed:
+            self._tasks.start_soon(self.guarded(work))
 
     # --- life
 
@@ -132,19 +152,19 @@ class Driver:
     @property
     def fault(self) -> BaseException | None:
         """What broke the router down: a bug, since every operating error is handled."""
-        return self.desk.fault
+        return self.dispatcher.fault
 
     def _end(self) -> None:
         """Fail all calls under way, and refuse further ones."""
-        self.desk.closed = True
+        self.dispatcher.closed = True
         self.core.close()
         failed = self.core.take().completed
         for call in failed:
             if call.error is not None:
                 call.error = self._ended(call.error.applied)
-        self.desk.wake(failed)
-        self.desk.wake_held()
-        self.desk.end_turns()
+        self.dispatcher.wake(failed)
+        self.dispatcher.wake_held()
+        self.dispatcher.end_turns()
 
     def _ended(self, applied: Applied) -> Unavailable:
         state = "closed" if self.fault is None else "broke down"
@@ -157,11 +177,11 @@ class Driver:
             with self._scope:
                 async with anyio.create_task_group() as tasks:
                     self._tasks = tasks
-                    tasks.start_soon(self.guarded(self._keep_flushing))
-                    tasks.start_soon(self.guarded(self._keep_time))
+                    for work in self._unstarted:
+                        self.spawn(work)
                     self.pump()
         except Exception as fault:  # Raised to every caller instead of ending the whole program.
-            self.desk.fault = fault
+            self.dispatcher.fault = fault
             self._end()
         except (KeyboardInterrupt, BaseExceptionGroup):
             self._end()  # A Ctrl-C met this task; whoever spawned it passes it on.
@@ -182,30 +202,30 @@ class Driver:
     def _carry_out(self, output: Output, now: int) -> None:
         core = self.core
         self._stale_reads_under_way = output.stale_reads_under_way
-        for endpoint, frames in encode_all(output.requests):
+        for endpoint, frames in encode_requests(output.requests):
             self._connections[endpoint].send(frames, now)
-        self.desk.wake_done(output)
+        self.dispatcher.wake_done(output)
         for endpoint in output.drops:
             self._connections[endpoint].drop()
         if output.wanted is not None:
             self._connect_to(output.wanted)
-        if self.desk.places.line:
-            self.desk.grant_places()
+        if self.dispatcher.places.line:
+            self.dispatcher.grant_places()
         if core.next_deadline_us < self._tick_us:
             self._time_changed.set()
 
     async def _keep_flushing(self) -> None:
-        desk = self.desk
+        dispatcher = self.dispatcher
         while True:
             await self._flush_wanted.wait()
-            if desk.answers_first:
+            if dispatcher.answers_first:
                 # Replies have woken tasks: what these ask for next joins this flush.
-                desk.answers_first = False
+                dispatcher.answers_first = False
                 await anyio.lowlevel.checkpoint()
-            desk.flush_scheduled = False
+            dispatcher.flush_scheduled = False
             self.pump()
             # What leaves was handed to the sockets, or to tasks that were woken before these are.
-            desk.wake_held()
+            dispatcher.wake_held()
 
     async def _keep_time(self) -> None:
         core = self.core
@@ -240,7 +260,7 @@ class Driver:
         for endpoint in [endpoint for endpoint in self._connections if endpoint not in wanted]:
             self._connections.pop(endpoint).close()
             self.core.host_disconnected(endpoint, now_us(), "it is not needed")
-            self.desk.flush_soon()
+            self.dispatcher.flush_soon()
         for endpoint in wanted:
             if endpoint not in self._connections:
                 connection = self._connections[endpoint] = Connection(endpoint, self)
@@ -275,15 +295,15 @@ class Driver:
     def received(self, connection: Connection, replies: Sequence[ClientReply]) -> None:
         """Replies arrived. Raises ``ProtocolError`` for one that answers nothing that was asked."""
         now = now_us()
-        desk = self.desk
-        if desk.flush_scheduled and self._stale_reads_under_way >= self.limits.paced_operations_min:
+        dispatcher = self.dispatcher
+        if dispatcher.flush_scheduled and self._stale_reads_under_way >= self.limits.paced_operations_min:
             self.pump()  # Reads that wait to leave need not wait for those that these answers bring.
         for reply in replies:
             self.core.received(connection.endpoint, reply, now)
         self._carry_out(self.core.take(), now)
         if self.core.wants_flush:
-            desk.answers_first = True
-            desk.flush_soon()
+            dispatcher.answers_first = True
+            dispatcher.flush_soon()
 
     def heard(self, connection: Connection) -> None:
         """A part of a reply arrived."""

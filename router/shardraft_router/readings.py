@@ -7,7 +7,7 @@ from typing import Final
 import attrs
 
 from shardraft_router.core.calls import ReadCall
-from shardraft_router.desk import now_us
+from shardraft_router.dispatcher import now_us
 
 _RHO_PPM: Final = 1_000
 """Clocks run at rates this near to each other (docs/protocol.md, "Clocks")."""

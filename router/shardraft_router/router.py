@@ -47,17 +47,17 @@ class Router:
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
-        self._desk = driver.desk
+        self._dispatcher = driver.dispatcher
         self._core = driver.core
 
     # --- single keys
 
     async def get(self, key: bytes, *, timeout_seconds: float | None = None) -> bytes | None:
         """The value of ``key``, None when it is absent. Linearizable."""
-        desk = self._desk
-        deadline_us = desk.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        dispatcher = self._dispatcher
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.read(key, _LINEARIZABLE, deadline_us)
-        await desk.wait(call)
+        await dispatcher.wait(call)
         if call.error is not None:
             raise call.error
         return call.values[0]
@@ -70,11 +70,11 @@ class Router:
         timeout_seconds: float | None = None,
     ) -> Reading:
         """The value of ``key`` as fresh as ``policy`` asks, with its revision and where it came from."""
-        desk = self._desk
+        dispatcher = self._dispatcher
         consistency = consistency_of(policy)
-        deadline_us = desk.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.read(key, consistency, deadline_us)
-        await desk.wait(call)
+        await dispatcher.wait(call)
         if call.error is not None:
             raise call.error
         return reading_of(call)
@@ -93,13 +93,13 @@ class Router:
         With ``if_revision`` only if the key is at that revision (0: absent), with ``if_absent`` only if it is
         absent; else ``Conflict``, whose ``found_revision`` says where the key is.
         """
-        desk = self._desk
+        dispatcher = self._dispatcher
         condition = ANY_REVISION
         if if_revision is not None or if_absent:
             condition = condition_of(if_revision, if_absent)
-        deadline_us = desk.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.write(PUT, key, value, condition, deadline_us)
-        await desk.wait(call)
+        await dispatcher.wait(call)
         if call.error is not None:
             raise call.error
         return call.revision
@@ -111,11 +111,11 @@ class Router:
 
         With ``if_revision`` only if the key is at that revision, else ``Conflict``.
         """
-        desk = self._desk
+        dispatcher = self._dispatcher
         condition = condition_of(if_revision, False)
-        deadline_us = desk.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.write(DELETE, key, b"", condition, deadline_us)
-        await desk.wait(call)
+        await dispatcher.wait(call)
         if call.error is not None:
             raise call.error
         return call.revision or None
@@ -132,13 +132,13 @@ class Router:
         """The values of those ``keys`` that exist, in the order asked for; each is read by itself (no snapshot)."""
         wanted = _no_text(keys, "keys")
         consistency = consistency_of(policy)
-        desk = self._desk
-        deadline_us = desk.begin(timeout_seconds)
+        dispatcher = self._dispatcher
+        deadline_us = dispatcher.begin(timeout_seconds)
         if not wanted:
             return {}
         deadline_us = deadline_us or await self._driver.take_turn(timeout_seconds)
         group = self._core.read_many(list(wanted), consistency, deadline_us)
-        await desk.wait(group)
+        await dispatcher.wait(group)
         if group.error is not None:
             raise group.error
         return group.found()
@@ -151,14 +151,14 @@ class Router:
         """
         if not isinstance(items, Mapping):
             raise TypeError(f"put_many takes a mapping of keys to values, not {type(items).__name__}")
-        desk = self._desk
-        deadline_us = desk.begin(timeout_seconds)
+        dispatcher = self._dispatcher
+        deadline_us = dispatcher.begin(timeout_seconds)
         if not items:
             return {}
         keys, values = list(items.keys()), list(items.values())
         deadline_us = deadline_us or await self._driver.take_turn(timeout_seconds)
         group = self._core.put_many(keys, values, deadline_us)
-        await desk.wait(group)
+        await dispatcher.wait(group)
         revisions = group.revisions()
         if revisions is None:
             raise _partial_write(group)
@@ -171,10 +171,10 @@ class Router:
         ``Conflict`` when a condition does not hold, ``TooLarge`` for more than 4,096 writes or 4 MiB.
         """
         operations = [operation_of(write) for write in writes]
-        desk = self._desk
-        deadline_us = desk.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        dispatcher = self._dispatcher
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.write_atomic(operations, deadline_us)
-        await desk.wait(call)
+        await dispatcher.wait(call)
         if call.error is not None:
             raise call.error
         return call.revisions

@@ -73,12 +73,12 @@ class Scan:
         """Whether there are entries; False also when the scan has just ended."""
         driver = self._driver
         timeout_seconds = self._timeout_seconds
-        deadline_us = driver.desk.begin(timeout_seconds) or await driver.take_turn(timeout_seconds)
+        deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.take_turn(timeout_seconds)
         if self._cursor is None:
             self._cursor = await self._plan(deadline_us)
         while (call := self._cursor.step(deadline_us)) is not None:
             await driver.wait(call)
-        driver.desk.flush_soon()  # The next pages were asked for already.
+        driver.dispatcher.flush_soon()  # The next pages were asked for already.
         entries = self._cursor.take()
         self._entries = iter(entries)
         self._closed = self._cursor.finished and not entries

@@ -20,8 +20,8 @@ from trio.lowlevel import (
     wait_writable,
 )
 
-from shardraft_router.berths import Berths
 from shardraft_router.channels import Channel, SocketChannel
+from shardraft_router.wait_slots import WaitSlots
 from shardraft_router.waiting import Child
 
 
@@ -65,7 +65,7 @@ class TrioWaiting:
     """
 
     def __init__(self) -> None:
-        berths = Berths(
+        slots = WaitSlots(
             current_task=current_task,
             reschedule=reschedule,
             yielding=_yielding,
@@ -73,9 +73,9 @@ class TrioWaiting:
             woken=_WOKEN,
             aborted=Abort.SUCCEEDED,
         )
-        self.check_caller = berths.check_caller
-        self.wait = berths.wait
-        self.wake = berths.wake
+        self.check_caller = slots.check_caller
+        self.wait = slots.wait
+        self.wake = slots.wake
 
     def spawn(self, main: Callable[[], Awaitable[None]]) -> None:
         async def run() -> None:

@@ -95,16 +95,8 @@ def dev_command(
 
 def command_of(place: Place, layout: Layout, options: DevOptions) -> ChildCommand:
     """The command line that runs one process of the cluster."""
-    kind = "learner" if place.tier else "host"
-    command = [sys.executable, "-m", "shardraft", kind, "--exit-with-parent", "--id", str(place.host)]
-    command += ["--listen", str(place.endpoint), "--data-dir", str(options.data_dir / place.name)]
+    command = [*layout.command_of(place, options.data_dir)]
     command += ["--log-level", options.log_level, "--log-format", options.log_format]
-    if place.tier:
-        command += ["--parent", ",".join(str(each) for each in layout.parents_of(place))]
-    else:
-        command += ["--shards", str(layout.shards), "--cluster", layout.cluster_token]
-        for peer in layout.hosts:
-            command += ["--peer", f"{peer.host}={peer.endpoint}"]
     log_path = options.data_dir / "logs" / f"{place.name}.log"
     return ChildCommand(place.name, tuple(command), log_path, layout.parents_of(place) if place.tier else ())
 

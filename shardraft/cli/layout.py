@@ -16,6 +16,7 @@ import attrs
 import click
 
 from shardraft.cli.common import parse_endpoint
+from shardraft.cli.fork_server import SHARDRAFT
 from shardraft.storage.directory import sync_directory
 from shardraft.types import NO_HOST, Endpoint, HostId
 
@@ -47,6 +48,7 @@ class Layout:
     cluster_token: str
     hosts: tuple[Place, ...]
     learners: tuple[Place, ...]
+    partitioning: str = "hash"
 
     @property
     def places(self) -> tuple[Place, ...]:
@@ -58,6 +60,17 @@ class Layout:
         above.sort(key=lambda place: place.host != learner.parent)
         return tuple(place.endpoint for place in above)
 
+    def command_of(self, place: Place, data_dir: Path) -> tuple[str, ...]:
+        """The command line that runs one process of the cluster in ``data_dir``."""
+        command = [*SHARDRAFT, "learner" if place.tier else "host", "--exit-with-parent", "--id", str(place.host)]
+        command += ["--listen", str(place.endpoint), "--data-dir", str(data_dir / place.name)]
+        if place.tier:
+            return (*command, "--parent", ",".join(map(str, self.parents_of(place))))
+        command += ["--shards", str(self.shards), "--partitioning", self.partitioning, "--cluster", self.cluster_token]
+        for peer in self.hosts:
+            command += ["--peer", f"{peer.host}={peer.endpoint}"]
+        return tuple(command)
+
 
 @attrs.frozen(slots=True)
 class Wish:
@@ -67,6 +80,7 @@ class Wish:
     shards: int | None = None
     learners: tuple[int, ...] | None = None
     port: int | None = None
+    partitioning: str | None = None
 
 
 DEFAULT_HOSTS: Final = 3
@@ -107,13 +121,14 @@ def _make(wish: Wish) -> Layout:
     hosts = tuple(Place(number, 0, NO_HOST, Endpoint(LOOPBACK, next(ports))) for number in range(1, count + 1))
     counts = DEFAULT_LEARNERS if wish.learners is None else wish.learners
     learners = _learners(counts, hosts, {}, ports)
-    return Layout(wish.shards or DEFAULT_SHARDS, secrets.token_hex(8), hosts, learners)
+    return Layout(wish.shards or DEFAULT_SHARDS, secrets.token_hex(8), hosts, learners, wish.partitioning or "hash")
 
 
 def _adapt(kept: Layout, wish: Wish, data_dir: Path) -> Layout:
     for what, asked, made in (
         ("--hosts", wish.hosts, len(kept.hosts)),
         ("--shards", wish.shards, kept.shards),
+        ("--partitioning", wish.partitioning, kept.partitioning),
         ("--port", wish.port, kept.hosts[0].endpoint.port),
     ):
         if asked is not None and asked != made:
@@ -177,6 +192,7 @@ def _save(path: Path, layout: Layout) -> None:
     value = {
         "format": FORMAT_VERSION,
         "shards": layout.shards,
+        "partitioning": layout.partitioning,
         "cluster": layout.cluster_token,
         "hosts": [{"id": place.host, "endpoint": str(place.endpoint)} for place in layout.hosts],
         "learners": [
@@ -198,6 +214,7 @@ def _load(path: Path) -> Layout:
             str(value["cluster"]),
             tuple(_place(each, 0) for each in value["hosts"]),
             tuple(_place(each, int(each["tier"])) for each in value["learners"]),
+            str(value.get("partitioning", "hash")),
         )
     except (ValueError, KeyError, TypeError):
         raise click.UsageError(

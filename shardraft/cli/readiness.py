@@ -29,9 +29,11 @@ def all_work(layout: Layout, replies: Sequence[StatusReply]) -> bool:
     """Whether every shard has a leader and every process has applied what was committed when it was asked."""
     view = view_of(replies)
     following = {learner.host for learner in view.learners if learner.lag_entries == 0}
+    level = min((min(host.level.known, host.level.hold) for host in view.hosts), default=0)
     return (
         {place.host for place in layout.hosts} == {host.host for host in view.hosts}
         and view.all_led
+        and all(host.level.in_use >= level for host in view.hosts)
         and len(view.shards) == layout.shards
         and all(entries == 0 for shard in view.shards for _, entries in shard.behind)
         and {place.host for place in layout.learners} <= following

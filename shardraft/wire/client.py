@@ -5,6 +5,7 @@ Imports neither trio nor lmdb, so that a router runs where only pycapnp is insta
 
 from __future__ import annotations
 
+from shardraft.requests import ClientRequest
 from shardraft.wire.batch import CapnpBatchCodec
 from shardraft.wire.refusals import refusal_of
 from shardraft.wire.replies import decode_reply, encode_reply
@@ -17,5 +18,14 @@ __all__ = [
     "decode_request",
     "encode_reply",
     "encode_request",
+    "encode_requests",
     "refusal_of",
 ]
+
+
+def encode_requests(requests: list[tuple[str, ClientRequest]]) -> list[tuple[str, bytes]]:
+    """What is to be sent to each endpoint, in order."""
+    pieces: dict[str, list[bytes]] = {}
+    for endpoint, request in requests:
+        add_request(pieces.setdefault(endpoint, []), request)
+    return [(endpoint, b"".join(parts)) for endpoint, parts in pieces.items()]

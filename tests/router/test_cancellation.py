@@ -284,7 +284,7 @@ async def test_a_call_leaves_its_place_however_it_ends(call: Callable[[Router], 
                 scope.cancel()
         server.release()
         assert await router.get(b"key") == b"value"
-        assert router._desk.in_flight == 0
+        assert router._dispatcher.in_flight == 0
 
 
 async def test_a_silent_cluster_does_not_leak_calls(server: FakeServer) -> None:

@@ -16,7 +16,7 @@ from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HelloReply, decode_hello, encode_hello_reply
 from shardraft_router import Router
 from shardraft_router.core import RouterLimits
-from shardraft_router.desk import now_us
+from shardraft_router.dispatcher import now_us
 from shardraft_router.driver import Driver
 from tests.router.cluster import CLUSTER_ID, FakeCluster
 from tests.router.server import has_arrived

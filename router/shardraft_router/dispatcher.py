@@ -13,8 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from shardraft.errors import InvalidArgument
-from shardraft.requests import STALE, ClientRequest
-from shardraft.wire.client import add_request
+from shardraft.requests import STALE
 from shardraft_router.core.calls import Call, ReadCall, ReadGroup
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.exchange import Output
@@ -50,7 +49,7 @@ _PROCESS: Final = Process()
 os.register_at_fork(after_in_child=_PROCESS.count_fork)
 
 
-class Desk:
+class Dispatcher:
     """Counts the calls that tasks wait for, and wakes these. ``begin`` and ``wait`` are what every call goes through.
 
     Above ``in_flight_max`` further calls wait for one of the ``places``. ``flush`` asks for what was submitted to be
@@ -191,11 +190,3 @@ class Desk:
         """Let all go on: the router is closed."""
         for turn in self.places.line:
             self._wake(turn)
-
-
-def encode_all(requests: list[tuple[str, ClientRequest]]) -> list[tuple[str, bytes]]:
-    """What is to be sent to each endpoint, in order."""
-    pieces: dict[str, list[bytes]] = {}
-    for endpoint, request in requests:
-        add_request(pieces.setdefault(endpoint, []), request)
-    return [(endpoint, b"".join(parts)) for endpoint, parts in pieces.items()]

@@ -20,28 +20,28 @@ _IDENT: Final = get_ident
 Abandon = Callable[[Any], object]
 
 
-class Berth:
+class WaitSlot:
     """A place for one task at a time. ``trap`` is what the task yields."""
 
-    __slots__ = ("_berths", "abandon", "call", "task", "trap")
+    __slots__ = ("_slots", "abandon", "call", "task", "trap")
 
-    def __init__(self, berths: Berths) -> None:
-        self._berths = berths
+    def __init__(self, slots: WaitSlots) -> None:
+        self._slots = slots
         self.call: Any = None
         self.abandon: Any = None
         self.task: Any = None
-        self.trap: Any = berths.trap_of(self.abort)
+        self.trap: Any = slots.trap_of(self.abort)
 
     def abort(self, _: object) -> Any:
         """Trio cancels the task that waits here, and wakes it itself."""
         call, abandon = self.call, self.abandon
         call.waiter = None
-        self._berths.leave(self)
+        self._slots.leave(self)
         abandon(call)
-        return self._berths.aborted
+        return self._slots.aborted
 
 
-class Berths:
+class WaitSlots:
     """All places of one trio run, and its thread.
 
     ``yielding`` is the generator function that yields a trap, ``trap_of`` makes the trap that goes with an abort
@@ -65,7 +65,7 @@ class Berths:
         self._yielding = yielding
         self._woken = woken
         self._opened_in = get_ident()
-        self._free: list[Berth] = []
+        self._free: list[WaitSlot] = []
 
     def check_caller(self) -> None:
         if _IDENT() != self._opened_in:
@@ -73,23 +73,23 @@ class Berths:
 
     def wait(self, call: Awaited, abandon: Abandon) -> Awaitable[None]:
         free = self._free
-        berth = free.pop() if free else Berth(self)
-        berth.task = self._current_task()
-        berth.call = call
-        berth.abandon = abandon
-        call.waiter = berth
-        return self._yielding(berth.trap)
+        slot = free.pop() if free else WaitSlot(self)
+        slot.task = self._current_task()
+        slot.call = call
+        slot.abandon = abandon
+        call.waiter = slot
+        return self._yielding(slot.trap)
 
     def wake(self, call: Awaited) -> None:
-        berth = call.waiter
-        if berth is not None:
+        slot = call.waiter
+        if slot is not None:
             call.waiter = None
-            task = berth.task
+            task = slot.task
             # From here on trio cannot cancel this wait any more, so another may have the place before the task runs.
             self._reschedule(task, self._woken)
-            self.leave(berth)
+            self.leave(slot)
 
-    def leave(self, berth: Berth) -> None:
+    def leave(self, slot: WaitSlot) -> None:
         """The place is free."""
-        berth.task = berth.call = berth.abandon = None
-        self._free.append(berth)
+        slot.task = slot.call = slot.abandon = None
+        self._free.append(slot)

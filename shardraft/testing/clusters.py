@@ -1,0 +1,280 @@
+"""Real hosts in a temporary folder, and what a test may do to them."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import tempfile
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Final, Literal
+
+import anyio
+import attrs
+import click
+from anyio.to_thread import run_sync
+
+from shardraft.cli.common import SHARDS_MAX, check_host_count, tiers
+from shardraft.cli.fork_server import FORK_SERVER, Fork
+from shardraft.cli.layout import Layout, Place, Wish, settle
+from shardraft.cli.readiness import ASK_SECONDS_MAX, all_work
+from shardraft.cli.view import view_of
+from shardraft.errors import InvalidArgument, Unavailable
+from shardraft.requests import StatusReply
+from shardraft.server.config_file import read_config
+from shardraft.types import NO_HOST, HostId, ShardId
+from shardraft_router import open_router
+
+WAIT_SECONDS_MAX: Final = 60.0
+"""A cluster that does not get ready, or elects no leader, within this raises ``Unavailable`` with its logs."""
+_STARTS_MAX: Final = 3
+"""Another program may take a port between its choice and its use; then other ports are tried."""
+_LOGGED_LINES: Final = 10
+
+Tables = Mapping[str, Mapping[str, int]]
+
+
+def cluster(
+    *,
+    hosts: int = 3,
+    shards: int = 2,
+    learners: int | Sequence[int] = 0,
+    partitioning: Literal["hash", "range"] = "hash",
+    config: Tables | None = None,
+) -> _Starting:
+    """An empty cluster that works, for ``async with`` (trio, asyncio) or ``with``; nothing of it is left afterwards.
+
+    ``learners``: how many, or how many in each tier. ``config``: the tables of a configuration file, as
+    ``{"limits": {"value_bytes_max": 2 << 20}}``. Raises ``InvalidArgument`` for a cluster that cannot be.
+    """
+    try:
+        check_host_count(hosts)
+        counts = tiers(str(learners) if isinstance(learners, int) else ",".join(map(str, learners)) or "0")
+    except click.BadParameter as error:
+        raise InvalidArgument(error.message) from None
+    if not 1 <= shards <= SHARDS_MAX:
+        raise InvalidArgument(f"a cluster has 1 to {SHARDS_MAX} shards, not {shards}")
+    if partitioning not in ("hash", "range"):
+        raise InvalidArgument(f'partitioning is "hash" or "range", not {partitioning!r}')
+    return _Starting(Wish(hosts, shards, counts, None, partitioning), config or {})
+
+
+class _Processes:
+    """What both kinds of cluster tell without waiting. Hosts are 1, 2, 3; learner 201 is the first of tier 2."""
+
+    def __init__(self, data_dir: Path, layout: Layout, forks: dict[HostId, Fork]) -> None:
+        self.data_dir = data_dir
+        """Holds the data and the log of each process: ``host-1``, ``host-1.log``."""
+        self._layout = layout
+        self._forks = forks
+
+    @property
+    def endpoints(self) -> list[str]:
+        """Where the voter hosts listen: what ``open_router`` takes."""
+        return [str(place.endpoint) for place in self._layout.hosts]
+
+    @property
+    def endpoint(self) -> str:
+        """The same as one text, for ``SHARDRAFT_ENDPOINT`` and ``--endpoint``."""
+        return ",".join(self.endpoints)
+
+    @property
+    def pids(self) -> dict[HostId, int]:
+        """The hosts and learners that run, and the process of each."""
+        return {host: fork.pid for host, fork in self._forks.items() if fork.returncode is None}
+
+    def endpoint_of(self, host: HostId) -> str:
+        return str(self._place(host).endpoint)
+
+    def log_of(self, host: HostId) -> str:
+        """All that a host or learner has logged so far."""
+        return self._log_path(host).read_text(errors="replace")
+
+    def _log_path(self, host: HostId) -> Path:
+        return self.data_dir / f"{self._place(host).name}.log"
+
+    def _place(self, host: HostId) -> Place:
+        places = {place.host: place for place in self._layout.places}
+        if host not in places:
+            raise InvalidArgument(f"this cluster has no host {host!r}, only {', '.join(map(str, places))}")
+        return places[host]
+
+
+class BlockingCluster(_Processes):
+    """A running cluster, as ``with cluster()`` gives it."""
+
+    def leader(self, key: bytes | None = None) -> HostId:
+        """The host that leads the shard of ``key``, or without one the most shards. Waits for an election."""
+        shard = None if key is None else self._shard_of(key)
+        looks = self._looks("no leader was elected")
+        while True:
+            leaders = [each.leader for each in view_of(next(looks)).shards if shard in (None, each.shard)]
+            if leaders and NO_HOST not in leaders:
+                return max(leaders, key=leaders.count)
+            if 2 * sum(place.host in self.pids for place in self._layout.hosts) <= len(self._layout.hosts):
+                raise Unavailable("there is no leader, and no majority to elect one: restart a host")
+
+    def kill_leader(self, key: bytes | None = None) -> HostId:
+        """Kill ``leader(key)``, and say who that was. The others elect a new one meanwhile."""
+        host = self.leader(key)
+        self.kill(host)
+        return host
+
+    def kill(self, host: HostId) -> None:
+        """End a host or learner as ``kill -9`` does. It stays down until ``restart``."""
+        fork = self._forks.pop(self._place(host).host, None)
+        if fork is not None:
+            fork.close()
+
+    def restart(self, host: HostId) -> None:
+        """Start a host or learner again from its data, and wait until it answers. One that runs is killed first."""
+        self.kill(host)
+        self._launch(host)
+        looks = self._looks(f"host {host} does not answer")
+        while all(reply.host != host for reply in next(looks)):
+            pass
+
+    def _start(self) -> None:
+        layout = self._layout
+        # Tier by tier: a learner that finds no parent would wait before it tries again.
+        for tier in sorted({place.tier for place in layout.places}):
+            for place in layout.places:
+                if place.tier == tier:
+                    self._launch(place.host)
+            begun = attrs.evolve(layout, learners=tuple(each for each in layout.learners if each.tier <= tier))
+            looks = self._looks("the cluster did not get ready")
+            while not all_work(begun, next(looks)):
+                pass
+
+    def _launch(self, host: HostId) -> None:
+        command = self._layout.command_of(self._place(host), self.data_dir)
+        with self._log_path(host).open("ab") as log:
+            config = str(self.data_dir / "config.toml")
+            self._forks[host] = FORK_SERVER.start([*command, "--config", config], log.fileno())
+
+    def _looks(self, failure: str) -> Iterator[list[StatusReply]]:
+        """What all processes say of themselves, again and again, until it has taken too long or one has failed."""
+        began = time.monotonic()
+        while (waited := time.monotonic() - began) < WAIT_SECONDS_MAX:
+            for host, fork in self._forks.items():
+                if (fork.returncode or 0) > 0:
+                    raise self._failed(f"{self._place(host).name} ended with exit code {fork.returncode}", [host])
+            yield self._status()
+            time.sleep(0.02 + waited / 20)
+        raise self._failed(f"{failure} within {WAIT_SECONDS_MAX:g} s", list(self._forks))
+
+    def _failed(self, what: str, hosts: Sequence[HostId]) -> Unavailable:
+        lines = [line for host in hosts for line in self.log_of(host).splitlines()[-_LOGGED_LINES:]]
+        return Unavailable("\n".join([what, *lines]))
+
+    def _status(self) -> list[StatusReply]:
+        async def ask() -> list[StatusReply]:
+            async with open_router(self.endpoints, timeout_seconds=ASK_SECONDS_MAX) as router:
+                return [answer for answer in await router.status() if isinstance(answer, StatusReply)]
+
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(partial(anyio.run, ask, backend="trio")).result()
+
+    def _shard_of(self, key: bytes) -> ShardId:
+        async def ask() -> ShardId:
+            async with open_router(self.endpoints) as router:
+                return await router.admin.shard_of(key)
+
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(partial(anyio.run, ask, backend="trio")).result()
+
+
+class AsyncCluster(_Processes):
+    """A running cluster, as ``async with cluster()`` gives it; see ``BlockingCluster``."""
+
+    def __init__(self, blocking: BlockingCluster) -> None:
+        super().__init__(blocking.data_dir, blocking._layout, blocking._forks)
+        self._blocking = blocking
+
+    async def leader(self, key: bytes | None = None) -> HostId:
+        return await run_sync(self._blocking.leader, key)
+
+    async def kill_leader(self, key: bytes | None = None) -> HostId:
+        return await run_sync(self._blocking.kill_leader, key)
+
+    async def kill(self, host: HostId) -> None:
+        await run_sync(self._blocking.kill, host)
+
+    async def restart(self, host: HostId) -> None:
+        await run_sync(self._blocking.restart, host)
+
+
+class _Starting:
+    """The context of both kinds."""
+
+    def __init__(self, wish: Wish, config: Tables) -> None:
+        self._wish = wish
+        self._config = config
+        self._forks: dict[HostId, Fork] = {}
+        self._data_dir: Path | None = None
+        self._pid = os.getpid()
+        self._lock = threading.RLock()
+        """asyncio cancels a task while its thread still starts hosts: the end waits for that."""
+
+    def __enter__(self) -> BlockingCluster:
+        with self._lock:
+            if self._data_dir is not None:
+                raise RuntimeError("this cluster runs already; call cluster() again for another")
+            for _ in range(_STARTS_MAX - 1):
+                try:
+                    return self._start()
+                except (Unavailable, click.UsageError) as error:
+                    if isinstance(error, Unavailable) and "cannot listen" not in str(error):
+                        raise
+            return self._start()
+
+    def _start(self) -> BlockingCluster:
+        data_dir = self._data_dir = Path(tempfile.mkdtemp(prefix="shardraft-"))
+        try:
+            (data_dir / "config.toml").write_text(_toml_of(self._config))
+            read_config(data_dir / "config.toml")
+            started = BlockingCluster(data_dir, settle(data_dir, self._wish), self._forks)
+            started._start()
+        except BaseException:
+            self.__exit__()
+            raise
+        return started
+
+    def __exit__(self, *_: object) -> None:
+        if os.getpid() != self._pid:
+            return  # A fork of the test leaves the body; the cluster is its parent's.
+        with self._lock:
+            for fork in self._forks.values():
+                fork.send_signal(signal.SIGKILL)
+            while self._forks:
+                self._forks.popitem()[1].close()
+            if self._data_dir is not None:
+                shutil.rmtree(self._data_dir, ignore_errors=True)
+                self._data_dir = None
+
+    async def __aenter__(self) -> AsyncCluster:
+        try:
+            return AsyncCluster(await run_sync(self.__enter__))
+        except anyio.get_cancelled_exc_class():
+            await self.__aexit__()
+            raise
+
+    async def __aexit__(self, *_: object) -> None:
+        with anyio.CancelScope(shield=True):
+            await run_sync(self.__exit__)
+
+
+def _toml_of(tables: Tables) -> str:
+    lines = []
+    for table, values in tables.items():
+        if isinstance(values, Mapping):
+            lines += [f"{table}.{name} = {json.dumps(value)}\n" for name, value in values.items()]
+        else:
+            lines.append(f"{table} = {json.dumps(values)}\n")  # Reading it says which table it belongs in.
+    return "".join(lines)
