@@ -44,9 +44,7 @@ without waiting in it.
 """
 
 WRITTEN_IN_C: Final = (
-    "shardraft/octets/leaves.c",
-    "shardraft/octets/messages.c",
-    "shardraft/octets/records.c",
+    "shardraft/octets/native.c",
     "shardraft/storage/log/block_writer.c",
     "shardraft/transport/socket_calls.c",
 )

@@ -3,9 +3,24 @@
 from __future__ import annotations
 
 try:
-    from shardraft.octets.leaves import find_row, merge_leaves, pack_leaves, sort_places
-    from shardraft.octets.messages import pack_columns, pack_items, take_columns, unpack_items
-    from shardraft.octets.records import are_within, crc32, is_all, measure, mix, open_record, put_records, tag_crc16
+    from shardraft.octets.native import (
+        are_within,
+        crc32,
+        find_row,
+        is_all,
+        measure,
+        merge_leaves,
+        mix,
+        open_record,
+        pack_columns,
+        pack_items,
+        pack_leaves,
+        put_records,
+        sort_places,
+        tag_crc16,
+        take_columns,
+        unpack_items,
+    )
 except ModuleNotFoundError:  # A source tree has none; those that are there and cannot be loaded are an error.
     from shardraft.octets.plain import (
         are_within,

@@ -18,20 +18,10 @@ from hypothesis import strategies as st
 from shardraft.octets import functions, plain
 from shardraft.octets.layouts import IN_BYTES, ITEMS_MAX, OF_OTHERS, OF_POINTERS
 
-IN_C = ("shardraft.octets.leaves", "shardraft.octets.messages", "shardraft.octets.records")
-
-
-class InC:
-    """The functions in C under one name, as ``plain`` has those in Python."""
-
-    def __init__(self) -> None:
-        for name in IN_C:
-            module = import_module(name)
-            vars(self).update({name: value for name, value in vars(module).items() if name in functions.__all__})
-
+IN_C = "shardraft.octets.native"
 
 try:
-    BOTH: list[Any] = [plain, InC()]
+    BOTH: list[Any] = [plain, import_module(IN_C)]
 except ModuleNotFoundError:
     BOTH = [plain]
 KINDS = bytes((IN_BYTES, OF_POINTERS, OF_OTHERS, OF_POINTERS, IN_BYTES))
@@ -74,17 +64,13 @@ def chosen() -> Any:
     return module
 
 
-@pytest.mark.parametrize("damaged", IN_C)
-def test_functions_in_c_that_cannot_be_loaded_are_not_taken_for_none(
-    monkeypatch: pytest.MonkeyPatch, damaged: str
-) -> None:
-    for name in IN_C:
-        monkeypatch.setitem(sys.modules, name, SimpleNamespace(**dict.fromkeys(functions.__all__, "in C")))
+def test_functions_in_c_that_cannot_be_loaded_are_not_taken_for_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, IN_C, SimpleNamespace(**dict.fromkeys(functions.__all__, "in C")))
     assert chosen().crc32 == "in C"
-    monkeypatch.setitem(sys.modules, damaged, SimpleNamespace())
+    monkeypatch.setitem(sys.modules, IN_C, SimpleNamespace())
     with pytest.raises(ImportError, match="cannot import name"):
         chosen()
-    monkeypatch.setitem(sys.modules, damaged, None)
+    monkeypatch.setitem(sys.modules, IN_C, None)
     assert chosen().crc32 is plain.crc32
 
 
