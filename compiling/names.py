@@ -2,13 +2,14 @@
 
 A compiled function asks the dictionary of its module for a function that was imported from a module in C, and the type
 of a ``Struct`` for its methods, each time that it calls them. What a module names as ``Final`` it finds at once. So
-they get such names, and functions use these.
+they get such names, and functions use these. A member of an ``IntEnum`` is an object, and comparing with it is a call:
+where only its number matters, the number is written in its place.
 """
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 import attrs
@@ -58,16 +59,45 @@ def bind(text: str) -> str:
     uses = [use for node in tree.body for use in _uses_in(node, named, False)]
     if not uses:
         return text
-    lines = [line.encode() for line in text.split("\n")]
-    for use in sorted(uses, key=lambda use: (use.line, use.begin), reverse=True):
-        line = lines[use.line - 1]
-        lines[use.line - 1] = line[: use.begin] + use.bound.encode() + line[use.end :]
+    lines = _replaced(text, {use: use.bound for use in uses})
     known = functions | structs
     bindings = {use.bound: (known[use.name], use.text) for use in uses}
     for bound, (last_line, said) in sorted(bindings.items(), key=lambda binding: binding[1], reverse=True):
         lines.insert(last_line, f"{bound}: Final = {said}".encode())
     lines.insert(lines.index(_HEAD.encode()) + 1, _IMPORT.encode())
     return b"\n".join(lines).decode()
+
+
+def members_of(texts: Iterable[str]) -> dict[str, int]:
+    """The number of each member of an ``IntEnum`` in these modules, as ``Class.MEMBER``; none that is ambiguous."""
+    found: dict[str, set[int | None]] = {}
+    for node in [node for text in texts for node in ast.parse(text).body if isinstance(node, ast.ClassDef)]:
+        has_numbers = any(ast.unparse(base).endswith("IntEnum") for base in node.bases)
+        for member in node.body:
+            if isinstance(member, ast.Assign):
+                value = ast.unparse(member.value)
+                number = int(value) if has_numbers and value.isdigit() else None
+                found.setdefault(f"{node.name}.{ast.unparse(member.targets[0])}", set()).add(number)
+    return {name: number for name, (number, *others) in found.items() if number is not None and not others}
+
+
+def bind_members(text: str, members: Mapping[str, int]) -> str:
+    """The text of a module with numbers in place of the ``members`` that are compared by value."""
+    numbers = {}
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.Compare) and not any(isinstance(each, ast.Is | ast.IsNot) for each in node.ops):
+            for side in (node.left, *node.comparators):
+                if (name := ast.unparse(side)) in members:
+                    numbers[_use(side, name)] = str(members[name])
+    return b"\n".join(_replaced(text, numbers)).decode()
+
+
+def _replaced(text: str, replacements: Mapping[_Use, str]) -> list[bytes]:
+    lines = [line.encode() for line in text.split("\n")]
+    for use in sorted(replacements, key=lambda use: (use.line, use.begin), reverse=True):
+        line = lines[use.line - 1]
+        lines[use.line - 1] = line[: use.begin] + replacements[use].encode() + line[use.end :]
+    return lines
 
 
 def _functions_of(node: ast.stmt) -> Iterator[str]:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from compiling.compiler import compile_in_place
-from compiling.names import bind
+from compiling.names import bind, bind_members, members_of
 from compiling.rooms import PACKAGES, SCHEMA, WRITTEN_IN_C, compiled_modules
 from compiling.values import Plain
 
@@ -70,9 +70,10 @@ def _make_tree(root: Path, into: Path, scratch: Path) -> None:
         shutil.copy(Path(__file__).with_name("described.py"), directory / DESCRIBED)
     modules = compiled_modules(work)
     plain = Plain()
+    members = members_of(path.read_text() for path in work.rglob("*.py"))
     for module in modules:
         path = work / module
-        path.write_text(plain.plain(bind(path.read_text())))
+        path.write_text(plain.plain(bind(bind_members(path.read_text(), members))))
     compile_in_place(work, modules, WRITTEN_IN_C, scratch)
     for path in sorted(work.rglob(f"*{SUFFIX}")):
         shutil.copy(path, into / path.relative_to(work))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import types
 from typing import Any
 
-from compiling.names import bind
+from compiling.names import bind, bind_members, members_of
 
 SAMPLE = '''
 """Words about a module."""
@@ -74,3 +74,16 @@ def test_a_name_that_a_function_gives_another_meaning_is_left_to_it() -> None:
 def test_a_module_without_such_names_stays_as_it_is() -> None:
     text = '"""Words."""\n\nfrom __future__ import annotations\n\ndef one() -> int:\n    return 1\n'
     assert bind(text) is text
+
+
+KINDS = "class Kind(IntEnum):\n    PUT = 1\n    DELETE = 2\nclass Role(Enum):\n    LEADER = 1\n"
+
+
+def test_a_member_becomes_its_number_only_where_it_is_compared_by_value() -> None:
+    kept = "kind is Kind.PUT, role == Role.LEADER, tell(Kind.PUT), name == Kind.PUT.name\n"
+    bound = bind_members(kept + "é == Kind.PUT or Kind.DELETE in kinds", members_of([KINDS]))
+    assert bound == kept + "é == 1 or 2 in kinds"
+
+
+def test_a_name_that_two_classes_give_different_meanings_stays() -> None:
+    assert members_of([KINDS, "class Kind(Enum):\n    PUT = 1\n"]) == {"Kind.DELETE": 2}
