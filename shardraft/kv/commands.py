@@ -21,12 +21,36 @@ from shardraft.types import INTEGER_MAX, Revision, SessionId
 
 PUT: Final = 1
 DELETE: Final = 2
+PUT_EXPIRING: Final = 3
+"""A put whose value begins with a time to live (``with_ttl``); with 0 the key keeps the expiry that it has, if any."""
+KEEP: Final = 4
+"""Changes neither value nor revision. With a time to live as its value it renews a key, which must exist; with an empty
+value it only checks its condition."""
+KINDS: Final = bytes((PUT, DELETE, PUT_EXPIRING, KEEP))
 """The kinds of operations, one byte each in ``Batch.kinds``. Numbers are never reused."""
+
+TTL_BYTES: Final = 8
+TTL_MS_MAX: Final = 100 * 365 * 86_400_000
 
 ANY_REVISION: Final = INTEGER_MAX
 """In ``Batch.conditions``: no condition."""
 ABSENT: Final = 0
 """In ``Batch.conditions``: the key must be absent. Any other number is the revision it must have."""
+
+
+def with_ttl(ttl_ms: int, value: bytes = b"") -> bytes:
+    """The value of a ``PUT_EXPIRING`` or ``KEEP`` as it stands in a batch."""
+    return ttl_ms.to_bytes(TTL_BYTES, "little") + value
+
+
+def ttl_in(value: bytes) -> int:
+    """The milliseconds that such a value begins with."""
+    return int.from_bytes(value[:TTL_BYTES], "little")
+
+
+def written_value(kind: int, value: bytes) -> bytes:
+    """What a put of either kind stores."""
+    return value[TTL_BYTES:] if kind == PUT_EXPIRING else value
 
 
 class Outcome(IntEnum):
@@ -42,6 +66,8 @@ class Outcome(IntEnum):
     """The shard does not hold the key; certainly not applied."""
     ABORTED = 6
     """Another operation of the same atomic batch failed; not applied."""
+    KEPT = 7
+    """The condition of a ``KEEP`` held; the key's revision is as it was."""
 
 
 @attrs.frozen(slots=True)
@@ -55,6 +81,8 @@ class Batch:
     ``values`` are as long (empty for deletes); ``conditions`` is empty when no operation has one,
     else one number per operation. ``positions`` is empty unless the batch was regrouped after a
     map change: then it names, ascending, each operation's position in the batch first sent.
+
+    A batch without operations *closes* its session: the shard forgets it.
     """
 
     session: SessionId
@@ -123,8 +151,10 @@ class Expiring(Stored):
 Expiry: TypeAlias = tuple[int, bytes]
 """When a key was once to end, in milliseconds of the log's time, and the key.
 
-It counts only while the key's record names that time: whoever writes a key anew leaves the rows of before.
+It counts only while the key's record names that time: a plain put reads nothing, so it leaves the row behind.
 """
+FIRST_EXPIRY: Final[Expiry] = (0, b"")
+"""Earlier than every row."""
 
 
 class BatchCodec(Protocol):

@@ -9,15 +9,20 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import Final
 
-from shardraft.config import CLIENT_OPERATIONS_MAX, Limits
+from shardraft.config import CLIENT_OPERATIONS_MAX, EXPIRING_KEY_BYTES_MAX, Limits
 from shardraft.errors import InvalidArgument, TooLarge, WrongShard
-from shardraft.kv.commands import DELETE, PUT, Batch
+from shardraft.kv.commands import DELETE, KEEP, KINDS, PUT, PUT_EXPIRING, TTL_BYTES, TTL_MS_MAX, Batch, ttl_in
 from shardraft.octets.functions import is_all, measure
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.types import INTEGER_MAX, ShardId
 
 SESSION_BYTES: Final = 16
-_KINDS: Final = bytes((PUT, DELETE))
+
+
+def level_of(batch: Batch) -> int:
+    """The feature level that must be in use before ``batch`` may be appended."""
+    kinds = batch.kinds
+    return 1 if not kinds or PUT_EXPIRING in kinds or KEEP in kinds else 0
 
 
 def check_batch(
@@ -32,6 +37,8 @@ def check_batch(
     try:
         _check_shape(batch, limits)
         _check_identity(batch, limits)
+        if not batch.kinds:
+            return
         _check_operations(batch, limits, slot_bytes)
     except (InvalidArgument, TooLarge) as refusal:
         refusal.shard = shard
@@ -42,8 +49,8 @@ def check_batch(
 
 def _check_shape(batch: Batch, limits: Limits) -> None:
     count = len(batch.kinds)
-    if count == 0:
-        raise InvalidArgument("a batch without operations")
+    if count == 0 and batch.opens_session:
+        raise InvalidArgument("a batch without operations cannot open a session")
     if count > limits.batch_operations_max:
         raise TooLarge(f"a batch of {count} operations is above the limit of {limits.batch_operations_max}")
     if len(batch.keys) != count or len(batch.values) != count:
@@ -72,13 +79,12 @@ def _check_identity(batch: Batch, limits: Limits) -> None:
 
 
 def _check_operations(batch: Batch, limits: Limits, slot_bytes: int) -> None:
-    if not is_all(batch.kinds, PUT):
-        if batch.kinds.translate(None, _KINDS):
-            raise InvalidArgument("a batch has an operation of unknown kind")
-        if any(value and kind == DELETE for kind, value in zip(batch.kinds, batch.values, strict=True)):
-            raise InvalidArgument("a delete has a value")
     key_bytes_min, key_bytes_max, keys_bytes = measure(batch.keys)
-    _, value_bytes_max, values_bytes = measure(batch.values)
+    if is_all(batch.kinds, PUT):
+        _, value_bytes_max, values_bytes = measure(batch.values)
+    else:
+        sizes = [_value_bytes(kind, batch.keys[place], batch.values[place]) for place, kind in enumerate(batch.kinds)]
+        value_bytes_max, values_bytes = max(sizes), sum(sizes)
     if key_bytes_min <= slot_bytes:
         raise InvalidArgument("a key is empty")
     if key_bytes_max > limits.key_bytes_max + SLOT_BYTES:
@@ -90,3 +96,21 @@ def _check_operations(batch: Batch, limits: Limits, slot_bytes: int) -> None:
         raise TooLarge(f"a batch of {batch_bytes} bytes is above the limit of {limits.batch_bytes_max}")
     if batch.conditions and not (min(batch.conditions) >= 0 and max(batch.conditions) <= INTEGER_MAX):
         raise InvalidArgument("a condition is not a revision")
+
+
+def _value_bytes(kind: int, key: bytes, value: bytes) -> int:
+    """The size of the user's value in one operation; ``InvalidArgument`` unless ``value`` fits the kind."""
+    if kind not in KINDS:
+        raise InvalidArgument("a batch has an operation of unknown kind")
+    if kind == PUT or (not value and kind != PUT_EXPIRING):
+        return len(value)
+    if kind == DELETE:
+        raise InvalidArgument("a delete has a value")
+    if len(value) < TTL_BYTES or (kind == KEEP and len(value) > TTL_BYTES):
+        raise InvalidArgument(f"a time to live has {TTL_BYTES} bytes")
+    ttl_ms = ttl_in(value)
+    if ttl_ms > TTL_MS_MAX or (kind == KEEP and not ttl_ms):
+        raise InvalidArgument(f"a time to live is 1 to {TTL_MS_MAX} ms, not {ttl_ms}")
+    if ttl_ms and len(key) > EXPIRING_KEY_BYTES_MAX:
+        raise InvalidArgument(f"a key that expires is longer than {EXPIRING_KEY_BYTES_MAX - SLOT_BYTES} bytes")
+    return len(value) - TTL_BYTES

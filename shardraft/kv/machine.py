@@ -15,9 +15,10 @@ import attrs
 from shardraft.config import Limits
 from shardraft.errors import Overloaded
 from shardraft.kv.buffer import MISSING, WriteBuffer
-from shardraft.kv.commands import ApplyResult, Batch, BatchResult, Expiry, Outcome, Refusal, Stored
+from shardraft.kv.commands import ApplyResult, Batch, BatchResult, Expiring, Expiry, Outcome, Refusal, Stored
 from shardraft.kv.door import check_batch
 from shardraft.kv.evaluate import all_written, evaluate, only_puts, select
+from shardraft.kv.expiries import EXPIRY_BUDGET, Ended, Expiries, ExpiryReader
 from shardraft.kv.records import Record, stored_in
 from shardraft.kv.scan import Page, Scan, read_page
 from shardraft.kv.sessions import OperationResult, Session, SessionRecord, SessionTable, join_results, split_result
@@ -34,7 +35,7 @@ HASH_CHECKS_MAX: Final = 8
 _NOT_APPLIED: Final = OperationResult(Outcome.ABORTED, 0)
 
 
-class StateReader(Protocol):
+class StateReader(ExpiryReader, Protocol):
     """Where flushed state is read from. Synchronous."""
 
     def get(self, shard: ShardId, key: bytes) -> Stored | None: ...
@@ -126,12 +127,13 @@ class Machine:
         self.hash_checks.clear()
         self.checked_index = 0
         self._buffer = WriteBuffer()
+        self.expiries = Expiries(state.shard, self._reader)
         self._sessions = SessionTable(state.sessions, self._limits)
 
     @property
     def buffer_bytes(self) -> int:
         """Applied state not known to be in the store: what waits for a flush and what is being flushed."""
-        return self._buffer.size_bytes
+        return self._buffer.size_bytes + self.expiries.size_bytes
 
     @property
     def is_flushing(self) -> bool:
@@ -195,6 +197,9 @@ class Machine:
     def apply_batch(self, index: Index, term: Term, time_us: int, checksum: int, batch: Batch) -> ApplyResult:
         """Apply a committed batch, or answer it from the session table when its operations have been applied."""
         self._advance(index, term, time_us, checksum)
+        if not batch.kinds:
+            self._sessions.close(batch.session)
+            return BatchResult(self.revision + 1, b"")
         session = self._sessions.admit(batch, time_us)
         if isinstance(session, Refusal):
             return session
@@ -222,6 +227,30 @@ class Machine:
         self._advance(index, term, time_us, checksum)
         return self._sessions.expire(before_us)
 
+    def apply_key_expiry(self, index: Index, term: Term, time_us: int, checksum: int, budget: bytes) -> Ended:
+        """Delete the keys that are due at the entry's time, the earliest first, as far as its ``budget`` goes."""
+        self._advance(index, term, time_us, checksum)
+        rows_left, bytes_left = EXPIRY_BUDGET.unpack(budget)
+        deleted: dict[bytes, Record | None] = {}
+        while rows_left > 0 and bytes_left > 0:
+            row = self.expiries.take_due(time_us // 1000, self.key_range)
+            if row is None:
+                break
+            expires_ms, key = row
+            found = self.get(key)
+            rows_left -= 1
+            bytes_left -= 0 if found is None else len(found.value)
+            if isinstance(found, Expiring) and found.expires_ms == expires_ms:
+                deleted[key] = None
+        self._buffer.install(deleted)
+        ended = Ended(self.revision + 1, tuple(deleted))
+        self.revision += len(deleted)
+        # The entry names no keys, so its checksum would not show that this replica lacks a row.
+        self.applied_hash = mix(self.applied_hash, self.revision)
+        if index == self.checked_index:
+            self._note_hash(index)
+        return ended
+
     def _advance(self, index: Index, term: Term, time_us: int, checksum: int) -> None:
         assert index == self.last_applied + 1, f"entry {index} cannot follow {self.last_applied}"
         assert term >= self.last_applied_term, f"the term went back at entry {index}"
@@ -247,9 +276,10 @@ class Machine:
             self._buffer.put(batch.keys, batch.values, first_revision)
             result = BatchResult(first_revision, all_written(len(batch.keys)))
         else:
-            result, changes = evaluate(batch, first_revision, self.key_range, self.get)
+            result, changes, expiries = evaluate(batch, first_revision, self.key_range, self.get, self.time_us)
             if changes:
                 self._buffer.install(changes)
+                self.expiries.change(expiries)
         session.keep(batch.sequence, batch.positions, result)
         return result
 
@@ -318,11 +348,12 @@ class Machine:
 
     def begin_flush(self) -> MachineImage:
         """Move the buffer aside and return it with the state of this very moment; one flush at a time."""
-        image = MachineImage(self.state(), self._buffer.begin_flush())
+        image = MachineImage(self.state(), self._buffer.begin_flush(), self.expiries.begin_flush())
         self._flushing_index = self.last_applied
         return image
 
     def end_flush(self) -> None:
         """The image that ``begin_flush`` gave is durable: reads of its keys go to the store from here on."""
         self._buffer.end_flush()
+        self.expiries.end_flush()
         self.flushed_index = self._flushing_index

@@ -205,6 +205,11 @@ class SessionTable:
         else:
             self._others_bytes -= session.size_bytes
 
+    def close(self, session_id: SessionId) -> None:
+        """End a session whose client says that no batch of it can arrive any more."""
+        if session_id in self._sessions:
+            self._end(session_id)
+
     def expire(self, before_us: int) -> int:
         """End the sessions last used before ``before_us``; how many that were."""
         idle = [

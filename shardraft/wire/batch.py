@@ -6,7 +6,7 @@ import struct
 from typing import Any, Final
 
 from shardraft.errors import InvalidArgument
-from shardraft.kv.commands import DELETE, PUT, Batch
+from shardraft.kv.commands import DELETE, KINDS, PUT, Batch
 from shardraft.octets.functions import is_all, take_columns
 from shardraft.wire.schema import (
     MALFORMED,
@@ -19,13 +19,13 @@ from shardraft.wire.schema import (
 )
 from shardraft.wire.words import LibraryReader, QuickWriter, layout_of
 
-_KNOWN_KINDS: Final = bytes((PUT, DELETE))
 SESSION_BYTES: Final = 16
 _HEAD: Final = struct.Struct("<16sQQQB")
 _OPENS_SESSION: Final = 1
 _ATOMIC: Final = 2
 _CONDITIONS: Final = 4
 _POSITIONS: Final = 8
+_CLOSES_SESSION: Final = 16
 _FLAGS: Final = _OPENS_SESSION | _ATOMIC | _CONDITIONS | _POSITIONS
 _LAYOUT: Final = layout_of(load("client").Batch)
 assert [*_LAYOUT.places.items()] == [("conditions", 3), ("head", 0), ("keys", 1), ("positions", 4), ("values", 2)]
@@ -39,6 +39,8 @@ class CapnpBatchCodec:
         assert len(batch.session) == SESSION_BYTES, f"a session has {SESSION_BYTES} bytes, not {len(batch.session)}"
         message = QuickWriter(_LAYOUT)
         flags = (_OPENS_SESSION if batch.opens_session else 0) | (_ATOMIC if batch.atomic else 0)
+        if not batch.kinds and not flags:
+            flags = _CLOSES_SESSION
         if batch.conditions:
             flags |= _CONDITIONS
             message.put_data("conditions", pack_numbers(batch.conditions))
@@ -52,7 +54,7 @@ class CapnpBatchCodec:
         return message.framed()
 
     def decode_batch(self, payload: bytes, start: int = 0) -> Batch:
-        """The batch that begins at the byte ``start``; its columns have an item for each operation, at least one.
+        """The batch that begins at the byte ``start``; its columns have an item for each operation.
 
         Raises ``InvalidArgument`` when it is malformed. Lengths of keys and values are not looked at.
         """
@@ -80,7 +82,10 @@ def _read(columns: tuple[Any, ...]) -> Batch:
     head, keys, values, conditions, positions = columns
     flags: int
     session, sequence, answered_below, epoch, flags = _HEAD.unpack_from(head)
-    if flags > _FLAGS:
+    if len(head) == _HEAD.size:
+        if flags != _CLOSES_SESSION:
+            raise InvalidArgument("the batch holds no operation")
+    elif flags > _FLAGS:
         raise InvalidArgument("the batch has a flag that this program does not know")
     return Batch(
         session,
@@ -99,14 +104,12 @@ def _read(columns: tuple[Any, ...]) -> Batch:
 
 def _fault(batch: Batch) -> str | None:
     operations = len(batch.kinds)
-    if not operations:
-        return "the batch holds no operation"
     if len(batch.keys) != operations or len(batch.values) != operations:
         return "the columns of the batch are not of one length"
     if batch.conditions and len(batch.conditions) != operations:
         return "the conditions of the batch are not one per operation"
     if not is_all(batch.kinds, PUT):
-        if batch.kinds.translate(None, _KNOWN_KINDS):
+        if batch.kinds.translate(None, KINDS):
             return "the batch holds an operation of a kind that this program does not know"
         if _deletes_carry_values(batch):
             return "a delete carries a value"

@@ -8,12 +8,25 @@ from typing import Any, Protocol
 import attrs
 
 from shardraft.config import Limits
-from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, ApplyResult, Batch, BatchResult, Outcome, Stored
-from shardraft.kv.lookup import look_up
+from shardraft.kv.commands import (
+    ABSENT,
+    ANY_REVISION,
+    DELETE,
+    FIRST_EXPIRY,
+    PUT,
+    ApplyResult,
+    Batch,
+    BatchResult,
+    Expiry,
+    Outcome,
+    Stored,
+)
+from shardraft.kv.expiries import EXPIRY_BUDGET, Ended
 from shardraft.kv.machine import Machine, MachineImage, MachineState
 from shardraft.kv.records import decode_record, encode_record
 from shardraft.kv.scan import Scan
 from shardraft.shards.keyspace import KeyRange
+from shardraft.sim.store import look_up
 
 SHARD = 7
 SESSION = b"session-0-------"
@@ -74,6 +87,7 @@ class MemoryStore:
     def __init__(self, state: MachineState) -> None:
         self.state = state
         self.rows: dict[bytes, Stored] = {}
+        self.expiries: set[Expiry] = set()
         self.deleted: set[bytes] = set()
         self.keeps_deletions = False
         self.reads = 0
@@ -95,7 +109,14 @@ class MemoryStore:
             self.reads += 1
             yield key, encode_record(key, self.rows[key]) if key in self.rows else None
 
+    def due(self, shard: int, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
+        rows = sorted(row for row in self.expiries if row > after and row[0] <= until_ms)[:rows_max]
+        self.reads += len(rows)
+        return rows
+
     def commit(self, image: MachineImage) -> None:
+        for row, is_new in image.expiries.items():
+            (self.expiries.add if is_new else self.expiries.discard)(row)
         self.state = image.state
         for key, record in image.changes.items():
             if record is None:
@@ -139,6 +160,15 @@ class _ExpiryEntry:
         return machine.apply_expiry(index, 1, self.time_us, 6, self.before_us)
 
 
+@attrs.frozen
+class _KeyExpiryEntry:
+    time_us: int
+    budget: bytes
+
+    def apply(self, machine: Machine, index: int) -> Ended:
+        return machine.apply_key_expiry(index, 1, self.time_us, 7, self.budget)
+
+
 class Replica:
     """Applies entries in order, keeps them as a log, and can lose everything but log and store."""
 
@@ -168,6 +198,11 @@ class Replica:
 
     def expire(self, before_us: int) -> int:
         ended: int = self._append(_ExpiryEntry(self.time_us, before_us))
+        return ended
+
+    def expire_keys(self, at_ms: int, rows_max: int = 1024, bytes_max: int = 1 << 20) -> Ended:
+        self.time_us = 1000 * at_ms
+        ended: Ended = self._append(_KeyExpiryEntry(self.time_us, EXPIRY_BUDGET.pack(rows_max, bytes_max)))
         return ended
 
     def _append(self, entry: LogEntry) -> Any:

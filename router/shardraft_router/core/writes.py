@@ -13,7 +13,7 @@ from shardraft.errors import (
     ShardraftError,
     WrongShard,
 )
-from shardraft.kv.commands import BatchResult, Outcome
+from shardraft.kv.commands import ANY_REVISION, KEEP, BatchResult, Outcome
 from shardraft.requests import ClientReply, ErrorReply, WriteReply, WriteRequest
 from shardraft_router.core.batches import BatchCalls, FrozenBatch, freeze, halve, singles
 from shardraft_router.core.calls import AtomicCall, PutsCall, WriteCall
@@ -329,9 +329,10 @@ class WriteLane:
             return
         self._settle(batch)
         if result.found_revisions:
+            call.conflict_at = result.outcomes.index(Outcome.CONFLICT)
             self._exchange.fail(call, self._conflict(result.found_revisions[0]))
         else:
-            call.revisions = tuple(result.revision_of(place) for place in range(len(result.outcomes)))
+            call.revisions = tuple([_revision_after(call, result, place) for place in range(len(result.outcomes))])
             self._exchange.complete(call)
 
     def _conflict(self, found_revision: int) -> Conflict:
@@ -372,6 +373,13 @@ class WriteLane:
             del self.unsettled[id(batch)]
         self.waiting, self.pending = [], []
         return left
+
+
+def _revision_after(call: AtomicCall, result: BatchResult, place: int) -> int:
+    """A keep leaves its key at the revision that it names; 0 where it names none."""
+    if call.kinds[place] != KEEP:
+        return result.revision_of(place)
+    return 0 if call.conditions[place] == ANY_REVISION else call.conditions[place]
 
 
 def _sequence(batch: FrozenBatch) -> int:

@@ -1,7 +1,7 @@
 """What the committed log means, worked out a second time and naively.
 
 The oracle applies each committed entry of a shard once, in order, to plain dictionaries, straight
-from docs/protocol.md, "Sessions" and "Revisions", and keeps every version of every key. Replicas,
+from docs/protocol.md, "Sessions", "Revisions" and "Expiry", and keeps every version of every key. Replicas,
 acknowledgements and reads are compared with it.
 """
 
@@ -14,7 +14,19 @@ from typing import Final
 import attrs
 
 from shardraft.config import Limits
-from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, Batch, BatchCodec
+from shardraft.kv.commands import (
+    ANY_REVISION,
+    DELETE,
+    KEEP,
+    PUT,
+    PUT_EXPIRING,
+    Batch,
+    BatchCodec,
+    Expiry,
+    ttl_in,
+    written_value,
+)
+from shardraft.kv.expiries import EXPIRY_BUDGET
 from shardraft.raft.entry import Entry, EntryKind
 from shardraft.types import Index, Revision, SessionId
 
@@ -38,6 +50,11 @@ class ShardOracle:
         self.operations = 0
         self.duplicates = 0
         self.items: dict[bytes, tuple[Revision, bytes]] = {}
+        self.expires_ms: dict[bytes, int] = {}
+        """When each of the items that expire does."""
+        self.expired = 0
+        self._rows: set[Expiry] = set()
+        self._time_us = 0
         self._codec = codec
         self._limits = limits
         self._sessions: dict[SessionId, _Session] = {}
@@ -50,6 +67,7 @@ class ShardOracle:
         """The next committed entry."""
         assert entry.index == self.applied_index + 1
         self.applied_index = entry.index
+        self._time_us = entry.time_us
         if entry.kind == EntryKind.BATCH:
             self._apply_batch(self._codec.decode_batch(entry.payload), entry.time_us)
         elif entry.kind == EntryKind.EXPIRY:
@@ -57,9 +75,28 @@ class ShardOracle:
             idle = [name for name, session in self._sessions.items() if session.used_us < before_us]
             for name in idle:
                 del self._sessions[name]
+        elif entry.kind == EntryKind.KEY_EXPIRY:
+            self._expire_keys(entry.payload)
         self._revisions.append(self.revision)
 
+    def _expire_keys(self, budget: bytes) -> None:
+        rows_max, bytes_left = EXPIRY_BUDGET.unpack(budget)
+        sizes = {key: len(value) for key, (_, value) in self.items.items()}
+        for expires_ms, key in sorted(self._rows)[:rows_max]:
+            if 1000 * expires_ms > self._time_us or bytes_left <= 0:
+                return
+            self._rows.remove((expires_ms, key))
+            bytes_left -= sizes.get(key, 0)
+            if self.expires_ms.get(key) == expires_ms:
+                del self.items[key], self.expires_ms[key]
+                self.revision += 1
+                self.expired += 1
+                self._remember(key, self.revision, None)
+
     def _apply_batch(self, batch: Batch, time_us: int) -> None:
+        if not batch.kinds:
+            self._sessions.pop(batch.session, None)
+            return
         session = self._admit(batch, time_us)
         if session is None:
             return
@@ -73,7 +110,7 @@ class ShardOracle:
         self.operations += len(fresh)
         first = self.revision + 1
         self.revision += len(fresh)
-        if batch.atomic and not self._all_hold(batch):
+        if batch.atomic and not self._all_hold(batch, first):
             return
         for revision, place in enumerate(fresh, first):
             self._apply_operation(batch, place, revision)
@@ -105,21 +142,32 @@ class ShardOracle:
         key, found = batch.keys[place], self.items.get(batch.keys[place])
         if not _holds(batch, place, found[0] if found else 0):
             return
-        if batch.kinds[place] == PUT:
-            self.items[key] = (revision, batch.values[place])
-            self._remember(key, revision, batch.values[place])
-        elif found is not None:
-            assert batch.kinds[place] == DELETE
+        kind, value = batch.kinds[place], batch.values[place]
+        self._set_expiry(kind, key, value)
+        if kind in (PUT, PUT_EXPIRING):
+            self.items[key] = (revision, written_value(kind, value))
+            self._remember(key, revision, written_value(kind, value))
+        elif kind == DELETE and found is not None:
             del self.items[key]
             self._remember(key, revision, None)
 
-    def _all_hold(self, batch: Batch) -> bool:
+    def _set_expiry(self, kind: int, key: bytes, value: bytes) -> None:
+        if kind == PUT:
+            self.expires_ms.pop(key, 0)
+        elif kind == DELETE or ttl_in(value):
+            self._rows.discard((self.expires_ms.pop(key, 0), key))
+            if kind != DELETE:
+                self.expires_ms[key] = -(-self._time_us // 1000) + ttl_in(value)
+                self._rows.add((self.expires_ms[key], key))
+
+    def _all_hold(self, batch: Batch, first: Revision) -> bool:
         """Would every condition of an atomic batch hold, each operation seeing the earlier ones?"""
         revisions = {key: self.items[key][0] for key in batch.keys if key in self.items}
         for place, key in enumerate(batch.keys):
             if not _holds(batch, place, revisions.get(key, 0)):
                 return False
-            revisions[key] = self.revision if batch.kinds[place] == PUT else 0
+            if batch.kinds[place] != KEEP:
+                revisions[key] = 0 if batch.kinds[place] == DELETE else first + place
         return True
 
     def _remember(self, key: bytes, revision: Revision, value: bytes | None) -> None:
@@ -167,4 +215,6 @@ class ShardOracle:
 
 def _holds(batch: Batch, place: int, found_revision: Revision) -> bool:
     condition = batch.conditions[place] if batch.conditions else ANY_REVISION
+    if batch.kinds[place] == KEEP and batch.values[place] and not found_revision:
+        return False
     return condition in (ANY_REVISION, found_revision)

@@ -1,0 +1,92 @@
+"""When a leader proposes the entries that expire keys and idle sessions (docs/protocol.md, "Expiry")."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.config import Limits
+from shardraft.errors import Overloaded
+from shardraft.kv.expiries import EXPIRY_BUDGET, NEVER_MS
+from shardraft.kv.machine import Machine
+from shardraft.raft.core import Raft
+from shardraft.raft.entry import EntryKind
+from shardraft.types import NEVER_US, Index
+
+_SESSION_CHECKS: Final = 16
+"""Idle sessions are looked for this often within one session timeout."""
+_TICK_US: Final = 250_000
+"""While keys may expire, a leader reads its clock this often: so it can tell an idle group from a paused process."""
+_GATHER_US: Final = 20_000
+"""Keys that are due within this time expire by one entry."""
+
+
+class ExpiryTimer:
+    """Of one voter. ``tick`` is to be called at ``deadline_us``, and ``plan`` after a leader applied entries."""
+
+    def __init__(self, raft: Raft, machine: Machine, limits: Limits, now_us: int) -> None:
+        self._raft = raft
+        self._machine = machine
+        self._budget = EXPIRY_BUDGET.pack(limits.expiry_rows_max, limits.page_bytes_max)
+        self._unlogged_us_max = 1000 * limits.unlogged_time_ms_max
+        self._sessions_every_us = 1000 * limits.session_timeout_ms // _SESSION_CHECKS
+        self._sessions_us = now_us + self._sessions_every_us
+        self._refused_until_us = 0
+        self._term = 0
+        self._proposed: Index = 0
+        """The last entry that was proposed here, in ``_term``; the next waits until that is applied."""
+        self.deadline_us = self._sessions_us
+
+    def plan(self, now_us: int) -> None:
+        """Keys may have got or lost an expiry: set ``deadline_us``."""
+        expiries, raft = self._machine.expiries, self._raft
+        leading = raft.leading
+        if leading is not None and not expiries.earliest_ms:
+            expiries.first(self._machine.key_range)
+        keys_us = NEVER_US
+        if leading is not None and expiries.earliest_ms < NEVER_MS:
+            raft.advance(now_us)
+            due_us = now_us + 1000 * expiries.earliest_ms - leading.time_us
+            # Multiples of the host's clock, so that all its shards wake it together.
+            keys_us = _next_multiple(now_us, _TICK_US)
+            if due_us < keys_us and self._may_propose(now_us):
+                keys_us = min(keys_us, _next_multiple(due_us, _GATHER_US))
+        raft.clock.is_watched = keys_us < NEVER_US
+        self.deadline_us = min(self._sessions_us, max(keys_us, now_us))
+
+    def tick(self, now_us: int) -> None:
+        """Propose what is due."""
+        raft = self._raft
+        raft.advance(now_us)
+        if now_us >= self._sessions_us:
+            self._sessions_us = now_us + self._sessions_every_us
+            before_us = None if raft.leading is None else self._machine.expirable_before(raft.leading.time_us)
+            if before_us is not None:
+                self._propose(EntryKind.EXPIRY, before_us.to_bytes(8, "little"), now_us)
+        if raft.leading is not None and self._may_propose(now_us):
+            self._expire_keys(raft.leading.time_us, now_us)
+        self.plan(now_us)
+
+    def _expire_keys(self, time_us: int, now_us: int) -> None:
+        row = self._machine.expiries.first(self._machine.key_range)
+        if row is None:
+            return
+        if 1000 * row[0] <= time_us:
+            self._propose(EntryKind.KEY_EXPIRY, self._budget, now_us)
+        elif self._raft.clock.passed_us >= self._unlogged_us_max:
+            self._propose(EntryKind.NOOP, b"", now_us)  # A host that restarts knows the time from its log alone.
+
+    def _may_propose(self, now_us: int) -> bool:
+        is_under_way = self._term == self._raft.term and self._machine.last_applied < self._proposed
+        return not is_under_way and now_us >= self._refused_until_us
+
+    def _propose(self, kind: int, payload: bytes, now_us: int) -> None:
+        try:
+            entry = self._raft.propose(kind, payload, now_us)
+        except Overloaded:
+            self._refused_until_us = now_us + _GATHER_US  # Late is allowed.
+            return
+        self._term, self._proposed = entry.term, entry.index
+
+
+def _next_multiple(us: int, step_us: int) -> int:
+    return us - us % step_us + step_us
