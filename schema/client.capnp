@@ -23,12 +23,15 @@ struct Batch {
   # arrive in any order. The client holds the results of all sequences below `answered_below`; the
   # shard may forget them. `epoch` is the version of the shard map that the client used. Flags: 1 the
   # session is opened (set until one batch of it was acknowledged by this shard), 2 atomic (all
-  # operations apply or none), 4 `conditions` is used, 8 `positions` is used; others are 0. Kinds: 1
-  # put, 2 delete.
+  # operations apply or none), 4 `conditions` is used, 8 `positions` is used, 16 (alone, and without
+  # operations) the session is closed; others are 0. Kinds: 1 put, 2 delete, 3 put with expiry, 4 keep.
+  # Flag 16 and kinds 3 and 4 need feature level 1.
   keys @1 :List(Data);
   # One routing key per operation.
   values @2 :List(Data);
-  # One value per operation; empty for a delete.
+  # One value per operation; empty for a delete. That of a put with expiry begins with a u64, its time to
+  # live in milliseconds (0: the key keeps the expiry it has). That of a keep is such a u64 alone, which
+  # renews the key, or empty, which only checks the condition; its outcome is 7 (kept) or a conflict.
   conditions @3 :Data;
   # One u64 per operation: the revision that the key must have, 0 for a key that must be absent,
   # 2^64-1 for no condition.

@@ -28,7 +28,7 @@
 #     | index u64 | term u64 | time_us u64 | payload
 #
 # The checksum is CRC-32 over everything after itself. Entry kinds: 1 no-op, 2 batch (the payload is
-# an encoded Batch of client.capnp), 3 membership, 4 expiry.
+# an encoded Batch of client.capnp), 3 membership, 4 expiry of sessions, 5 expiry of keys.
 #
 # A frame without messages says that its sender is there. Voter hosts speak on the connection that they made; on it the
 # other side sends nothing but such frames, about once a second while it receives anything, and only to hosts whose

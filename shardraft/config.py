@@ -22,6 +22,8 @@ POSITIONS_MAX: Final = 65_535
 """The operations of a batch are numbered with 16 bits, on the wire and in what is stored."""
 KEY_BYTES_STORED_MAX: Final = 500
 """No state can hold a longer key."""
+EXPIRING_KEY_BYTES_MAX: Final = 499
+"""The longest routing key that can expire: it is stored behind its time."""
 
 
 def check_numbers(values: Any, may_be_zero: Collection[str] = ()) -> None:
@@ -147,6 +149,10 @@ class Limits:
     ``session_idle_ms_min``; at it, a batch that opens a session is refused as Overloaded."""
     session_window_max: int = 1024
     """Results kept per session; a sequence this far above ``answered_below`` is refused as Overloaded."""
+    expiry_rows_max: int = 1024
+    """Keys that one entry looks at to expire them, with ``page_bytes_max`` of values; further entries do the rest."""
+    unlogged_time_ms_max: int = 10_000
+    """An idle shard with keys that expire appends an empty entry this often; a restart prolongs them by no more."""
     log_bytes_max: int = 64 << 20
     """Log kept per shard before it is compacted (never past the flushed ``last_applied``)."""
     log_held_bytes_max: int = 1 << 30

@@ -46,10 +46,12 @@ if TYPE_CHECKING:
         Bounded,
         Delete,
         HostUnreachable,
+        Keep,
         Linearizable,
         Put,
         ReadPolicy,
         Stale,
+        UntaggedBatchWarning,
     )
 
 __all__ = [
@@ -59,6 +61,8 @@ __all__ = [
     "Scan",
     "Put",
     "Delete",
+    "Keep",
+    "UntaggedBatchWarning",
     "Reading",
     "ReadPolicy",
     "Linearizable",
@@ -95,7 +99,9 @@ _HOMES: Final = {
     "shardraft_router.readings": "Reading",
     "shardraft_router.router": "Router",
     "shardraft_router.scan": "Scan",
-    "shardraft_router.values": "AtLeast Bounded Delete HostUnreachable Linearizable Put ReadPolicy Stale",
+    "shardraft_router.values": (
+        "AtLeast Bounded Delete HostUnreachable Keep Linearizable Put ReadPolicy Stale UntaggedBatchWarning"
+    ),
 }
 _HOME_OF: Final = {name: home for home, names in _HOMES.items() for name in names.split()}
 

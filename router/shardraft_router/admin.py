@@ -34,7 +34,7 @@ from shardraft.requests import (
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
 from shardraft_router.core import Question
-from shardraft_router.core.checks import check_key
+from shardraft_router.core.limits import check_key
 from shardraft_router.dispatcher import now_us
 from shardraft_router.driver import Driver
 from shardraft_router.values import HostUnreachable

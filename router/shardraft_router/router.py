@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from shardraft.errors import PartialWrite, ShardraftError
-from shardraft.kv.commands import ANY_REVISION, DELETE, PUT
+from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency, LearnerPlace, MapRequest, StatusReply, StatusRequest
 from shardraft_router.admin import Admin
 from shardraft_router.core import Call, HostCall, Question, WriteGroup
-from shardraft_router.core.limits import check_scan
+from shardraft_router.core.limits import check_scan, expiring, ttl_ms_of
 from shardraft_router.driver import Driver
 from shardraft_router.readings import Reading, reading_of
 from shardraft_router.scan import Scan
@@ -18,8 +19,10 @@ from shardraft_router.values import (
     LINEARIZABLE,
     Delete,
     HostUnreachable,
+    Keep,
     Put,
     ReadPolicy,
+    UntaggedBatchWarning,
     condition_of,
     consistency_of,
     operation_of,
@@ -49,6 +52,7 @@ class Router:
         self._driver = driver
         self._dispatcher = driver.dispatcher
         self._core = driver.core
+        self._has_warned = False
 
     # --- single keys
 
@@ -86,19 +90,24 @@ class Router:
         *,
         if_revision: int | None = None,
         if_absent: bool = False,
+        ttl_seconds: float | None = None,
         timeout_seconds: float | None = None,
     ) -> int:
         """Write ``value`` under ``key``; the key's revision from here on.
 
         With ``if_revision`` only if the key is at that revision (0: absent), with ``if_absent`` only if it is
-        absent; else ``Conflict``, whose ``found_revision`` says where the key is.
+        absent; else ``Conflict``, whose ``found_revision`` says where the key is. With ``ttl_seconds`` the key is
+        deleted after that time, never earlier; without, it stays, even if it was to expire.
         """
         dispatcher = self._dispatcher
         condition = ANY_REVISION
         if if_revision is not None or if_absent:
             condition = condition_of(if_revision, if_absent)
+        kind = PUT
+        if ttl_seconds is not None:
+            kind, value = PUT_EXPIRING, expiring(value, ttl_ms_of(ttl_seconds))
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
-        call = self._core.write(PUT, key, value, condition, deadline_us)
+        call = self._core.write(kind, key, value, condition, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
             raise call.error
@@ -119,6 +128,21 @@ class Router:
         if call.error is not None:
             raise call.error
         return call.revision or None
+
+    async def keep(
+        self, key: bytes, ttl_seconds: float, *, if_revision: int | None = None, timeout_seconds: float | None = None
+    ) -> None:
+        """Let ``key`` expire ``ttl_seconds`` from now. Its value and revision stay, and watchers are told nothing.
+
+        Raises ``Conflict`` when the key is absent, or not at ``if_revision``.
+        """
+        dispatcher = self._dispatcher
+        condition, ttl = condition_of(if_revision, False), with_ttl(ttl_ms_of(ttl_seconds))
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        call = self._core.write(KEEP, key, ttl, condition, deadline_us)
+        await dispatcher.wait(call)
+        if call.error is not None:
+            raise call.error
 
     # --- many keys
 
@@ -143,7 +167,9 @@ class Router:
             raise group.error
         return group.found()
 
-    async def put_many(self, items: Mapping[bytes, bytes], *, timeout_seconds: float | None = None) -> dict[bytes, int]:
+    async def put_many(
+        self, items: Mapping[bytes, bytes], *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
+    ) -> dict[bytes, int]:
         """Write every item, each key by itself; their revisions.
 
         Raises ``PartialWrite`` unless all were written: it says which were, which certainly were not, and of
@@ -157,24 +183,35 @@ class Router:
             return {}
         keys, values = list(items.keys()), list(items.values())
         deadline_us = deadline_us or await self._driver.take_turn(timeout_seconds)
-        group = self._core.put_many(keys, values, deadline_us)
+        group = self._core.put_many(keys, values, deadline_us, 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds))
         await dispatcher.wait(group)
         revisions = group.revisions()
         if revisions is None:
             raise _partial_write(group)
         return revisions
 
-    async def batch(self, writes: Sequence[Put | Delete], *, timeout_seconds: float | None = None) -> tuple[int, ...]:
-        """Apply all ``writes`` or none, in order; the revision of each.
+    async def batch(
+        self, writes: Sequence[Put | Delete | Keep], *, timeout_seconds: float | None = None
+    ) -> tuple[int, ...]:
+        """Apply all ``writes`` or none, in order; the revision of each (of a ``Keep``, the one it names).
 
         All keys must lie in one shard (give them one ``{tag}``), else ``InvalidArgument``, nothing sent. Raises
-        ``Conflict`` when a condition does not hold, ``TooLarge`` for more than 4,096 writes or 4 MiB.
+        ``Conflict`` when a condition does not hold, ``TooLarge`` for more than 4,096 writes or 4 MiB. Warns once
+        (``UntaggedBatchWarning``) when keys share a shard only by luck.
         """
         operations = [operation_of(write) for write in writes]
         dispatcher = self._dispatcher
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.write_atomic(operations, deadline_us)
         await dispatcher.wait(call)
+        if call.by_luck and not self._has_warned:
+            self._has_warned = True
+            warnings.warn(
+                "the keys of this batch lie in one shard only by luck; other keys, or these after a split, are "
+                "refused: give them one {tag}",
+                UntaggedBatchWarning,
+                stacklevel=2,
+            )
         if call.error is not None:
             raise call.error
         return call.revisions

@@ -7,18 +7,21 @@ from typing import Final, TypeAlias
 import attrs
 
 from shardraft.errors import InvalidArgument, ShardraftError
-from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT
+from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency
+from shardraft_router.core.limits import expiring, ttl_ms_of
 
 
 @attrs.frozen(slots=True)
 class Put:
-    """One write of a batch; ``if_revision`` and ``if_absent`` as with ``Router.put``."""
+    """One write of a batch, as ``Router.put``. With ``keep_ttl`` the key expires when it would have, if at all."""
 
     key: bytes
     value: bytes
     if_revision: int | None = attrs.field(default=None, kw_only=True)
     if_absent: bool = attrs.field(default=False, kw_only=True)
+    ttl_seconds: float | None = attrs.field(default=None, kw_only=True)
+    keep_ttl: bool = attrs.field(default=False, kw_only=True)
 
 
 @attrs.frozen(slots=True)
@@ -27,6 +30,20 @@ class Delete:
 
     key: bytes
     if_revision: int | None = attrs.field(default=None, kw_only=True)
+
+
+@attrs.frozen(slots=True)
+class Keep:
+    """A condition of a batch on a key that it does not write. With ``ttl_seconds`` it renews, as ``Router.keep``."""
+
+    key: bytes
+    if_revision: int | None = attrs.field(default=None, kw_only=True)
+    if_absent: bool = attrs.field(default=False, kw_only=True)
+    ttl_seconds: float | None = attrs.field(default=None, kw_only=True)
+
+
+class UntaggedBatchWarning(UserWarning):
+    """The keys of a batch share a shard only by luck."""
 
 
 @attrs.frozen(slots=True)
@@ -94,10 +111,23 @@ def condition_of(if_revision: int | None, if_absent: bool) -> int:
     return if_revision
 
 
-def operation_of(write: Put | Delete) -> tuple[int, bytes, bytes, int]:
+def operation_of(write: Put | Delete | Keep) -> tuple[int, bytes, bytes, int]:
     """(kind, key, value, condition) of one write of a batch."""
     if isinstance(write, Put):
-        return PUT, write.key, write.value, condition_of(write.if_revision, write.if_absent)
+        condition = condition_of(write.if_revision, write.if_absent)
+        if write.ttl_seconds is None and not write.keep_ttl:
+            return PUT, write.key, write.value, condition
+        if write.ttl_seconds is not None and write.keep_ttl:
+            raise InvalidArgument("ttl_seconds and keep_ttl contradict each other")
+        ttl_ms = 0 if write.keep_ttl else ttl_ms_of(write.ttl_seconds)
+        return PUT_EXPIRING, write.key, expiring(write.value, ttl_ms), condition
+    if isinstance(write, Keep):
+        condition = condition_of(write.if_revision, write.if_absent)
+        if write.ttl_seconds is None and condition == ANY_REVISION:
+            raise InvalidArgument("a Keep needs if_revision, if_absent or ttl_seconds")
+        if write.ttl_seconds is not None and condition == ABSENT:
+            raise InvalidArgument("a key that is absent cannot be renewed")
+        return KEEP, write.key, b"" if write.ttl_seconds is None else with_ttl(ttl_ms_of(write.ttl_seconds)), condition
     if isinstance(write, Delete):
         return DELETE, write.key, b"", condition_of(write.if_revision, False)
-    raise TypeError(f"a batch holds Put and Delete, not {type(write).__name__}")
+    raise TypeError(f"a batch holds Put and Delete, and Keep for conditions, not {type(write).__name__}")

@@ -109,6 +109,7 @@ def _print_value(value: bytes, path: str | None, *, is_base64: bool) -> int:
 )
 @if_revision_option
 @click.option("--if-absent", is_flag=True, help="Only if the key does not exist.")
+@click.option("--ttl", "ttl_seconds", type=float, metavar="SECONDS", help="The key is deleted after this long.")
 @base64_option
 @json_option
 @target_options
@@ -118,6 +119,7 @@ def put_command(
     source: Any,
     if_revision: int | None,
     if_absent: bool,
+    ttl_seconds: float | None,
     is_base64: bool,
     as_json: bool,
     endpoints: tuple[str, ...],
@@ -132,7 +134,7 @@ def put_command(
     data = source.read() if value is None else bytes_of(value, is_base64=is_base64)
 
     async def write(router: Router) -> int:
-        return await router.put(wanted, data, if_revision=if_revision, if_absent=if_absent)
+        return await router.put(wanted, data, if_revision=if_revision, if_absent=if_absent, ttl_seconds=ttl_seconds)
 
     revision = with_router(target_of(endpoints, timeout_seconds), write)
     print_done(json_of({**fields_of(wanted), "revision": revision}) if as_json else f"revision {revision}")

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from shardraft import __version__
-from shardraft.errors import NotLeader, ShardraftError, Unavailable, WrongShard
+from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
 from shardraft.host.administration import Administration
 from shardraft.host.events import RequestReceived
 from shardraft.host.followers import followers_of
@@ -38,6 +39,9 @@ from shardraft.requests import (
 )
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, ShardId
+
+_MEETING_US: Final = 5_000_000
+"""Hosts that are started together have agreed on their feature level after this long."""
 
 
 class Clients:
@@ -99,6 +103,9 @@ class Clients:
         if voter is None:
             self._pending.refuse(connection, request, self._no_voter(request.shard))
             return
+        if not self._levels.in_use and voter.raft.leading is not None and voter.level_of(request):
+            self._pending.refuse(connection, request, self._level_refusal(now_us))
+            return
         if self._room.is_low:
             # Refused before the disk is full: a commit that fails for want of room would end the process.
             error = self._room.refusal(voter, request)
@@ -109,6 +116,13 @@ class Clients:
         if pending is not None:
             voter.write(pending, request, now_us)
             self._touch(voter)
+
+    def _level_refusal(self, now_us: int) -> ShardraftError:
+        """Where the level is about to rise, as in a cluster that has just begun, the client is to try again."""
+        status = self._levels.status()
+        text = "expiry, keep and locks need feature level 1, which is not in use yet: see `shardraft level`"
+        is_young = now_us - self._started_us < _MEETING_US
+        return Overloaded(text) if status.raised or (status.known and is_young) else InvalidArgument(text)
 
     def _no_voter(self, shard: int) -> ShardraftError:
         if shard in self._replicas:

@@ -40,6 +40,7 @@ from shardraft.host.timing import Deadlines, DiskWatch, Piggybacking, Timing
 from shardraft.host.tree import Tree
 from shardraft.host.turn import Outcome, Turn
 from shardraft.host.voter import Voter
+from shardraft.kv.expiries import NEVER_MS
 from shardraft.learner.learner import Learner
 from shardraft.raft.messages import RequestPreVote, ShardMessage
 from shardraft.raft.ready import HardState, LogSummary, Role
@@ -401,6 +402,8 @@ class Host:
             self.copying.wanted_by_follower(voter, replica, now_us)
         if voter.applied_behind:
             self._apply(voter, now_us)
+            if voter.machine.expiries.earliest_ms < NEVER_MS and voter.raft.leading is not None:
+                voter.expiry.plan(now_us)
         if voter.machine.membership is not voter.judged_membership:
             self.lifecycle.judge(voter, now_us)
             if voter.stopped:

@@ -12,7 +12,7 @@ from typing import Protocol
 import attrs
 
 from shardraft.host.turn import LogBatch, StateBatch
-from shardraft.kv.commands import BatchCodec, Expiry, Stored
+from shardraft.kv.commands import FIRST_EXPIRY, BatchCodec, Expiry, Stored
 from shardraft.kv.machine import MachineState
 from shardraft.kv.scan import Scan
 from shardraft.raft.ready import HardState, LogReader, LogSummary
@@ -146,8 +146,8 @@ class Store(LogReader, Protocol):
         """
         ...
 
-    def due(self, shard: ShardId, until_ms: int, rows_max: int) -> list[Expiry]:
-        """The flushed rows of keys that were to end by ``until_ms`` of the log's time, the earliest first.
+    def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
+        """The flushed rows behind ``after`` of keys that were to end by ``until_ms`` of the log's time, in order.
 
         They are there from feature level 1 on, and in copies for it. One counts only while the key's record names it.
         """

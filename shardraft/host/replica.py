@@ -14,7 +14,8 @@ import attrs
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, WrongShard
 from shardraft.host.pending import Pending, PendingRequests
-from shardraft.kv.commands import ApplyResult, Batch, BatchCodec
+from shardraft.kv.commands import ApplyResult, Batch, BatchCodec, Expiring, Stored
+from shardraft.kv.expiries import Ended
 from shardraft.kv.machine import HASH_CHECKS_MAX, Machine
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
 from shardraft.raft.log import RaftLog
@@ -106,6 +107,9 @@ class Replica:
         elif entry.kind == EntryKind.EXPIRY:
             before_us = int.from_bytes(entry.payload, "little")
             machine.apply_expiry(entry.index, entry.term, entry.time_us, entry.checksum, before_us)
+        elif entry.kind == EntryKind.KEY_EXPIRY:
+            ended = machine.apply_key_expiry(entry.index, entry.term, entry.time_us, entry.checksum, entry.payload)
+            self.applied_expiry(entry, ended)
         else:
             raise UnknownEntryKind(
                 f"shard {self.shard}: entry {entry.index} is of kind {entry.kind}, which a newer program wrote; "
@@ -124,6 +128,18 @@ class Replica:
 
     def applied_batch(self, entry: Entry, result: ApplyResult) -> None:
         """Called after each applied batch; the leader answers its client here."""
+
+    def applied_expiry(self, entry: Entry, ended: Ended) -> None:
+        """Called after each entry that expires keys, which does not name them itself."""
+
+    @property
+    def time_us(self) -> int:
+        """The log's time as far as it is known here; only the leader knows what has passed since the last entry."""
+        return self.machine.time_us
+
+    def time_left_ms(self, stored: Stored) -> int:
+        """How long a key has to live, at least 1 ms; 0 if it does not expire."""
+        return max(1, stored.expires_ms - (self.time_us + 999) // 1000) if isinstance(stored, Expiring) else 0
 
     def answer_read(self, pending: Pending) -> int:
         """Answer a read from the applied state; the range is checked after the wait.

@@ -9,6 +9,7 @@ from shardraft.config import RaftConfig
 from shardraft.host.messages import ROUND_CHANGES_MAX, Round, RoundReply
 from shardraft.host.outbox import Outbox
 from shardraft.host.voter import Voter
+from shardraft.raft.clock import pause_us_min
 from shardraft.raft.contact import Contact, Place
 from shardraft.raft.ready import Refused
 from shardraft.types import INTEGER_MAX, NEVER_US, NO_SHARD, HostId, ShardId
@@ -63,6 +64,7 @@ class Rounds:
         self._outbox = outbox
         self._touch = touch
         self._silence_us = config.election_timeout_ms * 1000
+        self._pause_us_min = pause_us_min(config)
         self._round_us = max(1000 * config.heartbeat_ms, self._silence_us // _ROUNDS_MIN)
         self._peers: dict[HostId, _Peer] = {}
         self._due_us = 0
@@ -86,7 +88,8 @@ class Rounds:
     def peer_is_sending(self, host: HostId, now_us: int) -> None:
         """Part of a long message of ``host`` arrived: it lives, and is to know that it is heard."""
         peer = self._peer(host)
-        peer.contact.sends_us = peer.contact.heard_us = now_us
+        peer.contact.sends_us = now_us
+        peer.contact.hear(now_us, self._pause_us_min)
         peer.silent = False
         self._outbox.sign_of_life(host)
 
@@ -162,7 +165,7 @@ class Rounds:
         if message.number <= peer.heard:
             return
         peer.heard = message.number
-        peer.contact.heard_us = max(peer.contact.heard_us, now_us)
+        peer.contact.hear(now_us, self._pause_us_min)
         peer.silent = False
         if message.since == 0:
             self._take_off(peer, sorted(peer.followed), now_us)

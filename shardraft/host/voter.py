@@ -10,6 +10,7 @@ from typing import Final
 from shardraft.config import HostConfig
 from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError
 from shardraft.host.commits import Commits
+from shardraft.host.expiry import ExpiryTimer
 from shardraft.host.messages import CopyOrderReply, CopyReply, HashCheck, OrderedChunk
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import Pending, PendingRequests
@@ -17,7 +18,8 @@ from shardraft.host.reads import AnswerableReads
 from shardraft.host.replica import Comparing, Replica
 from shardraft.host.roster import Roster
 from shardraft.host.turn import ReplicaStopped
-from shardraft.kv.commands import DELETE, ApplyResult, Batch, BatchCodec, Refusal
+from shardraft.kv.commands import DELETE, KEEP, ApplyResult, Batch, BatchCodec, Refusal
+from shardraft.kv.door import level_of
 from shardraft.kv.machine import Machine
 from shardraft.raft.core import Raft
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
@@ -45,9 +47,6 @@ _ANSWERS: Final = (
 
 _LARGE_BYTES: Final = 16 << 10
 """A batch from this size on is looked for among those under way before it is appended."""
-
-_EXPIRY_CHECKS: Final = 16
-"""Idle sessions are looked for this often within one session timeout."""
 
 
 class Voter(Replica):
@@ -88,8 +87,7 @@ class Voter(Replica):
         """The applied configuration that this replica was last seen to be in."""
         self._comparing = Comparing()
         self._told_index: Index = 0
-        self._session_timeout_us = config.limits.session_timeout_ms * 1000
-        self._expiry_check_us = now_us + self._session_timeout_us // _EXPIRY_CHECKS
+        self.expiry = ExpiryTimer(raft, machine, config.limits, now_us)
 
     @property
     def commit_index(self) -> Index:
@@ -104,7 +102,7 @@ class Voter(Replica):
         """When ``tick`` is to be called, but for a commit index that waits to be told (``tell_us``)."""
         if self.stopped:
             return NEVER_US
-        leading, expiry_us = self.raft.leading, self._expiry_check_us
+        leading, expiry_us = self.raft.leading, self.expiry.deadline_us
         is_pushing = leading is not None and leading.push.is_pending
         deadline_us = leading.pulse.due_us if leading is not None and is_pushing else self.raft.deadline_us
         return deadline_us if deadline_us < expiry_us else expiry_us
@@ -150,12 +148,19 @@ class Voter(Replica):
         self._appended[entry.index] = pending
 
     def only_deletes(self, request: WriteRequest) -> bool:
-        """Whether a write can only make room. One that is malformed does nothing else either: ``write`` refuses it."""
+        """Whether a write takes no room. One that is malformed takes none either: ``write`` refuses it."""
         try:
             kinds = self._codec.decode_batch(request.payload).kinds
         except ShardraftError:
             return True
-        return kinds.count(DELETE) == len(kinds)
+        return kinds.count(DELETE) + kinds.count(KEEP) == len(kinds)
+
+    def level_of(self, request: WriteRequest) -> int:
+        """The feature level that a write needs."""
+        try:
+            return level_of(self._codec.decode_batch(request.payload))
+        except ShardraftError:
+            return 0
 
     def _is_under_way(self, pending: Pending, payload: bytes) -> bool:
         """Whether this very batch was appended already, and is not applied: then both requests wait for that.
@@ -186,19 +191,12 @@ class Voter(Replica):
         if now_us >= self.raft.deadline_us:
             self.is_unanswered = self.raft.role is Role.PRE_CANDIDATE
             self.raft.tick(now_us)
-        if now_us >= self._expiry_check_us:
-            self._expiry_check_us = now_us + self._session_timeout_us // _EXPIRY_CHECKS
-            self._propose_expiry(now_us)
+        if now_us >= self.expiry.deadline_us:
+            self.expiry.tick(now_us)
 
-    def _propose_expiry(self, now_us: int) -> None:
-        if self.raft.leading is None:
-            return
-        before_us = self.machine.expirable_before(self.raft.leading.time_us)
-        if before_us is not None:
-            try:
-                self.raft.propose(EntryKind.EXPIRY, before_us.to_bytes(8, "little"), now_us)
-            except Overloaded:
-                pass  # The next check proposes it again; nothing depends on when a session expires.
+    @property
+    def time_us(self) -> int:
+        return self.machine.time_us if self.raft.leading is None else self.raft.leading.time_us
 
     @property
     def is_quiet(self) -> bool:

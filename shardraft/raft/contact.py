@@ -40,6 +40,7 @@ class Contact:
         "_changed",
         "_forgotten",
         "answered_us",
+        "heard_since_us",
         "heard_us",
         "is_open",
         "led",
@@ -52,6 +53,8 @@ class Contact:
     def __init__(self, first_version: int) -> None:
         self.is_open = True
         self.heard_us = 0
+        self.heard_since_us = 0
+        """From when on the peer was heard without a pause."""
         self.answered_us = 0
         self.sends_us = 0
         self.receives_us = 0
@@ -65,6 +68,12 @@ class Contact:
     def silent_since_us(self) -> int:
         """When the peer last answered a round, or received part of a message behind which the next one waits."""
         return max(self.answered_us, self.receives_us)
+
+    def hear(self, now_us: int, pause_us_min: int) -> None:
+        """The peer gave a sign of life."""
+        if now_us - self.heard_us > pause_us_min:
+            self.heard_since_us = now_us
+        self.heard_us = max(self.heard_us, now_us)
 
     # The list of what this host leads
 

@@ -320,6 +320,7 @@ class Raft(Group):
         assert self.log.term_at(index) != term, "begin_restore refuses a snapshot of what is held here"
         self.restoring = None
         self.time_floor_us = max(self.time_floor_us, time_us)
+        self.clock.restart(self.now_us)
         self.log.reset(index, term)
         self.commit_index = index
         self.configurations = Configurations(index, membership)

@@ -7,7 +7,7 @@ those very bytes. The layout is fixed, little-endian, 40 bytes and then the payl
     | index u64 | term u64 | time_us u64 | payload
 
 The checksum is CRC-32 over everything after it. ``time_us`` is the leader's time: it never goes
-back along one log, whoever leads, and only session expiry uses it.
+back along one log, whoever leads, and keys and sessions expire by it.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ class EntryKind(IntEnum):
     """A new configuration of the group; takes effect on append (section 6)."""
     EXPIRY = 4
     """Sessions last used before the time in the payload (u64, microseconds of leader time) end here."""
+    KEY_EXPIRY = 5
+    """Keys that are due at this entry's time end here, as many as the payload allows (``kv.expiries``); level 1."""
 
 
 class EntryError(ValueError):

@@ -134,6 +134,7 @@ class Follower(RoleState):
         if not follows or not raft.term_is_persisted or raft.restoring is not None:
             return False
         raft.resting_on = contact
+        raft.clock.sign_of_life(raft.now_us)
         self._heard_us = raft.now_us
         self._connected = True
         self.restart_timer()
@@ -156,6 +157,7 @@ class Follower(RoleState):
         """Learn what came through the contact since this replica last looked."""
         contact = self.raft.resting_on
         if contact is not None and contact.heard_us > self._heard_us:
+            self.raft.clock.ran(contact.heard_since_us, contact.heard_us)
             self._heard_us = contact.heard_us
             self._connected = True
             self._hint_us = None
@@ -171,6 +173,7 @@ class Follower(RoleState):
             raft.leader = sender
             raft.keeps_office = False
             raft.note(BecameFollower(raft.shard, raft.term, sender, "heard from the leader"))
+        raft.clock.sign_of_life(raft.now_us)
         self._heard_us = raft.now_us
         self._connected = True
         self.restart_timer()

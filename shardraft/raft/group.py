@@ -6,6 +6,7 @@ from collections.abc import Callable
 from random import Random
 
 from shardraft.config import RaftConfig
+from shardraft.raft.clock import LogClock
 from shardraft.raft.contact import Contact
 from shardraft.raft.entry import Entry, EntryKind
 from shardraft.raft.log import Configurations, RaftLog
@@ -30,6 +31,7 @@ class Group:
 
     __slots__ = (
         "acknowledged_term",
+        "clock",
         "commit_index",
         "commit_push_us",
         "config",
@@ -101,6 +103,7 @@ class Group:
         self.persisted_term = hard_state.current_term
         self.acknowledged_term: Term = hard_state.current_term
         self.time_floor_us = time_us
+        self.clock = LogClock(config, now_us)
         self.restoring: Index | None = None
         self.outbox = ReadyBuilder()
         self.leader: ReplicaId = NO_REPLICA
@@ -163,6 +166,7 @@ class Group:
 
     def append(self, entries: tuple[Entry, ...]) -> None:
         """Append what a leader sent; a configuration among it takes effect at once (section 6)."""
+        self.clock.restart(self.now_us)
         for entry in entries:
             self.log.add(entry)
             if entry.kind == EntryKind.MEMBERSHIP:

@@ -214,6 +214,7 @@ class Rest:
         """Something happens: go on with the group's own rounds."""
         if not self.resting:
             return
+        self._leader.keep_time()
         for progress in self._on:
             progress.active_us = self.heard_us(progress)
         on, self._on = self._on, {}
@@ -278,7 +279,6 @@ class Leader(RoleState):
     role: ClassVar[Role] = Role.LEADER
     __slots__ = (
         "_last_time_us",
-        "_time_offset_us",
         "_uncommitted_bytes",
         "_uncommitted_bytes_max",
         "committed_own_term",
@@ -309,7 +309,7 @@ class Leader(RoleState):
         # The log's time goes on from the last entry at the pace of this host's clock: it never goes
         # back, and a clock that is far ahead of the former leader's expires nothing early.
         self._last_time_us = raft.last_time_us()
-        self._time_offset_us = self._last_time_us - now_us
+        raft.clock.ran(now_us, now_us)  # The election does not count.
         self.lease = Lease(raft.config)
         self.handover = Handover(self)
         self.rest = Rest(self)
@@ -355,13 +355,23 @@ class Leader(RoleState):
     @property
     def time_us(self) -> int:
         """The leader's time at this moment; never below that of the last entry."""
-        return max(self.raft.now_us + self._time_offset_us, self._last_time_us)
+        self.keep_time()
+        return self._last_time_us + self.raft.clock.passed_us
+
+    def keep_time(self) -> None:
+        """Count what has passed since the last call, unless this process was paused."""
+        raft = self.raft
+        if self.rest.resting and not raft.clock.is_watched:
+            raft.clock.ran(0, raft.now_us)  # Nothing had to wake this leader, so a long gap is no pause.
+        else:
+            raft.clock.sign_of_life(raft.now_us)
 
     def append_entry(self, kind: int, payload: bytes) -> Entry:
         """Append an entry of this term, whatever the limits say."""
         raft, log = self.raft, self.raft.log
         self.rest.end()
         self._last_time_us = time_us = self.time_us
+        raft.clock.restart(raft.now_us)
         entry = encode_entry(raft.shard, log.last_index + 1, raft.term, kind, time_us, payload)
         log.add(entry)
         self._uncommitted_bytes += len(entry.encoded)
@@ -432,6 +442,7 @@ class Leader(RoleState):
 
     def _send_round(self) -> None:
         raft = self.raft
+        self.keep_time()
         self.pulse.round_sent()
         self.round += 1
         self.reads.begin_round(self.round)
@@ -557,6 +568,7 @@ class Leader(RoleState):
     def on_deadline(self) -> None:
         """The commit index is to be told, or a heartbeat is due."""
         raft = self.raft
+        self.keep_time()
         if self.rest.resting:
             self.rest.ask_left_out()
             return

@@ -17,8 +17,7 @@ from shardraft.host.making import first_state, shards_kept_on
 from shardraft.host.met_starts import MetStarts, Start
 from shardraft.host.ports import Recovered, RecoveredShard, Tombstone
 from shardraft.host.turn import LogBatch, Room, StateBatch
-from shardraft.kv.commands import Expiry, Stored
-from shardraft.kv.lookup import look_up
+from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.records import decode_record, encode_record
 from shardraft.kv.scan import Scan
@@ -386,9 +385,9 @@ class SimStore:
             record = encode_record(key, stored)
             yield key, _flip(record) if stored is self.flipped else record
 
-    def due(self, shard: ShardId, until_ms: int, rows_max: int) -> list[Expiry]:
+    def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         """The flushed rows of keys that were to end by ``until_ms``, the earliest first."""
-        return sorted(expiry for expiry in self.states[shard].expiries if expiry[0] <= until_ms)[:rows_max]
+        return sorted(row for row in self.states[shard].expiries if row > after and row[0] <= until_ms)[:rows_max]
 
     # Copies.
 
@@ -461,3 +460,16 @@ def _flip(data: bytes) -> bytes:
 def _read_flipped(key: bytes, stored: Stored) -> Stored:
     """What is read of a record with a flipped bit; raises ``StorageError``, unless nobody looks at its checksum."""
     return decode_record(key, _flip(encode_record(key, stored)))
+
+
+def look_up(keys: Sequence[bytes], find: Callable[[bytes], Stored | None], bytes_max: int) -> list[Stored | None]:
+    """What ``find`` says of the first of ``keys``, up to the one whose value passes ``bytes_max`` bytes in all."""
+    found: list[Stored | None] = []
+    for key in keys:
+        stored = find(key)
+        found.append(stored)
+        if stored is not None:
+            bytes_max -= len(stored.value)
+            if bytes_max < 0:
+                break
+    return found

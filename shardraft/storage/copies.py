@@ -35,11 +35,12 @@ from typing import Final
 
 import attrs
 
+from shardraft.config import EXPIRING_KEY_BYTES_MAX
 from shardraft.errors import CopyFailed, CopyRefused
 from shardraft.kv.commands import Expiry
 from shardraft.kv.records import HEADER_BYTES as RECORD_HEADER_BYTES
 from shardraft.octets.functions import crc32
-from shardraft.storage.layout import EXPIRING_KEY_BYTES_MAX, ROUTING_KEY_BYTES_MAX
+from shardraft.storage.layout import ROUTING_KEY_BYTES_MAX
 from shardraft.types import ShardId
 
 FORMAT_VERSION: Final = 1

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from shardraft.errors import StorageError
-from shardraft.kv.commands import Expiry
+from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.octets.functions import crc32
 from shardraft.storage.environment import Cursor
 from shardraft.storage.homes import Home, behind
@@ -31,9 +31,10 @@ def change_expiries(cursor: Cursor, home: int, expiries: Mapping[Expiry, bool]) 
             cursor.delete()
 
 
-def expiries_of(cursor: Cursor, home: Home) -> Iterator[Expiry]:
-    """The rows of what a shard has at home, the earliest first. Raises ``StorageError`` for one that is damaged."""
-    if not cursor.set_range(home.prefix):
+def expiries_of(cursor: Cursor, home: Home, after: Expiry = FIRST_EXPIRY) -> Iterator[Expiry]:
+    """A shard's rows behind ``after``, the earliest first. Raises ``StorageError`` for one that is damaged."""
+    start = EXPIRY_KEY.pack(home.number, after[0]) + after[1]
+    if not cursor.set_range(start):
         return
     for place, checksum in cursor:
         if not place.startswith(home.prefix):
@@ -44,7 +45,7 @@ def expiries_of(cursor: Cursor, home: Home) -> Iterator[Expiry]:
                 "replace this host under a new id and check the disk"
             )
         key = place[EXPIRY_KEY.size :]
-        if home.start <= home.prefix + key < home.end:
+        if place != start and home.start <= home.prefix + key < home.end:
             yield EXPIRY_KEY.unpack_from(place)[1], key
 
 

@@ -46,8 +46,6 @@ ROUTING_KEY_BYTES_MAX: Final = 511 - SHARD_KEY.size
 """LMDB keys are 1 to 511 bytes; our longest routing key has 482 by default, so the prefix fits."""
 
 EXPIRY_KEY: Final = struct.Struct(">IQ")
-EXPIRING_KEY_BYTES_MAX: Final = 511 - EXPIRY_KEY.size
-"""The same for keys that expire."""
 
 _CHECKSUM: Final = struct.Struct("<I")
 _VERSION_MAX: Final = 255

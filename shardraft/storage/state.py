@@ -18,7 +18,7 @@ import lmdb
 from shardraft.errors import CopyFailed, StorageError
 from shardraft.host.making import first_state, shards_kept_on
 from shardraft.host.turn import StateBatch
-from shardraft.kv.commands import Expiry, Stored
+from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.records import Record, decode_record
 from shardraft.kv.scan import Scan
@@ -520,7 +520,7 @@ class StateEnvironment(Environment):
             try:
                 get = transaction.get
                 runs = [transaction.cursor(database) for database in databases]
-                for key in keys:  # As ``kv.lookup`` says it; a call for each key would take half as long again.
+                for key in keys:  # A call for each key would take half as long again.
                     place = prefix + key
                     record = None
                     for run in runs:
@@ -584,11 +584,12 @@ class StateEnvironment(Environment):
         # Each source ends with the range: behind it may lie any number of deletions.
         return [*(_records_in(rows_of_run(cursor, place), beyond) for cursor in cursors), keys]
 
-    def due(self, shard: ShardId, until_ms: int, rows_max: int) -> list[Expiry]:
+    def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         """Up to ``rows_max`` rows of keys that were to end by ``until_ms``, the earliest first."""
         home = self.homes[shard]
         with self.reading(EXPIRIES) as transaction:
-            due = takewhile(lambda expiry: expiry[0] <= until_ms, self.expiries(transaction, home))
+            rows = expiries_of(transaction.cursor(self._expiries), home, after)
+            due = takewhile(lambda expiry: expiry[0] <= until_ms, rows)
             return list(islice(due, rows_max))
 
     def expiries(self, transaction: Transaction, home: Home) -> Iterator[Expiry]:

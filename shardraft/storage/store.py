@@ -14,7 +14,7 @@ from shardraft.config import Limits
 from shardraft.errors import CopyFailed, StorageError
 from shardraft.host.ports import Recovered, Tombstone
 from shardraft.host.turn import LogBatch, Room, StateBatch
-from shardraft.kv.commands import Expiry
+from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.kv.machine import MachineState
 from shardraft.kv.scan import Scan
 from shardraft.raft.ready import HardState, LogSummary
@@ -226,8 +226,8 @@ class DiskStore:
     def scan(self, shard: ShardId, start: bytes, end: bytes) -> Scan:
         return self._state.scan(shard, start, end)
 
-    def due(self, shard: ShardId, until_ms: int, rows_max: int) -> list[Expiry]:
-        return self._state.due(shard, until_ms, rows_max)
+    def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
+        return self._state.due(shard, until_ms, rows_max, after)
 
     def spool_copy(self, shard: ShardId, copy_id: int, level: int = 0) -> tuple[Index, Term, int]:
         return self._outgoing.spool(shard, copy_id, level)

@@ -15,8 +15,19 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError, WrongShard
-from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, Batch, BatchCodec, BatchResult, Outcome, Refusal, Stored
-from shardraft.kv.lookup import look_up
+from shardraft.kv.commands import (
+    ANY_REVISION,
+    DELETE,
+    FIRST_EXPIRY,
+    PUT,
+    Batch,
+    BatchCodec,
+    BatchResult,
+    Expiry,
+    Outcome,
+    Refusal,
+    Stored,
+)
 from shardraft.kv.machine import Machine, MachineState
 from shardraft.kv.records import encode_record
 from shardraft.kv.scan import Scan
@@ -41,6 +52,7 @@ from shardraft.requests import (
 from shardraft.shards.keyspace import KeyRange, Partitioning
 from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
 from shardraft.sim.codec import PlainCodec
+from shardraft.sim.store import look_up
 from shardraft.types import HostId, ShardId
 from shardraft_router.core import Call, ReadCall, RouterCore, RouterLimits, WriteCall
 from tests.router.operators import OPERATORS_REQUESTS, answer_operator
@@ -60,6 +72,9 @@ class MemoryReader:
 
     def get_many(self, shard: ShardId, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
         return look_up(keys, self._entries.get, bytes_max)
+
+    def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
+        return []
 
     def scan(self, shard: ShardId, start: bytes, end: bytes) -> Scan:
         held = KeyRange(start, end)

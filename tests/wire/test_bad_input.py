@@ -196,7 +196,7 @@ def batch_with(**changes: Any) -> Batch:
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"kinds": b"", "keys": [], "values": []}, "no operation"),
+        ({"opens_session": True, "kinds": b"", "keys": [], "values": []}, "no operation"),
         ({"keys": [b"a", b"b"]}, "not of one length"),
         ({"values": [b"1", b"2", b"", b""]}, "not of one length"),
         ({"kinds": bytes((PUT, PUT))}, "not of one length"),

@@ -96,7 +96,7 @@ class PutsCall(Call):
 class AtomicCall(Call):
     """A caller's batch: all or nothing, on one shard. ``revisions`` has one number per operation once done."""
 
-    __slots__ = ("conditions", "keys", "kinds", "revisions", "values")
+    __slots__ = ("by_luck", "conditions", "conflict_at", "keys", "kinds", "revisions", "strict", "values")
 
     def __init__(
         self,
@@ -112,6 +112,11 @@ class AtomicCall(Call):
         self.values = values
         self.conditions = conditions
         self.revisions: tuple[int, ...] = ()
+        self.conflict_at = -1
+        """Which operation's condition did not hold."""
+        self.by_luck = False
+        """Its keys lie in several slots that happen to be of one shard, which is refused if it is ``strict``."""
+        self.strict = False
 
 
 class ReadCall(Call):
@@ -244,7 +249,7 @@ class WriteGroup(Group):
     whether an error is among them. A group that failed before it had parts has an ``error`` of its own instead.
     """
 
-    __slots__ = ("any_failed", "keys", "outcomes", "values")
+    __slots__ = ("any_failed", "keys", "outcomes", "ttl_ms", "values")
 
     def __init__(self, keys: Sequence[bytes], values: Sequence[bytes], deadline_us: int) -> None:
         super().__init__(deadline_us)
@@ -252,6 +257,7 @@ class WriteGroup(Group):
         self.values = values
         self.outcomes: list[int | ShardraftError | None] = [None] * len(keys)
         self.any_failed = False
+        self.ttl_ms = 0
 
     def part_done(self, part: Call) -> bool:
         outcomes = self.outcomes

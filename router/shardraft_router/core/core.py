@@ -101,7 +101,7 @@ class RouterCore:
         if not isinstance(key, bytes) or not 0 < len(key) <= limits.key_bytes_max:
             check_key(key, limits)
         if not isinstance(value, bytes) or len(value) > limits.value_bytes_max:
-            check_value(value, limits)
+            check_value(value, limits, kind)
         lanes = self._lanes
         if deadline_us < self._exchange.expiry_us:
             self._exchange.expiry_us = deadline_us
@@ -114,19 +114,25 @@ class RouterCore:
         lanes.writes[shard.shard].submit(call)
         return call
 
-    def put_many(self, keys: Sequence[Given], values: Sequence[Given], deadline_us: int) -> WriteGroup:
+    def put_many(self, keys: Sequence[Given], values: Sequence[Given], deadline_us: int, ttl_ms: int = 0) -> WriteGroup:
         """Put ``values`` under as many ``keys``, at least one, each on its own. Nothing is sent unless all are good."""
         check_puts(keys, values, self.limits)
         group = WriteGroup(keys, values, deadline_us)
+        group.ttl_ms = ttl_ms
         self._start(group)
         return group
 
-    def write_atomic(self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int) -> AtomicCall:
-        """All or nothing: (kind, key, value, condition) each, at least one, all in one shard, else InvalidArgument."""
+    def write_atomic(
+        self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int, strict: bool = False
+    ) -> AtomicCall:
+        """All or nothing: (kind, key, value, condition) each, at least one, all in one shard, else InvalidArgument.
+
+        ``strict``: with hash partitioning they must lie in one slot.
+        """
         limits = self.limits
-        for _, key, value, _ in writes:
+        for kind, key, value, _ in writes:
             check_key(key, limits)
-            check_value(value, limits)
+            check_value(value, limits, kind)
         if not writes:
             raise InvalidArgument("a batch must not be empty")
         if len(writes) > limits.batch_operations_max:
@@ -136,6 +142,7 @@ class RouterCore:
             raise TooLarge(f"a batch of {size} bytes is above the limit of {limits.batch_bytes_max}")
         kinds, keys, values, conditions = zip(*writes, strict=True)
         call = AtomicCall(bytes(kinds), keys, values, conditions, deadline_us)
+        call.strict = strict
         self._start(call)
         return call
 

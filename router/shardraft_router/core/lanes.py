@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from shardraft.errors import InvalidArgument
+from shardraft.kv.commands import ANY_REVISION, PUT_EXPIRING, with_ttl
 from shardraft.requests import STALE, Consistency
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import ShardId
@@ -30,6 +31,7 @@ from shardraft_router.core.sessions import SessionSource
 from shardraft_router.core.writes import WriteLane
 
 NOT_ONE_SHARD = "the keys of a batch must lie in one shard: give them one {tag}"
+NOT_ONE_SLOT = "keys that change together must share a {tag}, as {user7}/name and {user7}/email do"
 
 
 class Lanes:
@@ -122,7 +124,12 @@ class Lanes:
 
     def _route_atomic(self, call: AtomicCall) -> None:
         owners = {self.shard_map.shard_of(key).shard for key in call.keys}
-        if len(owners) == 1:
+        slot_bytes = self.shard_map.partitioning.slot_bytes
+        spans_slots = len({key[:slot_bytes] for key in call.keys}) > 1
+        if spans_slots and call.strict:
+            self._exchange.fail(call, InvalidArgument(NOT_ONE_SLOT))
+        elif len(owners) == 1:
+            call.by_luck = spans_slots
             self.writes[owners.pop()].submit(call)
         else:
             self._exchange.fail(call, InvalidArgument(NOT_ONE_SHARD))
@@ -145,6 +152,9 @@ class Lanes:
 
     def route_puts(self, group: WriteGroup) -> None:
         """Divide puts of *user* keys into parts of one shard each, none larger than a batch may be."""
+        if group.ttl_ms:
+            self._route_expiring(group)
+            return
         shard_map, limits = self.shard_map, self._exchange.limits
         bytes_max, operations_max = limits.coalesced_bytes_max, limits.batch_operations_max
         filling: dict[ShardId, PutsCall] = {}
@@ -165,6 +175,16 @@ class Lanes:
         group.adopt([part for _, part in parts])
         for lane, part in parts:
             lane.submit(part)
+
+    def _route_expiring(self, group: WriteGroup) -> None:
+        parts: list[WriteCall] = []
+        for place, key in enumerate(group.keys):
+            routing, value = self.shard_map.routing_key(key), with_ttl(group.ttl_ms, group.values[place])
+            parts.append(WriteCall(PUT_EXPIRING, routing, value, ANY_REVISION, group.deadline_us, group, place))
+        group.values = ()
+        group.adopt(parts)
+        for part in parts:
+            self.route(part)
 
     def route_reads(self, group: ReadGroup) -> None:
         """Divide reads of *user* keys into parts of one shard each."""

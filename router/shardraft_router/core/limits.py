@@ -9,6 +9,7 @@ import attrs
 
 from shardraft.config import CLIENT_BATCH_BYTES_MAX, CLIENT_OPERATIONS_MAX, CLIENT_TIMEOUT_MS_MAX, check_numbers
 from shardraft.errors import InvalidArgument, TooLarge
+from shardraft.kv.commands import PUT, PUT_EXPIRING, TTL_BYTES, TTL_MS_MAX, with_ttl
 
 Given: TypeAlias = Any
 """A key or value as a caller gave it, to be checked here. A compiled function that is declared to take bytes refuses
@@ -93,12 +94,29 @@ def check_keys(keys: Sequence[Given], limits: RouterLimits) -> None:
             check_key(key, limits)
 
 
-def check_value(value: object, limits: RouterLimits) -> None:
+def check_value(value: object, limits: RouterLimits, kind: int = PUT) -> None:
     """Raise TypeError unless ``value`` is bytes, TooLarge when it is above ``value_bytes_max``."""
     if not isinstance(value, bytes):
         raise not_bytes("value", value)
-    if len(value) > limits.value_bytes_max:
-        raise TooLarge(f"a value of {len(value)} bytes is above the limit of {limits.value_bytes_max}")
+    size = len(value) - (TTL_BYTES if kind == PUT_EXPIRING else 0)
+    if size > limits.value_bytes_max:
+        raise TooLarge(f"a value of {size} bytes is above the limit of {limits.value_bytes_max}")
+
+
+def ttl_ms_of(ttl_seconds: Given) -> int:
+    """A time to live as it travels, rounded up; TypeError or InvalidArgument for what is none."""
+    if isinstance(ttl_seconds, bool) or not isinstance(ttl_seconds, int | float):
+        raise TypeError(f"ttl_seconds must be a number, not {type(ttl_seconds).__name__}")
+    if not 0 < ttl_seconds <= TTL_MS_MAX // 1000:
+        raise InvalidArgument(f"a time to live must be above 0 and at most 100 years, not {ttl_seconds!r} seconds")
+    return max(1, (round(ttl_seconds * 1_000_000) + 999) // 1000)
+
+
+def expiring(value: Given, ttl_ms: int) -> bytes:
+    """A caller's value as that of a ``PUT_EXPIRING``; TypeError unless it is bytes."""
+    if not isinstance(value, bytes):
+        raise not_bytes("value", value)
+    return with_ttl(ttl_ms, value)
 
 
 def check_puts(keys: Sequence[Given], values: Sequence[Given], limits: RouterLimits) -> None:
