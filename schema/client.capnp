@@ -48,9 +48,9 @@ enum Consistency {
   stale @1;
   # Whatever the replica has applied.
   bounded @2;
-  # Reserved: at most a given age.
+  # At most `ageUsMax` old, or refused as tooStale. Any replica answers.
   atLeast @3;
-  # Reserved: not before a given index.
+  # Not before `indexMin`, or refused as notYet. Any replica answers.
 }
 
 struct ReadRequest {
@@ -60,6 +60,10 @@ struct ReadRequest {
   # How fresh.
   keys @1 :List(Data);
   # Routing keys.
+  ageUsMax @2 :UInt64;
+  # With `bounded`: how old the answer may be when the request arrives, in microseconds.
+  indexMin @3 :UInt64;
+  # With `bounded` and `atLeast`: the index that the replica must have applied.
 }
 
 struct ScanRequest {
@@ -78,6 +82,10 @@ struct ScanRequest {
   goesOn @5 :Bool;
   # The client goes on where the reply says (`next`), so a page may have no keys although there are more. Otherwise
   # the host searches until it has found one, which may take longer than the client waits.
+  ageUsMax @6 :UInt64;
+  # With `bounded`: how old the answer may be when the request arrives, in microseconds.
+  indexMin @7 :UInt64;
+  # With `bounded` and `atLeast`: the index that the replica must have applied.
 }
 
 struct TransferRequest {
@@ -158,6 +166,8 @@ struct WriteReply {
   revisions @3 :Data;
   # Empty, but for a retry of regrouped operations, which first applied at different times: then one
   # u64 per operation, its revision (0: not applied), and firstRevision is the first of them.
+  index @4 :UInt64;
+  # A replica that has applied this index has applied the batch; 0 from a host that does not say.
 }
 
 struct ReadReply {

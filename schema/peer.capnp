@@ -14,6 +14,7 @@
 #    17 copyOrder          18 copyOrderReply       19 orderedChunk
 #    20 childHello         21 parentHello          22 attach         23 attachReply
 #    24 feedEntries        25 feedAck              26 feedHeartbeat      27 levelNotice
+#    28 ask                29 proof
 #
 # Records are little-endian and unsigned. Those of kinds 1 to 19 begin with the same 24 bytes:
 #
@@ -104,6 +105,11 @@ struct PeerFrame {
   levelNotices @25 :Data;
   # 16 bytes each: able u32 | agreed u32 | raised u32 | in_use u32, feature levels of the sender. The first thing said
   # on a connection, and said again when it changes; only to who told a feature level above 0 in the hello.
+  asks @26 :Data;
+  # 24 bytes each: shard u32 | reserved u32 | number u64 | age_us_max u64. From feature level 1 on.
+  proofs @27 :Data;
+  # 32 bytes each: shard u32 | reserved u32 | number u64 | index u64 | age_us u64. What was acknowledged more than
+  # `age_us` before the ask `number` arrived has an index of at most `index`.
 }
 
 struct DescendantPlace {
@@ -178,5 +184,9 @@ struct LinkFrame {
   chunks @12 :List(Data);
   # The data of all copyChunks, in order.
   levelNotices @13 :Data;
+  # As in PeerFrame; from the parent.
+  asks @14 :Data;
+  # As in PeerFrame; from the child.
+  proofs @15 :Data;
   # As in PeerFrame; from the parent.
 }

@@ -118,6 +118,8 @@ class Limits:
     """Events stepped in one turn; the rest wait in the inbox."""
     turn_read_bytes_max: int = 8 << 20
     """Keys and values in the answers to reads that one turn gives; the other reads wait for the next turn."""
+    replica_wait_ms_max: int = 250
+    """A read waits so long for a proof of its age, or for the index of its token; then it is TooStale or NotYet."""
     turns_in_flight_max: int = 4
     """Turns whose log commit is not finished; at the limit a turn writes nothing more.
 

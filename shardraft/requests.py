@@ -22,10 +22,14 @@ UNKNOWN_MEMBERSHIP = Membership((), ())
 
 
 class Consistency(IntEnum):
-    """How fresh a read must be. Numbers are never reused (2 and 3 are kept for Bounded and AtLeast)."""
+    """How fresh a read must be. Numbers are never reused."""
 
     LINEARIZABLE = 0
     STALE = 1
+    BOUNDED = 2
+    """At most ``age_us_max`` old when the request arrives, and not before ``index_min``."""
+    AT_LEAST = 3
+    """Not before ``index_min``."""
 
 
 STALE: Final = Consistency.STALE
@@ -53,6 +57,8 @@ class ReadRequest:
     timeout_ms: int
     consistency: Consistency
     keys: Sequence[bytes]
+    age_us_max: int = 0
+    index_min: Index = 0
 
 
 @attrs.frozen(slots=True)
@@ -72,6 +78,8 @@ class ScanRequest:
     limit: int
     keys_only: bool = False
     goes_on: bool = False
+    age_us_max: int = 0
+    index_min: Index = 0
 
 
 @attrs.frozen(slots=True)
@@ -162,8 +170,11 @@ ClientRequest: TypeAlias = (
 
 @attrs.frozen(slots=True)
 class WriteReply:
+    """A replica that has applied ``index`` has applied the batch; 0 from a program that does not say."""
+
     request_id: int
     result: BatchResult
+    index: Index = 0
 
 
 @attrs.frozen(slots=True)

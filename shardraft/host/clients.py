@@ -15,7 +15,7 @@ from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.places import Places
-from shardraft.host.reads import AnswerableReads
+from shardraft.host.proofs import Proofs, lineage_refusal
 from shardraft.host.replica import Replica
 from shardraft.host.room import RoomWatch
 from shardraft.host.tree import Tree
@@ -57,7 +57,7 @@ class Clients:
         replicas: dict[ShardId, Replica],
         pending: PendingRequests,
         outbox: Outbox,
-        answerable: AnswerableReads,
+        proofs: Proofs,
         tree: Tree,
         administration: Administration,
         places: Places,
@@ -74,7 +74,7 @@ class Clients:
         self._replicas = replicas
         self._pending = pending
         self._outbox = outbox
-        self._answerable = answerable
+        self._proofs = proofs
         self._tree = tree
         self._places = places
         self._lifecycle = lifecycle
@@ -146,8 +146,8 @@ class Clients:
         pending = self._pending.admit(connection, request, now_us)
         if pending is None:
             return
-        if request.consistency is Consistency.STALE:
-            self._answerable.add(replica, pending)
+        if request.consistency is not Consistency.LINEARIZABLE:
+            self._proofs.read(replica, pending, request, now_us)
             return
         assert isinstance(replica, Voter), "a linearizable read at a learner was refused"
         replica.read(pending)
@@ -158,13 +158,13 @@ class Clients:
             return self._unknown_shard(request.shard)
         if not replica.serving:
             return Unavailable("this replica diverged or is being replaced, and is not served", shard=request.shard)
-        if request.consistency is not Consistency.STALE and not isinstance(replica, Voter):
-            return NotLeader("a learner answers stale reads only", shard=request.shard)
+        if request.consistency is Consistency.LINEARIZABLE and not isinstance(replica, Voter):
+            return NotLeader("a learner leads no shard; ask it with a bound of 0", shard=request.shard)
         try:
             replica.check_read(request)
         except ShardraftError as error:
             return error
-        return None
+        return lineage_refusal(replica, request.index_min) if request.index_min else None
 
     def _map(self, connection: int, request: MapRequest, now_us: int) -> None:
         shard_map = self._places.present or self.shard_map

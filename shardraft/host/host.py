@@ -18,12 +18,14 @@ from shardraft.host.levels import Levels
 from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.making import ReplicaMaker, first_state
 from shardraft.host.messages import (
+    Ask,
     CopyChunk,
     CopyOrder,
     CopyOrderReply,
     CopyReply,
     HashCheck,
     LevelNotice,
+    Proof,
     RemovalNotice,
     Round,
     RoundReply,
@@ -32,6 +34,7 @@ from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.places import Places
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store
+from shardraft.host.proofs import Proofs
 from shardraft.host.reads import AnswerableReads
 from shardraft.host.replica import Replica
 from shardraft.host.room import RoomWatch
@@ -45,7 +48,7 @@ from shardraft.learner.learner import Learner
 from shardraft.raft.messages import RequestPreVote, ShardMessage
 from shardraft.raft.ready import HardState, LogSummary, Role
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, HostId, Index, ShardId
+from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, NO_HOST, HostId, Index, ShardId
 
 
 class Host:
@@ -101,6 +104,13 @@ class Host:
             known_map,
         )  # fmt: skip
         self._begin(recovered, is_learner, now_us)
+        self._make_services(recovered, store, disk_watch, feature_level, level_hold, now_us)
+
+    def _make_services(
+        self, recovered: Recovered, store: Store, disk_watch: DiskWatch, level: int, level_hold: int, now_us: int
+    ) -> None:
+        """The parts that work on the replicas, which are there by now."""
+        config, first_number = self.config, recovered.identity.incarnation << 32
         outbound = OutboundCopies(config.limits, first_number, store.read_chunk, self._log_first_index)
         self.copying = Copying(
             config.limits, first_number, outbound, self.outbox, self.flushing, self.tree, self.voters, self.touch
@@ -111,11 +121,14 @@ class Host:
         self.administration = Administration(
             self.host, self.voters, self.replicas, self.pending, self.flushing, on_request, config.raft, self.touch
         )
-        voters_map = None if is_learner else known_map
+        voters_map = recovered.shard_map if self.tree.learner is None else None
         self.places = Places(self.host, voters_map, self.voters, config.limits, self.outbox, self.tree.tell_map)
-        self.levels = self._make_levels(recovered, feature_level, level_hold)
+        self.levels = self._make_levels(recovered, level, level_hold)
         self.copying.use_level(self.levels.in_use)
         self.room = RoomWatch(self.host, config.limits, self.voters, self.outbox, self.touch)
+        self.proofs = Proofs(
+            config, first_number, self.replicas, self.reads, self.tree, self.levels, self.outbox, self.touch
+        )
         self.clients = self._open_door(recovered.shard_map, now_us)
         self.departure = Departure(self.voters, self.touch)
         self._steps = self._step_table()
@@ -144,7 +157,7 @@ class Host:
             self.replicas,
             self.pending,
             self.outbox,
-            self.reads,
+            self.proofs,
             self.tree,
             self.administration,
             self.places,
@@ -196,7 +209,7 @@ class Host:
             events.CopyInstalled: self.copying.installed,
             events.CopyRejected: self.copying.rejected,
             events.ReplicaCreated: self._replica_created,
-            events.ReplicaRemoved: self.lifecycle.removed,
+            events.ReplicaRemoved: self._replica_removed,
             events.ShardMapKept: self._shard_map_kept,
             events.LevelRaised: self._level_raised,
             events.LevelHeld: self.levels.held,
@@ -224,6 +237,9 @@ class Host:
             elif isinstance(message, RoundReply):
                 if is_heard:
                     self.rounds.answered(event.host, message, event.now_us)
+            elif isinstance(message, (Ask, Proof)):
+                if is_heard:
+                    self.proofs.received(event.host, 0, message, event.now_us)
             else:
                 self.levels.heard(event.host, message)
                 is_heard = event.host not in self.levels.deaf_to
@@ -279,6 +295,7 @@ class Host:
         self.tree.connection_closed(event.connection)
         self.copying.connection_closed(event.connection, event.now_us)
         self.reads.connection_closed(event.connection)
+        self.proofs.connection_closed(event.connection)
 
     def _shard_map_kept(self, event: events.ShardMapKept) -> None:
         """A learner heard which shards there are: follow those that are not followed yet, from nothing."""
@@ -301,6 +318,8 @@ class Host:
                 self.copying.chunk_from_parent(event.connection, message, event.now_us)
             elif isinstance(message, CopyReply):
                 self.copying.reply_of_child(event.connection, message, event.now_us)
+            elif isinstance(message, (Ask, Proof)):
+                self.proofs.received(NO_HOST, event.connection, message, event.now_us)
             else:
                 self.tree.received(event.connection, message, event.now_us)
 
@@ -332,6 +351,10 @@ class Host:
         if voter is not None:
             self.room.tell(voter, event.now_us)
 
+    def _replica_removed(self, event: events.ReplicaRemoved) -> None:
+        self.proofs.forget(event.shard)
+        self.lifecycle.removed(event)
+
     def _disk_space(self, event: events.DiskSpace) -> None:
         self.room.measured(event.room, event.now_us)
         if self.compaction.room_measured(event.room):
@@ -344,7 +367,7 @@ class Host:
         """When ``begin_turn`` must be called even if nothing happens; in the past when work is left over."""
         if self._touched or self.tree.busy or self.reads.waiting or self.places.has_changed:
             return 0
-        return self._timing.next_deadline_us()
+        return min(self._timing.next_deadline_us(), self.proofs.deadline_us)
 
     def begin_turn(self, now_us: int) -> Turn:
         """Step all touched shards and hand out everything that came of it."""
@@ -353,6 +376,7 @@ class Host:
         if levels is not None:
             self.copying.use_level(self.levels.in_use)
         self._timing.turn(now_us)
+        self.proofs.ask(now_us)
         touched, self._touched = self._touched, {}
         for voter in touched.values():
             self._turn_of(voter, now_us)
@@ -360,6 +384,7 @@ class Host:
         self.rounds.send(now_us)
         self.tree.turn(now_us)
         self.copying.turn(now_us)
+        self.proofs.answer(now_us)
         self._piggybacking.turn()
         self.reads.turn()
         self.administration.turn(now_us)

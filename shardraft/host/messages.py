@@ -151,14 +151,33 @@ class LevelNotice:
     in_use: int
 
 
+@attrs.frozen(slots=True)
+class Ask:
+    """To the parent or the leader: send a ``Proof`` that is at most ``age_us_max`` old (``host.proofs``)."""
+
+    shard: ShardId
+    number: int
+    age_us_max: int
+
+
+@attrs.frozen(slots=True)
+class Proof:
+    """All that was acknowledged more than ``age_us`` before the ask ``number`` arrived lies at or before ``index``."""
+
+    shard: ShardId
+    number: int
+    index: Index
+    age_us: int
+
+
 ROUND_CHANGES_MAX: Final = 4_096
 """Changes in one Round, and exceptions in one RoundReply; further ones follow with the next. More are refused."""
 
 CopyMessage: TypeAlias = CopyChunk | OrderedChunk | CopyReply | CopyOrder | CopyOrderReply
 """What replicas of a shard tell each other of full copies."""
 
-PeerMessage: TypeAlias = ShardMessage | Round | RoundReply | LevelNotice
+PeerMessage: TypeAlias = ShardMessage | Round | RoundReply | LevelNotice | Ask | Proof
 """What travels between voter hosts."""
 
-LinkMessage: TypeAlias = LearnerMessage | CopyChunk | CopyReply | LevelNotice
+LinkMessage: TypeAlias = LearnerMessage | CopyChunk | CopyReply | LevelNotice | Ask | Proof
 """What travels between a parent and a child of the read tree."""

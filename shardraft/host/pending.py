@@ -40,7 +40,7 @@ class Pending:
     it is applied, and the decoded batch is kept so that nobody decodes it twice.
     """
 
-    __slots__ = ("answered", "batch", "connection", "request", "scanned_index", "serial", "term")
+    __slots__ = ("age_us", "answered", "batch", "connection", "request", "scanned_index", "serial", "term")
 
     def __init__(self, serial: int, connection: int, request: WaitingRequest) -> None:
         self.serial = serial
@@ -50,6 +50,8 @@ class Pending:
         self.batch: Batch | None = None
         self.term: Term = 0
         self.scanned_index: Index = 0
+        self.age_us: int | None = 0
+        """Of a read: how old its answer was at most when it arrived; None when that is not proved."""
 
     @property
     def applied(self) -> Applied:

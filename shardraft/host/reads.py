@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from shardraft.errors import Unavailable
+from shardraft.errors import ShardraftError, Unavailable
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.replica import Replica
 
@@ -30,6 +30,14 @@ class AnswerableReads:
 
     def add(self, replica: Replica, pending: Pending) -> None:
         self._ready.append((replica, pending))
+
+    def waited(self, replica: Replica, pending: Pending, age_us: int | None, error: ShardraftError | None) -> None:
+        """The wait of a read for a proof, or for an index, has ended."""
+        if error is not None:
+            self._pending.fail(pending, error)
+        else:
+            pending.age_us = age_us
+            self.add(replica, pending)
 
     def connection_closed(self, connection: int) -> None:
         """Nobody waits there any more: what it asked for is not even looked up."""

@@ -173,7 +173,7 @@ class Replica:
                 break
             values.append(stored.value)
             revisions.append(stored.revision)
-        reply = ReadReply(request.request_id, machine.last_applied, None, self.tier(), values, revisions)
+        reply = ReadReply(request.request_id, machine.last_applied, pending.age_us, self.tier(), values, revisions)
         self._pending.answer(pending, reply)
         return self._limits.page_bytes_max - room + _READ_KEY_BYTES * len(values)
 
@@ -198,7 +198,7 @@ class Replica:
         reply = ScanReply(
             request.request_id,
             applied_index,
-            None,
+            pending.age_us,
             self.tier(),
             [key for key, _ in found],
             [b""] * len(found) if request.keys_only else [stored.value for _, stored in found],

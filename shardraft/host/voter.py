@@ -78,6 +78,11 @@ class Voter(Replica):
         self._reads_asked: dict[int, list[Pending]] = {}
         self._reads_ready: deque[tuple[Index, list[Pending]]] = deque()
         self._read_context = 0
+        self._ask_arrived = 0
+        self._asks: dict[int, int] = {}
+        """The number of the ask that shares a read index, by its context."""
+        self.confirmed: tuple[int, Index] | None = None
+        """The latest ask that a quorum has confirmed and its read index, until ``host.proofs`` takes them."""
         self._leads = False
         self.stopped = False
         """It differs from what was agreed on, or has left: it steps, votes, applies and answers nothing any more."""
@@ -182,6 +187,10 @@ class Voter(Replica):
         else:
             self._reads_arrived.append(pending)
 
+    def confirm(self, number: int) -> None:
+        """This host's ask for a proof joins the round of this turn, as a read does. One that is lost comes again."""
+        self._ask_arrived = number
+
     def _not_leader(self) -> NotLeader:
         return NotLeader(leader=self.raft.leader_host, shard=self.shard)
 
@@ -204,7 +213,7 @@ class Voter(Replica):
         raft, machine = self.raft, self.machine
         if raft.has_ready or machine.last_applied < raft.commit_index or self._leads is not (raft.role is Role.LEADER):
             return False
-        if self._reads_arrived or self._reads_ready or self._comparing.expected:
+        if self._reads_arrived or self._ask_arrived or self._reads_ready or self._comparing.expected:
             return False
         return machine.membership is self.judged_membership
 
@@ -213,7 +222,7 @@ class Voter(Replica):
 
         What it writes, and what waits until that is durable, joins the forming batch of the log.
         """
-        if self._reads_arrived:
+        if self._reads_arrived or self._ask_arrived:
             self._ask_read_index(now_us)
         if self.raft.has_ready:
             self._take(self.raft.take_ready())
@@ -257,6 +266,7 @@ class Voter(Replica):
 
     def _ask_read_index(self, now_us: int) -> None:
         waiting, self._reads_arrived = self._reads_arrived, []
+        ask, self._ask_arrived = self._ask_arrived, 0
         self._read_context += 1
         try:
             self.raft.read_index(self._read_context, now_us)
@@ -266,6 +276,8 @@ class Voter(Replica):
                 self._pending.fail(pending, error)
             return
         self._reads_asked[self._read_context] = waiting
+        if ask:
+            self._asks[self._read_context] = ask
 
     def _take(self, ready: Ready) -> None:
         if ready.notes:
@@ -285,7 +297,10 @@ class Voter(Replica):
                 self._commits.hold(host, message)
         for read_state in ready.read_states:
             self._reads_ready.append((read_state.index, self._reads_asked.pop(read_state.context)))
+            if read_state.context in self._asks:
+                self.confirmed = self._asks.pop(read_state.context), read_state.index
         for lost in ready.reads_lost:
+            self._asks.pop(lost.context, None)
             for pending in self._reads_asked.pop(lost.context):
                 self._pending.fail(pending, self._not_leader())
         if ready.copies_wanted:
@@ -389,7 +404,7 @@ class Voter(Replica):
         elif isinstance(result, Refusal):
             self._pending.fail(pending, _refusal_error(result, self.shard))
         else:
-            self._pending.answer(pending, WriteReply(pending.request.request_id, result))
+            self._pending.answer(pending, WriteReply(pending.request.request_id, result, entry.index))
 
 
 def _refusal_error(refusal: Refusal, shard: ShardId) -> ShardraftError:

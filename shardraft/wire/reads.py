@@ -22,12 +22,12 @@ from shardraft.requests import Consistency, ReadReply, ReadRequest
 from shardraft.types import INTEGER_MAX
 from shardraft.wire.schema import pack_numbers
 
-_REQUEST: Final = struct.Struct("<2I 2I QIIQQ 2I Q 2I")
-"""Segment table; root pointer; id, shard, timeout, epoch, union; its pointer; consistency; pointer to the keys."""
-_REQUEST_WORDS: Final = 8
+_REQUEST: Final = struct.Struct("<2I 2I QIIQQ 2I QQQ 2I")
+"""Segment table; root pointer; id, shard, timeout, epoch, union; its pointer; consistency, age, index; to the keys."""
+_REQUEST_WORDS: Final = 10
 _REQUEST_ROOT: Final = 0x00010004
 """A struct of four words and one pointer."""
-_REQUEST_READ: Final = 0x00010001
+_REQUEST_READ: Final = 0x00010003
 _REPLY: Final = struct.Struct("<2I 2I QQ 2I QQQ 2I 2I")
 """Segment table; root pointer; id, union; its pointer; applied index, age, tier; pointers to values and revisions."""
 _REPLY_WORDS: Final = 9
@@ -56,6 +56,8 @@ def encode_read_request(request: ReadRequest) -> bytes:
             0,
             _REQUEST_READ,
             int(request.consistency),
+            request.age_us_max,
+            request.index_min,
             1,
             len(keys) << 3 | OF_POINTERS,
         )
@@ -67,18 +69,18 @@ def decode_read_request(message: bytes) -> ReadRequest | None:
     """The request in one framed message, None when it is not one of this layout."""
     if len(message) < 8 + 8 * _REQUEST_WORDS:
         return None
-    more, words, zero, root, request_id, shard, timeout_ms, epoch, which, near, read, number, place, kind = (
+    more, words, zero, root, request_id, shard, timeout_ms, epoch, which, near, read, mode, age, index, place, kind = (
         _REQUEST.unpack_from(message)
     )
     if which != _READ or (more, zero, root, near, read, place) != (0, 0, _REQUEST_ROOT, 0, _REQUEST_READ, 1):
         return None
-    consistency = _CONSISTENCIES.get(number)
+    consistency = _CONSISTENCIES.get(mode)
     if len(message) != 8 + 8 * words or consistency is None:
         return None
     keys: list[Any] = []
     if _unpack_list(message, _REQUEST_WORDS, kind, keys) != words:
         return None
-    return ReadRequest(request_id, shard, epoch, timeout_ms, consistency, keys)
+    return ReadRequest(request_id, shard, epoch, timeout_ms, consistency, keys, age, index)
 
 
 def encode_read_reply(reply: ReadReply) -> bytes:

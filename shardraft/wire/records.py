@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeAlias
 
 from shardraft.host.messages import (
+    Ask,
     CopyChunk,
     CopyOrder,
     CopyOrderOutcome,
@@ -15,6 +16,7 @@ from shardraft.host.messages import (
     HashCheck,
     LevelNotice,
     OrderedChunk,
+    Proof,
     RemovalNotice,
     Round,
     RoundReply,
@@ -50,6 +52,8 @@ _ROUND: Final = struct.Struct("<QQQ")
 _ROUND_REPLY: Final = struct.Struct("<QQ")
 _PLACE: Final = struct.Struct("<IIIIQ")
 _LEVELS: Final = struct.Struct("<IIII")
+_ASK: Final = struct.Struct("<IIQQ")
+_PROOF: Final = struct.Struct("<IIQQQ")
 
 _FLAG: Final = 1
 
@@ -304,6 +308,22 @@ def _unpack_level_notices(rows: Rows, _: list[bytes]) -> Sequence[LevelNotice]:
     return [LevelNotice(able, agreed, raised, in_use) for able, agreed, raised, in_use in rows]
 
 
+def _pack_ask(message: Ask) -> bytes:
+    return _ASK.pack(message.shard, 0, message.number, message.age_us_max)
+
+
+def _unpack_asks(rows: Rows, _: list[bytes]) -> Sequence[Ask]:
+    return [Ask(shard, number, age_us_max) for shard, _, number, age_us_max in rows]
+
+
+def _pack_proof(message: Proof) -> bytes:
+    return _PROOF.pack(message.shard, 0, message.number, message.index, message.age_us)
+
+
+def _unpack_proofs(rows: Rows, _: list[bytes]) -> Sequence[Proof]:
+    return [Proof(shard, number, index, age_us) for shard, _, number, index, age_us in rows]
+
+
 def _pack_shards(shards: Sequence[int]) -> bytes:
     return struct.pack(f"<{len(shards)}I", *shards)
 
@@ -323,6 +343,8 @@ LINKED_KINDS: Final[dict[type, Kind]] = {
     CopyChunk: RecordKind(10, "copyChunks", _CHUNK, _pack_copy_chunk, _unpack_copy_chunks, _CHUNKS),
     CopyReply: RecordKind(11, "copyReplies", _TWO, _pack_copy_reply, _unpack_copy_replies),
     LevelNotice: RecordKind(27, "levelNotices", _LEVELS, _pack_level_notice, _unpack_level_notices),
+    Ask: RecordKind(28, "asks", _ASK, _pack_ask, _unpack_asks),
+    Proof: RecordKind(29, "proofs", _PROOF, _pack_proof, _unpack_proofs),
 }
 """What travels on every link."""
 

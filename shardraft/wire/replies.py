@@ -88,7 +88,7 @@ def _decode_write(request_id: int, write: Any) -> ClientReply:
     revisions = unpack_numbers(write.revisions)
     if len(found) > len(outcomes) or (revisions and len(revisions) != len(outcomes)):
         raise ValueError("columns of different lengths")
-    return WriteReply(request_id, BatchResult(write.firstRevision, outcomes, found, revisions))
+    return WriteReply(request_id, BatchResult(write.firstRevision, outcomes, found, revisions), write.index)
 
 
 def _decode_read(request_id: int, read: Any) -> ClientReply:

@@ -107,6 +107,8 @@ def _encode_scan(request: ScanRequest) -> bytes:
     scan.limit = request.limit
     scan.keysOnly = request.keys_only
     scan.goesOn = request.goes_on
+    scan.ageUsMax = request.age_us_max
+    scan.indexMin = request.index_min
     return _framed(message)
 
 
@@ -141,7 +143,9 @@ def _decode_read(request_id: int, message: Any) -> ClientRequest:
     read = message.read
     consistency = _consistency(request_id, read)
     keys = data_list(read.keys)
-    return ReadRequest(request_id, message.shard, message.epoch, message.timeoutMs, consistency, keys)
+    return ReadRequest(
+        request_id, message.shard, message.epoch, message.timeoutMs, consistency, keys, read.ageUsMax, read.indexMin
+    )
 
 
 def _decode_scan(request_id: int, message: Any) -> ClientRequest:
@@ -157,6 +161,8 @@ def _decode_scan(request_id: int, message: Any) -> ClientRequest:
         scan.limit,
         scan.keysOnly,
         scan.goesOn,
+        scan.ageUsMax,
+        scan.indexMin,
     )
 
 

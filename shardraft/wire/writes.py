@@ -1,6 +1,6 @@
 """Writes and their replies word by word, as ``wire.reads`` does for reads: the library's bytes, without the library.
 
-A write carries a batch that is encoded already, so its request is eight numbers and a copy; most replies are three
+A write carries a batch that is encoded already, so its request is eight numbers and a copy; most replies are four
 numbers and a byte per operation. Each function knows one layout and leaves any other to the library
 (docs/architecture.md, "The wire").
 """
@@ -21,13 +21,13 @@ _REQUEST: Final = struct.Struct("<2I 2I QIIQQ 2I")
 _REQUEST_BYTES: Final = 56
 _REQUEST_ROOT: Final = 0x00010004
 """A struct of four words and one pointer."""
-_REPLY: Final = struct.Struct("<2I 2I QQ 2I Q 2I 2I 2I")
-"""Segment table; root; id, union; its pointer; first revision; pointers to outcomes, found revisions, revisions."""
-_REPLY_READ: Final = struct.Struct("<2I 2I QQ 2I Q 2I Q Q")
+_REPLY: Final = struct.Struct("<2I 2I QQ 2I QQ 2I 2I 2I")
+"""Segment table; root; id, union; its pointer; first revision, index; to outcomes, found revisions, revisions."""
+_REPLY_READ: Final = struct.Struct("<2I 2I QQ 2I QQ 2I Q Q")
 """The same with the last two pointers as one number each, which is 0 for what is not set."""
-_REPLY_BYTES: Final = 72
+_REPLY_BYTES: Final = 80
 _REPLY_ROOT: Final = 0x00010002
-_REPLY_WRITE: Final = 0x00030001
+_REPLY_WRITE: Final = 0x00030002
 _WRITE: Final = 1
 """The union's number of a write, in requests and in replies alike."""
 
@@ -82,7 +82,7 @@ def encode_write_reply(reply: WriteReply) -> bytes:
     words = (outcomes + 7) >> 3
     head = _REPLY.pack(
         0,
-        8 + words + found + revisions,
+        9 + words + found + revisions,
         0,
         _REPLY_ROOT,
         reply.request_id,
@@ -90,6 +90,7 @@ def encode_write_reply(reply: WriteReply) -> bytes:
         0,
         _REPLY_WRITE,
         result.first_revision,
+        reply.index,
         2 << 2 | 1,
         outcomes << 3 | IN_BYTES,
         (1 + words) << 2 | 1 if found else 0,
@@ -116,7 +117,7 @@ def decode_write_reply(message: bytes) -> WriteReply | None:
     write: int
     place: int
     kind: int
-    more, words, zero, root, request_id, which, near, write, first, place, kind, found, revisions = (
+    more, words, zero, root, request_id, which, near, write, first, index, place, kind, found, revisions = (
         _REPLY_READ.unpack_from(message)
     )
     if which != _WRITE or more or zero or near or root != _REPLY_ROOT or write != _REPLY_WRITE or place != 9:
@@ -124,4 +125,4 @@ def decode_write_reply(message: bytes) -> WriteReply | None:
     end = _REPLY_BYTES + (kind >> 3)
     if found or revisions or kind & 7 != IN_BYTES or len(message) != 8 + 8 * words or (end + 7) >> 3 != words + 1:
         return None
-    return WriteReply(request_id, BatchResult(first, message[_REPLY_BYTES:end]))
+    return WriteReply(request_id, BatchResult(first, message[_REPLY_BYTES:end]), index)

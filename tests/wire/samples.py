@@ -27,6 +27,7 @@ from shardraft.errors import (
     WrongShard,
 )
 from shardraft.host.messages import (
+    Ask,
     CopyChunk,
     CopyOrder,
     CopyOrderOutcome,
@@ -37,6 +38,7 @@ from shardraft.host.messages import (
     LinkMessage,
     OrderedChunk,
     PeerMessage,
+    Proof,
     RemovalNotice,
     Round,
     RoundReply,
@@ -205,6 +207,7 @@ ORDERED_MESSAGES: Final[tuple[PeerMessage, ...]] = (
     CopyOrderReply(7, 4, 2, 1, order=5 << 32, index=9, outcome=CopyOrderOutcome.INSTALLED),
     CopyOrderReply(7, 4, 2, 1, order=5 << 32, index=0, outcome=CopyOrderOutcome.FAILED),
 )
+PROOFS: Final = (Ask(7, 3 << 32, 250_000), Proof(7, 3 << 32, 1 << 51, 1_200))
 LEVEL_NOTICES: Final = (LevelNotice(able=4, agreed=3, raised=2, in_use=1),)
 LINK_MESSAGES: Final[tuple[LinkMessage, ...]] = (
     ChildHello(9, "127.0.0.1:5009", (DescendantPlace(10, "127.0.0.1:5010", 2, 9),)),
@@ -357,6 +360,7 @@ FORMATS: Final[dict[str, Format]] = {
     },
     "peer_frame": Format(encode_peer_frame, decode_peer_frame, PEER_MESSAGES),
     "peer_frame_orders": Format(encode_peer_frame, decode_peer_frame, ORDERED_MESSAGES),
+    "peer_frame_proofs": Format(encode_peer_frame, decode_peer_frame, PROOFS),
     "peer_frame_levels": Format(encode_peer_frame, decode_peer_frame, LEVEL_NOTICES),
     "peer_frame_keep": Format(encode_peer_frame, decode_peer_frame, (TimeoutNow(7, 4, 1, 2, keep=True),)),
     "link_frame": Format(encode_link_frame, decode_link_frame, LINK_MESSAGES),

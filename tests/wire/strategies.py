@@ -7,6 +7,7 @@ from typing import Any
 from hypothesis import strategies as st
 
 from shardraft.host.messages import (
+    Ask,
     CopyChunk,
     CopyOrder,
     CopyOrderOutcome,
@@ -15,6 +16,7 @@ from shardraft.host.messages import (
     HashCheck,
     LevelNotice,
     OrderedChunk,
+    Proof,
     RemovalNotice,
     Round,
     RoundReply,
@@ -128,12 +130,12 @@ def batch_results(draw: st.DrawFn) -> BatchResult:
 
 
 consistencies = st.sampled_from(Consistency)
-read_requests = st.builds(ReadRequest, u64, u32, u64, u32, consistencies, st.lists(data, max_size=20))
+read_requests = st.builds(ReadRequest, u64, u32, u64, u32, consistencies, st.lists(data, max_size=20), u64, u64)
 write_requests = st.builds(WriteRequest, u64, u32, u64, u32, data)
 requests = st.one_of(
     write_requests,
     read_requests,
-    st.builds(ScanRequest, u64, u32, u64, u32, consistencies, data, data, u32, st.booleans(), st.booleans()),
+    st.builds(ScanRequest, u64, u32, u64, u32, consistencies, data, data, u32, st.booleans(), st.booleans(), u64, u64),
     st.builds(MapRequest, u64),
     st.builds(StatusRequest, u64),
     st.builds(TransferRequest, u64, u32, u32, u32),
@@ -185,7 +187,7 @@ shard_statuses = st.builds(
     ShardStatus, u32, texts, u64, u32, u32, u64, u64, u64, u64, u64, u64, u64, u32, memberships, u64, followers
 )
 child_statuses = st.builds(ChildStatus, u32, texts, u16, u64, st.booleans())
-write_replies = st.builds(WriteReply, u64, batch_results())
+write_replies = st.builds(WriteReply, u64, batch_results(), u64)
 replies = st.one_of(
     write_replies,
     read_replies(),
@@ -237,6 +239,7 @@ _copies = (
     st.builds(CopyChunk, *_between, u64, u64, u64, u32, u32, u32, data),
     st.builds(CopyReply, *_between, u64, u64, st.booleans()),
 )
+proofs = st.builds(Ask, u32, u64, u64) | st.builds(Proof, u32, u64, u64, u64)
 level_notices = st.builds(LevelNotice, u32, u32, u32, u32)
 peer_messages = tuples_of(
     st.one_of(
@@ -258,6 +261,7 @@ peer_messages = tuples_of(
         st.builds(Round, u64, u64, u64, tuples_of(st.builds(Place, *_between)), tuples_of(u32)),
         st.builds(RoundReply, u64, u64, tuples_of(u32)),
         level_notices,
+        proofs,
         *_copies,
     ),
     12,
@@ -272,6 +276,7 @@ link_messages = tuples_of(
         st.builds(FeedAck, u32, u64),
         st.builds(FeedHeartbeat, tuples_of(st.tuples(u32, u64))),
         level_notices,
+        proofs,
         *_copies,
     ),
     12,

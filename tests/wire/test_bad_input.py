@@ -108,7 +108,7 @@ def test_a_request_of_a_newer_program_names_its_id_and_leaves_the_connection_sou
 
 
 @pytest.mark.parametrize("kind", ["read", "scan"])
-@pytest.mark.parametrize("consistency", [2, 3, 9])
+@pytest.mark.parametrize("consistency", [4, 9])
 def test_an_unknown_consistency_is_an_unknown_request(kind: str, consistency: int) -> None:
     request = load("client").Request.new_message(requestId=55)
     request.init(kind).consistency = consistency
@@ -129,8 +129,9 @@ def test_a_reply_of_a_newer_program_is_refused_as_unknown(tmp_path: Path) -> Non
 
 
 def test_a_new_field_of_a_newer_program_is_overlooked(tmp_path: Path) -> None:
+    number = len(load("client").ScanRequest.schema.fieldnames)
     newer = schema_of_another_version(
-        tmp_path, "client", "  goesOn @5 :Bool;", "  goesOn @5 :Bool;\n  colour @6 :Text;"
+        tmp_path, "client", "  goesOn @5 :Bool;", f"  goesOn @5 :Bool;\n  colour @{number} :Text;"
     )
     request = newer.Request.new_message(requestId=3, shard=7)
     request.init("scan").colour = "green"
@@ -140,7 +141,7 @@ def test_a_new_field_of_a_newer_program_is_overlooked(tmp_path: Path) -> None:
 
 def test_a_field_that_an_older_program_does_not_send_has_its_default(tmp_path: Path) -> None:
     older = schema_of_another_version(
-        tmp_path, "client", "  revisions @3 :Data;\n  # Empty, but for a retry", "  # Empty, but for a retry"
+        tmp_path, "client", "  index @4 :UInt64;\n  # A replica that", "  # A replica that"
     )
     reply = older.Reply.new_message(requestId=3)
     reply.init("write").outcomes = b"\x01"

@@ -62,6 +62,11 @@ def test_scans_from_before_pages_could_be_empty_are_understood() -> None:
         assert decoded == attrs.evolve(FORMATS[name].sample, **missing)
 
 
+@pytest.mark.parametrize("name", ["request_read", "reply_write"])
+def test_reads_and_writes_from_before_proofs_are_understood(name: str) -> None:
+    assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == FORMATS[name].sample
+
+
 def test_a_frame_from_before_feature_levels_is_understood() -> None:
     for name, messages in (("peer_frame_orders", samples.ORDERED_MESSAGES), ("link_frame", samples.LINK_MESSAGES[:-1])):
         assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == messages
@@ -106,10 +111,11 @@ def all_below(base: type) -> set[type]:
 
 
 def test_every_message_between_hosts_has_a_kind_and_a_sample() -> None:
-    of_peers = (*samples.PEER_MESSAGES, *samples.ORDERED_MESSAGES, *samples.LEVEL_NOTICES)
+    of_peers = (*samples.PEER_MESSAGES, *samples.ORDERED_MESSAGES, *samples.LEVEL_NOTICES, *samples.PROOFS)
     kinds = set(get_args(PeerMessage)) - {ShardMessage} | all_below(ShardMessage)
     assert kinds == set(PEER_KINDS) == {type(message) for message in of_peers}
-    assert set(get_args(LinkMessage)) == set(LINK_KINDS) == {type(message) for message in samples.LINK_MESSAGES}
+    of_links = (*samples.LINK_MESSAGES, *samples.PROOFS)
+    assert set(get_args(LinkMessage)) == set(LINK_KINDS) == {type(message) for message in of_links}
 
 
 def test_kinds_have_numbers_of_their_own() -> None:

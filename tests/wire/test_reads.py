@@ -28,6 +28,7 @@ def request_of(request: ReadRequest) -> Any:
     message.epoch, message.timeoutMs = request.epoch, request.timeout_ms
     read = message.init("read")
     read.consistency = int(request.consistency)
+    read.ageUsMax, read.indexMin = request.age_us_max, request.index_min
     read.keys = list(request.keys)
     return message
 
@@ -56,7 +57,7 @@ def read_request(frame: bytes) -> ClientRequest | None:
         consistency = message.read.consistency.raw
         keys = data_list(message.read.keys)
         fields = (message.requestId, message.shard, message.epoch, message.timeoutMs)
-        return ReadRequest(*fields, Consistency(consistency), keys)
+        return ReadRequest(*fields, Consistency(consistency), keys, message.read.ageUsMax, message.read.indexMin)
     except MALFORMED:
         return None
 

@@ -51,7 +51,7 @@ def test_everything_declared_has_a_comment_below_it(path: Path) -> None:
         ("common", "ErrorCode", ErrorCode, {"none"}),
         ("common", "Role", hello.Role, set()),
         ("common", "Partitioning", Partitioning, {"unset"}),
-        ("client", "Consistency", Consistency, {"bounded", "atLeast"}),
+        ("client", "Consistency", Consistency, set()),
     ],
 )
 def test_enumerants_have_the_numbers_of_the_program(file: str, name: str, enum: type[IntEnum], unset: set[str]) -> None:

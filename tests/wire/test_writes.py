@@ -63,6 +63,7 @@ def reply_of(reply: WriteReply) -> bytes:
     message = load("client").Reply.new_message(ROOM)
     message.requestId = reply.request_id
     write = message.init("write")
+    write.index = reply.index
     write.firstRevision, write.outcomes = reply.result.first_revision, reply.result.outcomes
     if reply.result.found_revisions:
         write.foundRevisions = pack_numbers(reply.result.found_revisions)
@@ -105,7 +106,7 @@ def slow_reply(frame: bytes) -> Any:
     write = message.write
     if write.foundRevisions or write.revisions:
         return None
-    return WriteReply(message.requestId, BatchResult(write.firstRevision, write.outcomes))
+    return WriteReply(message.requestId, BatchResult(write.firstRevision, write.outcomes), write.index)
 
 
 def whole(batch: Batch | None) -> Batch | None:
