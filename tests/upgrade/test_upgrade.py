@@ -17,7 +17,6 @@ from shardraft.types import HostId
 from tests.eventually import eventually
 from tests.process.cluster import BEHIND_UNDER_LOAD_MAX, ProcessCluster
 from tests.process.server_process import environment_of, python_of
-from tests.upgrade.released import unpack
 
 pytestmark = pytest.mark.slow
 
@@ -35,16 +34,6 @@ copy_chunk_bytes = 4096
 """
 """Whoever was away for a moment needs a full copy."""
 HELD = ("--hold-feature-level", "0")
-
-
-@pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The source tree of the last release."""
-    directory = tmp_path_factory.mktemp("released")
-    reason = unpack(directory)
-    if reason:
-        pytest.skip(reason)
-    return directory
 
 
 class Client:

@@ -1,0 +1,91 @@
+"""Addresses that the last release kept, good and bad, meet today's program and an operator who slips."""
+
+import subprocess
+
+import pytest
+
+from shardraft.cli import main
+from shardraft.requests import MapRequest
+from tests.eventually import eventually
+from tests.process.cluster import ProcessCluster, free_endpoint
+from tests.process.server_process import environment_of, python_of
+from tests.process.wire_client import ask
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def cluster(tmp_path, released):
+    """Three hosts of the last release that hold one key."""
+    cluster = ProcessCluster(tmp_path, shards=1)
+    for process in cluster.processes.values():
+        process.program = released
+    try:
+        cluster.start()
+        cluster.wait_until_ready()
+        assert run(cluster, "put", "before", "kept") == 0
+        yield cluster
+    finally:
+        cluster.abolish()
+
+
+def run(cluster, *words):
+    return main.run([*words, "--endpoint", ",".join(cluster.voter_endpoints)])
+
+
+def addresses(cluster):
+    """Every address that any host tells clients."""
+    maps = [ask(endpoint, MapRequest(1)).shard_map for endpoint in cluster.endpoints.values()]
+    return {place.endpoint for shard_map in maps for place in shard_map.hosts}
+
+
+def assert_serves(cluster, capsys):
+    assert run(cluster, "put", "after", "taken") == 0
+    capsys.readouterr()
+    assert run(cluster, "get", "before") == 0
+    assert capsys.readouterr().out == "kept\n"
+    eventually(lambda: addresses(cluster) == set(cluster.voter_endpoints))
+
+
+def test_a_whole_cluster_moves_while_it_is_upgraded_and_a_wrong_port_moves_nobody(cluster, capsys):
+    for process in cluster.processes.values():
+        assert process.stop() == 0
+    cluster.abolish()
+    cluster.endpoints = {host: free_endpoint() for host in cluster.hosts}
+    cluster.processes = {host: cluster.process(host, cluster.processes[host].data_dir) for host in cluster.hosts}
+    cluster.start()
+    cluster.wait_until_ready()
+    assert_serves(cluster, capsys)
+
+    assert run(cluster, "member", "add", "--host", "3", "--at", str(cluster.endpoints[2])) != 0
+    assert "host 2" in capsys.readouterr().err
+    assert run(cluster, "member", "add", "--host", "3", "--at", str(free_endpoint()), "--timeout", "1") != 0
+    assert_serves(cluster, capsys)
+
+
+def test_a_url_that_the_last_release_took_for_an_address_is_removed_while_the_cluster_runs(cluster, released, capsys):
+    words = [
+        "member",
+        "add",
+        "--host",
+        "4",
+        "--at",
+        f"http://{free_endpoint()}",
+        "--endpoint",
+        cluster.voter_endpoints[0],
+    ]
+    command = [*python_of(released), "-m", "shardraft", *words]
+    with subprocess.Popen(command, env=environment_of(released), stderr=subprocess.DEVNULL) as slip:
+        try:
+            eventually(lambda: any("http" in address for address in addresses(cluster)))
+        finally:
+            slip.kill()
+    for process in cluster.processes.values():
+        assert process.stop() == 0
+        process.program = None
+        process.start()
+        eventually(lambda: all(map(cluster.status, cluster.hosts)))
+    assert any("http" in address for address in addresses(cluster))
+
+    assert run(cluster, "member", "remove", "--host", "4") == 0
+    assert_serves(cluster, capsys)
