@@ -341,6 +341,17 @@ struct StatusReply {
   # Its feature levels.
   room @8 :RoomStatus;
   # What it has room for.
+  counters @9 :List(Counter);
+  # What it has done since it started.
+}
+
+struct Counter {
+  # A named number; a reader passes over names that it does not know.
+
+  name @0 :Text;
+  # Ends in "_total" where the number only grows.
+  value @1 :UInt64;
+  # The number.
 }
 
 struct TransferReply {

@@ -324,6 +324,7 @@ class StatusReply:
     children: tuple[ChildStatus, ...]
     level: LevelStatus = UNKNOWN_LEVELS
     room: RoomStatus = RoomStatus()
+    counters: tuple[tuple[str, int], ...] = ()
 
 
 @attrs.frozen(slots=True)

@@ -13,6 +13,7 @@ from shardraft_router.admin import Admin
 from shardraft_router.core import Call, HostCall, Question, WriteGroup
 from shardraft_router.core.limits import check_scan, expiring, ttl_ms_of
 from shardraft_router.driver import Driver
+from shardraft_router.endpoints import parse_endpoint
 from shardraft_router.readings import Reading, reading_of
 from shardraft_router.scan import Scan
 from shardraft_router.values import (
@@ -265,10 +266,12 @@ class Router:
         core = self._driver.core
         endpoints = dict.fromkeys([*core.voters, *(learner.endpoint for learner in core.learners)])
         calls = await self._ask(list(endpoints), StatusRequest, deadline_us)
-        return tuple(
-            call.reply if isinstance(call.reply, StatusReply) else HostUnreachable(call.endpoint, _error_of(call))
-            for call in calls
-        )
+        return tuple(map(_status_of, calls))
+
+    async def status_of(self, endpoint: str, *, timeout_seconds: float | None = None) -> StatusReply | HostUnreachable:
+        """What the one host or learner at ``endpoint`` says of itself; nobody else is asked."""
+        (call,) = await self._ask([str(parse_endpoint(endpoint))], StatusRequest, self._driver.begin(timeout_seconds))
+        return _status_of(call)
 
     @property
     def writes_retried(self) -> int:
@@ -300,6 +303,10 @@ def _no_text(keys: Iterable[bytes], what: str) -> dict[bytes, None]:
     if isinstance(keys, str | bytes):
         raise TypeError(f"{what} must be a collection of bytes, not {type(keys).__name__}")
     return dict.fromkeys(keys)
+
+
+def _status_of(call: HostCall) -> StatusReply | HostUnreachable:
+    return call.reply if isinstance(call.reply, StatusReply) else HostUnreachable(call.endpoint, _error_of(call))
 
 
 def _error_of(call: Call) -> ShardraftError:

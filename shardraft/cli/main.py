@@ -28,6 +28,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "dev": ("dev", "Start a whole local cluster and watch over it."),
         "host": ("serve", "Start one voter host."),
         "learner": ("serve", "Start one learner, a read replica."),
+        "gateway": ("gateway", "Serve a cluster over HTTP."),
     },
     "Use a cluster": {
         "get": ("data", "Print the value of a key."),

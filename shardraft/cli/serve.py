@@ -26,6 +26,14 @@ Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 STOP_SECONDS_MAX = 15.0
 """A process whose supervisor is gone and that has not stopped after this long ends at once."""
 
+allowed_hosts_option = click.option(
+    "--http-allow-host",
+    "http_allowed_hosts",
+    multiple=True,
+    metavar="NAME",
+    help="A name under which HTTP callers may come, beside addresses and localhost; may be repeated.",
+)
+
 
 def serve_options(command: Decorated) -> Decorated:
     """The options that a host and a learner have in common."""
@@ -55,6 +63,8 @@ def serve_options(command: Decorated) -> Decorated:
             default="info",
             show_default=True,
         ),
+        allowed_hosts_option,
+        click.option("--http", type=endpoint, metavar="HOST:PORT", help="Serve keys, health and metrics over HTTP."),
         click.option("--insecure", is_flag=True, help="Listen off loopback although there is no TLS yet."),
         click.option(
             "--advertise", type=endpoint, metavar="HOST:PORT", help="What others are told instead of --listen."

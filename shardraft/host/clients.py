@@ -99,6 +99,7 @@ class Clients:
         self._dispatch[type(event.request)](event.connection, event.request, event.now_us)
 
     def _write(self, connection: int, request: WriteRequest, now_us: int) -> None:
+        self._outbox.counters.write_requests += 1
         voter = self._voters.get(request.shard)
         if voter is None:
             self._pending.refuse(connection, request, self._no_voter(request.shard))
@@ -138,6 +139,7 @@ class Clients:
         return WrongShard("this host does not hold the shard", epoch=shard_map.epoch if shard_map else 0, shard=shard)
 
     def _read(self, connection: int, request: ReadRequest | ScanRequest, now_us: int) -> None:
+        self._outbox.counters.read_requests += 1
         replica = self._replicas.get(request.shard)
         error = self._read_refusal(replica, request)
         if error is not None or replica is None:
@@ -176,6 +178,7 @@ class Clients:
 
     def _status(self, connection: int, request: StatusRequest, now_us: int) -> None:
         tree, replicas = self._tree, self._replicas
+        buffered = sum(replica.machine.buffer_bytes for replica in replicas.values())
         reply = StatusReply(
             request.request_id,
             self._host,
@@ -187,6 +190,7 @@ class Clients:
             tree.children(),
             self._levels.status(),
             self._room.status(),
+            self._outbox.counters.named({"requests_waiting": self._pending.count, "state_buffer_bytes": buffered}),
         )
         self._outbox.reply(connection, reply)
 

@@ -325,6 +325,7 @@ class Host:
 
     def _state_flushed(self, event: events.StateFlushed) -> None:
         self.flushing.flushed(event.number)
+        self.outbox.counters.flushes += 1
         self._cut_logs(event.now_us)
         for voter in self.voters.values():
             if voter.applied_behind:
@@ -457,6 +458,7 @@ class Host:
     def finish_turn(self, number: int, now_us: int) -> Outcome:
         """The log batch of that turn is durable: what rested on it may leave."""
         submitted = self.commits.finish(number)
+        self.outbox.counters.synced(now_us - submitted.begun_us)
         for write in submitted.writes:
             voter = self.voters.get(write.shard)
             if voter is not None:

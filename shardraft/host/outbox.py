@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from shardraft.host.counters import Counters
 from shardraft.host.messages import LinkMessage, PeerMessage
 from shardraft.host.turn import CopyCommand, HostNote
 from shardraft.requests import ClientReply
@@ -14,7 +15,7 @@ class Outbox:
     Nothing here rests on a write that is not durable: what does is kept by the turn (``turns``).
     """
 
-    __slots__ = ("closes", "copies", "link_messages", "notes", "peer_messages", "replies")
+    __slots__ = ("closes", "copies", "counters", "link_messages", "notes", "peer_messages", "replies")
 
     def __init__(self) -> None:
         self.peer_messages: dict[HostId, list[PeerMessage]] = {}
@@ -23,6 +24,7 @@ class Outbox:
         self.copies: list[CopyCommand] = []
         self.closes: list[int] = []
         self.notes: list[HostNote] = []
+        self.counters = Counters()
 
     def to_host(self, host: HostId, message: PeerMessage) -> None:
         waiting = self.peer_messages.get(host)
@@ -71,6 +73,7 @@ class Outbox:
         if not self.copies:
             return ()
         taken, self.copies = self.copies, []
+        self.counters.happened(taken)
         return tuple(taken)
 
     def take_closes(self) -> tuple[int, ...]:
@@ -83,4 +86,5 @@ class Outbox:
         if not self.notes:
             return ()
         taken, self.notes = self.notes, []
+        self.counters.happened(taken)
         return tuple(taken)

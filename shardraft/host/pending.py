@@ -97,6 +97,7 @@ class PendingRequests:
         return pending
 
     def refuse(self, connection: int, request: ClientRequest, error: ShardraftError) -> None:
+        self._outbox.counters.refused(error)
         self._outbox.reply(connection, ErrorReply(request.request_id, error))
 
     def answer(self, pending: Pending, reply: ClientReply) -> None:
@@ -113,6 +114,8 @@ class PendingRequests:
             del self._waiting[pending.serial]
 
     def fail(self, pending: Pending, error: ShardraftError) -> None:
+        if not pending.answered:
+            self._outbox.counters.refused(error)
         self.answer(pending, ErrorReply(pending.request.request_id, error))
 
     @property

@@ -19,6 +19,7 @@ from shardraft.errors import InvalidArgument, StorageError
 from shardraft.host.ports import Recovered
 from shardraft.server.boot import is_first_start, open_joining_store, open_learner_store, open_voter_store
 from shardraft.server.disk import as_storage_error
+from shardraft.server.gateway_process import GatewayProcess, gateway_arguments, wait_for_port
 from shardraft.server.joining import hear_cluster_id, hear_shard_map
 from shardraft.server.options import ServerOptions
 from shardraft.server.running import Running
@@ -27,6 +28,7 @@ from shardraft.storage.directory import DataDirectory
 from shardraft.storage.inspection import DATA_NAME, REPLACE_HOST
 from shardraft.storage.store import DiskStore
 from shardraft.transport.sockets import check_listen_address, open_listeners, why_not_connected
+from shardraft.types import Endpoint
 
 EXIT_REFUSED: Final = 1
 EXIT_USAGE: Final = 2
@@ -117,15 +119,18 @@ class ServerProcess:
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals, self._scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_signals, signals)
-                await self._open_and_serve()
+                await self._open_and_serve(nursery)
                 nursery.cancel_scope.cancel()
         if not self._exit_code:
             self._telemetry.say("stopped")
         return self._exit_code
 
-    async def _open_and_serve(self) -> None:
+    async def _open_and_serve(self, background: trio.Nursery) -> None:
         # The port first: a second process for the same host must not even look at the disk.
         listeners = await self._listen()
+        if self._options.http is not None:
+            # Before the log is read, which may take long: /healthz must answer meanwhile.
+            await background.start((await self._gateway_at(self._options.http)).run)
         store, recovered = await self._open_store()
         running = self._running = Running(
             self._options, store, recovered, self._telemetry, on_failure=self._disk_failed
@@ -143,6 +148,14 @@ class ServerProcess:
             return await open_listeners(options.listen, insecure=options.insecure)
         except OSError as error:
             raise PortRefused(f"cannot listen on {options.listen}: {why_not_connected(error)}") from error
+
+    async def _gateway_at(self, http: Endpoint) -> GatewayProcess:
+        try:
+            listener = await wait_for_port(http)
+        except OSError as error:
+            raise PortRefused(f"cannot listen for HTTP on {http}: {why_not_connected(error)}") from error
+        arguments = gateway_arguments(self._options)
+        return GatewayProcess(listener, arguments, lambda text: self._telemetry.warn("gateway-ended", reason=text))
 
     async def _open_store(self) -> tuple[DiskStore, Recovered]:
         options = self._options
@@ -200,6 +213,8 @@ def run(options: ServerOptions) -> int:
     telemetry = Telemetry(options.host)
     try:
         check_listen_address(options.listen.host, insecure=options.insecure)
+        if options.http is not None:
+            check_listen_address(options.http.host, insecure=options.insecure)
     except InvalidArgument as error:
         telemetry.fail(error)
         return EXIT_USAGE

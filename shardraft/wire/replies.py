@@ -153,7 +153,7 @@ def _decode_map(request_id: int, reader: Any) -> ClientReply:
 def _encode_status(reply: StatusReply) -> bytes:
     places = sum(48 + 4 * len(child.endpoint) for child in reply.children)
     members = sum(32 * len(shard.membership.members) + 32 * len(shard.followers) for shard in reply.shards)
-    members += 4 * len(reply.level.awaited)
+    members += 4 * len(reply.level.awaited) + sum(24 + len(name) for name, _ in reply.counters)
     message = _begin(reply.request_id, 32 * len(reply.shards) + (places + members) // 8)
     status = message.init("status")
     status.host = reply.host
@@ -178,6 +178,9 @@ def _encode_status(reply: StatusReply) -> bytes:
         room.freeBytes = reply.room.free_bytes
     room.refused = int(reply.room.refused)
     room.reason = reply.room.reason
+    if reply.counters:
+        for place, (name, value) in zip(status.init("counters", len(reply.counters)), reply.counters, strict=True):
+            place.name, place.value = name, value
     return _framed(message)
 
 
@@ -219,6 +222,7 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
         ),
         _read_level_status(reader.level),
         _read_room(reader.room),
+        tuple((place.name, place.value) for place in reader.counters),
     )
 
 

@@ -205,6 +205,7 @@ replies = st.one_of(
         tuples_of(child_statuses, 3),
         st.builds(LevelStatus, u16, u16, u16, u16, tuples_of(u32)),
         room=st.builds(RoomStatus, st.none() | st.integers(0, 2**64 - 2), st.sampled_from(Refused), texts),
+        counters=st.lists(st.tuples(texts, st.integers(0, 2**64 - 1)), max_size=3).map(tuple),
     ),
     st.builds(TransferReply, u64, u32, u64),
     st.builds(SnapshotReply, u64, u64, u64, u64, u64, u64),

@@ -1,0 +1,94 @@
+"""``shardraft gateway``: a cluster over HTTP, by itself or as the child of a host."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import sys
+import threading
+
+import click
+
+from shardraft.cli.common import endpoint, target_of, target_options
+from shardraft.cli.serve import allowed_hosts_option
+from shardraft.types import Endpoint
+
+
+@click.command("gateway")
+@click.option(
+    "--http", type=endpoint, default="127.0.0.1:7480", show_default=True, metavar="HOST:PORT", help="Where to listen."
+)
+@allowed_hosts_option
+@click.option(
+    "--near",
+    type=endpoint,
+    metavar="HOST:PORT",
+    help="The host or learner to stand for: it answers reads where it can, and /readyz and /metrics speak of it "
+    "alone.  [default: the whole cluster]",
+)
+@click.option("--insecure", is_flag=True, help="Listen off loopback although there is no TLS yet.")
+@click.option("--log-format", type=click.Choice(["text", "json"]), default="text", show_default=True)
+@click.option("--socket", "inherited", type=int, hidden=True, help="Serve on this descriptor until the input ends.")
+@target_options
+def gateway_command(
+    http: Endpoint,
+    http_allowed_hosts: tuple[str, ...],
+    near: Endpoint | None,
+    insecure: bool,
+    log_format: str,
+    inherited: int | None,
+    endpoints: tuple[str, ...],
+    timeout_seconds: float,
+) -> int:
+    """Serve a cluster over HTTP: keys, watches, locks, health and metrics.
+
+    "shardraft dev" runs a gateway, and so does a host or learner with --http. This command is for one that stands
+    elsewhere, such as beside a program.
+
+    \b
+    shardraft gateway --endpoint 10.0.0.1:7400
+    curl -X PUT 127.0.0.1:7480/v1/kv/greeting -d hello
+    """
+    target = target_of(endpoints if near is None else (str(near), *endpoints), timeout_seconds)
+    if inherited is None:
+        listener = _listen(http, insecure)
+    else:
+        listener = socket.socket(fileno=inherited)
+        threading.Thread(target=_stop_with_parent, name="exit-with-parent", daemon=True).start()
+
+    from shardraft.gateway import Gateway
+    from shardraft.gateway.serving import GatewayServer
+    from shardraft.server.telemetry import log_to_stderr
+
+    log_to_stderr("warning", log_format)
+    gateway = Gateway(
+        target.endpoints,
+        near=None if near is None else str(near),
+        allowed_hosts=(http.host, *http_allowed_hosts),
+        timeout_seconds=timeout_seconds,
+    )
+    server = GatewayServer(gateway)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, server.handle_exit)  # uvicorn raises the signal again once it has stopped.
+    server.run([listener])
+    return 0
+
+
+def _listen(http: Endpoint, insecure: bool) -> socket.socket:
+    from shardraft.server.gateway_process import listen_for_http
+    from shardraft.transport.sockets import check_listen_address, why_not_connected
+
+    check_listen_address(http.host, insecure=insecure)
+    try:
+        listener = listen_for_http(http)
+    except OSError as error:
+        raise click.ClickException(f"cannot listen on {http}: {why_not_connected(error)}") from None
+    print(f"listening on http://{http}; Ctrl-C stops", file=sys.stderr)
+    return listener
+
+
+def _stop_with_parent() -> None:
+    while os.read(sys.stdin.fileno(), 4096):
+        pass
+    os.kill(os.getpid(), signal.SIGTERM)

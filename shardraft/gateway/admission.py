@@ -1,0 +1,54 @@
+"""Who may ask: the one check that every request passes before its handler runs (docs/http.md, "Browsers")."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from shardraft.errors import InvalidArgument, PermissionDenied
+from shardraft.gateway.exchange import HttpRequest, Problem
+from shardraft.gateway.parameters import shown
+from shardraft.gateway.routes import Access, HttpRoute
+
+_HOST: Final = re.compile(rb"(?:\d+\.\d+\.\d+\.\d+|\[[0-9a-f:.]+\]|(?P<name>[\w.-]+))(?::\d*)?")
+_FORMS: Final = (b"application/x-www-form-urlencoded", b"multipart/form-data", b"text/plain")
+
+
+class DoorPolicy:
+    """Keeps out the web pages of others, which reach even loopback through their visitors' browsers.
+
+    A page gets at a server either by pointing its own name at the server's address, which shows in ``Host``, or by
+    sending there directly, which shows in ``Origin``, ``Sec-Fetch-Site`` or the content type of a form. An address
+    cannot be pointed anywhere, so only names need to be allowed.
+    """
+
+    def __init__(self, allowed_hosts: Iterable[str]) -> None:
+        self._names = {b"localhost"}
+        for given in [allowed_hosts] if isinstance(allowed_hosts, str) else allowed_hosts:
+            self._names.add(re.sub(r"\.?(:\d+)?$", "", given.lower()).encode("idna"))
+
+    def check(self, request: HttpRequest, route: HttpRoute) -> None:
+        if route.access is Access.PROBE:
+            return
+        headers = request.headers
+        host = headers.get(b"host", b"").lower()
+        self._check_host(host)
+        origin = headers.get(b"origin")
+        is_own = origin is None or origin.lower() in (b"http://" + host, b"https://" + host)
+        if not is_own or headers.get(b"sec-fetch-site", b"none") not in (b"none", b"same-origin"):
+            raise PermissionDenied("requests from the web pages of other sites are refused")
+        # A form can only GET and POST, and "curl -X PUT -d" calls whatever it sends a form.
+        if request.method == "POST" and headers.get(b"content-type", b"").lower().startswith(_FORMS):
+            raise Problem(415, "form", "forms are refused: put the parameters into the query, and send no body")
+
+    def _check_host(self, host: bytes) -> None:
+        found = _HOST.fullmatch(host)
+        if found is None:
+            raise InvalidArgument("a request needs one Host header, with a name or an address")
+        name = found["name"]
+        if name is not None and name.removesuffix(b".") not in self._names:
+            raise PermissionDenied(
+                f"this gateway does not answer to the name {shown(name)}: use its address, or allow the name with "
+                "--http-allow-host (allowed_hosts in a program)"
+            )

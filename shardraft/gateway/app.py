@@ -1,0 +1,168 @@
+"""The ASGI app: its life, and the way of a request through route, admission and limits to its answer."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import AsyncExitStack
+from urllib.parse import quote, unquote
+
+import anyio
+
+from shardraft.errors import ShardraftError, Unavailable
+from shardraft.gateway.admission import DoorPolicy
+from shardraft.gateway.exchange import Backend, CallerLeft, HttpRequest, HttpResponse, Problem, Receive, Scope, Send
+from shardraft.gateway.limits import GatewayLimits, Usage
+from shardraft.gateway.routes import Access, HttpRoute, find_route
+from shardraft_router import Router, open_router
+
+
+class Gateway:
+    """A cluster over HTTP, as an ASGI app: ``app.mount("/store", Gateway("10.0.0.1:7400"))``.
+
+    ``endpoints`` and ``timeout_seconds`` are as for ``open_router``. ``near`` is the host or learner that the gateway
+    stands for: it answers reads where it can, and ``/readyz`` and ``/metrics`` speak of it alone. ``allowed_hosts``
+    are the names that callers may use beside addresses and "localhost".
+
+    It connects with its first request. A mounted app is told nothing of the program's start and end, so to close it
+    in good order, or to share its ``router``, put ``async with gateway:`` into the program's lifespan.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Sequence[str],
+        *,
+        near: str | None = None,
+        allowed_hosts: Iterable[str] = (),
+        timeout_seconds: float = 10.0,
+        limits: GatewayLimits | None = None,
+    ) -> None:
+        self.limits = limits or GatewayLimits()
+        self.usage = Usage(self.limits)
+        self._endpoints = endpoints
+        self._near = near
+        self._timeout_seconds = timeout_seconds
+        self._policy = DoorPolicy(allowed_hosts)
+        self._closing = AsyncExitStack()
+        self._backend: Backend | None = None
+        self._streams: set[anyio.CancelScope] = set()
+        self._is_stopping = False
+
+    @property
+    def router(self) -> Router:
+        """The gateway's own router, which the program may use too."""
+        if self._backend is None:
+            raise RuntimeError("this Gateway is not open: use it inside 'async with gateway:'")
+        return self._backend.router
+
+    async def __aenter__(self) -> Gateway:
+        await self._open()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.end_streams()
+        self._backend = None
+        await self._closing.aclose()
+
+    async def _open(self) -> Backend:
+        if self._backend is None:
+            opening = open_router(self._endpoints, timeout_seconds=self._timeout_seconds)
+            router = await self._closing.enter_async_context(opening)
+            self._backend = Backend(router, self._near, self.limits, self.usage)
+            self._is_stopping = False
+        return self._backend
+
+    def end_streams(self) -> None:
+        """End all watches and refuse further ones: a server that is to stop waits for them otherwise."""
+        self._is_stopping = True
+        for stream in self._streams:
+            stream.cancel()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "http":
+            await self._serve(HttpRequest(self._backend or await self._open(), scope, receive, send))
+        elif scope["type"] == "lifespan":
+            await receive()
+            async with self:
+                await send({"type": "lifespan.startup.complete"})
+                await receive()
+            await send({"type": "lifespan.shutdown.complete"})
+        else:
+            await send({"type": "websocket.close"})
+
+    async def _serve(self, request: HttpRequest) -> None:
+        try:
+            route, tail = find_route(request.method, _path_of(request), request.scope["query_string"])
+            route.bind(request, tail)
+            self._policy.check(request, route)
+            if route.access is Access.PROBE:
+                response = await route.handle(request)
+                assert response is not None
+                await request.respond(response)
+            else:
+                await self._within_limits(request, route)
+            return
+        except CallerLeft:
+            return
+        except ShardraftError as error:
+            refusal = Problem.of(error).response
+        except Problem as problem:
+            refusal = problem.response
+        if refusal.status < 500:
+            self.usage.client_errors += 1
+        else:
+            self.usage.server_errors += 1
+        await request.respond(refusal)
+
+    async def _within_limits(self, request: HttpRequest, route: HttpRoute) -> None:
+        began = time.monotonic()
+        self.usage.enter(is_stream=route.is_stream)
+        try:
+            response = await (self._stream(request, route) if route.is_stream else route.handle(request))
+            if response is not None:
+                request.hold(len(response.body))
+                await request.respond(response)
+            elif request.is_answering:
+                await request.write(b"", is_last=True)
+            else:
+                raise Unavailable("this gateway is stopping; ask another")
+        finally:
+            request.hold(0)
+            self.usage.leave(time.monotonic() - began, is_stream=route.is_stream)
+
+    async def _stream(self, request: HttpRequest, route: HttpRoute) -> HttpResponse | None:
+        """Run a handler until it ends, its caller leaves or the gateway stops."""
+        outcome: HttpResponse | Exception | None = None
+        if self._is_stopping:
+            return None
+
+        async def end_with_caller(scope: anyio.CancelScope) -> None:
+            await request.until_caller_leaves()
+            scope.cancel()
+
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(end_with_caller, tasks.cancel_scope)
+            self._streams.add(tasks.cancel_scope)
+            try:
+                outcome = await route.handle(request)
+            except (ShardraftError, Problem) as error:
+                outcome = error  # Raised in here, it would leave inside a group.
+            finally:
+                self._streams.remove(tasks.cancel_scope)
+                tasks.cancel_scope.cancel()
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+
+def _path_of(request: HttpRequest) -> bytes:
+    """The path below the mount point as it was sent: decoded, %FE and %FF would be the same character."""
+    path: bytes = (request.scope.get("raw_path") or quote(request.scope["path"]).encode()).partition(b"?")[0]
+    if not request.root:
+        return path
+    # A proxy may have taken off the beginning of the root already.
+    root, parts = request.root.strip("/").split("/"), path.split(b"/")[1:]
+    for length in range(len(root), 0, -1):
+        if [unquote(part) for part in parts[:length]] == root[-length:]:
+            return b"/" + b"/".join(parts[length:])
+    return path

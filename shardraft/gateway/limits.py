@@ -1,0 +1,88 @@
+"""Every limit of a gateway, and the count of what its callers take up (docs/http.md, "Limits")."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from typing import Final
+
+import attrs
+
+from shardraft.config import check_numbers
+from shardraft.errors import Overloaded
+
+PIECE_BYTES: Final = 16 << 10
+"""So much of a body any request may hold, whatever the others do: large values never crowd out small ones."""
+DURATION_BOUNDS_SECONDS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+
+
+@attrs.frozen(slots=True, kw_only=True)
+class GatewayLimits:
+    """The first group holds wherever the app is mounted, the second in the gateway's own server."""
+
+    requests_max: int = 1024
+    """Requests under way, probes aside; more get 503."""
+    streams_max: int = 4096
+    """Watches, and callers that wait for a lock; more get 503."""
+    held_bytes_max: int = 64 << 20
+    """Large bodies that are being received or sent, together; a further one gets 503."""
+    body_silence_ms_max: int = 5_000
+    """A body of which nothing arrives for this long gets 408."""
+    body_ms_max: int = 60_000
+    """So does one that takes this long in all."""
+    heartbeat_ms: int = 15_000
+    """A quiet watch says where it stands this often, which also keeps proxies from closing it."""
+
+    connections_max: int = 8192
+    """A further connection takes the place of the one that has been idle longest."""
+    head_bytes_max: int = 32 << 10
+    """The request line and headers; more gets 431."""
+    head_ms_max: int = 5_000
+    """From the first byte of a request to the end of its headers; then 408."""
+    idle_ms_max: int = 120_000
+    """A connection without a request is closed after this long, which is longer than most proxies keep theirs."""
+    unread_ms_max: int = 30_000
+    """A caller that does not read on for this long is cut off."""
+    pipelined_max: int = 16
+    """Requests that wait behind another on one connection; it is closed after the answer to the last of them."""
+
+    def __attrs_post_init__(self) -> None:
+        check_numbers(self)
+
+
+class Usage:
+    """What callers take up now, and how they were answered so far."""
+
+    def __init__(self, limits: GatewayLimits) -> None:
+        self._limits = limits
+        self.requests = 0
+        self.streams = 0
+        self.held_bytes = 0
+        self.client_errors = 0
+        self.server_errors = 0
+        self.seconds = 0.0
+        self.durations = [0] * (len(DURATION_BOUNDS_SECONDS) + 1)
+
+    def enter(self, *, is_stream: bool) -> None:
+        """A request begins. Raises ``Overloaded``."""
+        if is_stream:
+            if self.streams >= self._limits.streams_max:
+                raise Overloaded(f"this gateway has {self.streams} watches and waiters, which is its limit")
+            self.streams += 1
+        else:
+            if self.requests >= self._limits.requests_max:
+                raise Overloaded(f"this gateway has {self.requests} requests under way, which is its limit")
+            self.requests += 1
+
+    def leave(self, seconds: float, *, is_stream: bool) -> None:
+        if is_stream:
+            self.streams -= 1
+        else:
+            self.requests -= 1
+            self.seconds += seconds
+            self.durations[bisect_left(DURATION_BOUNDS_SECONDS, seconds)] += 1
+
+    def hold(self, more_bytes: int) -> None:
+        """Raises ``Overloaded``; a negative number gives bytes back."""
+        if self.held_bytes + more_bytes > self._limits.held_bytes_max:
+            raise Overloaded("this gateway holds as many large values as it may; small ones still pass")
+        self.held_bytes += more_bytes

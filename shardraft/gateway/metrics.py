@@ -1,0 +1,156 @@
+"""Status replies and the gateway's own counts in Prometheus' format. The only labels are ``host`` and ``shard``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate
+from typing import Final
+
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from shardraft.gateway.exchange import Backend
+from shardraft.gateway.limits import DURATION_BOUNDS_SECONDS
+from shardraft.requests import ShardStatus, StatusReply
+from shardraft.types import NO_HOST, HostId, ShardId
+
+PROMETHEUS: Final = "text/plain; version=0.0.4; charset=utf-8"
+
+COUNTERS: Final = {
+    "write_requests_total": "Batches of writes that clients sent to this process.",
+    "read_requests_total": "Reads and scans that clients sent to this process; one may name many keys.",
+    "requests_waiting": "Requests that wait for a commit or for a read to be confirmed.",
+    "requests_redirected_total": "Requests that belonged to another leader or shard.",
+    "requests_overloaded_total": "Requests refused because a limit was reached.",
+    "requests_timed_out_total": "Requests whose deadline passed while they waited.",
+    "requests_too_stale_total": "Reads refused because the replica was not as fresh as they asked.",
+    "requests_refused_total": "Requests refused for any other reason.",
+    "raft_campaigns_total": "Times that a replica here asked for votes or pre-votes.",
+    "raft_elections_won_total": "Times that a replica here became leader.",
+    "raft_reconfigurations_total": "Changes of the voters of a shard.",
+    "log_truncations_total": "Times that uncommitted entries gave way to those of a new leader.",
+    "state_flushes_total": "Flushes of the write buffer to disk.",
+    "state_buffer_bytes": "Applied writes that are not flushed yet.",
+    "copies_made_total": "Full copies of a shard begun here for another replica.",
+    "copies_received_total": "Full copies of a shard received.",
+    "copy_chunks_received_total": "Chunks of full copies received.",
+    "copies_failed_total": "Full copies that could not be made or stored here.",
+}
+"""What the named counters of a status reply mean (``host.counters``)."""
+
+_OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]]] = {
+    "uptime_seconds": ("Time since the process started.", lambda reply: reply.uptime_ms / 1000),
+    "feature_level": ("The feature level in use.", lambda reply: reply.level.in_use),
+    "disk_free_bytes": ("Room left for data.", lambda reply: reply.room.free_bytes),
+    "disk_refusing": ("1 while writes are refused for lack of room.", lambda reply: bool(reply.room.refused)),
+    "tree_tier": ("The place in the read tree; 0 is a voter host.", lambda reply: reply.tier),
+    "tree_has_parent": ("1 while a learner has a parent.", lambda reply: bool(reply.parent) if reply.tier else None),
+    "tree_children": ("Learners fed by this process.", lambda reply: sum(each.connected for each in reply.children)),
+    "tree_child_lag_entries": (
+        "Entries that the slowest child has not acknowledged.",
+        lambda reply: max((child.lag_entries for child in reply.children), default=0),
+    ),
+}
+_OF_SHARDS: Final[dict[str, tuple[str, Callable[[ShardStatus], float | None]]]] = {
+    "raft_has_leader": (
+        "1 while this voter knows a leader of the shard.",
+        lambda shard: None if shard.role == "learner" else shard.leader != NO_HOST,
+    ),
+    "raft_is_leader": ("1 while this replica leads.", lambda shard: shard.role == "leader"),
+    "raft_term": ("The replica's term.", lambda shard: shard.term),
+    "raft_commit_index": ("The last entry known to be committed.", lambda shard: shard.commit_index),
+    "raft_follower_lag_entries": (
+        "Entries that the slowest follower of this leader lacks.",
+        lambda shard: max((shard.last_index - each.match_index for each in shard.followers), default=None),
+    ),
+    "replica_stopped": ("1 for a replica that differs from the others.", lambda shard: shard.role == "stopped"),
+    "log_bytes": ("The size of the shard's log.", lambda shard: shard.log_bytes),
+    "state_applied_index": ("The last entry applied.", lambda shard: shard.applied_index),
+    "state_flushed_index": ("The last entry that the state on disk holds.", lambda shard: shard.flushed_index),
+    "state_revision": ("The last revision; it grows by one with each change of a key.", lambda shard: shard.revision),
+    "state_sessions": ("Sessions of writing clients.", lambda shard: shard.sessions),
+}
+_SYNC_BUCKET: Final = "log_sync_us_le_"
+
+
+def leaders_of(replies: Sequence[StatusReply]) -> dict[ShardId, HostId]:
+    """The leader of each shard as the voters with the latest term know it; ``NO_HOST`` where they know none."""
+    known = [(shard.shard, shard.term, shard.leader) for reply in replies if not reply.tier for shard in reply.shards]
+    return {shard: leader for shard, _, leader in sorted(known)}
+
+
+def render(replies: Sequence[StatusReply], unreachable: int, backend: Backend) -> bytes:
+    registry = CollectorRegistry()
+    registry.register(_Scrape([*_of_cluster(replies, unreachable), _syncs(replies), *_of_gateway(backend)]))
+    ProcessCollector(namespace="shardraft_gateway", registry=registry)
+    return generate_latest(registry)
+
+
+class _Scrape(Collector):
+    def __init__(self, families: list[Metric]) -> None:
+        self._families = families
+
+    def collect(self) -> list[Metric]:
+        return self._families
+
+
+def _family(name: str, text: str, samples: dict[tuple[int, ...], float | None]) -> Metric:
+    """``samples`` are keyed by nothing, by host, or by host and shard."""
+    kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+    family = kind(f"shardraft_{name}", text, labels=["host", "shard"])
+    for labels, value in samples.items():
+        if value is not None:
+            family.add_metric([str(label) for label in labels], value)
+    return family
+
+
+def _of_cluster(replies: Sequence[StatusReply], unreachable: int) -> Iterator[Metric]:
+    yield _family("processes_unreachable", "Processes that this gateway speaks for and cannot ask.", {(): unreachable})
+    leaders = list(leaders_of(replies).values())
+    leaderless = leaders.count(NO_HOST) if leaders else None
+    yield _family("shards_without_majority", "Shards of which no leader is known.", {(): leaderless})
+    for name, (text, of_process) in _OF_PROCESSES.items():
+        yield _family(name, text, {(reply.host,): of_process(reply) for reply in replies})
+    shards = [(reply.host, shard) for reply in replies for shard in reply.shards]
+    for name, (text, of_shard) in _OF_SHARDS.items():
+        yield _family(name, text, {(host, shard.shard): of_shard(shard) for host, shard in shards})
+    counters = {reply.host: dict(reply.counters) for reply in replies}
+    for name, text in COUNTERS.items():
+        yield _family(name, text, {(host,): named.get(name) for host, named in counters.items()})
+
+
+def _syncs(replies: Sequence[StatusReply]) -> Metric:
+    text = "Time from submitting a batch to the log until it is durable."
+    family = HistogramMetricFamily("shardraft_log_sync_duration_seconds", text, labels=["host"])
+    for reply in replies:
+        named = dict(reply.counters)
+        buckets = [
+            (str(int(name.removeprefix(_SYNC_BUCKET)) / 1e6), count)
+            for name, count in reply.counters
+            if name.startswith(_SYNC_BUCKET)
+        ]
+        if buckets:
+            buckets.append(("+Inf", named["log_sync_us_count"]))
+            family.add_metric([str(reply.host)], buckets, named["log_sync_us_sum"] / 1e6)
+    return family
+
+
+def _of_gateway(backend: Backend) -> Iterator[Metric]:
+    usage = backend.usage
+    for name, text, value in (
+        ("http_requests_in_flight", "Requests under way, without watches and probes.", usage.requests),
+        ("http_streams", "Open watches, and callers that wait for a lock.", usage.streams),
+        ("http_held_bytes", "Large bodies that are being received or sent.", usage.held_bytes),
+        ("http_client_errors_total", "Answers with a status of 400 to 499.", usage.client_errors),
+        ("http_server_errors_total", "Answers with a status of 500 or more.", usage.server_errors),
+        ("router_writes_retried_total", "Writes that this gateway had to send again.", backend.router.writes_retried),
+    ):
+        yield _family(name, text, {(): value})
+    bounds = [*map(str, DURATION_BOUNDS_SECONDS), "+Inf"]
+    yield HistogramMetricFamily(
+        "shardraft_http_request_duration_seconds",
+        "Time to answer a request, without watches and probes.",
+        buckets=list(zip(bounds, accumulate(usage.durations), strict=True)),
+        sum_value=usage.seconds,
+    )

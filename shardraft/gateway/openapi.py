@@ -1,0 +1,163 @@
+"""The OpenAPI document: the shapes of all answers, put together with the table of routes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from shardraft import __version__
+from shardraft.gateway.exchange import JSON, OCTETS, PROBLEM
+
+if TYPE_CHECKING:
+    from shardraft.gateway.routes import HttpRoute
+
+Json: TypeAlias = dict[str, Any]
+
+_TEXT: Final = {"type": "string"}
+_BINARY: Final = {"type": "string", "format": "binary"}
+_INTEGER: Final = {"type": "integer", "format": "int64"}
+_NUMBER: Final = {"type": "number"}
+_BOOLEAN: Final = {"type": "boolean"}
+
+
+def _object(required: Json, **optional: Json) -> Json:
+    return {"type": "object", "required": list(required), "properties": required | optional}
+
+
+def _list(items: Json) -> Json:
+    return {"type": "array", "items": items}
+
+
+def _or_null(schema: Json) -> Json:
+    return schema | {"type": [schema["type"], "null"]}
+
+
+def _named(name: str) -> Json:
+    return {"$ref": f"#/components/schemas/{name}"}
+
+
+_UNREACHABLE: Final = _list(_object({"endpoint": _TEXT, "reason": _TEXT}))
+SCHEMAS: Final[dict[str, Json]] = {
+    "Problem": _object(
+        {"title": _TEXT, "status": _INTEGER, "code": _TEXT, "detail": _TEXT, "applied": {"enum": ["no", "unknown"]}},
+        found_revision=_INTEGER,
+        age_seconds=_or_null(_NUMBER),
+    ),
+    "Written": _object({"revision": _INTEGER}),
+    "Deleted": _object({"deleted": _BOOLEAN, "revision": _or_null(_INTEGER)}),
+    "Process": _object(
+        {
+            "id": _INTEGER,
+            "version": _TEXT,
+            "tier": _INTEGER,
+            "uptime_ms": _INTEGER,
+            "shards": _list(_object({"shard": _INTEGER, "role": _TEXT, "term": _INTEGER, "applied_index": _INTEGER})),
+            "counters": {"type": "object", "additionalProperties": _INTEGER},
+        }
+    ),
+    "Status": _object(
+        {
+            "shards": _list(_object({"shard": _INTEGER, "leader": _or_null(_INTEGER)})),
+            "hosts": _list(_named("Process")),
+            "learners": _list(_named("Process")),
+            "unreachable": _UNREACHABLE,
+        }
+    ),
+}
+_HEADERS: Final = {
+    "ETag": (_TEXT, "The key's revision, in quotes."),
+    "Shardraft-Revision": (_INTEGER, "The key's revision."),
+    "Shardraft-Index": (_INTEGER, "How far the replica had applied its log."),
+    "Shardraft-Tier": (_INTEGER, "The tier that answered; 0 is a voter."),
+    "Shardraft-Age": (_NUMBER, "The answer is at most so many seconds old; absent where that is not proved."),
+}
+
+
+def _answer(description: str, schema: Json, *headers: str, media_type: str = JSON) -> Json:
+    described = {name: {"schema": _HEADERS[name][0], "description": _HEADERS[name][1]} for name in headers}
+    return {"description": description, "headers": described, "content": {media_type: {"schema": schema}}}
+
+
+ANSWERS: Final = {
+    "Value": _answer("The value, byte for byte.", _BINARY, *_HEADERS, media_type=OCTETS),
+    "Written": _answer("A majority has it on disk.", _named("Written"), "ETag", "Shardraft-Revision"),
+    "Deleted": _answer("The key is gone; `deleted` says whether it was there.", _named("Deleted")),
+    "Status": _answer("Leaders, and what each process says.", _named("Status")),
+    "Text": _answer("Lines of text.", _TEXT, media_type="text/plain"),
+    "Document": _answer("A description of this interface.", {"type": "object"}),
+}
+_PROBLEMS: Final = {
+    400: "The request is malformed.",
+    403: "The request comes from a foreign web page, or names a host that is not allowed.",
+    404: "There is no such key.",
+    408: "The request did not arrive in time.",
+    412: "The condition does not hold.",
+    413: "The value is too large.",
+    415: "The body is a form, or is encoded.",
+    431: "The request line and headers are too large.",
+    501: "Some hosts run a program that cannot do this.",
+    503: "Nothing was done; try again.",
+    504: "It is unknown whether the write was applied.",
+}
+
+
+def document_of(routes: Sequence[HttpRoute], root: str) -> Json:
+    """The document of an app that is mounted at ``root``."""
+    paths: dict[str, Json] = {}
+    for route in routes:
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)
+    problems = {
+        f"Problem{status}": _answer(text, _named("Problem"), media_type=PROBLEM) for status, text in _PROBLEMS.items()
+    }
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "shardraft", "version": __version__, "summary": "A replicated, sharded key-value store."},
+        "servers": [{"url": root or "/"}],
+        "paths": paths,
+        "components": {"schemas": SCHEMAS, "responses": ANSWERS | problems},
+    }
+
+
+def _operation(route: HttpRoute) -> Json:
+    in_path = {"in": "path", "required": True, "description": "Any bytes, percent-encoded."}
+    parameters = [
+        {"name": name, **in_path, "schema": {"type": "string", "minLength": 1}}
+        for name in re.findall(r"{(\w+)}", route.path)
+    ]
+    parameters += [
+        {
+            "name": each.name,
+            "in": "header" if each.is_header else "query",
+            "required": each.is_required,
+            "description": each.description,
+            "schema": each.syntax.schema,
+        }
+        for each in route.parameters
+    ]
+    responses = {"200": {"$ref": f"#/components/responses/{route.answer}"}}
+    if route.answer == "Value":
+        responses["304"] = {"description": "The key is still at that revision."}
+    responses |= {str(status): {"$ref": f"#/components/responses/Problem{status}"} for status in _refusals(route)}
+    operation = {
+        "operationId": route.handle.__name__,
+        "summary": route.summary,
+        "tags": [route.access.value],
+        "parameters": parameters,
+        "responses": responses,
+    }
+    return operation | ({"requestBody": {"content": {OCTETS: {"schema": _BINARY}}}} if route.takes_value else {})
+
+
+def _refusals(route: HttpRoute) -> list[int]:
+    names = {each.name for each in route.parameters}
+    is_write = route.method != "GET"
+    possible = {
+        404: "{" in route.path,
+        412: "If-Match" in names,
+        413: is_write,
+        415: is_write,
+        501: bool(names),
+        504: is_write,
+    }
+    return [status for status in _PROBLEMS if possible.get(status, True)]

@@ -1,0 +1,128 @@
+"""What a request may say in its query and headers: how each is read, and how the OpenAPI document describes it."""
+
+from __future__ import annotations
+
+import base64
+import difflib
+import re
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+from urllib.parse import unquote_to_bytes
+
+import attrs
+
+from shardraft.config import CLIENT_TIMEOUT_MS_MAX
+from shardraft.errors import InvalidArgument
+
+INTEGER_MAX: Final = 2**63 - 1
+_STRAY_PERCENT: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+_SHOWN_BYTES_MAX: Final = 60
+
+
+@attrs.frozen(slots=True)
+class Syntax:
+    """Text that matches ``pattern`` is given to ``convert``, and the result lies within the bounds of ``schema``."""
+
+    expected: str
+    pattern: bytes
+    convert: Callable[[bytes], Any]
+    schema: Mapping[str, Any]
+
+
+@attrs.frozen(slots=True)
+class Parameter:
+    name: str
+    syntax: Syntax
+    description: str
+    is_header: bool = False
+    is_required: bool = False
+
+    def read(self, text: bytes) -> Any:
+        syntax = self.syntax
+        if re.fullmatch(syntax.pattern, text, re.DOTALL):
+            value = syntax.convert(text)
+            if "minimum" not in syntax.schema or syntax.schema["minimum"] <= value <= syntax.schema["maximum"]:
+                return value
+        raise InvalidArgument(f"{self.name} must be {syntax.expected}, not {shown(text)}")
+
+
+def _whole(least: int, most: int) -> Syntax:
+    schema = {"type": "integer", "format": "int64", "minimum": least, "maximum": most}
+    return Syntax(f"a whole number from {least} to {most}", rb"-?\d{1,20}", int, schema)
+
+
+def _seconds(least: float, most: int) -> Syntax:
+    schema = {"type": "number", "minimum": least, "maximum": most}
+    return Syntax(
+        f"a number of seconds from {least:g} to {most}", rb"-?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?", float, schema
+    )
+
+
+def _text(expected: str, pattern: str, convert: Callable[[bytes], Any]) -> Syntax:
+    return Syntax(expected, pattern.encode(), convert, {"type": "string", "pattern": f"^({pattern})$"})
+
+
+def _one_of(*words: str) -> Syntax:
+    return Syntax(" or ".join(words), "|".join(words).encode(), bytes.decode, {"type": "string", "enum": list(words)})
+
+
+_BYTES: Final = Syntax("any bytes", rb".*", bytes, {"type": "string"})
+_FLAG: Final = Syntax("true or false", rb"(?i)true|false|1|0", lambda text: text[:1] in b"tT1", {"type": "boolean"})
+_OPAQUE: Final = _text(
+    "what an earlier answer gave",
+    "([A-Za-z0-9_-]{4})*[A-Za-z0-9_-]{2,4}",
+    lambda text: base64.urlsafe_b64decode(text + b"=" * (-len(text) % 4)),
+)
+_ETAG: Final = _text('one revision, as in "7"', '"[0-9]{1,18}"|[0-9]{1,18}', lambda text: int(text.strip(b'"')))
+
+KEY: Final = Parameter(
+    "key",
+    Syntax("at least one byte", rb".+", bytes, {"type": "string", "minLength": 1}),
+    "Counts instead of the key in the path: for keys such as `.` and `..`, which clients rewrite there.",
+)
+PREFIX: Final = Parameter("prefix", _BYTES, "Only keys that begin with this.")
+TIMEOUT: Final = Parameter(
+    "timeout", _seconds(0.001, CLIENT_TIMEOUT_MS_MAX // 1000), "Seconds to keep trying, 10 by default."
+)
+POLICY: Final = Parameter(
+    "policy", _one_of("linearizable", "stale"), "`stale` takes whatever a replica has, and needs no majority."
+)
+IF_REVISION: Final = Parameter("if_revision", _whole(0, INTEGER_MAX), "Only if the key is at this revision; 0: absent.")
+IF_ABSENT: Final = Parameter("if_absent", _FLAG, "Only if the key does not exist.")
+IF_MATCH: Final = Parameter("If-Match", _ETAG, "Only if the key is at this revision.", is_header=True)
+IF_NONE_MATCH: Final = Parameter(
+    "If-None-Match", _text("* on a write", r"\*", bytes), "Only if the key does not exist.", is_header=True
+)
+IF_CHANGED: Final = Parameter(
+    "If-None-Match", _BYTES, "Answer 304, without the value, if the key is at one of these revisions.", is_header=True
+)
+
+
+def shown(text: bytes) -> str:
+    """What a caller sent, short enough to be sent back."""
+    return repr(text[:_SHOWN_BYTES_MAX])[1:] + ("..." if len(text) > _SHOWN_BYTES_MAX else "")
+
+
+def unquote(text: bytes) -> bytes:
+    if b"%" not in text:
+        return text
+    if _STRAY_PERCENT.search(text):
+        raise InvalidArgument(f"{shown(text)} has a % without two hexadecimal digits; write a percent sign as %25")
+    return unquote_to_bytes(text)
+
+
+def read_query(query: bytes, known: Mapping[str, Parameter]) -> dict[str, Any]:
+    """The values by name. An unknown name is refused: a misspelt condition must not become a plain write."""
+    values: dict[str, Any] = {}
+    for pair in filter(None, query.split(b"&")):
+        raw_name, has_value, text = pair.replace(b"+", b" ").partition(b"=")
+        name = unquote(raw_name).decode("latin-1")
+        parameter = known.get(name)
+        if parameter is None:
+            close = difflib.get_close_matches(name[:_SHOWN_BYTES_MAX], known, n=1)
+            hint = f"did you mean {close[0]}?" if close else f"this takes {', '.join(known) or 'none'}"
+            raise InvalidArgument(f"there is no parameter {shown(raw_name)}; {hint}")
+        if name in values:
+            raise InvalidArgument(f"{name} is given twice")
+        values[name] = True if parameter.syntax is _FLAG and not has_value else parameter.read(unquote(text))
+    return values

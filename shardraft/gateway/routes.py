@@ -1,0 +1,141 @@
+"""The table of all that a gateway answers. Requests are dispatched, checked and documented from it alone."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from enum import Enum
+from functools import cached_property
+from typing import Final
+
+import attrs
+
+from shardraft.errors import InvalidArgument
+from shardraft.gateway import keys, monitoring
+from shardraft.gateway import parameters as p
+from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_response
+from shardraft.gateway.openapi import document_of
+
+
+class Access(Enum):
+    """What a caller must be allowed to do."""
+
+    PROBE = "probe"
+    """Nothing: it shows no key or value, and is answered under any name and any load."""
+    READ = "read"
+    WRITE = "write"
+    ADMINISTER = "administer"
+
+
+class Touches(Enum):
+    """Which keys a request touches; ``HttpRequest.key`` names them before its handler runs."""
+
+    NOTHING = "nothing"
+    KEY = "key"
+    PREFIX = "prefix"
+    LOCK = "lock"
+
+
+@attrs.frozen(slots=False)
+class HttpRoute:
+    """``answer`` is a name in ``openapi.ANSWERS``. A handler that returns None has sent its answer itself.
+
+    A stream may last, so it counts against a limit of its own and ends when its caller leaves or the gateway stops.
+    Anything else runs to its end: a caller that leaves does not cancel its write.
+    """
+
+    method: str
+    path: str
+    access: Access
+    touches: Touches
+    handle: Callable[[HttpRequest], Awaitable[HttpResponse | None]]
+    summary: str
+    answer: str
+    parameters: tuple[p.Parameter, ...] = ()
+    takes_value: bool = False
+    is_stream: bool = False
+
+    @cached_property
+    def _in_query(self) -> dict[str, p.Parameter]:
+        return {each.name: each for each in self.parameters if not each.is_header}
+
+    @cached_property
+    def _in_headers(self) -> dict[bytes, p.Parameter]:
+        return {each.name.lower().encode(): each for each in self.parameters if each.is_header}
+
+    def bind(self, request: HttpRequest, tail: bytes) -> None:
+        """Fill in the request's arguments and key. Raises ``InvalidArgument``."""
+        if self.access is Access.PROBE:
+            return
+        arguments = request.arguments = p.read_query(request.scope["query_string"], self._in_query)
+        for name, parameter in self._in_headers.items():
+            if name in request.headers:
+                arguments[parameter.name] = parameter.read(request.headers[name])
+        for parameter in self.parameters:
+            if parameter.is_required and parameter.name not in arguments:
+                raise InvalidArgument(f"{parameter.name} is missing: {parameter.syntax.expected}")
+        if self.touches is Touches.PREFIX:
+            request.key = arguments.get("prefix", b"")
+        elif self.touches is not Touches.NOTHING:
+            request.key = arguments.get("key") or p.unquote(tail)
+            if not request.key:
+                raise InvalidArgument(f"the path names no {self.touches.value}: {self.path}")
+
+
+async def openapi(request: HttpRequest) -> HttpResponse:
+    return json_response(document_of(ROUTES, request.root))
+
+
+async def index(request: HttpRequest) -> HttpResponse:
+    return json_response({f"{route.method} {request.root}{route.path}": route.summary for route in ROUTES})
+
+
+_FRESHNESS: Final = (p.POLICY, p.TIMEOUT)
+_CONDITIONS: Final = (p.IF_REVISION, p.IF_ABSENT, p.IF_MATCH, p.IF_NONE_MATCH, p.TIMEOUT)
+
+# fmt: off
+ROUTES: Final = (
+    HttpRoute("GET", "/v1/kv/{key}", Access.READ, Touches.KEY, keys.get_key,
+              "Read a key", "Value", (p.KEY, *_FRESHNESS, p.IF_MATCH, p.IF_CHANGED)),
+    HttpRoute("PUT", "/v1/kv/{key}", Access.WRITE, Touches.KEY, keys.put_key,
+              "Store the body under a key", "Written", (p.KEY, *_CONDITIONS), takes_value=True),
+    HttpRoute("DELETE", "/v1/kv/{key}", Access.WRITE, Touches.KEY, keys.delete_key,
+              "Delete a key", "Deleted", (p.KEY, *_CONDITIONS)),
+    HttpRoute("GET", "/v1/status", Access.READ, Touches.NOTHING, monitoring.status,
+              "What every host and learner says of itself", "Status", (p.TIMEOUT,)),
+    HttpRoute("GET", "/healthz", Access.PROBE, Touches.NOTHING, monitoring.health,
+              "Whether the gateway lives", "Text"),
+    HttpRoute("GET", "/readyz", Access.PROBE, Touches.NOTHING, monitoring.readiness,
+              "Whether this host or learner can serve", "Text"),
+    HttpRoute("GET", "/metrics", Access.PROBE, Touches.NOTHING, monitoring.metrics,
+              "Metrics in Prometheus' format", "Text"),
+    HttpRoute("GET", "/openapi.json", Access.READ, Touches.NOTHING, openapi,
+              "The OpenAPI document", "Document"),
+    HttpRoute("GET", "/", Access.READ, Touches.NOTHING, index,
+              "The list of routes", "Document"),
+)
+# fmt: on
+
+_BY_STEM: Final = {
+    route.path.partition("{")[0].encode(): {each.method: each for each in ROUTES if each.path == route.path}
+    for route in ROUTES
+}
+
+
+def find_route(method: str, path: bytes, query: bytes) -> tuple[HttpRoute, bytes]:
+    """The route, and the end of ``path`` that names its key. Raises a ``Problem``: 404 or 405."""
+    parts = path.split(b"/", 3)
+    tail = parts[3] if len(parts) == 4 else b""
+    stem = path.removesuffix(tail)
+    # Where the query names the keys, a slash at the end of the path makes no difference.
+    if not tail and b"&key=" in b"&" + query:
+        stem = stem.removesuffix(b"/") + b"/"
+    elif not tail and b"&prefix=" in b"&" + query:
+        stem = stem.removesuffix(b"/")
+    methods = _BY_STEM.get(stem) or _BY_STEM.get(path)
+    if methods is None:
+        raise Problem(404, "no_route", f"nothing is at {p.shown(path)}; keys are under /v1/kv/, and / lists all routes")
+    route = methods.get("GET" if method == "HEAD" else method)
+    if route is None:
+        allowed = ", ".join([*methods, "HEAD"] if "GET" in methods else methods)
+        raise Problem(405, "method_not_allowed", f"this path takes {allowed}", [(b"allow", allowed.encode())])
+    return route, tail

@@ -1,0 +1,274 @@
+"""The gateway's own server: uvicorn, with the limits on connections that it lacks.
+
+Left alone, uvicorn takes in headers and pipelined requests without end, waits for ever for half a request, and does
+not stop while a stream is open. ``BoundedProtocol`` rests on its internals, so its version is bounded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import socket
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, cast
+
+import httptools
+import uvicorn
+from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
+
+from shardraft.gateway.app import Gateway
+from shardraft.gateway.exchange import Problem
+from shardraft.gateway.limits import GatewayLimits
+
+STOP_SECONDS_MAX: Final = 3
+"""Requests that are under way when the gateway is told to stop get this long."""
+_LINGER_SECONDS: Final = 1.0
+_ACCEPTED_AT_ONCE: Final = 64
+_OTHER_FILES_MAX: Final = 128 + 4 * _ACCEPTED_AT_ONCE
+"""The router's connections, and those of callers that are accepted and not counted yet."""
+_HEADER_OVERHEAD_BYTES: Final = 32
+"""Each header counts for this much more than its text, as in HTTP/2: many tiny ones cost memory too."""
+_UNSENT_BYTES_MAX: Final = 64 << 10
+"""The kernel would otherwise keep megabytes for each reader that is stuck."""
+
+
+class _EnoughRequests(Exception):
+    """Stops the parser at the first pipelined request that is not taken."""
+
+
+class _Lingering:
+    """The transport as an answer sees it: closing it goes through the protocol."""
+
+    def __init__(self, transport: asyncio.Transport, close: Callable[[], None]) -> None:
+        self.write = transport.write
+        self.is_closing = transport.is_closing
+        self.close = close
+
+
+class BoundedProtocol(HttpToolsProtocol):
+    """One connection. ``idle`` is shared by all: those with no request under way, the longest idle first."""
+
+    def __init__(
+        self, limits: GatewayLimits, connections_max: int, idle: dict[BoundedProtocol, None], **uvicorns: Any
+    ) -> None:
+        super().__init__(**uvicorns)
+        self._limits = limits
+        self._connections_max = connections_max
+        self._idle = idle
+        self._active: RequestResponseCycle | None = None
+        self._head_timer: asyncio.TimerHandle | None = None
+        self._unread_timer: asyncio.TimerHandle | None = None
+        self._head_bytes = 0
+        self._unparsed_bytes = 0
+        self._wants_keep_alive = False
+        self._is_deaf = False
+        """No further request is taken; what arrives is dropped."""
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        transport.set_write_buffer_limits(0)
+        self._idle[self] = None
+        self.timeout_keep_alive_task = self.loop.call_later(self.timeout_keep_alive, self.timeout_keep_alive_handler)
+        if len(self.connections) > self._connections_max:
+            oldest = next(iter(self._idle))
+            del self._idle[oldest]
+            self.connections.discard(oldest)
+            if oldest is self:
+                self._refuse(Problem(503, "overloaded", "this gateway has as many connections as it may"))
+            oldest.transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._idle.pop(self, None)
+        self._abandon_request()  # uvicorn tells only the last of pipelined requests.
+        self._unset_keepalive_if_required()
+        self._stop_head_timer()
+        self.resume_writing()
+        super().connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_deaf:
+            return
+        self._unset_keepalive_if_required()
+        self._unparsed_bytes += len(data)
+        try:
+            self._parse(data)
+            self._check_head(self._unparsed_bytes)
+        except Problem as problem:
+            self._refuse(problem)
+        except httptools.HttpParserError as error:
+            cause = error.__context__ or error
+            reason = f"this is not valid HTTP/1.1 ({str(cause)[:100]}); percent-encode keys, and use http, not https"
+            self._refuse(cause if isinstance(cause, Problem) else Problem(400, "malformed", reason))
+        else:
+            if self._active is None and self._head_timer is None:
+                self._start_head_timer()
+
+    def _parse(self, data: bytes) -> None:
+        while True:
+            try:
+                return self.parser.feed_data(data)
+            except httptools.HttpParserUpgrade as upgrade:
+                # Java and "curl --http2" offer HTTP/2, and the parser then skips the body: an empty value would be
+                # stored. So the request is parsed again without the offer.
+                method = self.parser.get_method()
+                lines = [b"%s: %s\r\n" % header for header in self.headers if header[0] != b"upgrade"]
+                if len(lines) == len(self.headers):
+                    raise Problem(400, "malformed", "this gateway is no proxy") from None
+                data = b"".join([method, b" ", self.url, b" HTTP/1.1\r\n", *lines, b"\r\n", data[upgrade.args[0] :]])
+                self.parser = httptools.HttpRequestParser(self)
+
+    def on_message_begin(self) -> None:
+        if len(self.pipeline) >= self._limits.pipelined_max:
+            raise _EnoughRequests
+        self._head_bytes = 0
+        super().on_message_begin()
+
+    def on_url(self, url: bytes) -> None:
+        self._head_bytes += len(url)
+        self._check_head(self._head_bytes)
+        super().on_url(url)
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._head_bytes += len(name) + len(value) + _HEADER_OVERHEAD_BYTES
+        self._check_head(self._head_bytes)
+        super().on_header(name, value)
+
+    def _check_head(self, size: int) -> None:
+        if size > self._limits.head_bytes_max:
+            detail = f"the request line and headers are above the limit of {self._limits.head_bytes_max} bytes"
+            raise Problem(431, "too_large", detail)
+
+    def on_headers_complete(self) -> None:
+        if self.parser.should_upgrade():
+            return
+        self._unparsed_bytes = 0
+        self._stop_head_timer()
+        super().on_headers_complete()
+        self.cycle.transport = cast("asyncio.Transport", _Lingering(self.transport, self._close))
+        # An answer that does not wait for the body ends the connection, or the rest would have to be read.
+        self._wants_keep_alive, self.cycle.keep_alive = self.cycle.keep_alive, False
+
+    def on_body(self, body: bytes) -> None:
+        self._unparsed_bytes = 0
+        super().on_body(body)
+
+    def on_message_complete(self) -> None:
+        if not self.parser.should_upgrade():
+            self.cycle.keep_alive = self._wants_keep_alive
+            super().on_message_complete()
+
+    def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
+        self._active = cycle
+        self._idle.pop(self, None)
+        super()._start_asgi_task(cycle, app)
+
+    def on_response_complete(self) -> None:
+        self._active = None
+        self._idle[self] = None
+        super().on_response_complete()
+        if self._active is None and self.scope is not self.cycle.scope and not self._is_deaf:
+            self._start_head_timer()  # Part of the next request has come already.
+
+    def shutdown(self) -> None:
+        self._wants_keep_alive = False
+        super().shutdown()
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._unread_timer = self.loop.call_later(self._limits.unread_ms_max / 1000, self.transport.abort)
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        if self._unread_timer is not None:
+            self._unread_timer.cancel()
+
+    def _start_head_timer(self) -> None:
+        seconds = self._limits.head_ms_max / 1000
+        late = Problem(408, "request_timeout", f"the request's headers did not arrive within {seconds:g} s")
+        self._head_timer = self.loop.call_later(seconds, self._refuse, late)
+
+    def _stop_head_timer(self) -> None:
+        if self._head_timer is not None:
+            self._head_timer.cancel()
+            self._head_timer = None
+
+    def _abandon_request(self) -> None:
+        if self._active is not None:
+            self._active.disconnected = True
+            self._active.message_event.set()
+
+    def _refuse(self, problem: Problem) -> None:
+        """End the connection, with ``problem`` unless it would be taken for the answer to an earlier request."""
+        self._is_deaf = True
+        active = self._active
+        if active is not None and (active.response_started or not active.more_body):
+            self.cycle.keep_alive = False
+            return
+        self._abandon_request()
+        response = problem.response
+        head = f"content-type: {response.media_type}\r\ncontent-length: {len(response.body)}\r\nconnection: close"
+        self.transport.write(STATUS_LINE[response.status] + head.encode() + b"\r\n\r\n" + response.body)
+        self._close()
+
+    def _close(self) -> None:
+        """Read on for a moment: closing with unread bytes resets the connection, and the answer may be lost."""
+        self._is_deaf = True
+        self._stop_head_timer()
+        self.pipeline.clear()
+        self.flow.resume_reading()
+        try:
+            self.transport.write_eof()
+        except OSError:
+            self.transport.abort()
+        else:
+            self._head_timer = self.loop.call_later(_LINGER_SECONDS, self.transport.close)
+
+
+class GatewayServer(uvicorn.Server):
+    """Serves ``gateway`` on the sockets given to ``run``, until a signal comes or ``should_exit`` is set."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        limits = gateway.limits
+        protocol: Any = partial(BoundedProtocol, limits, _fit_open_files(limits.connections_max), {})
+        # Loop and protocols are named, since uvicorn otherwise takes whatever else is installed.
+        config = uvicorn.Config(
+            gateway,
+            loop="asyncio",
+            http=protocol,
+            ws="none",
+            lifespan="on",
+            log_config=None,
+            log_level="warning",
+            access_log=False,
+            proxy_headers=False,
+            server_header=False,
+            backlog=_ACCEPTED_AT_ONCE,
+            timeout_keep_alive=max(1, limits.idle_ms_max // 1000),
+            timeout_graceful_shutdown=STOP_SECONDS_MAX,
+        )
+        super().__init__(config)
+        self._gateway = gateway
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        await super().startup(sockets)
+        for listener in sockets or ():
+            listener.listen(socket.SOMAXCONN)  # asyncio has one number for the queue and for how many it accepts.
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES_MAX)
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, self._gateway.limits.unread_ms_max)
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        self._gateway.end_streams()
+        await super().shutdown(sockets)
+
+
+def _fit_open_files(connections_max: int) -> int:
+    """Raise the limit on open files as far as needed and allowed; how many connections fit below it."""
+    wanted = connections_max + _OTHER_FILES_MAX
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY or soft >= wanted:
+        return connections_max
+    soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    return max(soft // 4, soft - _OTHER_FILES_MAX)

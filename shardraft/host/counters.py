@@ -1,0 +1,82 @@
+"""What a host has done since it started, counted by name for its status reply and from there for ``/metrics``.
+
+Names follow Prometheus: those that only grow end in ``_total``. Nothing is counted per operation, only per request or
+per turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from shardraft.errors import ErrorCode, ShardraftError
+from shardraft.host.turn import CopyCommand, CopyImpossible, HostNote, InstallCopy, SpoolCopy, StageChunk
+from shardraft.raft.ready import BecameLeader, Campaigned, Reconfigured, Truncated
+
+SYNC_BUCKETS: Final = 18
+SYNC_US_FIRST: Final = 125
+"""Syncs of the log are counted by how long they took; each bucket ends at twice the time of the one before it."""
+
+_EVENTS: Final[dict[type, str]] = {
+    Campaigned: "raft_campaigns_total",
+    BecameLeader: "raft_elections_won_total",
+    Reconfigured: "raft_reconfigurations_total",
+    Truncated: "log_truncations_total",
+    SpoolCopy: "copies_made_total",
+    InstallCopy: "copies_received_total",
+    StageChunk: "copy_chunks_received_total",
+    CopyImpossible: "copies_failed_total",
+}
+_REFUSALS: Final[dict[ErrorCode, str]] = {
+    ErrorCode.NOT_LEADER: "requests_redirected_total",
+    ErrorCode.WRONG_SHARD: "requests_redirected_total",
+    ErrorCode.OVERLOADED: "requests_overloaded_total",
+    ErrorCode.DEADLINE_EXCEEDED: "requests_timed_out_total",
+    ErrorCode.TOO_STALE: "requests_too_stale_total",
+    ErrorCode.NOT_YET: "requests_too_stale_total",
+}
+_OTHER_REFUSAL: Final = "requests_refused_total"
+
+
+class Counters:
+    """The counters of one host. What happens in every turn has an attribute, the rest is looked up by name."""
+
+    def __init__(self) -> None:
+        self.write_requests = 0
+        self.read_requests = 0
+        self.flushes = 0
+        self._sync_us = 0
+        self._syncs = [0] * (SYNC_BUCKETS + 1)
+        self._rare = dict.fromkeys([*_EVENTS.values(), *_REFUSALS.values(), _OTHER_REFUSAL], 0)
+
+    def synced(self, took_us: int) -> None:
+        """A log batch became durable so long after it was submitted."""
+        bucket = 0
+        while bucket < SYNC_BUCKETS and took_us > SYNC_US_FIRST << bucket:
+            bucket += 1
+        self._syncs[bucket] += 1
+        self._sync_us += max(0, took_us)
+
+    def happened(self, events: Sequence[HostNote | CopyCommand]) -> None:
+        for event in events:
+            name = _EVENTS.get(type(event))
+            if name is not None:
+                self._rare[name] += 1
+
+    def refused(self, error: ShardraftError) -> None:
+        self._rare[_REFUSALS.get(error.code, _OTHER_REFUSAL)] += 1
+
+    def named(self, gauges: dict[str, int]) -> tuple[tuple[str, int], ...]:
+        """All counters and ``gauges``. A bucket, ``log_sync_us_le_N``, holds every sync of at most N microseconds."""
+        named = {
+            "write_requests_total": self.write_requests,
+            "read_requests_total": self.read_requests,
+            "state_flushes_total": self.flushes,
+            "log_sync_us_sum": self._sync_us,
+            "log_sync_us_count": sum(self._syncs),
+        }
+        for bucket in range(SYNC_BUCKETS):
+            named[f"log_sync_us_le_{SYNC_US_FIRST << bucket}"] = sum(self._syncs[: bucket + 1])
+        named.update(self._rare)
+        named.update(gauges)
+        return tuple(named.items())

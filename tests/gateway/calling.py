@@ -1,0 +1,93 @@
+"""A gateway on a thread of the test's process, and ways to call one: by the standard library, or byte by byte."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Any
+
+import attrs
+
+from shardraft.gateway import Gateway
+from shardraft.gateway.serving import GatewayServer
+
+PATIENCE_SECONDS = 60
+
+
+@attrs.frozen
+class Answer:
+    status: int
+    headers: http.client.HTTPMessage
+    body: bytes
+
+    @property
+    def json(self) -> Any:
+        return json.loads(self.body)
+
+    def problem(self, status: int) -> dict[str, Any]:
+        assert (self.status, self.headers["content-type"]) == (status, "application/problem+json"), self.body
+        assert self.json["status"] == status
+        return self.json
+
+
+@attrs.frozen
+class Caller:
+    port: int
+
+    def __call__(self, method: str, path: str, body: Any = None, **headers: str) -> Answer:
+        with self.open(method, path, body, **headers) as response:
+            return Answer(response.status, response.headers, response.read())
+
+    @contextmanager
+    def open(self, method: str, path: str, body: Any = None, **headers: str) -> Iterator[http.client.HTTPResponse]:
+        with closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE_SECONDS)) as connection:
+            connection.request(method, path, body, {name.replace("_", "-"): text for name, text in headers.items()})
+            with connection.getresponse() as response:
+                yield response
+
+    def connect(self, sent: bytes = b"") -> socket.socket:
+        """A connection that takes little before its reader has to read."""
+        connection = socket.socket()
+        connection.settimeout(PATIENCE_SECONDS)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16 << 10)
+        connection.connect(("127.0.0.1", self.port))
+        connection.sendall(sent)
+        return connection
+
+    def raw(self, sent: bytes) -> Answer:
+        with self.connect(sent) as connection:
+            return answer_on(connection)
+
+
+def head(method: str, path: str, *lines: str) -> bytes:
+    return "\r\n".join([f"{method} {path} HTTP/1.1", "Host: localhost", *lines, "", ""]).encode()
+
+
+def answer_on(connection: socket.socket) -> Answer:
+    with http.client.HTTPResponse(connection) as response:
+        response.begin()
+        return Answer(response.status, response.headers, response.read())
+
+
+def rest_of(connection: socket.socket) -> bytes:
+    with connection.makefile("rb") as file:
+        return file.read()
+
+
+@contextmanager
+def served(gateway: Gateway) -> Iterator[Caller]:
+    server = GatewayServer(gateway)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=server.run, args=([listener],))
+        thread.start()
+        try:
+            caller = Caller(listener.getsockname()[1])
+            assert caller("GET", "/healthz").status == 200
+            yield caller
+        finally:
+            server.should_exit = True
+            thread.join()

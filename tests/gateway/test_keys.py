@@ -1,0 +1,104 @@
+"""Keys over HTTP, and who is kept out."""
+
+from __future__ import annotations
+
+import pytest
+
+from shardraft.gateway.routes import ROUTES, Access
+from tests.gateway.calling import Caller
+
+
+def test_a_key_is_put_read_and_deleted(call: Caller) -> None:
+    revision = call("PUT", "/v1/kv/a/b", b"<b>", content_type="application/x-www-form-urlencoded").json["revision"]
+    read = call("GET", "/v1/kv/a%2Fb")
+    assert (read.status, read.body, read.headers["etag"]) == (200, b"<b>", f'"{revision}"')
+    assert (read.headers["shardraft-revision"], read.headers["shardraft-tier"]) == (str(revision), "0")
+    assert read.headers["content-type"] == "application/octet-stream"
+    assert read.headers["x-content-type-options"] == "nosniff"
+    assert call("HEAD", "/v1/kv/a/b").headers["content-length"] == "3"
+    assert call("DELETE", "/v1/kv/a/b").json["deleted"] is True
+    assert call("DELETE", "/v1/kv/a/b").json == {"deleted": False, "revision": None}
+    assert call("GET", "/v1/kv/a/b").problem(404)["code"] == "not_found"
+
+
+def test_each_of_the_256_bytes_in_a_key_comes_back_as_it_was_sent(call: Caller) -> None:
+    for byte in range(256):
+        assert call("PUT", f"/v1/kv/byte%{byte:02X}", bytes([byte])).status == 200
+    for byte in range(256):
+        assert call("GET", f"/v1/kv?key=byte%{byte:02x}").body == bytes([byte])
+
+
+@pytest.mark.parametrize("value", [b"", bytes(range(256)) * 4096], ids=["empty", "largest"])
+def test_a_key_that_clients_rewrite_goes_by_the_query(call: Caller, value: bytes) -> None:
+    assert call("PUT", "/v1/kv/?key=..", value).status == 200
+    assert call("GET", "/v1/kv/%2E%2E").body == value
+
+
+def test_conditions_hold_in_the_query_and_in_headers(call: Caller) -> None:
+    first = call("PUT", "/v1/kv/cas?if_absent", b"1")
+    for refused in (
+        call("PUT", "/v1/kv/cas?if_absent=true", b"2"),
+        call("PUT", "/v1/kv/cas", b"2", if_none_match="*"),
+        call("PUT", "/v1/kv/cas?if_revision=999999", b"2"),
+        call("DELETE", "/v1/kv/cas", if_match='"999999"'),
+        call("GET", "/v1/kv/cas", if_match='"999999"'),
+    ):
+        assert refused.problem(412).items() >= {"found_revision": first.json["revision"], "applied": "no"}.items()
+    assert call("GET", "/v1/kv/cas", if_none_match=f'"0", W/{first.headers["etag"]}').status == 304
+    assert call("PUT", "/v1/kv/cas", b"3", if_match=first.headers["etag"]).status == 200
+    assert call("GET", "/v1/kv/cas", if_none_match=first.headers["etag"]).body == b"3"
+
+
+@pytest.mark.parametrize(
+    ("path", "status", "said"),
+    [
+        ("/v1/kv/bad?if-revision=1", 400, "did you mean if_revision?"),
+        ("/v1/kv/bad?if_revision=", 400, "a whole number"),
+        ("/v1/kv/bad?if_revision=-1", 400, "from 0 to"),
+        ("/v1/kv/bad?if_revision=1&if_revision=2", 400, "twice"),
+        ("/v1/kv/bad?if_revision=1&if_absent", 400, "contradict"),
+        ("/v1/kv/bad?timeout=nan", 400, "seconds"),
+        ("/v1/kv/100%", 400, "%25"),
+        ("/v1/kv/", 400, "names no key"),
+        pytest.param("/v1/kv/" + "k" * 481, 400, "480", id="long"),
+        ("/v2/keys/bad", 404, "/v1/kv/"),
+        ("/v1/status", 405, "GET"),
+    ],
+)
+def test_a_bad_request_is_told_what_is_wrong(call: Caller, path: str, status: int, said: str) -> None:
+    assert said in call("PUT", path, b"v").problem(status)["detail"]
+    assert call("GET", "/v1/kv/bad").status == 404
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"host": "rebound.example"},
+        {"host": "127.0.0.1.rebound.example", "origin": "http://127.0.0.1.rebound.example"},
+        {"origin": "https://other.example"},
+        {"origin": "http://127.0.0.1:1"},
+        {"origin": "null"},
+        {"sec_fetch_site": "cross-site"},
+        {"sec_fetch_site": "same-site"},
+    ],
+)
+def test_a_foreign_page_gets_only_the_probes(call: Caller, headers: dict[str, str]) -> None:
+    for route in ROUTES:
+        query = "&".join(f"{each.name}=5" for each in route.parameters if each.is_required)
+        answer = call(route.method, f"{route.path}?{query}".replace("{", "").replace("}", ""), **headers)
+        assert answer.status == (200 if route.access is Access.PROBE else 403), route.path
+        assert "access-control-allow-origin" not in answer.headers
+
+
+@pytest.mark.parametrize("host", ["localhost:7480", "[::1]:7480", "127.0.0.1", "store.EXAMPLE.:8080"])
+def test_addresses_and_allowed_names_get_in(call: Caller, host: str) -> None:
+    assert call("PUT", "/v1/kv/own", host=host, origin=f"http://{host}", sec_fetch_site="same-origin").status == 200
+
+
+def test_only_probes_do_without_a_host(call: Caller) -> None:
+    assert "Host" in call.raw(b"GET /v1/kv/k HTTP/1.0\r\n\r\n").problem(400)["detail"]
+    assert call.raw(b"GET /healthz HTTP/1.0\r\n\r\n").status == 200
+
+
+def test_no_get_writes() -> None:
+    assert all((route.method == "GET") == (route.access in (Access.READ, Access.PROBE)) for route in ROUTES)

@@ -1,0 +1,83 @@
+"""``--http``: the gateway as the child of a host or learner."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from shardraft.cli.layout import free_ports
+from shardraft.server.gateway_process import EARLY_DEATHS_MAX, GatewayProcess, listen_for_http
+from shardraft.types import Endpoint
+from tests.dev_cluster import SHARDRAFT
+from tests.eventually import eventually
+from tests.gateway.calling import Caller
+
+
+@contextmanager
+def running(*arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen([*SHARDRAFT, *arguments], stdin=subprocess.DEVNULL) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def status_of(call: Caller, path: str) -> int | None:
+    try:
+        return call("GET", path).status
+    except ConnectionError:
+        return None
+
+
+def child_of(parent: int) -> int:
+    tasks = Path(f"/proc/{parent}/task")
+    (child,) = [int(pid) for children in tasks.glob("*/children") for pid in children.read_text().split()]
+    return child
+
+
+def test_a_gateway_lives_and_dies_with_its_host(tmp_path: Path) -> None:
+    ports = free_ports(())
+    place, call = f"127.0.0.1:{next(ports)}", Caller(next(ports))
+    command = f"host --id 1 --listen {place} --peer 1={place} --shards 1 --http 127.0.0.1:{call.port}".split()
+    with running(*command, "--data-dir", str(tmp_path)) as host:
+        eventually(lambda: status_of(call, "/readyz") == 200)
+        assert call("PUT", "/v1/kv/k", b"v").status == 200
+        gateway = child_of(host.pid)
+        os.kill(gateway, signal.SIGKILL)
+        eventually(lambda: not Path(f"/proc/{gateway}").exists())
+        assert call("GET", "/v1/kv/k").body == b"v", "a caller waits for the next gateway"
+        host.send_signal(signal.SIGSTOP)
+        assert status_of(call, "/healthz") == 200, "a host that is busy is not to be restarted"
+    with running(*command, "--data-dir", str(tmp_path)) as host:
+        eventually(lambda: status_of(call, "/v1/kv/k") == 200)
+        host.terminate()
+        assert host.wait(60) == 0
+        assert status_of(call, "/healthz") is None
+
+
+def test_a_learner_that_still_starts_is_healthy_and_not_ready(tmp_path: Path) -> None:
+    ports = free_ports(())
+    call = Caller(next(ports))
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        command = f"learner --id 9 --listen 127.0.0.1:{next(ports)} --parent 127.0.0.1:{silent.getsockname()[1]}"
+        with running(*command.split(), "--data-dir", str(tmp_path), "--http", f"127.0.0.1:{call.port}"):
+            eventually(lambda: status_of(call, "/healthz") == 200)
+            assert "does not answer" in call("GET", "/readyz").problem(503)["detail"]
+
+
+@pytest.mark.trio
+async def test_the_port_of_a_gateway_that_keeps_dying_is_closed() -> None:
+    listener = listen_for_http(Endpoint("127.0.0.1", 0))
+    warnings: list[str] = []
+    gateway = GatewayProcess(listener, [], warnings.append)
+    gateway.command = ["false"]
+    await gateway.run()
+    assert len(warnings) == EARLY_DEATHS_MAX + 1
+    assert listener.fileno() == -1
