@@ -2,10 +2,18 @@
 
 This package is the server side: the pure core (``raft``, ``kv``, ``shards``, ``learner``,
 ``host``), the two worlds that drive it (``server`` and ``sim``) and the commands (``cli``).
-Programs that use a cluster import ``shardraft_router`` instead.
+Programs that use a cluster import ``shardraft_router``; its ``open_router`` is here too.
 
 Importing ``shardraft`` loads neither trio nor lmdb nor pycapnp.
 """
+
+from importlib import import_module
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from shardraft import testing as testing
+    from shardraft_router import open_router as open_router
 
 __version__ = "0.1.0"
 
@@ -15,12 +23,13 @@ def build() -> str:
 
     See docs/architecture.md, "The compiled core".
     """
-    from importlib.util import find_spec
-
     spec = find_spec("shardraft.types")
     return "plain Python" if spec is None or str(spec.origin).endswith(".py") else "compiled"
 
 
-if not __debug__:
-    # Assertions state what must be true for a promise to hold; a build without them promises nothing.
-    raise RuntimeError("shardraft refuses to run under python -O: its assertions are part of the product")
+def __getattr__(name: str) -> object:
+    if name == "open_router":
+        return import_module("shardraft_router").open_router
+    if name == "testing" and find_spec("shardraft.testing"):
+        return import_module("shardraft.testing")
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

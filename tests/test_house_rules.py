@@ -191,14 +191,6 @@ def test_blocking_a_module_that_way_does_block_it() -> None:
     assert "ModuleNotFoundError" in ran.stderr
 
 
-@pytest.mark.parametrize("arguments", [("-m", "shardraft", "--version"), ("-c", "import shardraft_router")])
-def test_python_without_assertions_is_refused(arguments: tuple[str, ...]) -> None:
-    assert run_python(*arguments).returncode == 0
-    ran = run_python("-O", *arguments)
-    assert ran.returncode != 0
-    assert "refuses to run under python -O" in ran.stderr
-
-
 def test_importing_shardraft_loads_no_event_loop_disk_or_wire() -> None:
     ran = run_python("-c", "import sys, shardraft; print({'trio', 'lmdb', 'capnp'} & set(sys.modules))")
     assert ran.stdout == "set()\n"

@@ -7,9 +7,9 @@
         value = await router.get(b"key")
 
 What this package does: offers the operations of a cluster as plain calls (``router``, ``scan``),
-keeps one connection per host (``connection``), and drives the pure ``core``, which holds all of the
-client's logic. What it never does: cache values, write anything to disk, start a thread, or retry
-what might apply twice.
+keeps one connection per host (``async_driver``), and drives the pure ``core``, which holds all of the
+client's logic. What it never does: cache values, write anything to disk, or retry
+what might apply twice. ``shardraft_router.blocking`` has the same names without ``await``.
 
 Names are loaded when they are first used, so that ``shardraft_router.core`` can be imported where
 neither anyio nor pycapnp is installed.
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     )
     from shardraft.requests import ChangeMembersReply, LearnerPlace, SnapshotReply, StatusReply, TransferReply
     from shardraft_router.admin import Admin
-    from shardraft_router.opening import open_router
+    from shardraft_router.async_driver import open_router
     from shardraft_router.readings import Reading
     from shardraft_router.router import Router
     from shardraft_router.scan import Scan
@@ -95,7 +95,7 @@ _HOMES: Final = {
     ),
     "shardraft.requests": "ChangeMembersReply LearnerPlace SnapshotReply StatusReply TransferReply",
     "shardraft_router.admin": "Admin",
-    "shardraft_router.opening": "open_router",
+    "shardraft_router.async_driver": "open_router",
     "shardraft_router.readings": "Reading",
     "shardraft_router.router": "Router",
     "shardraft_router.scan": "Scan",

@@ -1,72 +1,111 @@
-"""Drives the pure core: flushes once per loop pass, wakes whoever is done, keeps time and connections.
+"""Drives the pure core: hands it what happens, sends what it asks for, and wakes whoever is done.
 
-One task flushes (woken by the first operation of a pass, so that everything submitted until it runs
-shares a batch), one keeps time, and one per endpoint keeps a connection. None belongs to a caller.
+This is what both faces share. ``Router`` and all that it hands out wait only through a ``Driver``, so the same
+coroutines run in the tasks of an event loop (``async_driver``) and in the threads of a blocking program (``blocking``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
 from random import Random
-from typing import Final
+from typing import Any, Final, Protocol
 
-import anyio
-from anyio.abc import ByteStream, TaskGroup
+import attrs
 
-from shardraft.errors import Applied, DeadlineExceeded, Unavailable
+from shardraft.errors import Applied, DeadlineExceeded, InvalidArgument, ProtocolError, Unavailable
 from shardraft.requests import ClientReply
 from shardraft.wire.client import CapnpBatchCodec, encode_requests
-from shardraft_router.channels import Channel
-from shardraft_router.connection import Connection
+from shardraft.wire.hello import Hello, Role, decode_hello_reply, encode_hello
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
 from shardraft_router.dispatcher import Dispatcher, now_us
-from shardraft_router.waiting import Child, Signal, Waiting, nobody_waits, waiting_here
+from shardraft_router.waiting import Awaited, Child, Signal, Waiting
 
-_PASSES_TO_READ: Final = 3
-"""After so many passes of an event loop each task has what had arrived."""
+RECEIVE_BYTES: Final = 256 << 10
+"""What one receive takes at most."""
+CONNECT_SECONDS_MAX: Final = 2.0
+"""An attempt to connect and say hello that takes longer has failed."""
+RETRY_SECONDS_MIN: Final = 0.02
+RETRY_SECONDS_MAX: Final = 1.0
+"""The wait before the next attempt to connect doubles from the one to the other, each time jittered."""
 _LOOKS: Final = 8
 """How often one looks at what has left, within the time in which a silent host is found."""
 
 
-class Driver:
-    """The shell around one ``RouterCore``: tasks and connections. Calls go through its ``dispatcher``."""
+@attrs.frozen(slots=True)
+class Settings:
+    """What a router was opened with."""
 
-    def __init__(
-        self,
-        endpoints: Sequence[str],
-        *,
-        timeout_seconds: float,
-        in_flight_max: int,
-        limits: RouterLimits,
-        entropy: bytes,
-    ) -> None:
-        self.limits = limits
-        self.random = Random(entropy[16:32])
+    endpoints: tuple[str, ...]
+    timeout_seconds: float
+    in_flight_max: int
+    zone: str | None = None
+    limits: RouterLimits = attrs.field(factory=RouterLimits)
+
+    def __attrs_post_init__(self) -> None:
+        most, longest = self.in_flight_max, self.limits.timeout_ms_max / 1000
+        if isinstance(most, bool) or not isinstance(most, int) or most < 1:
+            raise InvalidArgument(f"in_flight_max must be a whole number above 0, not {most!r}")
+        if not 0 < self.timeout_seconds <= longest:
+            raise InvalidArgument(f"timeout_seconds must be above 0 and at most {longest:g}")
+        if self.zone is not None and not isinstance(self.zone, str):
+            raise TypeError(f"a zone must be a str, not {type(self.zone).__name__}")
+
+
+class Connection(Protocol):
+    """Keeps one endpoint connected, and tells its driver what happens. None of this waits."""
+
+    endpoint: str
+
+    def send(self, frames: bytes, now_us: int) -> None:
+        """Send requests; only between ``connected`` and ``disconnected``."""
+
+    def look_at_queue(self, now_us: int) -> tuple[int, int] | None:
+        """Which requests left late, if any did, as ``SendQueue.look`` tells it."""
+
+    def drop(self) -> None:
+        """Close the connection, which the core counts as disconnected already, and connect anew."""
+
+    def close(self) -> None:
+        """It is not wanted any more; nothing is reported from here on."""
+
+
+class Scope(Protocol):
+    """What is used of a cancel scope."""
+
+    def __enter__(self) -> Scope: ...
+
+    def __exit__(self, kind: Any, error: Any, trace: Any, /) -> bool | None: ...
+
+    def cancel(self) -> None: ...
+
+
+class Driver(ABC):
+    """The shell around one ``RouterCore``. ``flush`` asks the face to ``pump`` soon."""
+
+    def __init__(self, settings: Settings, waiting: Waiting, flush: Callable[[], object]) -> None:
+        self.limits = settings.limits
+        self._random = Random()
         self.core = RouterCore(
-            session=entropy[:16],
-            random=Random(entropy[32:]),
-            limits=limits,
+            session=os.urandom(16),
+            random=Random(),
+            limits=self.limits,
             codec=CapnpBatchCodec(),
-            endpoints=endpoints,
+            endpoints=settings.endpoints,
         )
-        self._waiting: Waiting = waiting_here()
-        self._flush_wanted = Signal(self._waiting)
-        self._time_changed = Signal(self._waiting)
         self.dispatcher = Dispatcher(
             self.core,
-            self._waiting,
-            timeout_seconds=timeout_seconds,
-            in_flight_max=in_flight_max,
-            flush=self._flush_wanted.set,
+            waiting,
+            timeout_seconds=settings.timeout_seconds,
+            in_flight_max=settings.in_flight_max,
+            flush=flush,
         )
+        self._waiting = waiting
         self._stale_reads_under_way = 0
         self._tick_us = NEVER_US
-        self._look_us = limits.silence_ms_max * 1000 // _LOOKS
+        self._look_us = self.limits.silence_ms_max * 1000 // _LOOKS
         self._connections: dict[str, Connection] = {}
-        self._tasks: TaskGroup | None = None
-        self._unstarted: list[Child] = [self._keep_flushing, self._keep_time]
-        self._scope = anyio.CancelScope()
-        self._finished = anyio.Event()
 
     # --- calls
 
@@ -103,9 +142,7 @@ class Driver:
         turn = dispatcher.places.join()
         has_place = False
         try:
-            with anyio.move_on_after(max(0.0, (deadline_us - now_us()) / 1e6)) as scope:
-                await self._waiting.wait(turn, nobody_waits)
-            has_place = turn.granted and not scope.cancelled_caught
+            has_place = await self._wait_in_line(turn, deadline_us) and turn.granted
         finally:
             dispatcher.places.come(turn)
             if not has_place:
@@ -118,36 +155,38 @@ class Driver:
         return deadline_us
 
     async def sleep(self, seconds: float) -> None:
-        await anyio.sleep(seconds)
+        await self.wait_until(self.signal(), now_us() + round(seconds * 1e6))
 
+    def signal(self) -> Signal:
+        return Signal(self._waiting)
+
+    # --- what each face does in its own way
+
+    @abstractmethod
     async def wait_until(self, signal: Signal, deadline_us: int) -> bool:
         """Wait for ``signal``; False when the deadline came first."""
-        with anyio.move_on_after(max(0.0, (deadline_us - now_us()) / 1e6)) as scope:
-            await signal.wait()
-        return not scope.cancelled_caught
 
-    def cancel_scope(self, *, shield: bool = False) -> anyio.CancelScope:
-        return anyio.CancelScope(shield=shield)
+    @abstractmethod
+    def cancel_scope(self, *, shield: bool = False) -> Scope:
+        """As anyio's. Nothing cancels a thread, so there it does nothing."""
 
+    @abstractmethod
     def spawn(self, work: Child) -> None:
         """Run ``work`` in the background until it returns or the router is closed."""
-        if self._tasks is None:
-            self._unstarted.append(work)
-        elif not self.dispatcher.closed:
-            self._tasks.start_soon(self.guarded(work))
+
+    @abstractmethod
+    async def _wait_in_line(self, turn: Awaited, deadline_us: int) -> bool:
+        """Whether ``turn`` was woken before the deadline."""
+
+    @abstractmethod
+    def _connect(self, endpoint: str) -> Connection:
+        """Begin to keep ``endpoint`` connected."""
+
+    @abstractmethod
+    def _tick_sooner(self) -> None:
+        """The core has a deadline before ``_tick_us``."""
 
     # --- life
-
-    def open(self) -> None:
-        """Start the tasks; connections are made in the background."""
-        self._waiting.spawn(self._run)
-
-    async def close(self) -> None:
-        """End all tasks and connections; calls under way fail."""
-        self._end()
-        self._scope.cancel()
-        with anyio.CancelScope(shield=True):
-            await self._finished.wait()
 
     @property
     def fault(self) -> BaseException | None:
@@ -172,23 +211,6 @@ class Driver:
         ended.__cause__ = self.fault
         return ended
 
-    async def _run(self) -> None:
-        try:
-            with self._scope:
-                async with anyio.create_task_group() as tasks:
-                    self._tasks = tasks
-                    for work in self._unstarted:
-                        self.spawn(work)
-                    self.pump()
-        except Exception as fault:  # Raised to every caller instead of ending the whole program.
-            self.dispatcher.fault = fault
-            self._end()
-        except (KeyboardInterrupt, BaseExceptionGroup):
-            self._end()  # A Ctrl-C met this task; whoever spawned it passes it on.
-            raise
-        finally:
-            self._finished.set()
-
     # --- the loop of the core
 
     def pump(self) -> None:
@@ -212,41 +234,7 @@ class Driver:
         if self.dispatcher.places.line:
             self.dispatcher.grant_places()
         if core.next_deadline_us < self._tick_us:
-            self._time_changed.set()
-
-    async def _keep_flushing(self) -> None:
-        dispatcher = self.dispatcher
-        while True:
-            await self._flush_wanted.wait()
-            if dispatcher.answers_first:
-                # Replies have woken tasks: what these ask for next joins this flush.
-                dispatcher.answers_first = False
-                await anyio.lowlevel.checkpoint()
-            dispatcher.flush_scheduled = False
-            self.pump()
-            # What leaves was handed to the sockets, or to tasks that were woken before these are.
-            dispatcher.wake_held()
-
-    async def _keep_time(self) -> None:
-        core = self.core
-        while True:
-            if core.next_deadline_us == NEVER_US:
-                self._tick_us = NEVER_US
-                await self._time_changed.wait()
-            else:
-                now = now_us()
-                self._tick_us = min(core.next_deadline_us, now + self._look_us)
-                with anyio.move_on_after(max(0.0, (self._tick_us - now) / 1e6)):
-                    await self._time_changed.wait()
-            if now_us() > self._tick_us + self._look_us:
-                # The program kept the event loop busy: read what has arrived before anybody is called silent.
-                for _ in range(_PASSES_TO_READ):
-                    await anyio.lowlevel.checkpoint()
-            now = now_us()
-            self._look_at_queues(now)
-            if now >= core.next_deadline_us:
-                core.tick(now)
-                self._pump(now)
+            self._tick_sooner()
 
     def _look_at_queues(self, now: int) -> None:
         """No host can answer what it has not got: tell the core which requests took their time to leave."""
@@ -256,15 +244,13 @@ class Driver:
                 self.core.held_up(endpoint, *late)
 
     def _connect_to(self, wanted: Sequence[str]) -> None:
-        assert self._tasks is not None
         for endpoint in [endpoint for endpoint in self._connections if endpoint not in wanted]:
             self._connections.pop(endpoint).close()
             self.core.host_disconnected(endpoint, now_us(), "it is not needed")
             self.dispatcher.flush_soon()
         for endpoint in wanted:
             if endpoint not in self._connections:
-                connection = self._connections[endpoint] = Connection(endpoint, self)
-                self._tasks.start_soon(self.guarded(connection.keep))
+                self._connections[endpoint] = self._connect(endpoint)
 
     # --- what connections tell
 
@@ -274,17 +260,14 @@ class Driver:
         shard_map = self.core.shard_map
         return b"" if shard_map is None else shard_map.cluster_id
 
-    def signal(self) -> Signal:
-        return Signal(self._waiting)
+    def hello(self) -> bytes:
+        """What a connection says first."""
+        return encode_hello(Hello(role=Role.CLIENT, cluster_id=self.cluster_id))
 
-    def channel(self, stream: ByteStream) -> Channel:
-        return self._waiting.channel(stream)
-
-    def guarded(self, child: Child) -> Child:
-        return self._waiting.guarded(child)
-
-    def interrupt(self) -> None:
-        self._waiting.interrupt()
+    def retry_seconds(self, failures: int) -> float:
+        """The wait before the next attempt to connect."""
+        longest: float = min(RETRY_SECONDS_MIN * 2 ** min(failures - 1, 16), RETRY_SECONDS_MAX)
+        return longest * (0.5 + self._random.random() / 2)
 
     def connected(self, connection: Connection, host: int, tier: int) -> None:
         """It has said hello."""
@@ -313,3 +296,23 @@ class Driver:
         """It is gone, or could not be made."""
         self.core.host_disconnected(connection.endpoint, now_us(), reason)
         self.pump()
+
+
+def greeted_by(frame: bytes) -> tuple[int, int]:
+    """The host and tier that answered a hello so. Raises ``ProtocolError`` for a refusal."""
+    reply = decode_hello_reply(frame)
+    if reply.error is not None:
+        raise ProtocolError(reply.error.code, reply.error.text)
+    return reply.host, reply.tier
+
+
+def why_failed(error: Exception) -> str:
+    """Why a connection failed, in a few words."""
+    cause: BaseException = error
+    while (deeper := cause.exceptions[0] if isinstance(cause, BaseExceptionGroup) else cause.__cause__) is not None:
+        cause = deeper
+    if isinstance(cause, OSError) and cause.errno is not None and cause.errno > 0:
+        return os.strerror(cause.errno)  # Each library has a longer text of its own for the same.
+    if isinstance(cause, OSError) and cause.strerror:
+        return cause.strerror
+    return str(cause) or type(cause).__name__

@@ -2,13 +2,51 @@
 
 from __future__ import annotations
 
+import json
+import os
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Final
 
 from shardraft.errors import InvalidArgument
 from shardraft.types import Endpoint
 
 SCHEME: Final = "shardraft://"
+
+
+def find_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
+    """Those that are given, else those of ``SHARDRAFT_ENDPOINT``, else the hosts of ``shardraft dev``."""
+    if given is not None:
+        return parse_endpoints(given)
+    if named := os.environ.get("SHARDRAFT_ENDPOINT", "").split():
+        try:
+            return parse_endpoints(named)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"SHARDRAFT_ENDPOINT: {error}") from None
+    if local := local_endpoints():
+        return local
+    raise InvalidArgument(
+        'which cluster? Give open_router("HOST:PORT"), set SHARDRAFT_ENDPOINT, or start a local one with: shardraft dev'
+    )
+
+
+def default_data_dir() -> Path | None:
+    """Where ``shardraft dev`` keeps its cluster unless told otherwise; None for a user without a home directory."""
+    base = os.environ.get("XDG_DATA_HOME")
+    try:
+        return (Path(base) if base else Path.home() / ".local" / "share") / "shardraft" / "dev"
+    except RuntimeError:
+        return None
+
+
+def local_endpoints() -> tuple[str, ...]:
+    """The hosts of the cluster in the default data directory of ``shardraft dev``, if there is one."""
+    data_dir = default_data_dir()
+    try:
+        layout = {} if data_dir is None else json.loads((data_dir / "cluster.json").read_text())
+        return tuple(str(host["endpoint"]) for host in layout["hosts"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return ()
 
 
 def parse_endpoints(given: str | Sequence[str]) -> tuple[str, ...]:

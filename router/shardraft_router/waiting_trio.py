@@ -20,7 +20,7 @@ from trio.lowlevel import (
     wait_writable,
 )
 
-from shardraft_router.channels import Channel, SocketChannel
+from shardraft_router.event_loops import Channel, SocketChannel
 from shardraft_router.wait_slots import WaitSlots
 from shardraft_router.waiting import Child
 

@@ -9,7 +9,6 @@ import json
 import os
 import sys
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import attrs
@@ -17,6 +16,7 @@ import click
 
 from shardraft.cli.failures import discard_output, leaf_of
 from shardraft.types import Endpoint, HostId
+from shardraft_router.endpoints import local_endpoints
 
 if TYPE_CHECKING:
     from shardraft_router import Router
@@ -59,6 +59,12 @@ def check_host_count(count: int) -> None:
     """Every host holds every shard, so there are as many hosts as a group may have voters."""
     if count not in VOTERS:
         raise click.BadParameter(f"a group has 1, 3 or 5 voters, so a cluster has 1, 3 or 5 hosts, not {count}")
+
+
+def insist_on_assertions(who: str) -> None:
+    """Assertions state what must be true for a promise to hold; without them a bug would go on and spoil data."""
+    if not __debug__:
+        raise click.UsageError(f"{who} needs its assertions: start it without python -O and with PYTHONOPTIMIZE unset")
 
 
 def tiers(text: str) -> tuple[int, ...]:
@@ -122,28 +128,12 @@ def target_of(endpoints: tuple[str, ...], timeout_seconds: float) -> Target:
         named = tuple(str(parse_endpoint(part)) for part in parts)
     except ValueError as error:
         raise click.UsageError(f"--endpoint: {error}") from None
-    return Target(named or local_endpoints(), timeout_seconds)
-
-
-def default_data_dir() -> Path | None:
-    """Where ``shardraft dev`` keeps its cluster unless told otherwise; None for a user without a home directory."""
-    base = os.environ.get("XDG_DATA_HOME")
-    try:
-        return (Path(base) if base else Path.home() / ".local" / "share") / "shardraft" / "dev"
-    except RuntimeError:
-        return None
-
-
-def local_endpoints() -> tuple[str, ...]:
-    """The hosts of the cluster in the default data directory of ``shardraft dev``."""
-    data_dir = default_data_dir()
-    try:
-        layout = {} if data_dir is None else json.loads((data_dir / "cluster.json").read_text())
-        return tuple(str(host["endpoint"]) for host in layout["hosts"])
-    except (OSError, ValueError, KeyError, TypeError):
+    named = named or local_endpoints()
+    if not named:
         raise click.UsageError(
             "which cluster? Give --endpoint HOST:PORT, set SHARDRAFT_ENDPOINT, or start a local one with: shardraft dev"
-        ) from None
+        )
+    return Target(named, timeout_seconds)
 
 
 def with_router(target: Target, body: Callable[[Router], Awaitable[Result]]) -> Result:

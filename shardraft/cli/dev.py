@@ -13,11 +13,12 @@ import attrs
 import click
 import trio
 
-from shardraft.cli.common import SHARDS_MAX, default_data_dir, host_count, tiers
+from shardraft.cli.common import SHARDS_MAX, host_count, tiers
 from shardraft.cli.failures import EXIT_REFUSED
 from shardraft.cli.layout import Layout, Place, Wish, check_first_start, settle, write_atomically
 from shardraft.cli.readiness import is_ready
 from shardraft.cli.supervisor import LEVELS, ChildCommand, Supervisor, take_lock
+from shardraft_router.endpoints import default_data_dir
 
 READY_POLL_SECONDS = 0.1
 SLOW_START_SECONDS = 30.0

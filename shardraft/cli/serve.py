@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from shardraft.cli.common import SHARDS_MAX, check_host_count, endpoint, peer
+from shardraft.cli.common import SHARDS_MAX, check_host_count, endpoint, insist_on_assertions, peer
 from shardraft.errors import InvalidArgument
 from shardraft.shards.shard_map import Partitioning
 from shardraft.types import LEVEL_NOT_HELD, Endpoint, HostId
@@ -205,6 +205,7 @@ def check_reachable(place: Endpoint) -> None:
 
 
 def _serve(*, exit_with_parent: bool, config_path: Path | None, **options: Any) -> int:
+    insist_on_assertions("a host")
     from shardraft.server.app import run
     from shardraft.server.options import ServerOptions
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import attrs
 import click
 
-from shardraft.cli.common import SHARDS_MAX, host_count, print_json, tiers
+from shardraft.cli.common import SHARDS_MAX, host_count, insist_on_assertions, print_json, tiers
 from shardraft.cli.failures import EXIT_REFUSED
 from shardraft.cli.terminal import counting, portion
 
@@ -92,6 +92,7 @@ def sim_command(
     The hosts are the real ones; clock, network and disks are simulated and fail as the seed says. Equal
     options give equal trace hashes. A broken promise ends with exit code 1 and how to see it again.
     """
+    insist_on_assertions("the simulator")
     from shardraft.server.collector import spare_the_collector
     from shardraft.sim.options import SimulationOptions
 

@@ -10,8 +10,6 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 from typing import Final, Literal
 
@@ -29,7 +27,7 @@ from shardraft.errors import InvalidArgument, Unavailable
 from shardraft.requests import StatusReply
 from shardraft.server.config_file import read_config
 from shardraft.types import NO_HOST, HostId, ShardId
-from shardraft_router import open_router
+from shardraft_router.blocking import open_router
 
 WAIT_SECONDS_MAX: Final = 60.0
 """A cluster that does not get ready, or elects no leader, within this raises ``Unavailable`` with its logs."""
@@ -174,20 +172,12 @@ class BlockingCluster(_Processes):
         return Unavailable("\n".join([what, *lines]))
 
     def _status(self) -> list[StatusReply]:
-        async def ask() -> list[StatusReply]:
-            async with open_router(self.endpoints, timeout_seconds=ASK_SECONDS_MAX) as router:
-                return [answer for answer in await router.status() if isinstance(answer, StatusReply)]
-
-        with ThreadPoolExecutor(1) as pool:
-            return pool.submit(partial(anyio.run, ask, backend="trio")).result()
+        with open_router(self.endpoints, timeout_seconds=ASK_SECONDS_MAX) as router:
+            return [answer for answer in router.status() if isinstance(answer, StatusReply)]
 
     def _shard_of(self, key: bytes) -> ShardId:
-        async def ask() -> ShardId:
-            async with open_router(self.endpoints) as router:
-                return await router.admin.shard_of(key)
-
-        with ThreadPoolExecutor(1) as pool:
-            return pool.submit(partial(anyio.run, ask, backend="trio")).result()
+        with open_router(self.endpoints) as router:
+            return router.admin.shard_of(key)
 
 
 class AsyncCluster(_Processes):

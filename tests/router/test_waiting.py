@@ -9,7 +9,8 @@ import anyio
 import pytest
 import trio
 
-from shardraft_router.waiting import Signal, Waiting, waiting_here
+from shardraft_router.event_loops import waiting_here
+from shardraft_router.waiting import Signal, Waiting
 
 pytestmark = pytest.mark.anyio
 

@@ -29,7 +29,7 @@ from shardraft_router.core.exchange import Exchange, Output
 from shardraft_router.core.host_calls import HostCalls, MapSource
 from shardraft_router.core.lanes import Lanes, to_routing_keys
 from shardraft_router.core.limits import Given, RouterLimits, check_key, check_keys, check_puts, check_value
-from shardraft_router.core.links import Link, Links
+from shardraft_router.core.links import Link, Links, LinkState
 from shardraft_router.core.outcomes import expire_batch, expire_calls
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.replicas import Replicas
@@ -245,6 +245,12 @@ class RouterCore:
             self._exchange.expiry_us = deadline_us
 
     # --- what happens in the world
+
+    def host_connecting(self, endpoint: str) -> None:
+        """What is known of an endpoint that is down may be old: questions to it wait for the attempt under way."""
+        link = self._links.at(endpoint)
+        if not link.up:
+            link.state = LinkState.CONNECTING
 
     def host_connected(self, endpoint: str, host: HostId, tier: int, now_us: int) -> None:
         """A connection is up and has said hello: ``host`` answered there, at ``tier`` of the read tree (0: a voter)."""

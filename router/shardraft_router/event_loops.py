@@ -1,5 +1,6 @@
-"""What the bytes of a connection go through once it serves, under each event loop.
+"""What differs between trio and asyncio; everything else of the asynchronous face is anyio.
 
+After the hello, all bytes of a connection go through its ``Channel``.
 A stream of anyio sends from a task, which is woken for it and again afterwards, and reads once in vain before it waits.
 Under trio the socket itself is used: what it takes at once is sent by whoever has something to send, and it is read
 when it is ready. Under asyncio its transport does so already.
@@ -7,16 +8,19 @@ when it is ready. Under asyncio its transport does so already.
 
 from __future__ import annotations
 
+import asyncio
 import socket
+import sys
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, Protocol
 
 import anyio
 from anyio.abc import ByteStream, SocketAttribute
 
 from shardraft.wire.send_queue import unsent_bytes
+from shardraft_router.driver import RECEIVE_BYTES
+from shardraft_router.waiting import Awaited, Child, Waiting, elsewhere
 
-RECEIVE_BYTES: Final = 256 << 10
-"""What one receive takes at most."""
 _PIECE_BYTES: Final = 64 << 10
 """What is handed to a stream at once, which does not tell how much of it has gone."""
 
@@ -107,3 +111,82 @@ class SocketChannel:
 
     def unsent_bytes(self) -> int:
         return self._waiting + unsent_bytes(self._socket.fileno())
+
+
+class EventLoop(Waiting, Protocol):
+    """A Ctrl-C that meets a spawned task, or one of its ``guarded`` children, is raised in the main task instead."""
+
+    def spawn(self, main: Callable[[], Awaitable[None]]) -> None:
+        """Run ``main``, which raises nothing but cancellation and Ctrl-C, in a task that belongs to no task group."""
+        ...
+
+    def guarded(self, child: Child) -> Child:
+        """``child`` as a task to start from ``main``: as a rule no Ctrl-C is raised in it."""
+        ...
+
+    def interrupt(self) -> None:
+        """Pass a Ctrl-C on that met a task which is not guarded."""
+        ...
+
+    def channel(self, stream: ByteStream) -> Channel:
+        """The cheapest way to send and receive on a connection."""
+        ...
+
+
+class AsyncioWaiting:
+    """The ``Waiting`` contract on futures of one event loop."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._task: asyncio.Task[None] | None = None
+
+    def check_caller(self) -> None:
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            raise elsewhere("thread") from None
+        if loop is not self._loop:
+            raise elsewhere("event loop")
+
+    async def wait(self, call: Awaited, abandon: Callable[[Any], object]) -> None:
+        future = call.waiter = self._loop.create_future()
+        try:
+            await future
+        except asyncio.CancelledError:
+            if call.waiter is not None:  # Else it was woken, and cancelled before it could run.
+                call.waiter = None
+                abandon(call)
+            raise
+
+    def wake(self, call: Awaited) -> None:
+        future = call.waiter
+        if future is not None:
+            call.waiter = None
+            if not future.done():
+                future.set_result(None)
+
+    def spawn(self, main: Callable[[], Awaitable[None]]) -> None:
+        async def run() -> None:
+            await main()
+
+        # The loop keeps only a weak reference to a task.
+        self._task = self._loop.create_task(run(), name="shardraft_router")
+
+    def guarded(self, child: Child) -> Child:
+        return child  # Under asyncio.run no Ctrl-C is raised in any task: it cancels the main one.
+
+    def interrupt(self) -> None:
+        raise KeyboardInterrupt  # The loop passes it on to whoever runs it.
+
+    def channel(self, stream: ByteStream) -> Channel:
+        return StreamChannel(stream)
+
+
+def waiting_here() -> EventLoop:
+    """The form for the event loop that is running; RuntimeError when none is."""
+    trio = sys.modules.get("trio")
+    if trio is not None and trio.lowlevel.in_trio_run():
+        from shardraft_router.waiting_trio import TrioWaiting
+
+        return TrioWaiting()
+    return AsyncioWaiting()

@@ -1,0 +1,364 @@
+"""The face for trio and asyncio: opening a router, its tasks, and its connections.
+
+One task flushes (woken by the first operation of a pass, so that everything submitted until it runs
+shares a batch), one keeps time, and one per endpoint keeps a connection. None belongs to a caller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager
+from types import TracebackType
+from typing import Final
+
+import anyio
+from anyio.abc import ByteStream, TaskGroup
+
+from shardraft.config import CLIENT_FRAME_BYTES_MAX
+from shardraft.errors import ProtocolError
+from shardraft.types import NEVER_US, Endpoint
+from shardraft.wire.client import decode_reply
+from shardraft.wire.framing import FrameDecoder
+from shardraft.wire.hello import HELLO_BYTES_MAX
+from shardraft.wire.send_queue import SendQueue
+from shardraft_router.dispatcher import now_us
+from shardraft_router.driver import CONNECT_SECONDS_MAX, Driver, Settings, greeted_by, why_failed
+from shardraft_router.endpoints import find_endpoints, parse_endpoint
+from shardraft_router.event_loops import Channel, waiting_here
+from shardraft_router.router import Router
+from shardraft_router.waiting import Awaited, Child, Signal, nobody_waits
+
+_PASSES_TO_READ: Final = 3
+"""After so many passes of an event loop each task has what had arrived."""
+
+
+def open_router(
+    endpoints: str | Sequence[str] | None = None,
+    *,
+    timeout_seconds: float = 10.0,
+    in_flight_max: int = 4096,
+    zone: str | None = None,
+) -> AbstractAsyncContextManager[Router]:
+    """Open a router: ``async with open_router("shardraft://h1:7001,h2:7001") as router``.
+
+    ``endpoints``: any hosts or learners of the cluster, "HOST:PORT"; the others are learned from these. Without
+    them, those of ``SHARDRAFT_ENDPOINT``, else the cluster of ``shardraft dev``. Nothing is
+    connected here: connections are made in the background, and a call waits for them within its own
+    timeout. ``timeout_seconds`` (above 0, at most 60): for calls that name none of their own.
+    ``in_flight_max``: calls under way at a time; further ones wait for their turn. ``zone``: where
+    this program runs; kept for choosing near learners, which do not tell their zone yet.
+
+    Works under trio and under asyncio, in the task that opens it and any other of the same event loop. An
+    error in the body leaves as itself, never inside an ExceptionGroup. Raises ``InvalidArgument`` for
+    endpoints or limits that make no sense.
+    """
+    return _Opening(Settings(find_endpoints(endpoints), timeout_seconds, in_flight_max, zone))
+
+
+class _Opening:
+    """The context manager; a class, because a generator must not yield inside a task group or cancel scope."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._driver: AsyncDriver | None = None
+
+    async def __aenter__(self) -> Router:
+        if self._driver is not None:
+            raise RuntimeError("this router was opened before; call open_router again for another")
+        self._driver = AsyncDriver(self._settings)
+        self._driver.open()
+        return Router(self._driver)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        assert self._driver is not None
+        await self._driver.close()
+        if error is None and self._driver.fault is not None:
+            raise self._driver.fault
+
+
+class AsyncDriver(Driver):
+    """The driver of the event loop that runs."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._loop = waiting_here()
+        self._flush_wanted = Signal(self._loop)
+        self._time_changed = Signal(self._loop)
+        super().__init__(settings, self._loop, self._flush_wanted.set)
+        self._tasks: TaskGroup | None = None
+        self._unstarted: list[Child] = [self._keep_flushing, self._keep_time]
+        self._scope = anyio.CancelScope()
+        self._finished = anyio.Event()
+
+    def open(self) -> None:
+        """Start the tasks; connections are made in the background."""
+        self._loop.spawn(self._run)
+
+    async def close(self) -> None:
+        """End all tasks and connections; calls under way fail."""
+        self._end()
+        self._scope.cancel()
+        with anyio.CancelScope(shield=True):
+            await self._finished.wait()
+
+    async def wait_until(self, signal: Signal, deadline_us: int) -> bool:
+        with anyio.move_on_after(max(0.0, (deadline_us - now_us()) / 1e6)) as scope:
+            await signal.wait()
+        return not scope.cancelled_caught
+
+    def cancel_scope(self, *, shield: bool = False) -> anyio.CancelScope:
+        return anyio.CancelScope(shield=shield)
+
+    def spawn(self, work: Child) -> None:
+        if self._tasks is None:
+            self._unstarted.append(work)
+        elif not self.dispatcher.closed:
+            self._tasks.start_soon(self.guarded(work))
+
+    def channel(self, stream: ByteStream) -> Channel:
+        return self._loop.channel(stream)
+
+    def guarded(self, child: Child) -> Child:
+        return self._loop.guarded(child)
+
+    def interrupt(self) -> None:
+        self._loop.interrupt()
+
+    async def _wait_in_line(self, turn: Awaited, deadline_us: int) -> bool:
+        with anyio.move_on_after(max(0.0, (deadline_us - now_us()) / 1e6)) as scope:
+            await self._loop.wait(turn, nobody_waits)
+        return not scope.cancelled_caught
+
+    def _connect(self, endpoint: str) -> AsyncConnection:
+        connection = AsyncConnection(endpoint, self)
+        self.spawn(connection.keep)
+        return connection
+
+    def _tick_sooner(self) -> None:
+        self._time_changed.set()
+
+    async def _run(self) -> None:
+        try:
+            with self._scope:
+                async with anyio.create_task_group() as tasks:
+                    self._tasks = tasks
+                    for work in self._unstarted:
+                        self.spawn(work)
+                    self.pump()
+        except Exception as fault:  # Raised to every caller instead of ending the whole program.
+            self.dispatcher.fault = fault
+            self._end()
+        except (KeyboardInterrupt, BaseExceptionGroup):
+            self._end()  # A Ctrl-C met this task; whoever spawned it passes it on.
+            raise
+        finally:
+            self._finished.set()
+
+    async def _keep_flushing(self) -> None:
+        dispatcher = self.dispatcher
+        while True:
+            await self._flush_wanted.wait()
+            if dispatcher.answers_first:
+                # Replies have woken tasks: what these ask for next joins this flush.
+                dispatcher.answers_first = False
+                await anyio.lowlevel.checkpoint()
+            dispatcher.flush_scheduled = False
+            self.pump()
+            # What leaves was handed to the sockets, or to tasks that were woken before these are.
+            dispatcher.wake_held()
+
+    async def _keep_time(self) -> None:
+        core = self.core
+        while True:
+            if core.next_deadline_us == NEVER_US:
+                self._tick_us = NEVER_US
+                await self._time_changed.wait()
+            else:
+                now = now_us()
+                self._tick_us = min(core.next_deadline_us, now + self._look_us)
+                with anyio.move_on_after(max(0.0, (self._tick_us - now) / 1e6)):
+                    await self._time_changed.wait()
+            if now_us() > self._tick_us + self._look_us:
+                # The program kept the event loop busy: read what has arrived before anybody is called silent.
+                for _ in range(_PASSES_TO_READ):
+                    await anyio.lowlevel.checkpoint()
+            now = now_us()
+            self._look_at_queues(now)
+            if now >= core.next_deadline_us:
+                core.tick(now)
+                self._pump(now)
+
+
+class Outbox:
+    """Frames that go at once, or wait for the writer. The core bounds them: so many batches and reads are in flight."""
+
+    __slots__ = ("busy", "channel", "filled", "frames")
+
+    def __init__(self, channel: Channel, filled: Signal) -> None:
+        self.channel = channel
+        self.frames: list[bytes] = []
+        self.filled = filled
+        self.busy = False
+        """Something waits for the writer, so what comes after it does too."""
+
+    def put(self, frames: bytes) -> None:
+        rest = frames if self.busy else self.channel.send_at_once(frames)
+        if rest:
+            self.busy = True
+            self.frames.append(rest)
+            self.filled.set()
+
+    def unsent_bytes(self) -> int:
+        """How much of it has not reached the other machine."""
+        return sum(map(len, self.frames)) + self.channel.unsent_bytes()
+
+    async def keep_sending(self) -> None:
+        while True:
+            await self.filled.wait()
+            while self.frames:
+                frames, self.frames = self.frames, []
+                await self.channel.send(b"".join(frames))
+            self.busy = False
+
+
+class AsyncConnection:
+    """Keeps one endpoint connected: one task reads, one writes. The owner never waits for either."""
+
+    def __init__(self, endpoint: str, owner: AsyncDriver) -> None:
+        self.endpoint = endpoint
+        self._owner = owner
+        self._outbox: Outbox | None = None
+        self._queue = SendQueue()
+        self._life = anyio.CancelScope()
+        self._session: anyio.CancelScope | None = None
+        self._reason = ""
+
+    def send(self, frames: bytes, now_us: int) -> None:
+        assert self._outbox is not None, f"{self.endpoint} is not connected"
+        self._outbox.put(frames)
+        self._queue.sent(len(frames), now_us)
+
+    def look_at_queue(self, now_us: int) -> tuple[int, int] | None:
+        return None if self._outbox is None else self._queue.look(self._outbox.unsent_bytes(), now_us)
+
+    def drop(self) -> None:
+        self._outbox = None
+        if self._session is not None:
+            self._session.cancel()
+
+    def close(self) -> None:
+        self._outbox = None
+        self._life.cancel()
+
+    async def keep(self) -> None:
+        """Stay connected until closed."""
+        failures = 0
+        with self._life:
+            while True:
+                self._reason = "the connection closed"
+                if await self._connect_and_serve():
+                    failures = 0
+                failures += 1
+                await anyio.sleep(self._owner.retry_seconds(failures))
+
+    async def _connect_and_serve(self) -> bool:
+        """Whether a connection came to be before it ended."""
+        try:
+            with anyio.fail_after(CONNECT_SECONDS_MAX):
+                stream, host, tier = await self._connect()
+        except TimeoutError:
+            self._reason = f"no answer within {CONNECT_SECONDS_MAX:g} s"
+        except (OSError, anyio.BrokenResourceError, anyio.EndOfStream, ProtocolError) as error:
+            self._reason = _describe(error)
+        else:
+            await self._serve(stream, host, tier)
+            return True
+        self._owner.disconnected(self, self._reason)
+        return False
+
+    async def _connect(self) -> tuple[ByteStream, int, int]:
+        """A connection, and the host and tier at its other end."""
+        stream = await self._reach()
+        try:
+            host, tier = await self._say_hello(stream)
+        except BaseException:
+            await anyio.aclose_forcefully(stream)
+            raise
+        return stream, host, tier
+
+    async def _reach(self) -> ByteStream:
+        """Raises ``OSError`` for every address that cannot be used, whatever resolvers make of it.
+
+        Others said it, and it must not harm the connections to other hosts.
+        """
+        try:
+            return await self._try_to_reach(parse_endpoint(self.endpoint))
+        except OSError:
+            raise
+        except Exception:
+            raise OSError("this is no address that can be used") from None
+
+    async def _try_to_reach(self, place: Endpoint) -> ByteStream:
+        try:
+            return await anyio.connect_tcp(place.host, place.port)
+        except* KeyboardInterrupt:
+            self._owner.interrupt()  # The attempts are tasks of anyio's own, which are not guarded.
+        raise OSError("interrupted")
+
+    async def _say_hello(self, stream: ByteStream) -> tuple[int, int]:
+        """The host and tier at the other end."""
+        await stream.send(self._owner.hello())
+        decoder = FrameDecoder(HELLO_BYTES_MAX)
+        frames: list[bytes] = []
+        while not frames:
+            frames = decoder.feed(await stream.receive())
+        return greeted_by(frames[0])
+
+    async def _serve(self, stream: ByteStream, host: int, tier: int) -> None:
+        channel = self._owner.channel(stream)
+        outbox = self._outbox = Outbox(channel, self._owner.signal())
+        self._queue = SendQueue()
+        try:
+            async with anyio.create_task_group() as tasks:
+                self._session = tasks.cancel_scope
+                tasks.start_soon(self._owner.guarded(self._write), outbox, tasks.cancel_scope)
+                self._owner.connected(self, host, tier)
+                await self._read(channel)
+                # Told before anything is awaited, so that nothing more is sent into a closed connection.
+                self._end(outbox)
+                tasks.cancel_scope.cancel()
+        finally:
+            self._session = None
+            await anyio.aclose_forcefully(stream)
+
+    def _end(self, outbox: Outbox) -> None:
+        """Report the end of a connection, once, unless the owner itself ended it."""
+        if self._outbox is outbox:
+            self._outbox = None
+            self._owner.disconnected(self, self._reason)
+
+    async def _read(self, channel: Channel) -> None:
+        """Hand over replies until the connection fails or the host sends what no host sends."""
+        decoder = FrameDecoder(CLIENT_FRAME_BYTES_MAX)
+        try:
+            while True:
+                frames = decoder.feed(await channel.receive())
+                if frames:
+                    self._owner.received(self, [decode_reply(frame) for frame in frames])
+                else:
+                    self._owner.heard(self)
+        except (anyio.EndOfStream, anyio.BrokenResourceError, ProtocolError) as error:
+            self._reason = _describe(error)
+
+    async def _write(self, outbox: Outbox, session: anyio.CancelScope) -> None:
+        try:
+            await outbox.keep_sending()
+        except anyio.BrokenResourceError as error:
+            self._reason = _describe(error)
+            self._end(outbox)
+            session.cancel()
+
+
+def _describe(error: Exception) -> str:
+    return "the host closed the connection" if isinstance(error, anyio.EndOfStream) else why_failed(error)

@@ -1,0 +1,194 @@
+"""One endpoint on a socket that never blocks; whichever thread drives moves it on.
+
+All bytes go through ``_write`` and ``_read``.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import socket
+import threading
+from collections.abc import Callable
+from enum import Enum
+from typing import Any
+
+from shardraft.config import CLIENT_FRAME_BYTES_MAX
+from shardraft.errors import ProtocolError
+from shardraft.types import NEVER_US, Endpoint
+from shardraft.wire.client import decode_reply
+from shardraft.wire.framing import FrameDecoder
+from shardraft.wire.hello import HELLO_BYTES_MAX
+from shardraft.wire.send_queue import SendQueue, unsent_bytes
+from shardraft_router.dispatcher import now_us
+from shardraft_router.driver import CONNECT_SECONDS_MAX, RECEIVE_BYTES, Driver, greeted_by, why_failed
+
+
+class _Progress(Enum):
+    DOWN = "waits for the next attempt"
+    RESOLVING = "waits for the addresses of a name"
+    GREETING = "waits for the connection and the host's hello"
+    UP = "serves"
+
+
+class _NameLookup:
+    """The addresses of an endpoint. A name server may take any time, so a thread asks it, and then calls ``done``."""
+
+    def __init__(self, endpoint: str, done: Callable[[], None]) -> None:
+        self.found: list[Any] | OSError | None = None
+        is_local = endpoint.startswith("localhost:")
+        found = self._ask(endpoint, 0 if is_local else socket.AI_NUMERICHOST)
+        if is_local or not isinstance(found, socket.gaierror):
+            self.found = found
+            return
+
+        def look_up() -> None:
+            self.found = self._ask(endpoint, 0)
+            done()
+
+        try:
+            threading.Thread(target=look_up, name="shardraft-lookup", daemon=True).start()
+        except RuntimeError:  # No thread starts while the program exits.
+            look_up()
+
+    def _ask(self, endpoint: str, flags: int) -> list[Any] | OSError:
+        try:
+            place = Endpoint.of(endpoint)
+            return socket.getaddrinfo(place.host, place.port, type=socket.SOCK_STREAM, flags=flags)
+        except OSError as error:
+            return error
+        except ValueError:
+            return OSError("this is no address that can be used")
+
+
+class PolledConnection:
+    """A ``Connection``. Call ``ready`` when ``socket`` has one of ``events``, and ``tick`` before each wait."""
+
+    def __init__(self, endpoint: str, driver: Driver, wake: Callable[[], None]) -> None:
+        self.endpoint = endpoint
+        self.socket: socket.socket | None = None
+        self.due_us = 0
+        """When the next attempt begins, or this one has failed."""
+        self._driver = driver
+        self._wake = wake
+        self._progress = _Progress.DOWN
+        self._failures = 0
+        self._lookup: _NameLookup | None = None
+        self._addresses: list[Any] = []
+        self._unsent = bytearray()
+        self._queue = SendQueue()
+        self._decoder = FrameDecoder(HELLO_BYTES_MAX)
+        self._buffer = memoryview(bytearray(RECEIVE_BYTES))
+
+    @property
+    def events(self) -> int:
+        return select.POLLIN | select.POLLOUT if self._unsent else select.POLLIN
+
+    def send(self, frames: bytes, now_us: int) -> None:
+        assert self._progress is _Progress.UP, f"{self.endpoint} is not connected"
+        self._unsent += frames
+        self._queue.sent(len(frames), now_us)
+        try:
+            self._write()
+        except OSError:
+            pass  # The core is in the middle of its output; the next poll finds the socket broken.
+
+    def look_at_queue(self, now_us: int) -> tuple[int, int] | None:
+        if self.socket is None or self._progress is not _Progress.UP:
+            return None
+        return self._queue.look(len(self._unsent) + unsent_bytes(self.socket.fileno()), now_us)
+
+    def drop(self) -> None:
+        self.close()
+        self._failures += 1
+        self.due_us = now_us() + round(self._driver.retry_seconds(self._failures) * 1e6)
+
+    def close(self) -> None:
+        if self.socket is not None:
+            self.socket.close()
+        self.socket, self._progress, self.due_us = None, _Progress.DOWN, NEVER_US
+        self._unsent = bytearray()  # In a fork the old one may be lent for ever, to a thread that was sending.
+
+    def resume(self, now: int) -> None:
+        """Nobody drove for a while: an attempt that ran out of time meanwhile has not failed, and begins anew."""
+        if self._progress is not _Progress.UP and now >= self.due_us:
+            self.close()
+            self.due_us = now
+
+    def hurry(self) -> None:
+        """Begin the next attempt without waiting."""
+        if self._progress is _Progress.DOWN:
+            self.due_us = 0
+
+    def tick(self, now: int) -> None:
+        if now >= self.due_us:
+            if self._progress is not _Progress.DOWN:
+                self._fail(f"no answer within {CONNECT_SECONDS_MAX:g} s")
+                return
+            self._progress, self.due_us = _Progress.RESOLVING, now + round(CONNECT_SECONDS_MAX * 1e6)
+            self._lookup = self._lookup or _NameLookup(self.endpoint, self._wake)  # A slow one is not begun again.
+        if self._progress is _Progress.RESOLVING and self._lookup is not None and self._lookup.found is not None:
+            found, self._lookup = self._lookup.found, None
+            if isinstance(found, OSError):
+                self._fail(why_failed(found))
+            else:
+                self._addresses = found
+                self._dial()
+
+    def ready(self, events: int) -> None:
+        try:
+            if events & ~select.POLLOUT:
+                self._heard(self._read())
+            if events & select.POLLOUT and self._unsent:
+                self._write()
+        except BlockingIOError:
+            pass
+        except (OSError, ProtocolError) as error:
+            self._fail(why_failed(error))
+
+    def _write(self) -> None:
+        assert self.socket is not None
+        del self._unsent[: self.socket.send(self._unsent, socket.MSG_NOSIGNAL)]
+
+    def _read(self) -> bytes:
+        assert self.socket is not None
+        size = self.socket.recv_into(self._buffer)
+        if not size:
+            raise ConnectionError("the host closed the connection")
+        return bytes(self._buffer[:size])
+
+    def _heard(self, data: bytes) -> None:
+        frames = self._decoder.feed(data)
+        if self._progress is _Progress.UP:
+            if frames:
+                self._driver.received(self, [decode_reply(frame) for frame in frames])
+            else:
+                self._driver.heard(self)
+        elif frames:
+            host, tier = greeted_by(frames[0])
+            self._progress, self.due_us, self._failures = _Progress.UP, NEVER_US, 0
+            self._decoder, self._queue = FrameDecoder(CLIENT_FRAME_BYTES_MAX), SendQueue()
+            self._driver.connected(self, host, tier)
+
+    def _dial(self) -> None:
+        family, kind, protocol, _, address = self._addresses.pop(0)
+        self.close()
+        self._progress, self.due_us = _Progress.GREETING, now_us() + round(CONNECT_SECONDS_MAX * 1e6)
+        self._decoder = FrameDecoder(HELLO_BYTES_MAX)
+        self._unsent += self._driver.hello()
+        try:
+            self.socket = socket.socket(family, kind, protocol)
+            self.socket.setblocking(False)
+            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if (code := self.socket.connect_ex(address)) not in (0, errno.EINPROGRESS):
+                raise OSError(code, os.strerror(code))
+        except OSError as error:
+            self._fail(why_failed(error))
+
+    def _fail(self, reason: str) -> None:
+        if self._progress is _Progress.GREETING and self._addresses:
+            self._dial()
+        else:
+            self.drop()
+            self._driver.disconnected(self, reason)

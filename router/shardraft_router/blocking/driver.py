@@ -1,0 +1,391 @@
+"""Drives the core from the threads that wait for it (leader and followers).
+
+A call runs its coroutine in its own thread, under a mutex that it gives up only where it waits: so code between two
+awaits is as atomic as in an event loop, and nothing ever yields. The first thread that waits polls the sockets for all.
+The others sleep until their call is done, or until that thread leaves and wakes one of them to take over. A single
+thread is never switched.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import threading
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from shardraft.errors import Applied
+from shardraft.types import NEVER_US
+from shardraft_router.blocking.connection import PolledConnection
+from shardraft_router.blocking.signals import SIGNALS
+from shardraft_router.core import HostCall
+from shardraft_router.dispatcher import now_us
+from shardraft_router.driver import Driver, Settings
+from shardraft_router.waiting import Awaited, Child, Signal
+
+Result = TypeVar("Result")
+
+_IDLE_US: Final = 5_000
+"""When nobody drove for this long, what happened meanwhile is read before anything is sent."""
+_WAIT_US_MAX: Final = 1_000_000
+"""Timeouts stand still while a machine is suspended and the router's clock does not, so it is read this often."""
+
+
+class _Sleeper:
+    """A thread that waits. Anybody may wake it, a signal handler too, and also before it sleeps."""
+
+    __slots__ = ("_lock",)
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._lock.acquire()
+
+    def sleep(self, us: int) -> None:
+        self._lock.acquire(timeout=us / 1e6)
+
+    def wake(self) -> None:
+        with suppress(RuntimeError):
+            self._lock.release()
+
+
+class _NoScope:
+    def __enter__(self) -> _NoScope:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+    def cancel(self) -> None:
+        pass
+
+
+class _ThreadWaiting:
+    """The ``Waiting`` contract: an exception that strikes a thread while it waits is its cancellation."""
+
+    def __init__(self, driver: BlockingDriver) -> None:
+        self._driver = driver
+
+    def check_caller(self) -> None:
+        pass
+
+    async def wait(self, call: Awaited, abandon: Callable[[Any], object]) -> None:
+        self._driver.block(call, NEVER_US, abandon)
+
+    def wake(self, call: Awaited) -> None:
+        sleeper, call.waiter = call.waiter, None
+        if sleeper is not None:
+            self._driver.wake(sleeper)
+
+
+class _Doorbell:
+    """Ends a poll. It is closed with its last user, who may be a late lookup."""
+
+    def __init__(self) -> None:
+        self.descriptor = -1
+        self.descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+
+    def ring(self) -> None:
+        if self.descriptor >= 0:
+            os.eventfd_write(self.descriptor, 1)
+
+    def close(self, close: Callable[[int], None] = os.close) -> None:
+        descriptor, self.descriptor = self.descriptor, -1
+        if descriptor >= 0:
+            close(descriptor)
+
+    __del__ = close
+
+
+class BlockingDriver(Driver):
+    """The driver of one process. Everything is done through ``run`` or ``call``."""
+
+    _connections: dict[str, PolledConnection]  # type: ignore[assignment]  # Only ``_connect`` makes them.
+
+    def __init__(self, settings: Settings) -> None:
+        super().__init__(settings, _ThreadWaiting(self), self._tick_sooner)
+        self.pid = os.getpid()
+        self._mutex = threading.Lock()
+        self._holder = 0
+        self._bell: _Doorbell | None = _Doorbell()
+        self._polling: _Sleeper | None = None
+        self._sleeping: dict[_Sleeper, None] = {}
+        self._driven_us = self._looked_us = now_us()
+
+    # --- stepping in and out
+
+    def run(self, function: Callable[..., Coroutine[Any, Any, Result]], /, *arguments: Any, **named: Any) -> Result:
+        """Run an asynchronous function of the router to its end."""
+        result: Result = self.call(_finish, function, arguments, named)
+        return result
+
+    def call(self, function: Callable[..., Result], /, *arguments: Any, **named: Any) -> Result:
+        """Run a plain function of the router."""
+        if self._holder == threading.get_ident() and self.pid == os.getpid():
+            raise RuntimeError("the router was used in the middle of its own work, probably by a __del__ method")
+        try:
+            self._enter()
+            return function(*arguments, **named)
+        finally:
+            self._leave()
+
+    def outside(self, function: Callable[..., Result], /, *arguments: Any) -> Result:
+        """Run code of the program in the middle of a call: other threads go on, and signal handlers run."""
+        try:
+            self._leave()
+            return function(*arguments)
+        finally:
+            try:
+                self._enter()
+            finally:
+                if self._holder != threading.get_ident():
+                    self._enter()  # A second signal struck on the way back, and the call has yet to clean up.
+
+    def _enter(self) -> None:
+        if self.pid != os.getpid():
+            raise RuntimeError("this was begun in the parent process and belongs to it; begin it anew after a fork")
+        SIGNALS.hold()
+        self._lock()
+        if self._polling is None and now_us() > self._driven_us + _IDLE_US:
+            self._work(self._catch_up)
+
+    def _leave(self) -> None:
+        try:
+            if self._holder == threading.get_ident() and self.pid == os.getpid():
+                try:
+                    if self._polling is None:
+                        if self._sleeping:
+                            self.wake(next(iter(self._sleeping)))
+                        elif self.dispatcher.flush_scheduled:
+                            self._work(self._flush)
+                finally:
+                    self._unlock()
+        finally:
+            SIGNALS.release()
+
+    def _lock(self) -> None:
+        self._mutex.acquire()
+        self._holder = threading.get_ident()
+
+    def _unlock(self) -> None:
+        self._holder = 0
+        self._mutex.release()
+
+    # --- waiting
+
+    def block(self, awaited: Awaited, deadline_us: int, abandon: Callable[[Any], object] | None = None) -> bool:
+        """Wait until ``awaited`` is woken, and drive meanwhile if nobody does; False when the deadline came first."""
+        me = awaited.waiter = _Sleeper()
+        try:
+            while awaited.waiter is me:
+                if self.dispatcher.closed:
+                    raise self._ended("unknown")
+                if SIGNALS.pending and SIGNALS.are_mine:
+                    self.outside(lambda: None)
+                elif now_us() >= deadline_us:
+                    return False
+                elif self._polling is not None:
+                    self._sleep(me, deadline_us)
+                else:
+                    self._work(self._prepare)
+                    if awaited.waiter is me and self._bell is not None:
+                        self._drive(me, self._bell, deadline_us)
+            return True
+        finally:
+            if awaited.waiter is me:
+                awaited.waiter = None
+                if abandon is not None:
+                    abandon(awaited)
+
+    def wake(self, sleeper: _Sleeper) -> None:
+        if sleeper is self._polling:
+            self._tick_sooner()
+        elif sleeper in self._sleeping:
+            del self._sleeping[sleeper]
+            sleeper.wake()
+
+    def _sleep(self, me: _Sleeper, deadline_us: int) -> None:
+        self._sleeping[me] = None
+        try:
+            self._unlocked(me.sleep, deadline_us, me.wake)
+        finally:
+            self._sleeping.pop(me, None)
+
+    def _drive(self, me: _Sleeper, bell: _Doorbell, deadline_us: int) -> None:
+        poller, polled = self._poller()
+        poller.register(bell.descriptor, select.POLLIN)
+        self._tick_us = min([self.core.next_deadline_us, *(each.due_us for each in self._connections.values())])
+        if self.core.next_deadline_us != NEVER_US:
+            self._tick_us = min(self._tick_us, self._looked_us + self._look_us)
+        self._polling = me
+        try:
+            events = self._unlocked(lambda us: poller.poll(us / 1000), min(deadline_us, self._tick_us), bell.ring)
+        finally:
+            self._polling = None
+        if any(descriptor == bell.descriptor for descriptor, _ in events):
+            os.eventfd_read(bell.descriptor)
+        self._work(self._serve, polled, events)
+
+    def _unlocked(self, wait: Callable[[int], Result], until_us: int, wake: Callable[[], None]) -> Result:
+        """Wait without the mutex; ``wake`` ends that when a signal comes."""
+        is_main = SIGNALS.are_mine
+        if is_main:
+            SIGNALS.wake = wake
+        self._unlock()
+        try:
+            return wait(0 if is_main and SIGNALS.pending else max(0, min(until_us - now_us(), _WAIT_US_MAX)))
+        finally:
+            self._lock()
+            if is_main:
+                SIGNALS.wake = None
+
+    # --- the work of whoever drives
+
+    def _work(self, step: Callable[..., None], *arguments: Any) -> None:
+        if self.dispatcher.closed:
+            return
+        try:
+            step(*arguments)
+        except BaseException as fault:
+            # A bug, or an exception that another thread threw into this one: the core may be half changed.
+            self.dispatcher.fault = fault
+            self._end()
+            raise
+
+    def _flush(self) -> None:
+        dispatcher = self.dispatcher
+        while dispatcher.flush_scheduled:
+            dispatcher.flush_scheduled = False
+            self.pump()
+            dispatcher.wake_held()
+
+    def _prepare(self) -> None:
+        self._flush()
+        now = now_us()
+        for connection in list(self._connections.values()):
+            connection.tick(now)
+        self._flush()
+
+    def _poller(self) -> tuple[select.poll, dict[int, tuple[PolledConnection, object]]]:
+        poller = select.poll()
+        polled: dict[int, tuple[PolledConnection, object]] = {}
+        for connection in self._connections.values():
+            if connection.socket is not None:
+                polled[connection.socket.fileno()] = connection, connection.socket
+                poller.register(connection.socket, connection.events)
+        return poller, polled
+
+    def _read(self, polled: dict[int, tuple[PolledConnection, object]], events: list[tuple[int, int]]) -> None:
+        for descriptor, what in events:
+            connection, its_socket = polled.get(descriptor, (None, None))
+            if connection is not None and connection.socket is its_socket:
+                connection.ready(what)
+
+    def _serve(self, polled: dict[int, tuple[PolledConnection, object]], events: list[tuple[int, int]]) -> None:
+        self._read(polled, events)
+        now = self._driven_us = now_us()
+        if now >= self._looked_us + self._look_us:
+            self._looked_us = now
+            self._look_at_queues(now)
+        if now >= self.core.next_deadline_us:
+            self._read_arrived()  # Other threads may have kept this one waiting: nobody is silent for that.
+            now = now_us()
+            self.core.tick(now)
+            self._pump(now)
+
+    def _read_arrived(self) -> None:
+        poller, polled = self._poller()
+        self._read(polled, poller.poll(0))
+
+    def _catch_up(self) -> None:
+        now = self._driven_us = now_us()
+        for connection in self._connections.values():
+            connection.resume(now)
+        self._read_arrived()
+        self._read_arrived()  # The end of a connection may lie behind a last reply.
+
+    # --- what a driver offers
+
+    def pump(self) -> None:
+        super().pump()
+        self._tick_sooner()
+
+    async def wait_for_hosts(self, calls: Sequence[HostCall], applied: Applied = "no") -> None:
+        # Attempts to connect go on only while somebody waits, so a question must not fail for what an old one found.
+        for call in calls:
+            if call.endpoint in self._connections:
+                self._connections[call.endpoint].hurry()
+                self.core.host_connecting(call.endpoint)
+        await super().wait_for_hosts(calls, applied)
+
+    async def wait_until(self, signal: Signal, deadline_us: int) -> bool:
+        if not signal.is_set and not self.block(signal, deadline_us):
+            return False
+        await signal.wait()
+        return True
+
+    def cancel_scope(self, *, shield: bool = False) -> _NoScope:
+        return _NoScope()
+
+    def spawn(self, work: Child) -> None:
+        async def guarded() -> None:
+            try:
+                await work()
+            except Exception as fault:
+                if not self.dispatcher.closed:
+                    self.dispatcher.fault = fault
+                    self._end()
+
+        threading.Thread(target=self.run, args=(guarded,), name="shardraft", daemon=True).start()
+
+    async def _wait_in_line(self, turn: Awaited, deadline_us: int) -> bool:
+        return self.block(turn, deadline_us)
+
+    def _connect(self, endpoint: str) -> PolledConnection:
+        assert self._bell is not None, "a closed router connects to nobody"
+        return PolledConnection(endpoint, self, self._bell.ring)
+
+    def _tick_sooner(self) -> None:
+        if self._polling is not None and self._bell is not None:
+            self._bell.ring()
+
+    # --- the end
+
+    @property
+    def is_in_use(self) -> bool:
+        return bool(self._holder or self._polling or self._sleeping)
+
+    async def close(self) -> None:
+        """Close all connections; calls under way fail."""
+        if not self.dispatcher.closed:
+            self._end()
+
+    def _end(self) -> None:
+        try:
+            super()._end()
+        finally:
+            self._tick_sooner()
+            for sleeper in list(self._sleeping):
+                self.wake(sleeper)
+            self._close_connections()
+
+    def disown(self) -> None:
+        """In the child of a fork: close what was inherited. The mutex may be held by a thread that is gone."""
+        self.dispatcher.closed = True
+        if self._bell is not None:
+            self._bell.close()
+        self._close_connections()
+
+    def _close_connections(self) -> None:
+        self._bell = None
+        while self._connections:
+            self._connections.popitem()[1].close()
+
+
+def _finish(function: Callable[..., Coroutine[Any, Any, Result]], arguments: Any, named: Any) -> Result:
+    try:
+        function(*arguments, **named).send(None)
+    except StopIteration as end:
+        result: Result = end.value
+        return result
+    raise AssertionError(f"{function.__qualname__} waited for an event loop instead of its driver")

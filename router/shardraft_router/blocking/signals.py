@@ -1,0 +1,103 @@
+"""Keeps signal handlers out of the middle of a router's work.
+
+Python runs them in the main thread between any two instructions. One that raises there (Ctrl-C, a soft time limit)
+would leave the core half changed for all threads, and one that uses the router would wait for its own thread. Blocking
+signals does not help, since another thread then receives them. So while the main thread is inside a router, handlers
+are replaced by one that takes a note and ends the wait; the real ones run as soon as the thread has stepped out.
+"""
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]  # ``signal`` slowly tries to make an enum of each handler.
+import ctypes
+import os
+import signal
+import threading
+from collections.abc import Callable
+from types import FrameType
+from typing import Any, Final
+
+_NUMBERS: Final = tuple(number for number in map(int, signal.valid_signals()) if number < signal.SIGRTMIN)
+_SIGACTION: Final = ctypes.PyDLL(None).sigaction
+_ACTION: Final = ctypes.create_string_buffer(512)
+"""Room for a ``struct sigaction``, which is not looked into."""
+
+
+class HeldSignals:
+    """The handlers of this process; only its main thread may hold them."""
+
+    def __init__(self) -> None:
+        self.pending: dict[int, FrameType | None] = {}
+        self.wake: Callable[[], None] | None = None
+        """Ends the wait of the main thread."""
+        self._holder = 0
+        self._handlers: dict[int, Any] = {}
+        self._stand_in = self._note
+
+    @property
+    def are_mine(self) -> bool:
+        return self._holder == threading.get_ident()
+
+    def hold(self) -> None:
+        """From here on no handler runs in this thread."""
+        if threading.get_ident() != threading.main_thread().ident:
+            return
+        self._holder = threading.get_ident()
+        for number in _NUMBERS:
+            handler = _signal.getsignal(number)
+            if callable(handler) and handler is not self._stand_in:
+                self._handlers[number] = handler
+                try:
+                    _install(number, self._stand_in)
+                except ValueError:  # A subinterpreter, as under mod_wsgi: no handler runs in it.
+                    self._handlers.clear()
+                    return
+
+    def release(self) -> None:
+        """Put the handlers back, and run those whose signal came. Raises what they raise."""
+        if self.are_mine:
+            try:
+                self._restore()
+            finally:
+                self._deliver()
+
+    def after_fork(self) -> None:
+        self.pending.clear()
+        self.wake = None
+        self._restore()
+
+    def _restore(self) -> None:
+        try:
+            for number, handler in list(self._handlers.items()):
+                if _signal.getsignal(number) is self._stand_in:
+                    _install(number, handler)
+        finally:
+            self._holder = 0
+
+    def _deliver(self) -> None:
+        for number in list(self.pending)[:1]:
+            try:
+                self._handlers[number](number, self.pending.pop(number, None))
+            finally:
+                self._deliver()
+
+    def _note(self, number: int, frame: FrameType | None) -> None:
+        if not self._holder:  # Another handler raised while this one was being put back.
+            self._handlers[number](number, frame)
+            return
+        self.pending[number] = frame
+        if self.wake is not None:
+            self.wake()
+
+
+def _install(number: int, handler: object) -> None:
+    """Change only what Python calls: ``siginterrupt`` (gunicorn) and handlers written in C stay as they are."""
+    _SIGACTION(number, None, _ACTION)
+    try:
+        _signal.signal(number, handler)
+    finally:
+        _SIGACTION(number, _ACTION, None)
+
+
+SIGNALS: Final = HeldSignals()
+os.register_at_fork(after_in_child=SIGNALS.after_fork)
