@@ -27,6 +27,7 @@ if TYPE_CHECKING:
         Conflict,
         DeadlineExceeded,
         InvalidArgument,
+        NotYet,
         Overloaded,
         PartialWrite,
         SessionExpired,
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from shardraft_router.values import (
         AtLeast,
         Bounded,
+        Causal,
         Delete,
         HostUnreachable,
         Keep,
@@ -68,6 +70,8 @@ __all__ = [
     "Linearizable",
     "Stale",
     "Bounded",
+    "Causal",
+    "NotYet",
     "AtLeast",
     "LearnerPlace",
     "StatusReply",
@@ -91,7 +95,7 @@ __all__ = [
 _HOMES: Final = {
     "shardraft.errors": (
         "Conflict DeadlineExceeded InvalidArgument Overloaded PartialWrite SessionExpired ShardraftError TooLarge "
-        "TooStale Unavailable"
+        "NotYet TooStale Unavailable"
     ),
     "shardraft.requests": "ChangeMembersReply LearnerPlace SnapshotReply StatusReply TransferReply",
     "shardraft_router.admin": "Admin",
@@ -100,7 +104,7 @@ _HOMES: Final = {
     "shardraft_router.router": "Router",
     "shardraft_router.scan": "Scan",
     "shardraft_router.values": (
-        "AtLeast Bounded Delete HostUnreachable Keep Linearizable Put ReadPolicy Stale UntaggedBatchWarning"
+        "AtLeast Bounded Causal Delete HostUnreachable Keep Linearizable Put ReadPolicy Stale UntaggedBatchWarning"
     ),
 }
 _HOME_OF: Final = {name: home for home, names in _HOMES.items() for name in names.split()}

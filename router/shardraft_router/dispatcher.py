@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from shardraft.errors import InvalidArgument
-from shardraft.requests import STALE
+from shardraft.requests import Consistency
 from shardraft_router.core.calls import Call, ReadCall, ReadGroup
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.exchange import Output
@@ -152,7 +152,7 @@ class Dispatcher:
         """Whether so many calls, all of them like the first, would have the hosts wait for their tasks."""
         if isinstance(first, ReadGroup):
             return output.reads_under_way == 0 and count * len(first.keys) >= self._halves_min
-        is_stale = isinstance(first, ReadCall) and first.consistency is STALE
+        is_stale = isinstance(first, ReadCall) and first.consistency is not Consistency.LINEARIZABLE
         return is_stale and output.stale_reads_under_way == 0 and count >= self._halves_min
 
     def wake_held(self) -> None:

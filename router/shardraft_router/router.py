@@ -13,11 +13,12 @@ from shardraft_router.admin import Admin
 from shardraft_router.core import Call, HostCall, Question, WriteGroup
 from shardraft_router.core.limits import check_scan, expiring, ttl_ms_of
 from shardraft_router.driver import Driver
-from shardraft_router.endpoints import parse_endpoint
+from shardraft_router.endpoints import parse_endpoint, parse_endpoints
 from shardraft_router.readings import Reading, reading_of
 from shardraft_router.scan import Scan
 from shardraft_router.values import (
     LINEARIZABLE,
+    Causal,
     Delete,
     HostUnreachable,
     Keep,
@@ -76,7 +77,7 @@ class Router:
     ) -> Reading:
         """The value of ``key`` as fresh as ``policy`` asks, with its revision and where it came from."""
         dispatcher = self._dispatcher
-        consistency = consistency_of(policy)
+        consistency = consistency_of(policy, self._core)
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.read(key, consistency, deadline_us)
         await dispatcher.wait(call)
@@ -156,7 +157,7 @@ class Router:
     ) -> dict[bytes, bytes]:
         """The values of those ``keys`` that exist, in the order asked for; each is read by itself (no snapshot)."""
         wanted = _no_text(keys, "keys")
-        consistency = consistency_of(policy)
+        consistency = consistency_of(policy, self._core)
         dispatcher = self._dispatcher
         deadline_us = dispatcher.begin(timeout_seconds)
         if not wanted:
@@ -236,7 +237,7 @@ class Router:
         for an export. A prefix with a whole ``{tag}`` lies in one slot and is cheap either way.
         """
         check_scan(prefix, start, end, limit)
-        consistency = consistency_of(policy)
+        consistency = consistency_of(policy, self._core)
         self._driver.begin(timeout_seconds)
         return Scan(
             self._driver,
@@ -248,6 +249,19 @@ class Router:
             consistency=consistency,
             timeout_seconds=timeout_seconds,
         )
+
+    # --- reading from replicas
+
+    def causal(self, token: str | bytes | None = None) -> Causal:
+        """A read policy that sees this router's own writes and never goes back, on whatever replica.
+
+        With the ``token`` of another, from any process, it also sees all that one had. See docs/reads.md.
+        """
+        return Causal(self._core, token)
+
+    def prefer(self, endpoint: str | None) -> None:
+        """Send reads that need no leader to the learner or host at "HOST:PORT", and to others only where it fails."""
+        self._core.prefer(None if endpoint is None else parse_endpoints([endpoint])[0])
 
     # --- the cluster
 

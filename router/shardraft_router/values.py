@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final, TypeAlias
 
 import attrs
@@ -9,6 +10,8 @@ import attrs
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency
+from shardraft_router.core import RouterCore
+from shardraft_router.core.freshness import Demand, Freshness, decode_token
 from shardraft_router.core.limits import expiring, ttl_ms_of
 
 
@@ -58,22 +61,46 @@ class Stale:
 
 @attrs.frozen(slots=True)
 class Bounded:
-    """At most ``age_seconds_max`` old, proved by the learner that answers. No host offers it yet."""
+    """Sees every write acknowledged more than ``age_seconds_max`` before the call, as the replica that answers proves.
+
+    ``Bounded(0)`` is a linearizable read at a learner or follower. ``TooStale`` if none proves it by the deadline.
+    """
 
     age_seconds_max: float
 
 
 @attrs.frozen(slots=True)
 class AtLeast:
-    """Not before what a causal ``token`` names. No host offers it yet."""
+    """Sees all that the maker of ``token`` (``Causal.token``) had seen. ``NotYet`` if no replica has it in time."""
 
-    token: bytes
+    token: str | bytes
+
+
+class Causal:
+    """Sees all that its router has written or read before the call, on any replica. Made by ``Router.causal``."""
+
+    __slots__ = ("_core", "_demand")
+
+    def __init__(self, core: RouterCore, token: str | bytes | None) -> None:
+        self._core = core
+        self._demand = Demand(is_causal=True) if token is None else decode_token(_text_of(token), is_causal=True)
+
+    @property
+    def token(self) -> str:
+        """All that was seen so far as URL-safe text, for ``AtLeast`` or ``Router.causal`` in any process."""
+        return self._core.token(self._demand, None)
+
+    def token_for(self, *keys: bytes) -> str:
+        """A shorter token that speaks only of the shards of ``keys``."""
+        return self._core.token(self._demand, keys)
 
 
 LINEARIZABLE: Final = Linearizable()
 """The policy of a read that names none."""
-ReadPolicy: TypeAlias = Linearizable | Stale | Bounded | AtLeast
-_OFFERED: Final[dict[type, Consistency]] = {Linearizable: Consistency.LINEARIZABLE, Stale: Consistency.STALE}
+ReadPolicy: TypeAlias = Linearizable | Stale | Bounded | AtLeast | Causal
+_PLAIN: Final[dict[type, Consistency]] = {Linearizable: Consistency.LINEARIZABLE, Stale: Consistency.STALE}
+_AGE_SECONDS_MAX: Final = 1e9
+"""A higher bound, infinity too, travels as this: any proof will do."""
 
 
 @attrs.frozen(slots=True)
@@ -84,18 +111,41 @@ class HostUnreachable:
     error: ShardraftError
 
 
-def consistency_of(policy: ReadPolicy) -> Consistency:
-    """How a policy travels; InvalidArgument for one that no host offers, TypeError for what is none."""
-    consistency = _OFFERED.get(type(policy))
+def consistency_of(policy: ReadPolicy, core: RouterCore | None = None) -> Freshness:
+    """What ``policy`` asks of ``core``; InvalidArgument for a bad bound or token, TypeError for what is no policy."""
+    consistency = _PLAIN.get(type(policy))
     if consistency is not None:
         return consistency
+    if isinstance(policy, Bounded):
+        return _bounded(policy.age_seconds_max)
+    if isinstance(policy, Causal):
+        # To another router it is as good as its token.
+        return policy._demand if policy._core is core else decode_token(policy.token, is_causal=True)
+    if isinstance(policy, AtLeast):
+        return decode_token(_text_of(policy.token))
     if isinstance(policy, Linearizable):
         return Consistency.LINEARIZABLE
     if isinstance(policy, Stale):
         return Consistency.STALE
-    if isinstance(policy, Bounded | AtLeast):
-        raise InvalidArgument(f"{type(policy).__name__} reads are not offered yet; use Linearizable() or Stale()")
-    raise TypeError(f"a read policy is Linearizable() or Stale(), not {policy!r}")
+    known = "Linearizable(), Stale(), Bounded(seconds), AtLeast(token) or router.causal()"
+    raise TypeError(f"a read policy is {known}, not {policy!r}")
+
+
+@lru_cache(maxsize=64, typed=True)
+def _bounded(seconds: float) -> Demand:
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+        raise TypeError(f"age_seconds_max must be a number of seconds, not {type(seconds).__name__}")
+    if not seconds >= 0:
+        raise InvalidArgument(f"an age must be 0 seconds or more, not {seconds}")
+    return Demand(int(min(seconds, _AGE_SECONDS_MAX) * 1e6))
+
+
+def _text_of(token: str | bytes) -> str:
+    if isinstance(token, bytes):
+        return token.decode(errors="replace")
+    if not isinstance(token, str):
+        raise TypeError(f"a token must be str or bytes, not {type(token).__name__}")
+    return token
 
 
 def condition_of(if_revision: int | None, if_absent: bool) -> int:

@@ -25,13 +25,23 @@ from shardraft.cli.failures import EXIT_REFUSED
 from shardraft.cli.records import fields_of, record_line
 
 if TYPE_CHECKING:
-    from shardraft_router import Reading, Router
+    from shardraft_router import Reading, ReadPolicy, Router
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 base64_option = click.option("--base64", "is_base64", is_flag=True, help="Keys and values are in base64.")
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 stale_option = click.option("--stale", is_flag=True, help="Read from a learner whatever it has applied.")
+max_age_option = click.option(
+    "--max-age",
+    type=click.FloatRange(min=0),
+    metavar="SECONDS",
+    help="Read from a replica that proves to be at most so far behind; 0 is linearizable.",
+)
+at_least_option = click.option(
+    "--at-least", metavar="TOKEN", help="Read from a replica that has all that the token of put --token names."
+)
+token_option = click.option("--token", "as_token", is_flag=True, help="Print a token for --at-least of get and scan.")
 if_revision_option = click.option(
     "--if-revision", type=click.IntRange(min=1), metavar="N", help="Only if the key has this revision."
 )
@@ -48,6 +58,8 @@ if_revision_option = click.option(
 )
 @base64_option
 @stale_option
+@max_age_option
+@at_least_option
 @json_option
 @target_options
 def get_command(
@@ -55,17 +67,18 @@ def get_command(
     path: str | None,
     is_base64: bool,
     stale: bool,
+    max_age: float | None,
+    at_least: str | None,
     as_json: bool,
     endpoints: tuple[str, ...],
     timeout_seconds: float,
 ) -> int:
     """Print the value of KEY; without one the exit code is 1."""
     wanted = bytes_of(key, is_base64=is_base64)
+    policy = _policy_of(stale, max_age, at_least)
 
     async def read(router: Router) -> Reading:
-        from shardraft_router import Linearizable, Stale
-
-        return await router.read(wanted, Stale() if stale else Linearizable())
+        return await router.read(wanted, policy)
 
     reading = with_router(target_of(endpoints, timeout_seconds), read)
     if as_json:
@@ -83,6 +96,25 @@ def get_command(
     if reading.value is None:
         return _refuse(f"no such key: {shown(wanted)}")
     return _print_value(reading.value, path, is_base64=is_base64)
+
+
+def _policy_of(stale: bool, max_age: float | None, at_least: str | None) -> ReadPolicy:
+    from shardraft_router import AtLeast, Bounded, Linearizable, Stale
+
+    if stale + (max_age is not None) + (at_least is not None) > 1:
+        raise click.UsageError("--stale, --max-age and --at-least exclude each other")
+    if max_age is not None:
+        return Bounded(max_age)
+    if at_least is not None:
+        return AtLeast(at_least)
+    return Stale() if stale else Linearizable()
+
+
+def _print_written(fields: dict[str, Any], text: str, token: str | None, *, as_json: bool) -> None:
+    if as_json:
+        print_done(json_of(fields if token is None else {**fields, "token": token}))
+    else:
+        print_done(token or text)
 
 
 def _print_value(value: bytes, path: str | None, *, is_base64: bool) -> int:
@@ -111,6 +143,7 @@ def _print_value(value: bytes, path: str | None, *, is_base64: bool) -> int:
 @click.option("--if-absent", is_flag=True, help="Only if the key does not exist.")
 @click.option("--ttl", "ttl_seconds", type=float, metavar="SECONDS", help="The key is deleted after this long.")
 @base64_option
+@token_option
 @json_option
 @target_options
 def put_command(
@@ -121,6 +154,7 @@ def put_command(
     if_absent: bool,
     ttl_seconds: float | None,
     is_base64: bool,
+    as_token: bool,
     as_json: bool,
     endpoints: tuple[str, ...],
     timeout_seconds: float,
@@ -133,11 +167,12 @@ def put_command(
     wanted = bytes_of(key, is_base64=is_base64)
     data = source.read() if value is None else bytes_of(value, is_base64=is_base64)
 
-    async def write(router: Router) -> int:
-        return await router.put(wanted, data, if_revision=if_revision, if_absent=if_absent, ttl_seconds=ttl_seconds)
+    async def write(router: Router) -> tuple[int, str | None]:
+        revision = await router.put(wanted, data, if_revision=if_revision, if_absent=if_absent, ttl_seconds=ttl_seconds)
+        return revision, router.causal().token if as_token else None
 
-    revision = with_router(target_of(endpoints, timeout_seconds), write)
-    print_done(json_of({**fields_of(wanted), "revision": revision}) if as_json else f"revision {revision}")
+    revision, token = with_router(target_of(endpoints, timeout_seconds), write)
+    _print_written({**fields_of(wanted), "revision": revision}, f"revision {revision}", token, as_json=as_json)
     return 0
 
 
@@ -145,12 +180,14 @@ def put_command(
 @click.argument("key")
 @if_revision_option
 @base64_option
+@token_option
 @json_option
 @target_options
 def delete_command(
     key: str,
     if_revision: int | None,
     is_base64: bool,
+    as_token: bool,
     as_json: bool,
     endpoints: tuple[str, ...],
     timeout_seconds: float,
@@ -158,14 +195,14 @@ def delete_command(
     """Delete KEY. It is no error if there is none."""
     wanted = bytes_of(key, is_base64=is_base64)
 
-    async def write(router: Router) -> int | None:
-        return await router.delete(wanted, if_revision=if_revision)
+    async def write(router: Router) -> tuple[int | None, str | None]:
+        revision = await router.delete(wanted, if_revision=if_revision)
+        return revision, router.causal().token if as_token else None
 
-    revision = with_router(target_of(endpoints, timeout_seconds), write)
-    if as_json:
-        print_done(json_of({**fields_of(wanted), "deleted": revision is not None, "revision": revision}))
-    else:
-        print_done("no such key" if revision is None else f"deleted at revision {revision}")
+    revision, token = with_router(target_of(endpoints, timeout_seconds), write)
+    fields = {**fields_of(wanted), "deleted": revision is not None, "revision": revision}
+    text = "no such key" if revision is None else f"deleted at revision {revision}"
+    _print_written(fields, text, token, as_json=as_json)
     return 0
 
 
@@ -178,6 +215,8 @@ def delete_command(
 @click.option("--unordered", is_flag=True, help="In any order, which is faster.")
 @base64_option
 @stale_option
+@max_age_option
+@at_least_option
 @json_option
 @target_options
 def scan_command(
@@ -189,6 +228,8 @@ def scan_command(
     unordered: bool,
     is_base64: bool,
     stale: bool,
+    max_age: float | None,
+    at_least: str | None,
     as_json: bool,
     endpoints: tuple[str, ...],
     timeout_seconds: float,
@@ -198,10 +239,9 @@ def scan_command(
     Lines are for reading: what is not printable is escaped. --json prints one exact record a line.
     """
     bounds = [None if each is None else bytes_of(each, is_base64=is_base64) for each in (start, end)]
+    policy = _policy_of(stale, max_age, at_least)
 
     async def scan(router: Router) -> None:
-        from shardraft_router import Linearizable, Stale
-
         output = standard_output()
         pages = router.scan(
             prefix=bytes_of(prefix, is_base64=is_base64),
@@ -209,7 +249,7 @@ def scan_command(
             end=bounds[1],
             limit=limit,
             ordered=not unordered,
-            policy=Stale() if stale else Linearizable(),
+            policy=policy,
         )
         async with pages:
             async for key, value in pages:

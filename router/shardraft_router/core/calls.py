@@ -14,7 +14,8 @@ from typing import Literal, TypeAlias
 
 from shardraft.errors import ShardraftError
 from shardraft.kv.commands import ANY_REVISION, PUT
-from shardraft.requests import ClientReply, ClientRequest, Consistency
+from shardraft.requests import ClientReply, ClientRequest
+from shardraft_router.core.freshness import Freshness
 
 Certainty: TypeAlias = Literal["no", "unknown"]
 """What is known of an operation that has no result: certainly not applied, or outcome unknown."""
@@ -135,7 +136,7 @@ class ReadCall(Call):
     def __init__(
         self,
         keys: Sequence[bytes],
-        consistency: Consistency,
+        consistency: Freshness,
         deadline_us: int,
         group: Group | None = None,
         places: Sequence[int] = (),
@@ -165,11 +166,12 @@ class PageCall(Call):
     """
 
     __slots__ = (
+        "age_us",
         "consistency", "end", "found_keys", "found_values", "keys_only", "limit", "next_start", "shard_end", "start",
     )  # fmt: skip
 
     def __init__(
-        self, start: bytes, end: bytes, limit: int, keys_only: bool, consistency: Consistency, deadline_us: int
+        self, start: bytes, end: bytes, limit: int, keys_only: bool, consistency: Freshness, deadline_us: int
     ) -> None:
         super().__init__(deadline_us)
         self.start = start
@@ -180,6 +182,7 @@ class PageCall(Call):
         self.found_keys: Sequence[bytes] = ()
         self.found_values: Sequence[bytes] = ()
         self.next_start: bytes | None = None
+        self.age_us: int | None = None
         self.shard_end = b""
         """The end of the shard that was asked, as of the asking; empty means none."""
 
@@ -305,7 +308,7 @@ class ReadGroup(Group):
 
     __slots__ = ("_values", "consistency", "keys")
 
-    def __init__(self, keys: Sequence[bytes], consistency: Consistency, deadline_us: int) -> None:
+    def __init__(self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int) -> None:
         super().__init__(deadline_us)
         self.keys = keys
         self.consistency = consistency

@@ -8,7 +8,7 @@ from typing import Final
 
 from shardraft.errors import InvalidArgument, ProtocolError, TooLarge, Unavailable
 from shardraft.kv.commands import BatchCodec
-from shardraft.requests import STALE, ClientReply, Consistency, LearnerPlace, MapReply
+from shardraft.requests import STALE, ClientReply, LearnerPlace, MapReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId
 from shardraft_router.core.batches import FrozenBatch
@@ -26,6 +26,7 @@ from shardraft_router.core.calls import (
     WriteGroup,
 )
 from shardraft_router.core.exchange import Exchange, Output
+from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.host_calls import HostCalls, MapSource
 from shardraft_router.core.lanes import Lanes, to_routing_keys
 from shardraft_router.core.limits import Given, RouterLimits, check_key, check_keys, check_puts, check_value
@@ -146,7 +147,7 @@ class RouterCore:
         self._start(call)
         return call
 
-    def read(self, key: Given, consistency: Consistency, deadline_us: int) -> ReadCall:
+    def read(self, key: Given, consistency: Freshness, deadline_us: int) -> ReadCall:
         """Read one key. Raises TypeError or InvalidArgument for what is no key."""
         if not isinstance(key, bytes) or not 0 < len(key) <= self.limits.key_bytes_max:
             check_key(key, self.limits)
@@ -164,12 +165,22 @@ class RouterCore:
         lanes.read_lane(shard.shard, consistency).submit(call)
         return call
 
-    def read_many(self, keys: Sequence[Given], consistency: Consistency, deadline_us: int) -> ReadGroup:
+    def read_many(self, keys: Sequence[Given], consistency: Freshness, deadline_us: int) -> ReadGroup:
         """Read many keys, at least one, each once."""
         check_keys(keys, self.limits)
         group = ReadGroup(keys, consistency, deadline_us)
         self._start(group)
         return group
+
+    def token(self, demand: Demand, keys: Sequence[Given] | None) -> str:
+        """A token for what ``demand`` asks for by now; with ``keys``, only of their shards."""
+        for key in keys or ():
+            check_key(key, self.limits)
+        return self._exchange.frontier.token(demand, self.shard_map, keys)
+
+    def prefer(self, endpoint: str | None) -> None:
+        """Reads that need no leader go to ``endpoint`` first."""
+        self._replicas.prefer(endpoint)
 
     def await_map(self, deadline_us: int) -> Call:
         """A call that is done as soon as the shard map is known."""
@@ -185,7 +196,7 @@ class RouterCore:
         end: bytes | None,
         limit: int | None,
         ordered: bool,
-        consistency: Consistency,
+        consistency: Freshness,
     ) -> Scan:
         """A scan over the user's keys; the map must be known."""
         assert self._lanes is not None, "a scan is planned on a shard map"
@@ -324,6 +335,8 @@ class RouterCore:
             self._host_calls.flush(now_us)
         if self._replicas.needed:
             self._maps.refresh_learners(now_us)
+            if self._lanes is not None:
+                self._lanes.drop_idle()
 
     @property
     def wants_flush(self) -> bool:
@@ -335,7 +348,7 @@ class RouterCore:
         exchange = self._exchange
         wanted = None
         if self._links.changed:
-            wanted = self._links.wanted([*self._replicas.chosen, *self._host_calls.links()])
+            wanted = self._links.wanted([*self._replicas.chosen, *self._replicas.preferred, *self._host_calls.links()])
         stale_reads = exchange.paces[Pacing.FREE].under_way
         reads = stale_reads + exchange.paces[Pacing.HALVES].under_way
         output = Output(exchange.requests, exchange.completed, exchange.drops, wanted, stale_reads, reads)

@@ -14,6 +14,7 @@ from shardraft.requests import ClientRequest
 from shardraft.types import NEVER_US
 from shardraft_router.core.batches import FrozenBatch
 from shardraft_router.core.calls import Call, Certainty
+from shardraft_router.core.freshness import Frontier
 from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.links import Attempt, Link
 from shardraft_router.core.pacing import Pace, Pacing
@@ -75,6 +76,7 @@ class Exchange:
         "completed",
         "drops",
         "expiry_us",
+        "frontier",
         "lanes_to_flush",
         "limits",
         "map_is_old",
@@ -96,6 +98,7 @@ class Exchange:
         self.lanes_to_flush: list[Lane] = []
         self.paces = {pacing: Pace(pacing, limits) for pacing in Pacing}
         self.strays: list[Stray] = []
+        self.frontier = Frontier()
         self.cancelled = 0
         self.writes_retried = 0
         self.expiry_us = NEVER_US

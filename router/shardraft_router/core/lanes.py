@@ -8,7 +8,7 @@ from shardraft.errors import InvalidArgument
 from shardraft.kv.commands import ANY_REVISION, PUT_EXPIRING, with_ttl
 from shardraft.requests import STALE, Consistency
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import ShardId
+from shardraft.types import Index, ShardId
 from shardraft_router.core.batches import FrozenBatch, regroup, singles
 from shardraft_router.core.calls import (
     AtomicCall,
@@ -22,9 +22,10 @@ from shardraft_router.core.calls import (
     WriteGroup,
 )
 from shardraft_router.core.exchange import Exchange, Stray
+from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.links import Links
 from shardraft_router.core.pacing import Pacing
-from shardraft_router.core.reads import ReadLane, ReplicaTarget
+from shardraft_router.core.reads import DemandLane, ReadLane, ReplicaLane, ReplicaTarget
 from shardraft_router.core.replicas import Replicas
 from shardraft_router.core.route import LeaderTarget, ShardRoute
 from shardraft_router.core.sessions import SessionSource
@@ -35,7 +36,7 @@ NOT_ONE_SLOT = "keys that change together must share a {tag}, as {user7}/name an
 
 
 class Lanes:
-    """One write lane and two read lanes per shard of the map. Routed calls, with routing keys, come here."""
+    """The lanes for writes and reads of each shard of the map. Routed calls, with routing keys, come here."""
 
     def __init__(
         self, shard_map: ShardMap, links: Links, replicas: Replicas, sessions: SessionSource, exchange: Exchange
@@ -47,6 +48,8 @@ class Lanes:
         self.writes: dict[ShardId, WriteLane] = {}
         self.reads: dict[ShardId, ReadLane] = {}
         self.stale_reads: dict[ShardId, ReadLane] = {}
+        self._demanding: dict[tuple[ShardId, int | None, Index, bytes, bool], ReadLane] = {}
+        self._kept = 0
         self.shard_map = shard_map
         self.follow_map(shard_map)
 
@@ -54,6 +57,7 @@ class Lanes:
         yield from self.writes.values()
         yield from self.reads.values()
         yield from self.stale_reads.values()
+        yield from self._demanding.values()
 
     def follow_map(self, shard_map: ShardMap) -> None:
         """Make lanes for new shards, close those of gone ones, and route anew whatever is not under way."""
@@ -64,6 +68,8 @@ class Lanes:
         for shard in [shard for shard in self.writes if shard_map.shard_by_id(shard) is None]:
             for gone in (self.writes.pop(shard), self.reads.pop(shard), self.stale_reads.pop(shard)):
                 gone.closed = True
+        for key in [key for key in self._demanding if key[0] not in self.writes]:
+            self._demanding.pop(key).closed = True
         paces = self._exchange.paces
         for shard_place in shard_map.shards:
             shard = shard_place.shard
@@ -75,8 +81,8 @@ class Lanes:
             leader = LeaderTarget(route, self._exchange)
             self.reads[shard] = ReadLane(route, Consistency.LINEARIZABLE, leader, self._exchange, paces[Pacing.HALVES])
             route.lanes = (self.writes[shard], self.reads[shard])
-            stale = ReplicaTarget(self._replicas, self._exchange)
-            self.stale_reads[shard] = ReadLane(route, STALE, stale, self._exchange, paces[Pacing.FREE])
+            stale = ReplicaTarget(route, self._replicas, self._exchange)
+            self.stale_reads[shard] = ReplicaLane(route, stale, self._replicas, self._exchange)
         for stray in moving:
             self.route(stray)
 
@@ -100,8 +106,25 @@ class Lanes:
         else:
             self._exchange.complete(stray)  # It waited for nothing but a map.
 
-    def read_lane(self, shard: ShardId, consistency: Consistency) -> ReadLane:
+    def read_lane(self, shard: ShardId, consistency: Freshness) -> ReadLane:
+        if isinstance(consistency, Demand):
+            return self._lane_for(shard, consistency)
         return (self.stale_reads if consistency is STALE else self.reads)[shard]
+
+    def _lane_for(self, shard: ShardId, demand: Demand) -> ReadLane:
+        key = (shard, demand.age_us_max, demand.indexes.get(shard, 0), demand.cluster, demand.is_causal)
+        lane = self._demanding.get(key)
+        if lane is None:
+            route, is_foreign = self.reads[shard].route, demand.is_foreign_to(self.shard_map)
+            lane = self._demanding[key] = DemandLane(route, demand, is_foreign, self._replicas, self._exchange)
+            self._replicas.need()
+        return lane
+
+    def drop_idle(self) -> None:
+        """Let go of the lanes of bounds and tokens that are not in use, once there are many."""
+        if len(self._demanding) > self._kept + self._exchange.limits.idle_lanes_max:
+            self._demanding = {key: lane for key, lane in self._demanding.items() if lane.has_unsent or lane.under_way}
+            self._kept = len(self._demanding)
 
     def _route_batch(self, batch: FrozenBatch) -> None:
         pieces = regroup(batch, self.shard_map)

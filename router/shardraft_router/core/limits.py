@@ -69,6 +69,18 @@ class RouterLimits:
     """Learners to which a router keeps connections for stale reads."""
     learners_refresh_ms: int = 5_000
     """While stale reads go on, hosts are asked this often which learners there are."""
+    replica_avoid_ms: int = 1_000
+    """A replica that was too stale, or not yet at a token, is asked last for this long."""
+    fallback_percent: int = 10
+    """Reads that may go on to voters for each hundred that learners answer; the others wait for a learner."""
+    fallbacks_per_second: int = 20
+    """So many more may, even if learners answer none."""
+    fallback_burst_max: int = 100
+    """What is not used of these two is saved up to this many."""
+    idle_lanes_max: int = 256
+    """Each shard has a queue for each bound and token in use; after so many new ones the empty ones are let go."""
+    rho_ppm: int = 1_000
+    """How much too slow this machine's clock may run, in parts per million; ages are stretched by it."""
     cancelled_calls_max: int = 256
     """Cancelled calls that still hold memory in queues; at it all queues are swept."""
 

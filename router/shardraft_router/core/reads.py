@@ -5,15 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from shardraft.errors import ErrorCode, Overloaded, ProtocolError, ShardraftError, WrongShard
+from shardraft.errors import (
+    ErrorCode,
+    InvalidArgument,
+    NotLeader,
+    Overloaded,
+    ProtocolError,
+    ShardraftError,
+    Unimplemented,
+    WrongShard,
+)
 from shardraft.requests import ClientReply, Consistency, ErrorReply, ReadReply, ReadRequest, ScanReply, ScanRequest
-from shardraft.types import NEVER_US
+from shardraft.types import NEVER_US, Index
 from shardraft_router.core.calls import PageCall, ReadCall, ReadGroup
 from shardraft_router.core.exchange import Exchange, deadline_exceeded
+from shardraft_router.core.freshness import FOREIGN_TOKEN, Demand
 from shardraft_router.core.links import Link
 from shardraft_router.core.outcomes import FINAL_ERRORS, may_concern_one, refusal
-from shardraft_router.core.pacing import Pace
-from shardraft_router.core.replicas import Replicas
+from shardraft_router.core.pacing import Pace, Pacing
+from shardraft_router.core.replicas import DemandTarget, Replicas
 from shardraft_router.core.route import ShardRoute
 
 
@@ -35,11 +45,12 @@ class ReadTarget(Protocol):
 class ReplicaTarget:
     """Stale reads go to the replicas in turn; one that refused is passed over until another has answered."""
 
-    __slots__ = ("_exchange", "_failures", "_replicas", "_resume_us", "_tried")
+    __slots__ = ("_exchange", "_failures", "_replicas", "_resume_us", "_route", "_tried")
 
     searching = False
 
-    def __init__(self, replicas: Replicas, exchange: Exchange) -> None:
+    def __init__(self, route: ShardRoute, replicas: Replicas, exchange: Exchange) -> None:
+        self._route = route
         self._replicas = replicas
         self._exchange = exchange
         self._tried: set[str] = set()
@@ -50,7 +61,7 @@ class ReplicaTarget:
         if self._resume_us > now_us:
             self._exchange.wake_at(self._resume_us)
             return None
-        return self._replicas.next_link(self._tried)
+        return self._replicas.next_link(self._tried, self._route.voters)
 
     def reached(self, link: Link) -> None:
         self._failures = 0
@@ -58,7 +69,9 @@ class ReplicaTarget:
 
     def refused(self, link: Link, error: ShardraftError, now_us: int) -> None:
         self._tried.add(link.endpoint)
-        if self._replicas.next_link(self._tried) is None:
+        if isinstance(error, NotLeader):
+            self._exchange.map_is_old = True  # The replica may have moved to another host.
+        if self._replicas.next_link(self._tried, self._route.voters) is None:
             # Nobody is left: begin anew after a while.
             self._tried.clear()
             self._failures += 1
@@ -107,7 +120,7 @@ class PageAttempt:
             is_stuck = reply.more and not reply.keys and reply.next_start <= self.call.start
             if len(reply.keys) != len(reply.values) or is_stuck:
                 raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a page that does not fit its request")
-            self.lane.page_answered(self, link, reply)
+            self.lane.page_answered(self, link, reply, now_us)
         elif isinstance(reply, ErrorReply):
             self.lane.refused(self, [self.call], link, reply.error, now_us)
         else:
@@ -179,9 +192,15 @@ class ReadLane:
             if link is None:
                 return
             if self._may_send_wave():
-                self._send_wave(self._take_pending(), link, now_us)
+                self._send_wave(self._take_pending(self._calls_max(link, now_us)), link, now_us)
             else:
                 self._send_page(link, now_us)
+
+    def _calls_max(self, link: Link, now_us: int) -> int:
+        return self._exchange.limits.read_keys_max
+
+    def _terms(self, link: Link, calls: int) -> tuple[Consistency, int, Index]:
+        return self.consistency, 0, 0
 
     def _may_send_wave(self) -> bool:
         return (
@@ -204,12 +223,14 @@ class ReadLane:
         timeout_ms = exchange.remaining_ms(max(call.deadline_us for call in calls), now_us)
         self.under_way[wave] = None
         self.pace.sent(len(calls), now_us)
+        consistency, age_us_max, index_min = self._terms(link, len(calls))
+        shard, epoch = self.route.shard.shard, self.route.epoch
         request = ReadRequest(
-            exchange.take_request_id(), self.route.shard.shard, self.route.epoch, timeout_ms, self.consistency, keys
+            exchange.take_request_id(), shard, epoch, timeout_ms, consistency, keys, age_us_max, index_min
         )
         exchange.send(link, wave, request, now_us)
 
-    def _take_pending(self) -> list[ReadCall]:
+    def _take_pending(self, calls_max: int) -> list[ReadCall]:
         keys_max = self._exchange.limits.read_keys_max
         calls: list[ReadCall] = []
         count = place = 0
@@ -217,7 +238,7 @@ class ReadLane:
             if call.done:
                 continue
             count += len(call.keys)
-            if calls and count > keys_max:
+            if calls and (count > keys_max or len(calls) >= calls_max):
                 break
             calls.append(call)
         else:
@@ -238,24 +259,28 @@ class ReadLane:
         self.under_way[attempt] = None
         self._pages_under_way += 1
         self.pace.sent(1, now_us)
+        consistency, age_us_max, index_min = self._terms(link, 1)
         request = ScanRequest(
             exchange.take_request_id(),
             self.route.shard.shard,
             self.route.epoch,
             exchange.remaining_ms(call.deadline_us, now_us),
-            self.consistency,
+            consistency,
             call.start,
             call.end if ends_inside else shard_range.end,
             call.limit,
             call.keys_only,
             True,
+            age_us_max=age_us_max,
+            index_min=index_min,
         )
         exchange.send(link, attempt, request, now_us)
 
     # --- what became of it
 
     def wave_answered(self, wave: ReadWave, link: Link, reply: ReadReply, now_us: int) -> None:
-        self._reached(wave, link)
+        self._reached(wave, link, reply, now_us)
+        age_us = self._age_us(reply.age_us, wave.sent_us, now_us)
         values, revisions = reply.values, reply.revisions
         rest: list[ReadCall] = []
         begin = 0
@@ -268,36 +293,42 @@ class ReadLane:
                     revisions[begin:end] if not call.revisions else [*call.revisions, *revisions[begin:end]]
                 )
                 if len(found) == count:
-                    self._complete(call, link, reply, wave.sent_us, now_us)
+                    self._complete(call, link, reply, age_us, now_us)
                 else:
                     rest.append(call)
             begin = end
         self._put_back(rest)
 
-    def _complete(self, call: ReadCall, link: Link, reply: ReadReply, sent_us: int, now_us: int) -> None:
+    def _complete(self, call: ReadCall, link: Link, reply: ReadReply, age_us: int | None, now_us: int) -> None:
         call.applied_index = reply.applied_index
         call.tier = reply.tier
         call.served_by = link.endpoint
-        if reply.age_us is not None:
-            # The router is the last hop: how long the reply travelled is unknown, but no longer than since the asking.
-            call.age_us = reply.age_us + now_us - sent_us
-            call.completed_us = now_us
+        call.age_us = age_us
+        call.completed_us = now_us
         self._exchange.complete(call)
 
-    def page_answered(self, attempt: PageAttempt, link: Link, reply: ScanReply) -> None:
-        self._reached(attempt, link)
+    def _age_us(self, age_us: int | None, sent_us: int, now_us: int) -> int | None:
+        """The age by now. The reply tells it as of the request's arrival, which was no earlier than its sending."""
+        if age_us is None:
+            return None
+        return age_us + (now_us - sent_us + 1) * 1_000_000 // (1_000_000 - self._exchange.limits.rho_ppm) + 1
+
+    def page_answered(self, attempt: PageAttempt, link: Link, reply: ScanReply, now_us: int) -> None:
+        self._reached(attempt, link, reply, now_us)
         call = attempt.call
         if call.done:
             return
         call.found_keys, call.found_values = reply.keys, reply.values
+        call.age_us = self._age_us(reply.age_us, attempt.sent_us, now_us)
         if reply.more:
             call.next_start = reply.next_start or reply.keys[-1] + b"\0"
         elif call.shard_end and (not call.end or call.shard_end < call.end):
             call.next_start = call.shard_end
         self._exchange.complete(call)
 
-    def _reached(self, attempt: ReadWave | PageAttempt, link: Link) -> None:
+    def _reached(self, attempt: ReadWave | PageAttempt, link: Link, reply: ReadReply | ScanReply, now_us: int) -> None:
         self._ended(attempt)
+        self._exchange.frontier.read(self.route.shard.shard, reply.applied_index, reply.age_us == 0, attempt.sent_us)
         self._target.reached(link)
         self._exchange.queue(self)
 
@@ -313,7 +344,7 @@ class ReadLane:
         self._ended(attempt)
         self._cause = error
         live = [call for call in calls if not call.done]
-        if isinstance(error, FINAL_ERRORS):
+        if self._is_final(error):
             if isinstance(attempt, ReadWave) and sum(attempt.counts) > 1 and may_concern_one(error):
                 self._halve(attempt, link, now_us)
             else:
@@ -325,6 +356,9 @@ class ReadLane:
             self._target.refused(link, error, now_us)
             self._put_back(live)
         self._exchange.queue(self)
+
+    def _is_final(self, error: ShardraftError) -> bool:
+        return isinstance(error, FINAL_ERRORS)
 
     def _halve(self, wave: ReadWave, link: Link, now_us: int) -> None:
         """Find out which key the refusal is about: it must not fail the others."""
@@ -376,11 +410,14 @@ class ReadLane:
             if call.done:
                 continue
             if call.deadline_us <= now_us:
-                self._exchange.fail(call, deadline_exceeded("no", self.route.shard.shard, why or self._cause))
+                self._exchange.fail(call, self._late_error(why))
             elif call.deadline_us < earliest:
                 earliest = call.deadline_us
         self.sweep()
         return earliest
+
+    def _late_error(self, why: ShardraftError | None) -> ShardraftError:
+        return deadline_exceeded("no", self.route.shard.shard, why or self._cause)
 
     def _calls_under_way(self) -> Iterable[ReadCall | PageCall]:
         for attempt in self.under_way:
@@ -399,3 +436,53 @@ class ReadLane:
         left: list[ReadCall | PageCall] = [*self.pending, *self.pages]
         self.pending, self.pages = [], []
         return left
+
+
+class ReplicaLane(ReadLane):
+    """Reads that need no leader. Their answers tell ``replicas`` who is near."""
+
+    __slots__ = ("_replicas",)
+
+    def __init__(self, route: ShardRoute, target: ReadTarget, replicas: Replicas, exchange: Exchange) -> None:
+        super().__init__(route, Consistency.STALE, target, exchange, exchange.paces[Pacing.FREE])
+        self._replicas = replicas
+
+    def _reached(self, attempt: ReadWave | PageAttempt, link: Link, reply: ReadReply | ScanReply, now_us: int) -> None:
+        super()._reached(attempt, link, reply, now_us)
+        reads = len(attempt.calls) if isinstance(attempt, ReadWave) else 1
+        self._replicas.answered(link, reads, now_us - attempt.sent_us)
+
+
+class DemandLane(ReplicaLane):
+    """Reads with one bound or token. Each has its own lane, so that one which cannot be met holds up no other."""
+
+    __slots__ = ("_demand_target", "_is_foreign")
+
+    def __init__(
+        self, route: ShardRoute, demand: Demand, is_foreign: bool, replicas: Replicas, exchange: Exchange
+    ) -> None:
+        target = DemandTarget(demand, route, replicas, exchange)
+        super().__init__(route, target, replicas, exchange)
+        self._demand_target = target
+        self._is_foreign = is_foreign
+
+    def flush(self, now_us: int) -> None:
+        if self._is_foreign:
+            for call in self.drain():
+                self._exchange.fail(call, InvalidArgument(FOREIGN_TOKEN))
+        super().flush(now_us)
+
+    def _calls_max(self, link: Link, now_us: int) -> int:
+        return self._demand_target.calls_max(link, now_us)
+
+    def _terms(self, link: Link, calls: int) -> tuple[Consistency, int, Index]:
+        return self._demand_target.terms(link, calls)
+
+    def _is_final(self, error: ShardraftError) -> bool:
+        return super()._is_final(error) and not isinstance(error, Unimplemented)  # Another host may be newer.
+
+    def _late_error(self, why: ShardraftError | None) -> ShardraftError:
+        refused = self._demand_target.refusal
+        if refused is None:
+            return super()._late_error(why)
+        return refusal(refused, maybe_applied=False)

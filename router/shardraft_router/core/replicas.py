@@ -1,12 +1,27 @@
-"""Which learners there are, and which of them answers the next stale read."""
+"""Which learners there are, and which replica is asked next for a read that needs no leader."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
-from shardraft.requests import LearnerPlace
+from shardraft.errors import NotLeader, NotYet, ShardraftError, TooStale, Unimplemented
+from shardraft.requests import Consistency, LearnerPlace
+from shardraft.types import HostId, Index, ShardId
 from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.freshness import UNKNOWN_INDEX, Demand
+from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.links import Link, Links, LinkState
+from shardraft_router.core.route import ShardRoute
+
+_NEAR_US: Final = 5_000
+"""Replicas that answer within this are all equally near."""
+_SLOW_ANSWERS: Final = 3
+"""So many slow answers in a row are a long way, and no hiccup."""
+_TRIES_PER_TIER: Final = 2
+"""A replica and one sibling. If both are behind, the cause most likely lies above them."""
+_CONNECTING_US: Final = 100_000
+"""After a refusal, so long a connection is waited for before the next best replica is asked."""
 
 
 class Replicas:
@@ -25,11 +40,20 @@ class Replicas:
         self.needed = False
         """Whether a stale read was ever made; without one no learner is connected to."""
         self.chosen: list[Link] = []
+        self.preferred: list[Link] = []
+        """The one that the program named, if it did."""
+        self.budget = FallbackBudget(exchange.limits)
+        self._parents: list[HostId] = []
+        """Of learners that refused; they are chosen as well."""
+        self._avoided: dict[ShardId, dict[str, int]] = {}
+        self._slow: dict[str, tuple[int, int]] = {}
+        """By endpoint: how many answers in a row were slow, and the least that one took."""
 
     def report(self, reporter: Link, learners: Sequence[LearnerPlace]) -> None:
         """The host of ``reporter`` knows these below it, and no others."""
         self._reports[reporter.endpoint] = tuple(learners)
         reporter.surveyed = True
+        self._slow.clear()  # Who is not asked would never be found to be quick again.
         for place in learners:
             link = self._links.at(place.endpoint)
             if not link.up:
@@ -57,6 +81,8 @@ class Replicas:
         for link in learners:
             self._lots.setdefault(link.endpoint, self._exchange.random.random())
         ranked = sorted(dict.fromkeys(learners), key=self._rank)[: self._exchange.limits.learners_max]
+        if self._parents:
+            ranked += [link for link in dict.fromkeys(learners) if link.host in self._parents and link not in ranked]
         if ranked != self.chosen:
             for link in ranked:
                 if link not in self.chosen:
@@ -68,28 +94,221 @@ class Replicas:
     def _rank(self, link: Link) -> tuple[bool, int, float]:
         return link.state is LinkState.DOWN, -link.tier, self._lots[link.endpoint]
 
-    def next_link(self, tried: set[str]) -> Link | None:
-        """The link for the next stale read, none of ``tried``; None while one is expected soon, or none is left.
+    def prefer(self, endpoint: str | None) -> None:
+        """Ask the host or learner at ``endpoint`` before all others."""
+        self.preferred = [] if endpoint is None else [self._links.at(endpoint)]
+        self._links.changed = True
+        if endpoint is not None:
+            self._links.revive(endpoint)
 
-        A learner that is still being connected to is waited for rather than passed over, and so is what
-        the voter hosts, at first, have to tell about learners.
+    def next_link(self, tried: set[str], holders: Sequence[HostId] = ()) -> Link | None:
+        """The link for the next read, none of ``tried``; None while one is expected soon, or none is left.
+
+        ``holders`` are the voter hosts that have the shard, if not all will do. A learner that is still being connected
+        to is waited for rather than passed over, and so is what the voter hosts, at first, have to tell about learners.
         """
+        if self.preferred and self.preferred[0].endpoint not in tried and self.preferred_among(holders):
+            return self.in_turn(self.preferred)
         if not self._is_surveyed():
             return None
         left = [link for link in self.chosen if link.endpoint not in tried and link.state is not LinkState.DOWN]
         if left:
-            tier = max(link.tier for link in left)
-            ready = [link for link in left if link.tier == tier and link.up]
-        else:
-            ready = [link for link in self._fallbacks() if link.endpoint not in tried]
+            tier = max([link.tier for link in left])
+            return self.in_turn([link for link in left if link.tier == tier])
+        return self.in_turn([link for link in self.voters(holders) if link.endpoint not in tried])
+
+    def in_turn(self, links: list[Link]) -> Link | None:
+        """The next of those ``links`` that are up and not much farther away than the nearest."""
+        ready = [link for link in links if link.up]
         if not ready:
             return None
+        if self._slow:
+            nearest_us = min([self._round_trip_us(link) for link in ready])
+            ready = [link for link in ready if self._round_trip_us(link) <= 2 * nearest_us]
         self._turn += 1
         return ready[self._turn % len(ready)]
+
+    def _round_trip_us(self, link: Link) -> int:
+        answers, least_us = self._slow.get(link.endpoint, (0, 0))
+        return least_us if answers >= _SLOW_ANSWERS else _NEAR_US
+
+    def answered(self, link: Link, reads: int, took_us: int) -> None:
+        """The replica at ``link`` answered so many ``reads`` in one reply."""
+        if not self.is_fallback(link):
+            self.budget.earn(reads)
+        if took_us > _NEAR_US:
+            answers, least_us = self._slow.get(link.endpoint, (0, took_us))
+            self._slow[link.endpoint] = answers + 1, min(least_us, took_us)
+        elif self._slow:
+            self._slow.pop(link.endpoint, None)
+
+    def avoid(self, shard: ShardId, link: Link, now_us: int) -> None:
+        """It did not meet a demand: ask it last for a while, and have its parent at hand."""
+        limits = self._exchange.limits
+        avoided = self._avoided.setdefault(shard, {})
+        is_news = link.endpoint not in avoided
+        avoided[link.endpoint] = now_us + limits.replica_avoid_ms * 1000
+        if is_news and link.tier > 1:
+            for place in self.known():
+                if place.host == link.host and place.parent not in self._parents:
+                    self._parents = [*self._parents, place.parent][-limits.learners_max :]
+                    self.choose()
+
+    def avoided(self, shard: ShardId, now_us: int) -> set[str]:
+        """The endpoints that lately did not meet a demand on ``shard``."""
+        avoided = self._avoided.get(shard)
+        if not avoided:
+            return set()
+        self._avoided[shard] = {endpoint: until_us for endpoint, until_us in avoided.items() if until_us > now_us}
+        return set(self._avoided[shard])
+
+    def preferred_among(self, holders: Sequence[HostId]) -> list[Link]:
+        """The preferred link, unless it is down or a voter host without the shard."""
+        alive = [link for link in self.preferred if link.state is not LinkState.DOWN]
+        return [link for link in alive if not link.up or link.tier > 0 or not holders or link.host in holders]
+
+    def learners(self) -> list[Link]:
+        """The chosen learners that are not down."""
+        return [link for link in self.chosen if link.state is not LinkState.DOWN]
+
+    def voters(self, holders: Sequence[HostId]) -> list[Link]:
+        """Those of ``holders`` that are up; else any host that is, since the map may be old."""
+        voters = self._links.up_voters()
+        holding = [link for link in voters if link.host in holders]
+        return holding or voters or [seed for seed in self._links.seeds if seed.up]
+
+    def is_fallback(self, link: Link) -> bool:
+        """Whether a read at ``link`` burdens a voter host with what learners are there for."""
+        return link.tier == 0 and link not in self.preferred and bool(self.learners())
 
     def _is_surveyed(self) -> bool:
         voters = (self._links.of(host) for host in self._links.voters)
         return all(link is not None and link.surveyed for link in voters)
 
-    def _fallbacks(self) -> list[Link]:
-        return self._links.up_voters() or [seed for seed in self._links.seeds if seed.up]
+
+class FallbackBudget:
+    """A token bucket of the reads that may go to voters although there are learners.
+
+    A tier takes more reads than the voters could. If they all came when it falls behind, writes would stop too.
+    """
+
+    __slots__ = ("_filled_us", "_limits", "_reads")
+
+    def __init__(self, limits: RouterLimits) -> None:
+        self._limits = limits
+        self._reads = float(limits.fallback_burst_max)
+        self._filled_us = 0
+
+    def left(self, now_us: int) -> int:
+        self._add((now_us - self._filled_us) * self._limits.fallbacks_per_second / 1e6)
+        self._filled_us = now_us
+        return int(self._reads)
+
+    def earn(self, reads: int) -> None:
+        """So many were answered without falling back."""
+        self._add(reads * self._limits.fallback_percent / 100)
+
+    def spend(self, reads: int) -> None:
+        self._reads -= reads
+
+    def _add(self, reads: float) -> None:
+        self._reads = min(self._reads + reads, float(self._limits.fallback_burst_max))
+
+
+class DemandTarget:
+    """Where the reads of one shard with one demand go: a near replica, a sibling, a parent, a follower, the leader.
+
+    When all have refused it begins anew after a wait. ``refusal`` is what a call gets whose deadline passes meanwhile.
+    """
+
+    def __init__(self, demand: Demand, route: ShardRoute, replicas: Replicas, exchange: Exchange) -> None:
+        self.refusal: ShardraftError | None = None
+        self._demand = demand
+        self._route = route
+        self._replicas = replicas
+        self._exchange = exchange
+        self._tried: set[str] = set()
+        self._older: set[str] = set()
+        """Hosts whose program knows no demands. If one of them leads, a linearizable read there meets any."""
+        self._failures = 0
+        self._refused_us = 0
+        self._resume_us = 0
+
+    @property
+    def searching(self) -> bool:
+        return False
+
+    def link(self, now_us: int) -> Link | None:
+        replicas = self._replicas
+        if self._resume_us > now_us:
+            self._exchange.wake_at(self._resume_us)
+            return None
+        avoided = replicas.avoided(self._route.shard.shard, now_us)
+        if not self._tried and not avoided:
+            return replicas.next_link(self._tried, self._route.voters)
+        ranks = self._ranks(now_us)
+        for passed_over in (self._tried | avoided, self._tried):
+            for rank in ranks:
+                left = [link for link in rank if link.endpoint not in passed_over]
+                link = replicas.in_turn(left)
+                if link is not None:
+                    return link
+                if left and now_us < self._refused_us + _CONNECTING_US:
+                    self._exchange.wake_at(self._refused_us + _CONNECTING_US)
+                    return None
+        self._tried.clear()
+        self._failures += 1
+        self._resume_us = now_us + self._exchange.back_off_us(self._failures)
+        self._exchange.wake_at(self._resume_us)
+        return None
+
+    def _ranks(self, now_us: int) -> list[list[Link]]:
+        """Whom to ask, the best first."""
+        replicas, route = self._replicas, self._route
+        learners = replicas.learners()
+        ranks = [replicas.preferred_among(route.voters)]
+        for tier in sorted({link.tier for link in learners}, reverse=True):
+            siblings = [link for link in learners if link.tier == tier]
+            if sum([link.endpoint in self._tried for link in siblings]) < _TRIES_PER_TIER:
+                ranks.append(siblings)
+        if not learners or replicas.budget.left(now_us) > 0:
+            voters = replicas.voters(route.voters)
+            ranks += [[link for link in voters if link.host != route.leader], voters]
+        return ranks
+
+    def calls_max(self, link: Link, now_us: int) -> int:
+        """How many calls the next request to ``link`` may carry."""
+        if self._replicas.is_fallback(link):
+            return max(1, self._replicas.budget.left(now_us))
+        return self._exchange.limits.read_keys_max
+
+    def terms(self, link: Link, calls: int) -> tuple[Consistency, int, Index]:
+        """Consistency, age and index for a request with so many ``calls`` that leaves for ``link`` now."""
+        if self._replicas.is_fallback(link):
+            self._replicas.budget.spend(calls)
+        if link.endpoint in self._older:
+            return Consistency.LINEARIZABLE, 0, 0
+        index = self._exchange.frontier.index_for(self._demand, self._route.shard.shard)
+        if index == UNKNOWN_INDEX:
+            return Consistency.BOUNDED, 0, 0
+        age_us_max = self._demand.age_us_max
+        return (Consistency.AT_LEAST, 0, index) if age_us_max is None else (Consistency.BOUNDED, age_us_max, index)
+
+    def reached(self, link: Link) -> None:
+        self._tried.clear()
+        if not self._replicas.is_fallback(link):
+            self._failures = 0
+            self.refusal = None
+
+    def refused(self, link: Link, error: ShardraftError, now_us: int) -> None:
+        if isinstance(error, Unimplemented) and link.tier == 0 and link.endpoint not in self._older:
+            self._older.add(link.endpoint)
+            return
+        self._older.discard(link.endpoint)  # It may have been upgraded.
+        self._tried.add(link.endpoint)
+        self._refused_us = now_us
+        self._replicas.avoid(self._route.shard.shard, link, now_us)
+        if isinstance(error, (TooStale, NotYet)):
+            self.refusal = error
+        elif isinstance(error, NotLeader):
+            self._exchange.map_is_old = True  # The replica may have moved to another host.

@@ -186,6 +186,7 @@ class WriteLane:
     def batch_answered(self, batch: FrozenBatch, link: Link, reply: ClientReply, now_us: int) -> None:
         if isinstance(reply, WriteReply):
             check_result(batch, reply.result)
+            self._exchange.frontier.wrote(self.route.shard.shard, reply.index, now_us)
             self.pace.answered(now_us - batch.sent_us, now_us)
             self._attempt_ended(batch)
             self._target.reached(link)

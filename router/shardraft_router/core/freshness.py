@@ -1,0 +1,160 @@
+"""How fresh a read must be, what a router has seen of each shard, and the tokens that carry that to another."""
+
+from __future__ import annotations
+
+import base64
+import zlib
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+
+from shardraft.errors import InvalidArgument
+from shardraft.requests import Consistency
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import INTEGER_MAX, Index, ShardId
+
+UNKNOWN_INDEX: Final = INTEGER_MAX
+"""The index of a write whose host was too old to tell it. Only a linearizable read is sure to see that."""
+TOKEN_CHARACTERS_MAX: Final = 1 << 20
+"""A longer text is InvalidArgument without being looked at."""
+FOREIGN_TOKEN: Final = "this token is of another cluster, or from before this one was restored"
+
+_TOKEN_FORMAT: Final = b"\x70"
+"""A token's text begins with "c" for it, so never with a dash that a command would take for a flag."""
+
+
+class Demand:
+    """What a replica must show before it answers: an age, and for some shards an index.
+
+    ``cluster`` is the ``fingerprint`` of the cluster that ``indexes`` are of; empty for this one. ``is_causal``: the
+    replica must also have all that the router has seen.
+    """
+
+    __slots__ = ("age_us_max", "cluster", "indexes", "is_causal")
+
+    def __init__(
+        self,
+        age_us_max: int | None = None,
+        indexes: dict[ShardId, Index] | None = None,
+        cluster: bytes = b"",
+        is_causal: bool = False,
+    ) -> None:
+        self.age_us_max = age_us_max
+        self.indexes: dict[ShardId, Index] = indexes or {}
+        self.cluster = cluster
+        self.is_causal = is_causal
+
+    def is_foreign_to(self, shard_map: ShardMap) -> bool:
+        return bool(self.cluster) and self.cluster != fingerprint(shard_map)
+
+
+Freshness: TypeAlias = Consistency | Demand
+"""A read policy in the terms of the core: ``LINEARIZABLE``, ``STALE``, or a demand."""
+
+
+class Frontier:
+    """The highest index of each shard that any answer to this router rested on. Noted per reply, not per operation."""
+
+    __slots__ = ("_indexes", "_unknown_us")
+
+    def __init__(self) -> None:
+        self._indexes: dict[ShardId, Index] = {}
+        self._unknown_us: dict[ShardId, int] = {}
+        """When a write was last acknowledged without its index."""
+
+    def saw(self, shard: ShardId, index: Index) -> None:
+        if index > self._indexes.get(shard, 0):
+            self._indexes[shard] = index
+
+    def wrote(self, shard: ShardId, index: Index, now_us: int) -> None:
+        """A write was acknowledged; ``index`` is 0 if its host does not tell."""
+        if index:
+            self.saw(shard, index)
+        else:
+            self._unknown_us[shard] = now_us
+
+    def read(self, shard: ShardId, index: Index, is_linearizable: bool, sent_us: int) -> None:
+        """A read was answered. A linearizable one has seen all that was acknowledged before it was sent."""
+        self.saw(shard, index)
+        if is_linearizable and self._unknown_us and sent_us > self._unknown_us.get(shard, sent_us):
+            del self._unknown_us[shard]
+
+    def index_for(self, demand: Demand, shard: ShardId) -> Index:
+        """What a replica of ``shard`` must have applied to meet ``demand`` now."""
+        index = demand.indexes.get(shard, 0)
+        if not demand.is_causal:
+            return index
+        return UNKNOWN_INDEX if shard in self._unknown_us else max(index, self._indexes.get(shard, 0))
+
+    def token(self, demand: Demand, shard_map: ShardMap | None, keys: Iterable[bytes] | None) -> str:
+        """A token for all that ``demand`` asks for by now; with ``keys``, only of their shards."""
+        if shard_map is None:
+            return encode_token(demand.cluster, demand.indexes)
+        if demand.is_foreign_to(shard_map):
+            raise InvalidArgument(FOREIGN_TOKEN)
+        shards = list(shard_map.shards) if keys is None else [shard_map.locate(key)[0] for key in keys]
+        return encode_token(fingerprint(shard_map), {each.shard: self.index_for(demand, each.shard) for each in shards})
+
+
+def fingerprint(shard_map: ShardMap) -> bytes:
+    """Four bytes that tell a cluster from others."""
+    return _checksum(shard_map.cluster_id)
+
+
+def _checksum(data: bytes) -> bytes:
+    return zlib.crc32(data).to_bytes(4, "little")
+
+
+def encode_token(cluster: bytes, indexes: dict[ShardId, Index]) -> str:
+    """URL-safe base64 of: format, cluster, shard and index in turn as varints, CRC-32."""
+    octets: list[int] = []
+    for shard in sorted(indexes):
+        if indexes[shard]:
+            octets += _varint(shard) + _varint(indexes[shard])
+    body = _TOKEN_FORMAT + (cluster + bytes(octets) if octets else b"")
+    return base64.urlsafe_b64encode(body + _checksum(body)).decode().rstrip("=")
+
+
+def _varint(number: int) -> list[int]:
+    octets: list[int] = []
+    while number > 0x7F:
+        octets.append(number & 0x7F | 0x80)
+        number >>= 7
+    return [*octets, number]
+
+
+def decode_token(token: str, is_causal: bool = False) -> Demand:
+    """What ``token`` demands; white space around it does not count. ``InvalidArgument`` for what is no token."""
+    try:
+        body = _body_of(token)
+        numbers = _varints(body[5:])
+    except ValueError:
+        raise InvalidArgument(f"{token[:40]!r} is no causal token, or not all of one") from None
+    indexes = {numbers[place]: numbers[place + 1] for place in range(0, len(numbers), 2)}
+    return Demand(None, indexes, body[1:5], is_causal)
+
+
+def _body_of(token: str) -> bytes:
+    if len(token) > TOKEN_CHARACTERS_MAX:
+        raise ValueError("too long")
+    text = token.removeprefix("\ufeff").strip()
+    data = base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
+    body = data[:-4]
+    if not body.startswith(_TOKEN_FORMAT) or data[-4:] != _checksum(body):
+        raise ValueError("damaged")
+    return body
+
+
+def _varints(data: bytes) -> list[int]:
+    numbers: list[int] = []
+    number = shift = 0
+    for octet in data:
+        number |= (octet & 0x7F) << shift
+        shift += 7
+        if number > INTEGER_MAX or shift > 70:
+            raise ValueError("beyond 64 bits")
+        if octet < 0x80:
+            numbers.append(number)
+            number = shift = 0
+    if shift or len(numbers) % 2:
+        raise ValueError("cut short")
+    return numbers
