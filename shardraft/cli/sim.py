@@ -69,6 +69,7 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
     metavar="NAME,NAME,...",
     help='Only faults of these kinds, named as in the report: "crash leader,slow disk". Default: the seed chooses.',
 )
+@click.option("--readers", type=click.IntRange(0, 64), default=0, help="Clients that read at replicas with bounds.")
 @click.option("--crowded", is_flag=True, help="More tasks than may call at a time, slow lines, and low limits.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per seed.")
 def sim_command(
@@ -84,6 +85,7 @@ def sim_command(
     shrink: bool,
     only_faults: tuple[int, ...] | None,
     kinds: tuple[str, ...] | None,
+    readers: int,
     crowded: bool,
     as_json: bool,
 ) -> int:
@@ -109,6 +111,7 @@ def sim_command(
             upgrades=upgrades,
             only_faults=only_faults,
             kinds=kinds,
+            readers=readers,
             crowded=crowded,
         )
         report = _shrink(options) if shrink else _run(options, print if trace else None)

@@ -16,6 +16,7 @@ class SimulationOptions:
     """One simulation. ``learners``: how many learners per tier, nearest to the voters first.
 
     ``spares`` are further hosts, outside every shard at first: members change among the faults where there are any.
+    ``readers`` are further clients that read at every replica under every policy, and have all ages checked.
     ``upgrades``: hosts and learners begin with older programs, are upgraded one by one, and may go back.
     ``faults`` off gives a world in which nothing breaks; ``only_faults`` names, by their numbers, those of the
     seed's faults that strike, where not all of them shall; ``kinds`` names the kinds of faults, as reports call
@@ -27,6 +28,7 @@ class SimulationOptions:
     seed: int
     hosts: int = 3
     spares: int = 0
+    readers: int = 0
     shards: int = 2
     learners: tuple[int, ...] = (1, 1)
     seconds: float = 20.0
@@ -49,6 +51,8 @@ class SimulationOptions:
             command += f" --shards {self.shards}"
         if self.learners != default.learners:
             command += f" --learners {','.join(str(count) for count in self.learners) or '0'}"
+        if self.readers:
+            command += f" --readers {self.readers}"
         if self.upgrades:
             command += " --upgrades"
         if self.kinds is not None:

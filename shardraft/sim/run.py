@@ -78,6 +78,8 @@ class Simulation:
         self._check_clients()
         recovery_ms = self._recover()
         self._read_everything()
+        if world.readers is not None:
+            world.readers.demand_proofs()
         compared = self._judge()
         return self._report(recovery_ms, compared)
 
@@ -206,6 +208,8 @@ class Simulation:
         counts, told = world.invariants.counts, world.workload.counts
         oracles = [world.invariants.oracle(shard.shard) for shard in world.shard_map.shards]
         checked = attrs.asdict(counts)
+        if world.readers is not None:
+            checked.update(world.readers.checked())
         checked["replicas_compared"] = compared
         checked["operations_linearized"] = len(world.workload.history.operations)
         return Report(

@@ -47,12 +47,13 @@ from shardraft.sim.operator import Operator
 from shardraft.sim.options import SimulationOptions, crowd, lower_limits, vary_config, vary_router, vary_workload
 from shardraft.sim.peers import ParentLink, PeerLinks
 from shardraft.sim.process import Process
+from shardraft.sim.readers import ReplicaReaders
 from shardraft.sim.report import FULL, REFUSED, SENT_BY_FOLLOWER, STOPPED, TORN
 from shardraft.sim.store import SimStore
 from shardraft.sim.trace import Listener, Standings, Trace, show
 from shardraft.sim.workload import Workload
 from shardraft.types import FEATURE_LEVEL, HostId, ShardId
-from shardraft_router.core import RouterCore, RouterLimits
+from shardraft_router.core import Call, RouterCore, RouterLimits
 
 LEARNERS_FROM: Final[HostId] = 101
 CLIENTS_FROM: Final[Node] = 1001
@@ -98,6 +99,7 @@ class World:
             workload = crowd(workload, options.seed)
         self.judge = Judge(self.shard_map, self.invariants)
         self.workload = Workload(self.agenda, self.random, workload, self.judge, self.config.limits)
+        self.readers = ReplicaReaders(self) if options.readers else None
         self.clients: list[SimClient] = []
         for _ in range(workload.clients):
             client = self.add_client(vary_router(self.random, self.config))
@@ -163,7 +165,7 @@ class World:
             links.watch(process)
         self.programs = Programs(self)
 
-    def add_client(self, limits: RouterLimits) -> SimClient:
+    def add_client(self, limits: RouterLimits, on_completed: Callable[[Call], None] | None = None) -> SimClient:
         """One more client, numbered after those that are there; it begins when it is asked for something."""
         core = RouterCore(
             session=self.random.randbytes(16),
@@ -180,7 +182,7 @@ class World:
             self._make_clock(),
             self.network,
             self,
-            self.workload.completed,
+            on_completed or self.workload.completed,
             lambda node, thing: self.trace.event(self.agenda.now_us, node, thing),
         )
         self.clients.append(client)
@@ -194,6 +196,8 @@ class World:
             self.start_process(node)
         for client in self.clients:
             self.workload.start(client)
+        if self.readers is not None:
+            self.readers.start()
         if self.programs is not None:
             self.programs.start()
 
@@ -407,6 +411,8 @@ class World:
         assert process.host is not None
         if kind is RequestReceived:
             self.invariants.note_request(process.node, event)
+            if self.readers is not None:
+                self.readers.observer.requested(process.node, event)
         elif kind is PeerFrameReceived:
             self.invariants.pre_votes.taken(process.host, event)
         elif kind is CopyInstalled:
@@ -433,6 +439,8 @@ class World:
         if turn.replies:
             self.operator.hear(turn.replies)
         self.invariants.check_replicas(process)
+        if self.readers is not None:
+            self.readers.observer.turn_begun(process.node, turn)
         if self.levels is not None:
             self.levels.check_turn(process, turn)
         if not process.impersonates:  # Nobody hears what such a one promises.

@@ -22,6 +22,7 @@ def save(options: SimulationOptions, reason: str, directory: Path = DIRECTORY) -
         "upgrades": options.upgrades,
         "only_faults": options.only_faults,
         "kinds": options.kinds,
+        "readers": options.readers,
         "crowded": options.crowded,
         "reason": reason.splitlines()[0],
     }
@@ -44,5 +45,6 @@ def load(path: Path) -> SimulationOptions:
         upgrades=content.get("upgrades", False),
         only_faults=None if only is None else tuple(only),
         kinds=None if kinds is None else tuple(kinds),
+        readers=content.get("readers", 0),
         crowded=content.get("crowded", False),
     )

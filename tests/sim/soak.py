@@ -50,6 +50,7 @@ def world_of(seed: int) -> SimulationOptions:
     spares = random.choice((0, 0, 2, 3)) if hosts == 3 else 0
     stories = (*MOVES, *MEANWHILE) if spares else (*LINKS, *MEANWHILE)
     kinds = random.choice((None, stories))
+    options = attrs.evolve(options, readers=random.choice((0, 0, 2)))
     return attrs.evolve(options, spares=spares, kinds=kinds, crowded=random.random() < 0.2)
 
 
