@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from shardraft.errors import InvalidArgument, ShardraftError
+from shardraft.kv.commands import ANY_REVISION, DELETE
 from shardraft.requests import Consistency
-from shardraft_router.core import Call
+from shardraft.shards.keyspace import prefix_range
+from shardraft.shards.shard_map import ShardMap
 from shardraft_router.core import Scan as Cursor
+from shardraft_router.core import WriteCall
+from shardraft_router.core.limits import check_scan
+from shardraft_router.core.scans import PAGE_BYTES_MAX, PagedScan, Row, ScanItem, ScanPage, cursor_after, item_of
 
 if TYPE_CHECKING:
     from shardraft_router.driver import Driver
@@ -23,28 +29,12 @@ class Scan:
     what was read ahead at once. Entries of a page already read are yielded without a checkpoint.
     """
 
-    def __init__(
-        self,
-        driver: Driver,
-        *,
-        prefix: bytes,
-        start: bytes | None,
-        end: bytes | None,
-        limit: int | None,
-        ordered: bool,
-        consistency: Consistency,
-        timeout_seconds: float | None,
-    ) -> None:
+    def __init__(self, driver: Driver, plan: Callable[[ShardMap], Cursor], timeout_seconds: float | None) -> None:
         self._driver = driver
-        self._prefix = prefix
-        self._start = start
-        self._end = end
-        self._limit = limit
-        self._ordered = ordered
-        self._consistency = consistency
+        self._plan = plan
         self._timeout_seconds = timeout_seconds
         self._cursor: Cursor | None = None
-        self._entries: Iterator[tuple[bytes, bytes]] = iter(())
+        self._rows: Iterator[Row] = iter(())
         self._closed = False
         self._is_reading = False
 
@@ -52,57 +42,60 @@ class Scan:
         return self
 
     async def __anext__(self) -> tuple[bytes, bytes]:
-        for entry in self._entries:
-            return entry
+        for row in self._rows:
+            return row[:2]
+        return (await self._next_row())[:2]
+
+    def items(self) -> ScanItems:
+        """The same keys as ``ScanItem``, with revision and time left: ``async for item in router.scan().items()``."""
+        return ScanItems(self)
+
+    async def _next_row(self) -> Row:
+        for row in self._rows:
+            return row
+        self._rows = iter(await self._next_rows())
+        for row in self._rows:
+            return row
+        raise StopAsyncIteration
+
+    async def _next_rows(self) -> list[Row]:
+        """Empty at the end."""
         if self._is_reading:
             raise RuntimeError("another task is already waiting for this scan's next entry")
         self._is_reading = True
         try:
-            while not self._closed and not await self._next_page():
-                pass
+            return [] if self._closed else await self._read_page()
         except BaseException:
             self._close()
             raise
         finally:
             self._is_reading = False
-        for entry in self._entries:
-            return entry
-        raise StopAsyncIteration
 
-    async def _next_page(self) -> bool:
-        """Whether there are entries; False also when the scan has just ended."""
+    async def _read_page(self) -> list[Row]:
         driver = self._driver
         timeout_seconds = self._timeout_seconds
         deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.take_turn(timeout_seconds)
         if self._cursor is None:
-            self._cursor = await self._plan(deadline_us)
+            self._cursor = self._plan(await self._shard_map(deadline_us))
         while (call := self._cursor.step(deadline_us)) is not None:
             await driver.wait(call)
         driver.dispatcher.flush_soon()  # The next pages were asked for already.
-        entries = self._cursor.take()
-        self._entries = iter(entries)
-        self._closed = self._cursor.finished and not entries
-        return bool(entries)
+        rows = self._cursor.take_rows()
+        self._closed = not rows
+        return rows
 
-    async def _plan(self, deadline_us: int) -> Cursor:
+    async def _shard_map(self, deadline_us: int) -> ShardMap:
         core = self._driver.core
-        if core.shard_map is None:
-            known: Call = core.await_map(deadline_us)
+        while core.shard_map is None:
+            known = core.await_map(deadline_us)
             await self._driver.wait(known)
             if known.error is not None:
                 raise known.error
-        return core.scan(
-            prefix=self._prefix,
-            start=self._start,
-            end=self._end,
-            limit=self._limit,
-            ordered=self._ordered,
-            consistency=self._consistency,
-        )
+        return core.shard_map
 
     def _close(self) -> None:
         self._closed = True
-        self._entries = iter(())
+        self._rows = iter(())
         if self._cursor is not None:
             self._cursor.close()
 
@@ -117,3 +110,61 @@ class Scan:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.aclose()
+
+
+class ScanItems:
+    """See ``Scan.items``."""
+
+    def __init__(self, scan: Scan) -> None:
+        self._scan = scan
+
+    def __aiter__(self) -> ScanItems:
+        return self
+
+    async def __anext__(self) -> ScanItem:
+        return item_of(await self._scan._next_row())
+
+
+async def first_page(scan: Scan, limit: int) -> ScanPage:
+    """Up to ``limit`` items of an ordered scan, which must yield one more if there is one."""
+    items: list[ScanItem] = []
+    size_bytes = 0
+    async with scan:
+        async for item in scan.items():
+            if len(items) == limit or size_bytes >= PAGE_BYTES_MAX:
+                return ScanPage(tuple(items), cursor_after(items[-1].key))
+            items.append(item)
+            size_bytes += len(item.value)
+    return ScanPage(tuple(items), None)
+
+
+async def delete_prefix(driver: Driver, prefix: bytes, timeout_seconds: float | None) -> int:
+    """See ``Router.delete_prefix``."""
+    check_scan(prefix, None, None, None)
+    if not prefix:
+        raise InvalidArgument("an empty prefix would delete every key")
+    core, count = driver.core, 0
+    deletes: list[WriteCall] = []
+
+    def plan(shard_map: ShardMap) -> Cursor:
+        return PagedScan(core, shard_map, prefix_range(prefix), Consistency.LINEARIZABLE, None, keys_only=True)
+
+    try:
+        async with Scan(driver, plan, timeout_seconds) as scan:
+            while rows := await scan._next_rows():
+                deadline_us = driver.begin(timeout_seconds)
+                deletes = [core.write(DELETE, row[0], b"", ANY_REVISION, deadline_us) for row in rows]
+                for call in deletes:
+                    if not call.done:
+                        await driver.wait(call)
+                    if call.error is not None:
+                        raise call.error
+                    count += call.revision > 0
+    except ShardraftError as error:
+        if deletes:
+            error.applied = "unknown"  # Some keys may be gone.
+        raise
+    finally:
+        for call in deletes:
+            core.cancel(call)
+    return count

@@ -176,7 +176,7 @@ def test_a_page_without_keys_tells_where_to_go_on() -> None:
 
 
 def test_pages_are_asked_for_ahead_and_a_bounded_number_of_them() -> None:
-    world = World(FakeCluster(shards=2), limits=RouterLimits(pages_in_flight_max=5)).ready()
+    world = World(FakeCluster(shards=8), limits=RouterLimits(pages_in_flight_max=5)).ready()
     fill(world, KEYS)
     cursor = world.core.scan(
         prefix=b"a/", start=None, end=None, limit=None, ordered=False, consistency=Consistency.LINEARIZABLE

@@ -7,30 +7,96 @@ entries to give or the scan is ``finished``. Pages are asked for ahead, a bounde
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
 from typing import Final, Protocol, TypeAlias
 
+import attrs
+
+from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, Partitioning, prefix_range, slot_of
 from shardraft.shards.shard_map import ShardMap
+from shardraft.types import Revision
 from shardraft_router.core.calls import Call, PageCall, ReadGroup
-from shardraft_router.core.limits import RouterLimits
+from shardraft_router.core.limits import Given, RouterLimits
+from shardraft_router.core.positions import seal, unseal
 
 Entry: TypeAlias = tuple[bytes, bytes]
 """A user's key and its value."""
+Row: TypeAlias = tuple[bytes, bytes, Revision, int]
+"""The same with its revision and the milliseconds that it has left (0: it does not expire)."""
 
 _CHUNK_KEYS: Final = 256
 """Keys whose values an ordered scan of slots reads at once."""
 _CHUNKS_AHEAD: Final = 2
 _RANGES_AHEAD: Final = 4
 """Whole shards that an unordered scan reads at once: their pages are full ones."""
+_PREFIXES_AHEAD: Final = 16
+"""The same where only a prefix is wanted of each."""
+SORTED_PAGES_MAX: Final = 8
+SORTED_BYTES_MAX: Final = 8 << 20
+"""An ordered scan sorts at most so many full pages, and so many bytes, in memory; a larger one merges slots."""
+PAGE_BYTES_MAX: Final = 4 << 20
+"""A ``ScanPage`` ends early once its values are so large."""
+_CURSOR: Final = b"s"
+
+
+@attrs.frozen(slots=True)
+class Item:
+    """A key with its value, and the revision that ``if_revision`` takes."""
+
+    key: bytes
+    value: bytes
+    revision: int
+
+
+@attrs.frozen(slots=True)
+class ScanItem:
+    """The same from a scan, with the time that the key has left; None when it does not expire."""
+
+    key: bytes
+    value: bytes
+    revision: int
+    ttl_seconds: float | None
+
+
+@attrs.frozen(slots=True)
+class ScanPage:
+    """Items in the order of their keys. ``cursor`` gets the next page, from any router; None after the last."""
+
+    items: tuple[ScanItem, ...]
+    cursor: str | None
+
+
+def item_of(row: Row) -> ScanItem:
+    key, value, revision, ttl_ms = row
+    return ScanItem(key, value, revision, ttl_ms / 1000 if ttl_ms else None)
+
+
+def cursor_after(key: bytes) -> str:
+    return seal(_CURSOR, key)
+
+
+def start_of(cursor: Given, wanted: KeyRange) -> bytes:
+    """Where a scan of ``wanted`` goes on. Raises TypeError or ``InvalidArgument`` for what is no cursor of it."""
+    if not isinstance(cursor, str | bytes):
+        raise TypeError(f"a cursor is the text that a page gave, not {type(cursor).__name__}")
+    key = unseal(_CURSOR, cursor, "the cursor of a scan")
+    if not wanted.holds(key):
+        raise InvalidArgument("the cursor is of a scan of other keys")
+    return key + b"\0"
 
 
 class PageReader(Protocol):
     """What a scan needs of the router's core."""
 
     limits: RouterLimits
+
+    @property
+    def shard_map(self) -> ShardMap | None: ...
+
+    def await_map(self, deadline_us: int) -> Call: ...
 
     def submit_page(self, call: PageCall) -> None: ...
 
@@ -39,50 +105,73 @@ class PageReader(Protocol):
     def cancel(self, call: Call) -> object: ...
 
 
-class Scan(Protocol):
+class Scan:
     """One scan under way."""
 
-    finished: bool
+    def __init__(self, core: PageReader, consistency: Consistency, limit: int | None) -> None:
+        self.finished = False
+        self._core = core
+        self._consistency = consistency
+        self._left = limit
+        self._ready: list[Row] = []
 
     def step(self, deadline_us: int) -> Call | None:
         """What to wait for; ``deadline_us`` is for the pages that it asks for. Raises the error of a failed page."""
-        ...
+        raise NotImplementedError
+
+    def take_rows(self) -> list[Row]:
+        """The rows that are ready."""
+        ready, self._ready = self._ready, []
+        return ready
 
     def take(self) -> list[Entry]:
-        """The entries that are ready."""
-        ...
+        """Their keys and values."""
+        return [(row[0], row[1]) for row in self.take_rows()]
 
     def close(self) -> None:
         """Forget what is under way; nothing comes any more."""
-        ...
+        raise NotImplementedError
+
+    def _check(self, call: Call) -> None:
+        if call.error is not None:
+            self.close()
+            raise call.error
 
 
-class PagedScan:
-    """Reads ranges of routing keys one after the other, up to ``ahead`` of them at a time."""
+def _rows_of(page: PageCall, slot_bytes: int) -> list[Row]:
+    keys = [key[slot_bytes:] for key in page.found_keys]
+    return list(zip(keys, page.found_values, page.found_revisions, page.found_ttls_ms or [0] * len(keys), strict=True))
+
+
+class PagedScan(Scan):
+    """Reads the user keys ``wanted`` in the order of their routing keys, a few shards at a time."""
 
     def __init__(
         self,
         core: PageReader,
-        ranges: Iterable[KeyRange],
-        ahead: int,
-        slot_bytes: int,
+        shard_map: ShardMap,
+        wanted: KeyRange,
         consistency: Consistency,
         limit: int | None,
+        keys_only: bool = False,
     ) -> None:
-        self.finished = False
-        self._core = core
-        self._ranges: Iterator[KeyRange] = iter(ranges)
-        self._ahead = ahead
-        self._slot_bytes = slot_bytes
-        self._consistency = consistency
-        self._left = limit
+        super().__init__(core, consistency, limit)
+        self.finished = wanted.is_empty() or limit == 0
+        self._slots = shard_map.slots
+        self._slot_bytes = shard_map.partitioning.slot_bytes
+        self._keys_only = keys_only
         self._pages: deque[PageCall] = deque()
-        self._ready: list[Entry] = []
+        span, within = span_of(shard_map, wanted)
+        self.is_ordered = not self._slot_bytes or span != KeyRange()
+        ranges = [span] if self.is_ordered else [shard.key_range for shard in shard_map.shards]
+        self._ranges: deque[tuple[KeyRange, KeyRange | None]] = deque([(each, within) for each in ranges])
+        self._ahead = _RANGES_AHEAD if within is None else _PREFIXES_AHEAD
 
     def step(self, deadline_us: int) -> Call | None:
         while not self._ready and not self.finished:
-            while len(self._pages) < self._ahead and (key_range := next(self._ranges, None)) is not None:
-                self._pages.append(self._page(key_range.start, key_range.end, deadline_us))
+            while self._ranges and len(self._pages) < min(self._ahead, self._core.limits.pages_in_flight_max):
+                key_range, within = self._ranges.popleft()
+                self._pages.append(self._page(key_range.start, key_range.end, within, deadline_us))
             if not self._pages:
                 self.finished = True
             elif not self._pages[0].done:
@@ -92,11 +181,11 @@ class PagedScan:
         return None
 
     def _absorb(self, page: PageCall, deadline_us: int) -> None:
-        if page.error is not None:
-            self.close()
-            raise page.error
-        skip = self._slot_bytes
-        self._ready = [(key[skip:], value) for key, value in zip(page.found_keys, page.found_values, strict=True)]
+        self._check(page)
+        if page.within is not None and page.revision is None:
+            self._ask_each_slot(KeyRange(page.start, page.end), page.within)
+            return
+        self._ready = _rows_of(page, self._slot_bytes)
         if self._left is not None:
             del self._ready[self._left :]
             self._left -= len(self._ready)
@@ -104,18 +193,21 @@ class PagedScan:
                 self.close()
                 return
         if page.next_start is not None:
-            self._pages.appendleft(self._page(page.next_start, page.end, deadline_us))
+            self._pages.appendleft(self._page(page.next_start, page.end, page.within, deadline_us))
 
-    def _page(self, start: bytes, end: bytes, deadline_us: int) -> PageCall:
+    def _ask_each_slot(self, asked: KeyRange, within: KeyRange) -> None:
+        """A host that is not upgraded yet has passed over ``within``."""
+        parts = [in_slot(slot, within).overlap(asked) for slot in range(self._slots)]
+        self._ranges.extendleft([(part, None) for part in reversed(parts) if not part.is_empty()])
+        self._ahead = self._core.limits.pages_in_flight_max
+
+    def _page(self, start: bytes, end: bytes, within: KeyRange | None, deadline_us: int) -> PageCall:
         limits = self._core.limits
         limit = limits.page_entries_max if self._left is None else min(limits.page_entries_max, self._left)
-        page = PageCall(start, end, limit, False, self._consistency, deadline_us)
+        page = PageCall(start, end, limit, self._keys_only, self._consistency, deadline_us)
+        page.within = within
         self._core.submit_page(page)
         return page
-
-    def take(self) -> list[Entry]:
-        ready, self._ready = self._ready, []
-        return ready
 
     def close(self) -> None:
         self.finished = True
@@ -124,19 +216,64 @@ class PagedScan:
         self._pages.clear()
 
 
+class SortedScan(Scan):
+    """Keys of many slots in order. Most prefixes are small: read all and sort. Else begin again, and merge slots."""
+
+    def __init__(
+        self, core: PageReader, shard_map: ShardMap, wanted: KeyRange, consistency: Consistency, limit: int | None
+    ) -> None:
+        super().__init__(core, consistency, limit)
+        self._slots = shard_map.slots
+        self._wanted = wanted
+        self._source: Scan = PagedScan(core, shard_map, wanted, consistency, None)
+        self._unsorted: list[Row] = []
+        self._unsorted_bytes = 0
+
+    def step(self, deadline_us: int) -> Call | None:
+        while not self._ready and not self.finished:
+            try:
+                call = self._source.step(deadline_us)
+            except ShardraftError:
+                self.close()
+                raise
+            if call is not None:
+                return call
+            if isinstance(self._source, MergedScan):
+                self._ready = self._source.take_rows()
+            else:
+                self._gather(self._source.take_rows())
+            self.finished = self._source.finished
+        return None
+
+    def _gather(self, rows: list[Row]) -> None:
+        self._unsorted += rows
+        self._unsorted_bytes += sum([len(row[1]) for row in rows])
+        rows_max = SORTED_PAGES_MAX * self._core.limits.page_entries_max
+        if self._source.finished:
+            self._ready, self._unsorted = sorted(self._unsorted)[: self._left], []
+        elif len(self._unsorted) > rows_max or self._unsorted_bytes > SORTED_BYTES_MAX:
+            self._source.close()
+            slots = [in_slot(slot, self._wanted) for slot in range(self._slots)]
+            self._source, self._unsorted = MergedScan(self._core, slots, self._consistency, self._left), []
+
+    def close(self) -> None:
+        self.finished = True
+        self._source.close()
+
+
 class SlotStream:
     """The keys of one slot in order, a page at a time. ``next_start`` is None when no page follows."""
 
-    __slots__ = ("end", "keys", "next_start", "page")
+    __slots__ = ("end", "keys", "next_start", "page_keys")
 
     def __init__(self, key_range: KeyRange) -> None:
-        self.keys: deque[bytes] = deque()
+        self.keys: deque[Row] = deque()
         self.next_start: bytes | None = key_range.start
         self.end = key_range.end
-        self.page: PageCall | None = None
+        self.page_keys = 0
 
 
-class MergedScan:
+class MergedScan(Scan):
     """Gives out the keys of many slots in the order of the user's keys: a merge of one stream per slot.
 
     Only keys are merged; values are read after that, so memory is bounded by keys: at most one page of them per
@@ -146,20 +283,19 @@ class MergedScan:
     def __init__(
         self, core: PageReader, ranges: Iterable[KeyRange], consistency: Consistency, limit: int | None
     ) -> None:
-        self.finished = False
-        self._core = core
-        self._consistency = consistency
-        self._left = limit
-        self._page_keys = min(core.limits.page_keys_max, limit or core.limits.page_keys_max)
+        super().__init__(core, consistency, limit)
         self._streams = [SlotStream(key_range) for key_range in ranges]
+        self._first_keys = core.limits.page_keys_max if limit is None else 4 + 2 * limit // len(self._streams)
+        """Of a limit, each slot is likely to hold only its share."""
+        self._page_keys = min(core.limits.page_keys_max, limit or core.limits.page_keys_max)
         self._hungry: deque[int] = deque(range(len(self._streams)))
         """Streams that should ask for a page as soon as one may."""
         self._under_way: dict[int, PageCall] = {}
         self._lacking: dict[int, None] = dict.fromkeys(self._hungry)
         """Streams whose next key is not known: nothing can be given out while there is one."""
-        self._heap: list[tuple[bytes, int]] = []
-        self._chunks: deque[tuple[list[bytes], ReadGroup]] = deque()
-        self._ready: list[Entry] = []
+        self._heap: list[tuple[bytes, int, Row]] = []
+        self._chunks: deque[tuple[list[Row], ReadGroup]] = deque()
+        self._rereads: dict[bytes, PageCall] = {}
 
     def step(self, deadline_us: int) -> Call | None:
         while not self._ready and not self.finished:
@@ -167,9 +303,9 @@ class MergedScan:
             self._read_chunks(deadline_us)
             self._ask(deadline_us)
             if self._chunks:
-                _, group = self._chunks[0]
-                if not group.done:
-                    return group
+                call = self._lacking_of_chunk(deadline_us)
+                if call is not None:
+                    return call
                 self._absorb_chunk()
             elif self._lacking and not self._enough():
                 # What is under way is asked for in order, so the oldest is the next to come.
@@ -187,7 +323,8 @@ class MergedScan:
             number = self._hungry.popleft()
             stream = self._streams[number]
             assert stream.next_start is not None, "a stream that has ended is not hungry"
-            page = PageCall(stream.next_start, stream.end, self._page_keys, True, self._consistency, deadline_us)
+            stream.page_keys = self._page_keys if stream.page_keys else min(self._page_keys, self._first_keys)
+            page = PageCall(stream.next_start, stream.end, stream.page_keys, True, self._consistency, deadline_us)
             stream.next_start = None
             self._under_way[number] = page
             self._core.submit_page(page)
@@ -195,11 +332,9 @@ class MergedScan:
     def _absorb_pages(self) -> None:
         for number in [number for number, page in self._under_way.items() if page.done]:
             page = self._under_way.pop(number)
-            if page.error is not None:
-                self.close()
-                raise page.error
+            self._check(page)
             stream = self._streams[number]
-            stream.keys.extend(page.found_keys)
+            stream.keys.extend(_rows_of(page, 0))
             stream.next_start = page.next_start
             if number in self._lacking:
                 del self._lacking[number]
@@ -209,42 +344,57 @@ class MergedScan:
         """Put the stream's next key into the merge; ask for more in good time."""
         stream = self._streams[number]
         if stream.keys:
-            heappush(self._heap, (stream.keys.popleft()[SLOT_BYTES:], number))
+            row = stream.keys.popleft()
+            heappush(self._heap, (row[0][SLOT_BYTES:], number, row))
         elif stream.next_start is not None or number in self._under_way:
             self._lacking[number] = None
-        if stream.next_start is not None and len(stream.keys) <= self._page_keys // 4 and number not in self._hungry:
+        if stream.next_start is not None and len(stream.keys) <= stream.page_keys // 4 and number not in self._hungry:
             self._hungry.append(number)
 
     def _read_chunks(self, deadline_us: int) -> None:
         while len(self._chunks) < _CHUNKS_AHEAD:
             size = _CHUNK_KEYS if self._left is None else min(_CHUNK_KEYS, self._left)
             keys: list[bytes] = []
+            rows: list[Row] = []
             while self._heap and not self._lacking and len(keys) < size:
-                key, number = heappop(self._heap)
+                key, number, row = heappop(self._heap)
+                rows.append(row)
                 keys.append(key)
                 self._show_next(number)
             if not keys:
                 return
             if self._left is not None:
                 self._left -= len(keys)
-            self._chunks.append((keys, self._core.read_many(keys, self._consistency, deadline_us)))
+            self._chunks.append((rows, self._core.read_many(keys, self._consistency, deadline_us)))
+
+    def _lacking_of_chunk(self, deadline_us: int) -> Call | None:
+        """Only pages tell the time left, so a key that was written since its page is read as a page of its own."""
+        rows, group = self._chunks[0]
+        if not group.done:
+            return group
+        self._check(group)
+        for (key, _, listed, _), revision in zip(rows, group.revisions(), strict=True):
+            if revision not in (0, listed) and key not in self._rereads:
+                self._rereads[key] = PageCall(key, key + b"\0", 1, False, self._consistency, deadline_us)
+                self._core.submit_page(self._rereads[key])
+        return next((page for page in self._rereads.values() if not page.done), None)
 
     def _absorb_chunk(self) -> None:
-        keys, group = self._chunks.popleft()
-        if group.error is not None:
-            self.close()
-            raise group.error
-        self._ready = list(group.found().items())
+        for page in self._rereads.values():
+            self._check(page)
+        rows, group = self._chunks.popleft()
+        found = group.found()
+        for (routing_key, _, revision, ttl_ms), key in zip(rows, group.keys, strict=True):
+            if routing_key in self._rereads:
+                self._ready += _rows_of(self._rereads.pop(routing_key), SLOT_BYTES)
+            elif key in found:
+                self._ready.append((key, found[key], revision, ttl_ms))
         if self._left is not None:
-            self._left += len(keys) - len(self._ready)
-
-    def take(self) -> list[Entry]:
-        ready, self._ready = self._ready, []
-        return ready
+            self._left += len(rows) - len(self._ready)
 
     def close(self) -> None:
         self.finished = True
-        for page in self._under_way.values():
+        for page in [*self._under_way.values(), *self._rereads.values()]:
             self._core.cancel(page)
         for _, group in self._chunks:
             self._core.cancel(group)
@@ -257,33 +407,24 @@ def plan_scan(
     core: PageReader,
     shard_map: ShardMap,
     wanted: KeyRange,
-    tag_prefix: bytes,
     ordered: bool,
     limit: int | None,
     consistency: Consistency,
 ) -> Scan:
-    """The scan of the user keys in ``wanted``, all of which begin with ``tag_prefix``.
+    """The scan of the user keys in ``wanted``."""
+    paged = PagedScan(core, shard_map, wanted, consistency, limit)
+    if paged.is_ordered or paged.finished or not ordered:
+        return paged
+    return SortedScan(core, shard_map, wanted, consistency, limit)
 
-    With range partitioning, or when the prefix contains a whole ``{tag}``, keys lie in order and are read shard
-    by shard. Otherwise each slot holds some of them: ``ordered`` merges one stream per slot, which costs at
-    least one request per slot (1,024 by default) before the first entry; unordered reads slot by slot, or whole
-    shards when all keys are wanted.
-    """
-    slot_bytes = shard_map.partitioning.slot_bytes
-    if wanted.is_empty() or limit == 0:
-        return PagedScan(core, (), 1, slot_bytes, consistency, limit)
-    if shard_map.partitioning is Partitioning.RANGE:
-        return PagedScan(core, (wanted,), 1, slot_bytes, consistency, limit)
-    if has_whole_tag(tag_prefix):
-        only = in_slot(slot_of(tag_prefix, shard_map.slots), wanted)
-        return PagedScan(core, (only,), 1, slot_bytes, consistency, limit)
-    if wanted == KeyRange() and not ordered:
-        whole = tuple(shard.key_range for shard in shard_map.shards)
-        return PagedScan(core, whole, _RANGES_AHEAD, slot_bytes, consistency, limit)
-    slots = [in_slot(slot, wanted) for slot in range(shard_map.slots)]
-    if ordered:
-        return MergedScan(core, slots, consistency, limit)
-    return PagedScan(core, slots, core.limits.pages_in_flight_max, slot_bytes, consistency, limit)
+
+def span_of(shard_map: ShardMap, wanted: KeyRange) -> tuple[KeyRange, KeyRange | None]:
+    """The routing keys among which the ``wanted`` user keys lie and, if others lie there too, what picks them out."""
+    if shard_map.partitioning is Partitioning.RANGE or wanted == KeyRange():
+        return wanted, None
+    if _is_in_one_slot(wanted):
+        return in_slot(slot_of(wanted.start, shard_map.slots), wanted), None
+    return KeyRange(), wanted
 
 
 def wanted_range(prefix: bytes, start: bytes | None, end: bytes | None) -> KeyRange:
@@ -291,10 +432,14 @@ def wanted_range(prefix: bytes, start: bytes | None, end: bytes | None) -> KeyRa
     return prefix_range(prefix).overlap(KeyRange(start or b"", end or b""))
 
 
-def has_whole_tag(prefix: bytes) -> bool:
-    """Whether all keys that begin with ``prefix`` share its tag, and so their slot."""
-    opening = prefix.find(b"{")
-    return opening >= 0 and prefix.find(b"}", opening + 1) > opening + 1
+def _is_in_one_slot(wanted: KeyRange) -> bool:
+    """Whether it is a single key, or all its keys begin alike up to the end of a ``{tag}``."""
+    first = wanted.start
+    opening = first.find(b"{")
+    closing = first.find(b"}", opening + 1)
+    if opening >= 0 and closing > opening + 1:
+        return wanted.overlap(prefix_range(first[: closing + 1])) == wanted
+    return wanted.end == first + b"\0"
 
 
 def in_slot(slot: int, wanted: KeyRange) -> KeyRange:

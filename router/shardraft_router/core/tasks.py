@@ -1,0 +1,71 @@
+"""Work of several steps inside the core, written as generators that yield the call they wait for."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from heapq import heappop, heappush
+from typing import TypeAlias
+
+from shardraft_router.core.calls import Call, Group
+from shardraft_router.core.exchange import Exchange
+
+Steps: TypeAlias = Generator[Call, None, None]
+
+
+class CoreTask(Group):
+    """Stands as the group of the call that it waits for, and so hears of its end instead of the driver."""
+
+    __slots__ = ("_ready", "steps")
+
+    def __init__(self, steps: Steps, ready: list[CoreTask]) -> None:
+        super().__init__(0)
+        self.steps = steps
+        self._ready = ready
+
+    def part_done(self, part: Call) -> bool:
+        self._ready.append(self)
+        return False
+
+
+class CoreTasks:
+    """Runs the tasks of one core, at the start of each flush. ``now_us`` is the time while one of them runs."""
+
+    def __init__(self, exchange: Exchange) -> None:
+        self._exchange = exchange
+        self._sleeping: list[tuple[int, int, Call]] = []
+        self._serial = 0
+        self.ready: list[CoreTask] = []
+        self.count = 0
+        self.now_us = 0
+
+    def spawn(self, steps: Steps) -> None:
+        """Begin ``steps`` with the next flush."""
+        self.count += 1
+        self.ready.append(CoreTask(steps, self.ready))
+
+    def sleep(self, duration_us: int) -> Call:
+        """What a task yields to let time pass."""
+        call = Call(self.now_us + duration_us)
+        self._serial += 1
+        heappush(self._sleeping, (call.deadline_us, self._serial, call))
+        return call
+
+    def run(self, now_us: int) -> None:
+        self.now_us = now_us
+        sleeping = self._sleeping
+        while sleeping and sleeping[0][0] <= now_us:
+            self._exchange.complete(heappop(sleeping)[2])
+        while self.ready:
+            ready = list(self.ready)
+            self.ready.clear()
+            for task in ready:
+                self._resume(task)
+        if sleeping:
+            self._exchange.wake_at(sleeping[0][0])
+
+    def _resume(self, task: CoreTask) -> None:
+        for call in task.steps:
+            if not call.done:
+                call.group = task
+                return
+        self.count -= 1

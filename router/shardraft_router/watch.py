@@ -1,0 +1,156 @@
+"""A watch in the hands of its consumer."""
+
+from __future__ import annotations
+
+from math import inf
+from types import TracebackType
+from typing import TYPE_CHECKING
+
+from shardraft.errors import InvalidArgument
+from shardraft.shards.keyspace import KeyRange
+from shardraft.types import NEVER_US
+from shardraft_router.core.cohorts import Change, Watcher
+from shardraft_router.core.limits import check_key, check_scan
+from shardraft_router.core.scans import wanted_range
+from shardraft_router.dispatcher import now_us
+
+if TYPE_CHECKING:
+    from shardraft_router.driver import Driver
+
+
+class Watch:
+    """The changes of some keys: ``async with router.watch(...) as changes``, then ``async for change in changes``.
+
+    Each change comes once, in order for each key. The loop ends only when the watch is closed; whatever else ends a
+    watch is raised, after the changes that came before. A cancelled wait loses nothing. Changes that are ready are
+    yielded without a checkpoint.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        keys: KeyRange,
+        token: str | bytes | None,
+        timeout_seconds: float | None,
+        outage_seconds_max: float | None,
+        *,
+        follows: bool,
+    ) -> None:
+        if not isinstance(token, str | bytes | None):
+            raise TypeError(f"a token is the text that a watch gave, not {type(token).__name__}")
+        outage_seconds = inf if outage_seconds_max is None else outage_seconds_max
+        if not outage_seconds > 0:
+            raise InvalidArgument(f"outage_seconds_max must be above 0 or None, not {outage_seconds_max!r}")
+        self._driver = driver
+        self._keys = keys
+        self._token = token
+        self._follows = follows
+        self._timeout_seconds = timeout_seconds
+        self._outage_us_max = round(min(outage_seconds * 1e6, NEVER_US))
+        self._ready = driver.signal()
+        self._watcher: Watcher | None = None
+        self._is_closed = False
+        self._is_waiting = False
+
+    async def __aenter__(self) -> Watch:
+        if self._watcher is not None:
+            raise RuntimeError("a Watch is entered once; to go on, open another with its token")
+        driver = self._driver
+        watcher = self._watcher = driver.core.watches.open(
+            self._keys,
+            self._ready.set,
+            token=self._token,
+            follows=self._follows,
+            timeout_us=driver.begin(self._timeout_seconds) - now_us(),
+            outage_us_max=self._outage_us_max,
+        )
+        driver.dispatcher.flush_soon()
+        try:
+            while not watcher.is_started and not self._is_closed:
+                if watcher.error is not None:
+                    raise watcher.error
+                await self._ready.wait()
+        except BaseException:
+            watcher.close()
+            raise
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        """End the watch, and with it the loop of whoever waits. It may be called more than once."""
+        self._is_closed = True
+        self._ready.set()
+        if self._watcher is not None:
+            self._watcher.close()
+
+    @property
+    def token(self) -> str:
+        """Resumes after the last change that was yielded or taken. It stays young while only other keys change."""
+        return self._entered().token
+
+    def take(self) -> list[Change]:
+        """The changes that are ready, without waiting. Right after entering ``follow`` they include the whole state."""
+        watcher = self._entered()
+        if watcher.error is not None and not watcher.backlog:
+            raise watcher.error
+        return [self._pop(watcher) for _ in range(len(watcher.backlog))]
+
+    def __aiter__(self) -> Watch:
+        return self
+
+    async def __anext__(self) -> Change:
+        change = await self.next()
+        if change is None:
+            raise StopAsyncIteration
+        return change
+
+    async def next(self, timeout_seconds: float | None = None) -> Change | None:
+        """The next change; None when there is none within ``timeout_seconds``, or the watch was closed."""
+        watcher = self._entered()
+        deadline_us = None if timeout_seconds is None else now_us() + round(min(timeout_seconds * 1e6, NEVER_US))
+        while not self._is_closed:
+            if watcher.backlog:
+                return self._pop(watcher)
+            if watcher.error is not None:
+                raise watcher.error
+            if not await self._wait(deadline_us):
+                break
+        return None
+
+    async def _wait(self, deadline_us: int | None) -> bool:
+        self._driver.begin(None)  # Raises in another event loop or a forked process, where nothing would ever come.
+        if self._is_waiting:
+            raise RuntimeError("another task is already waiting for this watch's next change")
+        self._is_waiting = True
+        try:
+            if deadline_us is not None:
+                return await self._driver.wait_until(self._ready, deadline_us)
+            await self._ready.wait()
+            return True
+        finally:
+            self._is_waiting = False
+
+    def _pop(self, watcher: Watcher) -> Change:
+        if watcher.is_paused and len(watcher.backlog) == 1:
+            self._driver.dispatcher.flush_soon()
+        return watcher.pop()
+
+    def _entered(self) -> Watcher:
+        if self._watcher is None:
+            raise RuntimeError("enter the watch first: async with router.watch(...) as changes")
+        return self._watcher
+
+
+def watched_keys(driver: Driver, key: bytes | None, prefix: bytes, start: bytes | None, end: bytes | None) -> KeyRange:
+    """The user keys that the arguments of a watch name."""
+    check_scan(prefix, start, end, None)
+    if key is None:
+        return wanted_range(prefix, start, end)
+    check_key(key, driver.limits)
+    if prefix or start or end:
+        raise InvalidArgument("a watch takes either a key, or a prefix and a range")
+    return KeyRange(key, key + b"\0")

@@ -1,0 +1,112 @@
+"""``shardraft watch``: changes as they happen."""
+
+from __future__ import annotations
+
+import base64
+import json
+import signal
+import sys
+from typing import TYPE_CHECKING
+
+import click
+
+from shardraft.cli.common import bytes_of, shown, standard_output, target_of, target_options, with_router
+from shardraft.cli.data import base64_option
+from shardraft.cli.records import fields_of
+from shardraft.errors import Unavailable
+
+if TYPE_CHECKING:
+    from shardraft_router import Change, Router, Watch
+
+
+@click.command("watch")
+@click.argument("prefix", default="")
+@click.option("--key", metavar="KEY", help="Watch this one key instead of a prefix.")
+@click.option("--follow", is_flag=True, help="Print the present keys first, then each change.")
+@click.option("--token", metavar="TOKEN", help="Go on where an earlier watch of the same keys stopped.")
+@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Stop after this many changes.")
+@click.option(
+    "--outage",
+    type=click.FloatRange(min=0),
+    default=60.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="Fail when no replica was up to date for this long; 0: never.",
+)
+@base64_option
+@click.option("--json", "as_json", is_flag=True, help="Print one exact record a line, with revision and token.")
+@target_options
+def watch_command(
+    prefix: str,
+    key: str | None,
+    follow: bool,
+    token: str | None,
+    limit: int | None,
+    outage: float,
+    is_base64: bool,
+    as_json: bool,
+    endpoints: tuple[str, ...],
+    timeout_seconds: float,
+) -> int:
+    """Print each change to the keys that begin with PREFIX: "put<tab>KEY<tab>VALUE" or "delete<tab>KEY".
+
+    Runs until Ctrl-C or SIGTERM, and then prints the token that resumes it on standard error.
+    """
+    if key is not None and prefix:
+        raise click.UsageError("give either a PREFIX or --key")
+    if follow and token is not None:
+        raise click.UsageError("--follow and --token exclude each other: a token resumes without a list")
+    head = bytes_of(prefix, is_base64=is_base64)
+    only = None if key is None else bytes_of(key, is_base64=is_base64)
+
+    async def watch(router: Router) -> None:
+        if follow:
+            changes = router.follow(prefix=head, key=only, outage_seconds_max=outage or None)
+        else:
+            changes = router.watch(prefix=head, key=only, token=token, outage_seconds_max=outage or None)
+        async with changes:
+            await _print_until_stopped(changes, limit, as_json=as_json, is_base64=is_base64)
+
+    with_router(target_of(endpoints, timeout_seconds), watch)
+    return 0
+
+
+async def _print_until_stopped(changes: Watch, limit: int | None, *, as_json: bool, is_base64: bool) -> None:
+    import trio
+
+    output, count = standard_output(), 0
+
+    async def close_on_signal(task_status: trio.TaskStatus[None]) -> None:
+        with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+            task_status.started()
+            await anext(signals)
+        await changes.aclose()
+
+    async with trio.open_nursery() as nursery:
+        await nursery.start(close_on_signal)
+        print("watching; Ctrl-C stops", file=sys.stderr, flush=True)
+        try:
+            async for change in changes:
+                output.write(_line(change, as_json=as_json, is_base64=is_base64))
+                output.flush()
+                count += 1
+                if count == limit:
+                    break
+        except Unavailable:
+            _print_token(changes)
+            raise
+        _print_token(changes)
+        nursery.cancel_scope.cancel()
+
+
+def _print_token(changes: Watch) -> None:
+    print(f"resume with --token {changes.token}", file=sys.stderr)
+
+
+def _line(change: Change, *, as_json: bool, is_base64: bool) -> bytes:
+    if as_json:
+        more = {"deleted": change.value is None, "revision": change.revision, "token": change.token}
+        return json.dumps({**fields_of(change.key, change.value), **more}, ensure_ascii=False).encode() + b"\n"
+    cells = [change.key] if change.value is None else [change.key, change.value]
+    texts = [base64.b64encode(cell).decode() if is_base64 else shown(cell) for cell in cells]
+    return "\t".join(["delete" if change.value is None else "put", *texts]).encode() + b"\n"

@@ -1,0 +1,191 @@
+"""What the applied entries of one shard changed, for watchers (docs/protocol.md, "Watches").
+
+Keys and values stay in the log and are decoded again on demand. Kept here is only what the log does not say: at which
+revision each entry began, and what became of an entry that was not all fresh, successful puts.
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from typing import Final
+
+from shardraft.kv.commands import PUT, ApplyResult, BatchCodec, BatchResult, Outcome, written_value
+from shardraft.kv.machine import Machine
+from shardraft.octets.functions import is_all
+from shardraft.raft.entry import HEADER_BYTES, EntryKind
+from shardraft.raft.log import RaftLog
+from shardraft.types import Index, Revision
+
+_WRITTEN: Final = int(Outcome.WRITTEN)
+_DELETED: Final = int(Outcome.DELETED)
+_REPEATED: Final = 0
+"""In place of an outcome: the operation was applied by an earlier entry, and took no revision in this one."""
+_NOTE_BYTES: Final = 128
+"""What a note costs in memory besides its own bytes, about."""
+_KEY_LENGTH: Final = struct.Struct("<H")
+
+
+class EntryChanges:
+    """The changes of one entry as columns, in order of revision; ``reached`` is the shard's revision after it."""
+
+    def __init__(
+        self,
+        keys: Sequence[bytes],
+        values: Sequence[bytes | None],
+        revisions: Sequence[Revision],
+        reached: Revision,
+        size_bytes: int,
+    ) -> None:
+        self.keys = keys
+        self.values = values
+        self.revisions = revisions
+        self.reached = reached
+        self.size_bytes = size_bytes
+        self._slot_bytes = -1
+        self._user_keys: list[bytes] = []
+        self._sorted: list[bytes] = []
+
+    def matches(self, bounds: Sequence[bytes], slot_bytes: int) -> list[int]:
+        """Which changes are to user keys inside ``bounds`` (see ``ChangesRequest``), in order."""
+        if slot_bytes != self._slot_bytes:
+            self._slot_bytes = slot_bytes
+            self._user_keys = [key[slot_bytes:] for key in self.keys]
+            self._sorted = sorted(self._user_keys)
+        if len(bounds) < len(self._sorted) and not self._has_any(bounds):
+            return []  # As for most watchers and most entries.
+        return [number for number, key in enumerate(self._user_keys) if bisect_right(bounds, key) & 1]
+
+    def _has_any(self, bounds: Sequence[bytes]) -> bool:
+        keys = self._sorted
+        for start in range(0, len(bounds), 2):
+            first = bisect_left(keys, bounds[start])
+            if first < len(keys) and (start + 1 == len(bounds) or keys[first] < bounds[start + 1]):
+                return True
+        return False
+
+
+class ChangeHistory:
+    """The entries that took revisions, as far back as the log has them and their notes fit in ``bytes_max``."""
+
+    def __init__(self, log: RaftLog, machine: Machine, codec: BatchCodec, bytes_max: int) -> None:
+        self._log = log
+        self._machine = machine
+        self._codec = codec
+        self._bytes_max = bytes_max
+        self._indexes = array("Q")
+        self._revisions = array("Q")
+        """The shard's revision before each of these entries."""
+        self._notes: dict[Index, bytes] = {}
+        """Of a batch, the outcome of each operation; of an expiry, the keys that it ended."""
+        self._notes_bytes = 0
+        self._parent: ChangeHistory | None = None
+        self._split_revision = 0
+
+    # Recording.
+
+    def note_batch(self, index: Index, before: Revision, result: ApplyResult) -> None:
+        """The batch at ``index`` was just applied to the state at revision ``before``."""
+        taken = self._machine.revision - before
+        if not taken or not isinstance(result, BatchResult):
+            return  # Refused, or sent twice and answered from its session.
+        self._indexes.append(index)
+        self._revisions.append(before)
+        outcomes = result.outcomes
+        if taken < len(outcomes):
+            fresh = [each if result.revision_of(n) > before else _REPEATED for n, each in enumerate(outcomes)]
+            self._note(index, bytes(fresh))
+        elif not is_all(outcomes, _WRITTEN):
+            self._note(index, outcomes)
+
+    def note_expiry(self, index: Index, keys: Sequence[bytes]) -> None:
+        """The entry at ``index`` just ended ``keys``, each with a revision of its own."""
+        if keys:
+            self._indexes.append(index)
+            self._revisions.append(self._machine.revision - len(keys))
+            self._note(index, b"".join([_KEY_LENGTH.pack(len(key)) + key for key in keys]))
+
+    def _note(self, index: Index, note: bytes) -> None:
+        self._notes[index] = note
+        self._notes_bytes += _NOTE_BYTES + len(note)
+        while self._notes_bytes > self._bytes_max:
+            self._forget(len(self._indexes) // 4 + 1)
+
+    def trim(self) -> None:
+        """Forget the entries that the log has lost: by compaction, or all of them to an installed copy."""
+        if self._indexes and self._indexes[0] < self._log.first_index:
+            self._forget(bisect_left(self._indexes, self._log.first_index))
+
+    def _forget(self, count: int) -> None:
+        if self._notes:
+            for index in self._indexes[:count]:
+                note = self._notes.pop(index, None)
+                if note is not None:
+                    self._notes_bytes -= _NOTE_BYTES + len(note)
+        del self._indexes[:count]
+        del self._revisions[:count]
+
+    def inherit(self, parent: ChangeHistory) -> None:
+        """The shard was just split from ``parent``, whose log has what happened to its keys until now."""
+        self._parent = parent
+        self._split_revision = self._machine.revision
+
+    def close(self) -> None:
+        """The replica leaves this host with its log: shards that were split from it must not read there."""
+        self._forget(len(self._indexes))
+        self._parent = None
+
+    # Reading.
+
+    def first_revision(self) -> Revision:
+        """Every change after this revision can be told."""
+        self.trim()
+        first: Revision = self._revisions[0] if self._revisions else self._machine.revision
+        if self._parent is not None:
+            inherited = self._parent.first_revision()
+            if inherited < first == self._split_revision:
+                return inherited
+            self._parent = None
+        return first
+
+    def changes_after(self, revision: Revision) -> EntryChanges:
+        """The entry that took the next revision; ``revision`` is from ``first_revision`` on, and not the last."""
+        if self._parent is not None and revision < self._split_revision:
+            return self._parent.changes_after(revision)
+        number = bisect_right(self._revisions, revision) - 1
+        assert number >= 0, f"revision {revision} is before the history"
+        index: Index = self._indexes[number]
+        reached: Revision = self._revisions[number]
+        entry = self._log.entries(index, index + 1, 1)[0]
+        note = self._notes.get(index, b"")
+        if entry.kind != EntryKind.BATCH:
+            return _expired(note, reached)
+        batch = self._codec.decode_batch(entry.encoded, HEADER_BYTES)
+        if not note and is_all(batch.kinds, PUT):
+            last = reached + len(batch.keys)
+            return EntryChanges(batch.keys, batch.values, range(reached + 1, last + 1), last, len(entry.encoded))
+        keys: list[bytes] = []
+        values: list[bytes | None] = []
+        revisions: list[Revision] = []
+        for number, key in enumerate(batch.keys):
+            outcome = note[number] if note else _WRITTEN
+            if outcome != _REPEATED:
+                reached += 1
+            if outcome in (_WRITTEN, _DELETED):
+                keys.append(key)
+                values.append(None if outcome == _DELETED else written_value(batch.kinds[number], batch.values[number]))
+                revisions.append(reached)
+        return EntryChanges(keys, values, revisions, reached, len(entry.encoded))
+
+
+def _expired(note: bytes, before: Revision) -> EntryChanges:
+    keys: list[bytes] = []
+    end = 0
+    while end < len(note):
+        start = end + _KEY_LENGTH.size
+        end = start + _KEY_LENGTH.unpack_from(note, end)[0]
+        keys.append(note[start:end])
+    reached = before + len(keys)
+    return EntryChanges(keys, [None] * len(keys), range(before + 1, reached + 1), reached, len(note))

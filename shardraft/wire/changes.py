@@ -1,0 +1,95 @@
+"""The polls of watchers as Cap'n Proto (``ChangesRequest`` and ``ChangesReply`` of ``schema/client.capnp``).
+
+Shards travel as columns: a poll names all of them, and a struct for each would cost more than the changes do.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Any, Final
+
+from shardraft.requests import ChangesReply, ChangesRequest, ChangesStatus, ShardChanges, ShardCursor
+from shardraft.wire.schema import data_list, items_bytes, load, pack_numbers, unpack_numbers
+
+BOUNDS_MAX: Final = 16_384
+"""Bounds of one subscription; a request with more is malformed."""
+_FIXED_WORDS: Final = 32
+_CURSOR: Final = struct.Struct("<QI")
+_SHARD: Final = struct.Struct("<QQIB?")
+
+
+def encode_changes_request(request: ChangesRequest) -> bytes:
+    ends = [cursor.end for cursor in request.cursors]
+    words = (items_bytes(request.bounds) + items_bytes(ends)) // 8 + 2 * len(ends) + len(request.ended)
+    message = load("client").Request.new_message(_FIXED_WORDS + words)
+    message.requestId = request.request_id
+    changes = message.init("changes")
+    changes.subscription = request.subscription
+    changes.slotBytes = request.slot_bytes
+    changes.cursors = b"".join([_CURSOR.pack(cursor.after, cursor.shard) for cursor in request.cursors])
+    changes.ends = ends
+    changes.limit = request.limit
+    changes.holdMs = request.hold_ms
+    changes.ageMsMax = request.age_ms_max
+    if request.bounds:
+        changes.bounds = request.bounds
+    if request.ended:
+        changes.ended = pack_numbers(request.ended)
+    framed: bytes = message.to_bytes()
+    return framed
+
+
+def decode_changes_request(request_id: int, message: Any) -> ChangesRequest:
+    changes = message.changes
+    records, ends = list(_CURSOR.iter_unpack(changes.cursors)), data_list(changes.ends)
+    if len(records) != len(ends):
+        raise ValueError("columns of different lengths")
+    return ChangesRequest(
+        request_id,
+        changes.subscription,
+        data_list(changes.bounds, BOUNDS_MAX),
+        changes.slotBytes,
+        tuple([ShardCursor(shard, end, after) for (after, shard), end in zip(records, ends, strict=True)]),
+        changes.limit,
+        changes.holdMs,
+        changes.ageMsMax,
+        unpack_numbers(changes.ended),
+    )
+
+
+def encode_changes_reply(reply: ChangesReply) -> bytes:
+    shards = reply.shards
+    keys = [key for shard in shards for key in shard.keys]
+    values = [value or b"" for shard in shards for value in shard.values]
+    words = (items_bytes(keys) + items_bytes(values)) // 8 + 2 * len(keys) + 2 * len(shards)
+    message = load("client").Reply.new_message(_FIXED_WORDS + words)
+    message.requestId = reply.request_id
+    changes = message.init("changes")
+    changes.shards = b"".join(
+        [_SHARD.pack(s.applied_index, s.revision, len(s.keys), int(s.status), s.is_proved) for s in shards]
+    )
+    if keys:
+        changes.keys = keys
+        changes.values = values
+        changes.revisions = pack_numbers([revision for shard in shards for revision in shard.revisions])
+        changes.deleted = bytes([value is None for shard in shards for value in shard.values])
+    framed: bytes = message.to_bytes()
+    return framed
+
+
+def decode_changes_reply(request_id: int, changes: Any) -> ChangesReply:
+    records = list(_SHARD.iter_unpack(changes.shards))
+    keys, written, revisions = data_list(changes.keys), data_list(changes.values), unpack_numbers(changes.revisions)
+    deleted: bytes = changes.deleted
+    if not len(keys) == len(written) == len(revisions) == len(deleted) == sum([record[2] for record in records]):
+        raise ValueError("columns of different lengths")
+    values = [None if is_deleted else value for value, is_deleted in zip(written, deleted, strict=True)]
+    shards: list[ShardChanges] = []
+    end = 0
+    for index, revision, count, status, is_proved in records:
+        own = slice(end, end + count)
+        end += count
+        shards.append(
+            ShardChanges(ChangesStatus(status), is_proved, index, revision, keys[own], values[own], revisions[own])
+        )
+    return ChangesReply(request_id, tuple(shards))

@@ -1,0 +1,223 @@
+"""Watches, scans, transactions and counters as a program uses them, on real hosts."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+
+import anyio
+import pytest
+
+from shardraft.testing import BlockingCluster, cluster
+from shardraft_router import (
+    Compacted,
+    DeadlineExceeded,
+    Delete,
+    InvalidArgument,
+    Item,
+    Keep,
+    Put,
+    Router,
+    Transaction,
+    Unavailable,
+    Watch,
+    open_router,
+)
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+@pytest.fixture(scope="module")
+def hosts() -> Iterator[BlockingCluster]:
+    with cluster(hosts=3, shards=4, learners=(1,)) as started:
+        yield started
+
+
+@pytest.fixture
+async def router(hosts: BlockingCluster) -> AsyncIterator[Router]:
+    async with open_router(hosts.endpoints, timeout_seconds=60) as opened:
+        yield opened
+
+
+async def take(changes: Watch, count: int) -> list[tuple[bytes, bytes | None]]:
+    with anyio.fail_after(60):
+        return [(change.key, change.value) for change in [await anext(changes) for _ in range(count)]]
+
+
+async def test_a_watch_tells_what_changed_and_nothing_else(router: Router) -> None:
+    before = await router.put(b"{w}/before", b"0")
+    async with router.watch(prefix=b"{w}/") as changes:
+        assert await changes.next(0) is None
+        await router.put(b"{w}other", b"")
+        await router.keep(b"{w}/before", 1000)
+        await router.batch([Keep(b"{w}/before", if_revision=before), Delete(b"{w}/absent"), Put(b"{w}/a", b"")])
+        await router.delete(b"{w}/a")
+        await router.put(b"{w}/b", b"1", ttl_seconds=0.001)
+        assert await take(changes, 4) == [(b"{w}/a", b""), (b"{w}/a", None), (b"{w}/b", b"1"), (b"{w}/b", None)]
+
+
+async def test_each_token_resumes_right_after_its_change_in_another_router(
+    hosts: BlockingCluster, router: Router
+) -> None:
+    async with router.watch(prefix=b"t/") as changes:
+        revisions = await router.put_many({b"t/%d" % number: b"" for number in range(12)})
+        told = [await anext(changes) for _ in revisions]
+    assert {change.key: change.revision for change in told} == revisions
+    async with open_router(hosts.endpoints, timeout_seconds=60) as other:
+        for number, change in enumerate(told):
+            rest = {(each.key, b"") for each in told[number + 1 :]}
+            async with other.watch(prefix=b"t/", token=change.token) as resumed:
+                assert set(await take(resumed, len(rest))) == rest
+
+
+async def test_follow_gives_the_state_first(router: Router) -> None:
+    await router.put_many({b"f/b": b"2", b"f/a": b"1", b"g": b""})
+    async with router.follow(prefix=b"f/") as changes:
+        first, last = changes.take()
+        assert (first.key, last.key, last.value) == (b"f/a", b"f/b", b"2")
+        await router.delete(b"f/a")
+        assert await take(changes, 1) == [(b"f/a", None)]
+    async with router.watch(prefix=b"f/", token=last.token) as resumed:
+        assert await take(resumed, 1) == [(b"f/a", None)]
+    with pytest.raises(Compacted, match="middle of a list"):
+        await router.watch(prefix=b"f/", token=first.token).__aenter__()
+
+
+async def test_what_cannot_be_watched_is_refused(router: Router) -> None:
+    async with router.watch(key=b"k") as changes:
+        token = changes.token
+    for watch, why in (
+        (router.watch(key=b"k", token=token[:-3]), "not the token"),
+        (router.watch(key=b"k", token="ä"), "not the token"),
+        (router.watch(prefix=b"k", token=token), "other keys"),
+        (router.watch(start=b"b", end=b"a"), "no key"),
+        (router.watch(prefix=b"k" * 481), "at most 480"),
+    ):
+        with pytest.raises(InvalidArgument, match=why):
+            await watch.__aenter__()
+    with pytest.raises(RuntimeError, match="enter the watch"):
+        await anext(router.watch())
+
+
+async def test_a_watch_raises_when_its_router_closes(hosts: BlockingCluster) -> None:
+    async with open_router(hosts.endpoints, timeout_seconds=60) as router:
+        changes = await router.watch(key=b"never").__aenter__()
+    with pytest.raises(Unavailable, match="closed"):
+        await anext(changes)
+
+
+async def test_the_command_prints_changes_and_the_token_that_resumes_it(hosts: BlockingCluster, router: Router) -> None:
+    command = [sys.executable, "-m", "shardraft", "watch", "c/", "--endpoint", hosts.endpoint, "--timeout", "60"]
+    await router.put(b"c/a", "grün\n".encode())
+    with subprocess.Popen([*command, "--follow"], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        line = process.stdout.readline()
+        process.send_signal(signal.SIGTERM)
+        said = process.communicate(timeout=60)[1].decode()
+    assert (line.decode(), process.returncode) == ("put\tc/a\tgrün\\n\n", 0)
+    revision = await router.delete(b"c/a")
+    token = said.partition("--token ")[2].split()[0]
+    record = json.loads((await anyio.run_process([*command, "--token", token, "--limit", "1", "--json"])).stdout)
+    assert (record["key"], record["deleted"], record["revision"]) == ("c/a", True, revision)
+
+
+async def test_scans_and_reads_tell_revisions_page_by_page(router: Router) -> None:
+    revisions = await router.put_many({b"p/%d" % number: b"v" for number in range(5)})
+    revisions[b"p/5"] = await router.put(b"p/5", b"v", ttl_seconds=1000)
+    first = await router.scan_page(prefix=b"p/", limit=3)
+    second = await router.scan_page(prefix=b"p/", limit=3, cursor=first.cursor)
+    assert [(item.key, item.revision) for item in first.items + second.items] == list(revisions.items())
+    assert second.cursor is None
+    assert [item.ttl_seconds for item in second.items] == [None, None, pytest.approx(800, abs=201)]
+    assert await router.get_items([b"p/x", b"p/1"]) == {b"p/1": Item(b"p/1", b"v", revisions[b"p/1"])}
+    with pytest.raises(InvalidArgument, match="other keys"):
+        await router.scan_page(prefix=b"q/", cursor=first.cursor)
+
+
+async def test_a_page_ends_early_at_its_bytes(router: Router) -> None:
+    await router.put_many({b"{big}%d" % number: bytes(1 << 20) for number in range(5)})
+    first = await router.scan_page(prefix=b"{big}")
+    assert (len(first.items), len((await router.scan_page(prefix=b"{big}", cursor=first.cursor)).items)) == (4, 1)
+
+
+async def test_delete_prefix_removes_its_keys_only(router: Router) -> None:
+    await router.put_many({b"d/%d" % number: b"" for number in range(300)} | {b"d0": b"stays"})
+    assert await router.delete_prefix(b"d/") == 300
+    assert [entry async for entry in router.scan(prefix=b"d")] == [(b"d0", b"stays")]
+    with pytest.raises(InvalidArgument, match="every key"):
+        await router.delete_prefix(b"")
+
+
+async def test_a_transaction_runs_again_when_a_key_that_it_only_read_changes(router: Router) -> None:
+    await router.put(b"{x}out", b"", ttl_seconds=1000)
+    seen = []
+
+    async def copy(transaction: Transaction) -> bytes | None:
+        seen.append(await transaction.get(b"{x}in"))
+        if seen == [None]:
+            await router.put(b"{x}in", b"new")
+        transaction.put(b"{x}out", seen[-1] or b"")
+        return await transaction.get(b"{x}out")
+
+    assert await router.transact(copy) == b"new"
+    assert seen == [None, b"new"]
+    [item] = (await router.scan_page(prefix=b"{x}out")).items
+    assert (item.value, bool(item.ttl_seconds)) == (b"new", True)
+
+
+async def test_an_error_counts_only_if_the_function_saw_one_state(router: Router) -> None:
+    async def compare(transaction: Transaction) -> None:
+        first = await transaction.get(b"{y}a")
+        if first is None:
+            await router.batch([Put(b"{y}a", b"1"), Put(b"{y}b", b"1")])
+        transaction.delete(b"{y}a")
+        raise LookupError("equal" if first == await transaction.get(b"{y}b") else "torn")
+
+    with pytest.raises(LookupError, match="equal"):
+        await router.transact(compare)
+    assert await router.get(b"{y}a") == b"1"
+
+
+async def test_what_a_transaction_cannot_do(router: Router) -> None:
+    async def untagged(transaction: Transaction) -> None:
+        transaction.put(b"one", await transaction.get(b"two") or b"")
+
+    async def scan(transaction: Transaction) -> None:
+        transaction.scan(prefix=b"a")
+
+    async def lose(transaction: Transaction) -> None:
+        transaction.put(b"lost", await transaction.get(b"lost") or b"")
+        await router.put(b"lost", b"rival")
+
+    with pytest.raises(InvalidArgument, match="share a"):
+        await router.transact(untagged)
+    with pytest.raises(InvalidArgument, match="guard key"):
+        await router.transact(scan)
+    with pytest.raises(DeadlineExceeded):
+        await router.transact(lose, timeout_seconds=0.1)
+
+
+async def test_additions_of_two_programs_each_get_their_own_total(hosts: BlockingCluster, router: Router) -> None:
+    totals: list[int] = []
+
+    async def count(through: Router) -> None:
+        totals.extend([await through.add(b"hits", ttl_seconds=9000) for _ in range(3)])
+
+    assert await router.add(b"hits", -1, ttl_seconds=1000) == -1
+    async with open_router(hosts.endpoints, timeout_seconds=60) as other, anyio.create_task_group() as tasks:
+        for through in (router, other) * 100:
+            tasks.start_soon(count, through)
+    assert sorted(totals) == list(range(600))
+    [item] = (await router.scan_page(prefix=b"hits")).items
+    assert (item.value, item.ttl_seconds) == (b"599", pytest.approx(800, abs=201))
+    await router.put(b"hits", b"many")
+    with pytest.raises(InvalidArgument, match="whole number"):
+        await router.add(b"hits")
