@@ -86,6 +86,34 @@ struct ScanRequest {
   # With `bounded`: how old the answer may be when the request arrives, in microseconds.
   indexMin @7 :UInt64;
   # With `bounded` and `atLeast`: the index that the replica must have applied.
+  withinStart @8 :Data;
+  # With hash partitioning: of each slot, only the user's keys from this one on are wanted,
+  withinEnd @9 :Data;
+  # and only those below this one; empty means no end. No key is below one zero byte: that asks for `revision` only.
+}
+
+struct ChangesRequest {
+  # A long poll for the changes of some keys in several shards, at any replica.
+
+  subscription @0 :UInt64;
+  # The client's number for these bounds. A poll that is held under the same number is answered at once.
+  bounds @1 :List(Data);
+  # The user's keys, ascending: in turn the start and the end of a watched range; the last may have no end. At most
+  # 16,384. Empty: those last sent for this subscription on this connection (conflict if the host forgot them).
+  slotBytes @2 :UInt8;
+  # How many bytes of a routing key precede the user's key.
+  cursors @3 :Data;
+  # One record per shard: revision u64 | shard u32. Changes after that revision are wanted.
+  ends @4 :List(Data);
+  # For each of them, where the shard's routing keys end by the client's map; empty means no end.
+  limit @5 :UInt32;
+  # Changes wanted at most; the host caps it.
+  holdMs @6 :UInt32;
+  # Without news the reply comes after this time.
+  ageMsMax @7 :UInt32;
+  # How old the replica's proof may be to count.
+  ended @8 :Data;
+  # One u64 per subscription that is not needed any more.
 }
 
 struct TransferRequest {
@@ -150,6 +178,8 @@ struct Request {
     # Know where a host listens.
     holdLevel @14 :UInt16;
     # Do not raise the data directory above this feature level (conflict when it is); 65535 ends a former hold.
+    changes @15 :ChangesRequest;
+    # Wait for changes.
   }
 }
 
@@ -204,6 +234,29 @@ struct ScanReply {
   # The page ended before the range did; go on at `next`, or, where that is empty, after the last key.
   next @7 :Data;
   # Where the rest of the range begins. Told to clients that go on there (`goesOn`).
+  revision @8 :UInt64 = 0xffffffffffffffff;
+  # The shard's revision at this page; 2^64-1 from a host that knows neither this nor `withinStart` and `withinEnd`.
+  ttlsMs @9 :Data;
+  # One u64 per key: the milliseconds that it has left, 0 if it does not expire. Empty when none does.
+}
+
+struct ChangesReply {
+  # The changes of each shard in turn, in the order of the cursors; within a shard by revision.
+
+  shards @0 :Data;
+  # One record per cursor: applied_index u64 | revision u64 | changes u32 | status u8 | proved u8.
+  # Status 0: all that the replica applied
+  # is told, go on after `revision`; 1: the same, and there is more; 2: too old, history begins after `revision`;
+  # 3: the cursor is from before a recovery; 4: the shard is not served here; 5: it ends sooner than the client said.
+  # Unless `proved`, the replica may be cut off.
+  keys @1 :List(Data);
+  # One routing key per change.
+  values @2 :List(Data);
+  # One value per change; empty for a deletion.
+  revisions @3 :Data;
+  # One u64 per change.
+  deleted @4 :Data;
+  # One byte per change: 1 if the key was deleted or has expired.
 }
 
 struct LearnerPlace {
@@ -446,5 +499,7 @@ struct Reply {
     # To a place: it is kept.
     holdLevel @12 :Void;
     # To a hold: it is kept.
+    changes @13 :ChangesReply;
+    # To a poll for changes.
   }
 }

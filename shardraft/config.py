@@ -112,6 +112,10 @@ class Limits:
     page_bytes_max: int = 4 << 20
     """Keys and values in one page of a scan or one read reply; a page ends early and ``more`` is set. It also ends
     when it has passed over as much that was deleted."""
+    watch_bytes_max: int = 256 << 20
+    """The key ranges that all watchers of a host have named; further ones are refused as Overloaded."""
+    history_bytes_max: int = 8 << 20
+    """What a shard remembers for watchers of deletes, conditions and expiries; at it the oldest history goes."""
     deadline_ms_max: int = 60_000
     """A longer deadline is capped to this."""
     turn_events_max: int = 1024

@@ -14,6 +14,7 @@ import attrs
 
 from shardraft.errors import ShardraftError
 from shardraft.kv.commands import BatchResult
+from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, HostId, Index, Membership, ReplicaId, Revision, ShardId, Term
 
@@ -80,6 +81,42 @@ class ScanRequest:
     goes_on: bool = False
     age_us_max: int = 0
     index_min: Index = 0
+    within: KeyRange | None = None
+    """Of each slot, only these user keys are wanted."""
+
+
+NO_KEYS: Final = KeyRange(b"", b"\0")
+"""No user key is within this: such a scan asks only for the shard's revision."""
+
+
+@attrs.frozen(slots=True)
+class ShardCursor:
+    """A watcher knows the changes of ``shard`` up to revision ``after``; by its map the shard's keys ``end`` there."""
+
+    shard: ShardId
+    end: bytes
+    after: Revision
+
+
+@attrs.frozen(slots=True)
+class ChangesRequest:
+    """A long poll for up to ``limit`` changes, held for ``hold_ms`` while there is none.
+
+    ``bounds`` are user keys, which begin ``slot_bytes`` into a routing key: ascending, in turn the start and the end
+    of a watched range, the last of which may have no end. The host keeps them under the number ``subscription``, and
+    later polls on the connection leave them out; ``Conflict`` asks for them again. A poll that is held of the same
+    subscription, or of those that are ``ended``, is answered at once.
+    """
+
+    request_id: int
+    subscription: int
+    bounds: Sequence[bytes]
+    slot_bytes: int
+    cursors: tuple[ShardCursor, ...]
+    limit: int
+    hold_ms: int
+    age_ms_max: int
+    ended: tuple[int, ...] = ()
 
 
 @attrs.frozen(slots=True)
@@ -158,6 +195,7 @@ ClientRequest: TypeAlias = (
     WriteRequest
     | ReadRequest
     | ScanRequest
+    | ChangesRequest
     | MapRequest
     | StatusRequest
     | TransferRequest
@@ -206,6 +244,46 @@ class ScanReply:
     revisions: Sequence[Revision]
     more: bool
     next_start: bytes = b""
+    revision: Revision | None = None
+    """Of the shard, at this page. None from a program that knows neither this nor ``within``."""
+    ttls_ms: Sequence[int] = ()
+    """The time that each key has left, 0 for one that does not expire; empty when none does."""
+
+
+class ChangesStatus(IntEnum):
+    """What a replica says of one shard of a poll; those after BEHIND refuse it. Numbers are never reused."""
+
+    CURRENT = 0
+    """All that it has applied is told."""
+    BEHIND = 1
+    TOO_OLD = 2
+    """Its history begins later, after the revision that it names."""
+    RECOVERED = 3
+    """The cursor is from before the shard was recovered or restored."""
+    NOT_HERE = 4
+    WRONG_SHARD = 5
+    """The shard ends sooner than the cursor says."""
+
+
+@attrs.frozen(slots=True)
+class ShardChanges:
+    """All watched changes up to ``revision``; a value of None is a deletion. ``is_proved``: within ``age_ms_max``."""
+
+    status: ChangesStatus
+    is_proved: bool
+    applied_index: Index
+    revision: Revision
+    keys: Sequence[bytes]
+    values: Sequence[bytes | None]
+    revisions: Sequence[Revision]
+
+
+@attrs.frozen(slots=True)
+class ChangesReply:
+    """``shards`` are in the order of the poll's cursors."""
+
+    request_id: int
+    shards: tuple[ShardChanges, ...]
 
 
 @attrs.frozen(slots=True)
@@ -383,6 +461,7 @@ ClientReply: TypeAlias = (
     WriteReply
     | ReadReply
     | ScanReply
+    | ChangesReply
     | MapReply
     | StatusReply
     | TransferReply

@@ -24,6 +24,7 @@ from shardraft import __version__
 
 if TYPE_CHECKING:
     from shardraft.errors import (
+        Compacted,
         Conflict,
         DeadlineExceeded,
         InvalidArgument,
@@ -39,9 +40,12 @@ if TYPE_CHECKING:
     from shardraft.requests import ChangeMembersReply, LearnerPlace, SnapshotReply, StatusReply, TransferReply
     from shardraft_router.admin import Admin
     from shardraft_router.async_driver import open_router
+    from shardraft_router.core.cohorts import Change
+    from shardraft_router.core.scans import Item, ScanItem, ScanPage
     from shardraft_router.readings import Reading
     from shardraft_router.router import Router
     from shardraft_router.scan import Scan
+    from shardraft_router.transaction import Transaction
     from shardraft_router.values import (
         AtLeast,
         Bounded,
@@ -55,12 +59,19 @@ if TYPE_CHECKING:
         Stale,
         UntaggedBatchWarning,
     )
+    from shardraft_router.watch import Watch
 
 __all__ = [
     "open_router",
     "Router",
     "Admin",
     "Scan",
+    "ScanItem",
+    "ScanPage",
+    "Item",
+    "Watch",
+    "Change",
+    "Transaction",
     "Put",
     "Delete",
     "Keep",
@@ -80,6 +91,7 @@ __all__ = [
     "TransferReply",
     "HostUnreachable",
     "ShardraftError",
+    "Compacted",
     "Conflict",
     "DeadlineExceeded",
     "InvalidArgument",
@@ -95,7 +107,7 @@ __all__ = [
 _HOMES: Final = {
     "shardraft.errors": (
         "Conflict DeadlineExceeded InvalidArgument Overloaded PartialWrite SessionExpired ShardraftError TooLarge "
-        "NotYet TooStale Unavailable"
+        "NotYet TooStale Unavailable Compacted"
     ),
     "shardraft.requests": "ChangeMembersReply LearnerPlace SnapshotReply StatusReply TransferReply",
     "shardraft_router.admin": "Admin",
@@ -103,6 +115,10 @@ _HOMES: Final = {
     "shardraft_router.readings": "Reading",
     "shardraft_router.router": "Router",
     "shardraft_router.scan": "Scan",
+    "shardraft_router.core.scans": "Item ScanItem ScanPage",
+    "shardraft_router.core.cohorts": "Change",
+    "shardraft_router.watch": "Watch",
+    "shardraft_router.transaction": "Transaction",
     "shardraft_router.values": (
         "AtLeast Bounded Causal Delete HostUnreachable Keep Linearizable Put ReadPolicy Stale UntaggedBatchWarning"
     ),

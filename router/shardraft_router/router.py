@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
-from shardraft.errors import PartialWrite, ShardraftError
+from shardraft.errors import InvalidArgument, PartialWrite, ShardraftError
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency, LearnerPlace, MapRequest, StatusReply, StatusRequest
 from shardraft_router.admin import Admin
 from shardraft_router.core import Call, HostCall, Question, WriteGroup
 from shardraft_router.core.limits import check_scan, expiring, ttl_ms_of
+from shardraft_router.core.scans import Item, ScanPage, plan_scan, start_of, wanted_range
 from shardraft_router.driver import Driver
 from shardraft_router.endpoints import parse_endpoint, parse_endpoints
 from shardraft_router.readings import Reading, reading_of
-from shardraft_router.scan import Scan
+from shardraft_router.scan import Scan, delete_prefix, first_page
+from shardraft_router.transaction import Result, Transaction, transact
 from shardraft_router.values import (
     LINEARIZABLE,
     Causal,
@@ -29,6 +31,7 @@ from shardraft_router.values import (
     consistency_of,
     operation_of,
 )
+from shardraft_router.watch import Watch, watched_keys
 
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 
@@ -169,6 +172,21 @@ class Router:
             raise group.error
         return group.found()
 
+    async def get_items(
+        self, keys: Iterable[bytes], policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: float | None = None
+    ) -> dict[bytes, Item]:
+        """As ``get_many``, with the revision of each value."""
+        wanted, consistency = list(_no_text(keys, "keys")), consistency_of(policy, self._core)
+        deadline_us = self._dispatcher.begin(timeout_seconds)
+        if not wanted:
+            return {}
+        group = self._core.read_many(wanted, consistency, deadline_us or await self._driver.take_turn(timeout_seconds))
+        await self._dispatcher.wait(group)
+        if group.error is not None:
+            raise group.error
+        found = group.found()
+        return {key: Item(key, found[key], at) for key, at in zip(wanted, group.revisions(), strict=True) if at}
+
     async def put_many(
         self, items: Mapping[bytes, bytes], *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
     ) -> dict[bytes, int]:
@@ -231,24 +249,116 @@ class Router:
     ) -> Scan:
         """Keys that begin with ``prefix`` and lie in [``start``, ``end``), with their values, at most ``limit``.
 
-        ``ordered``: in the order of the keys. In a cluster with hash partitioning (the default) that merges all
-        slots, which takes a request per slot (1,024) before the first entry, and reads each value after its key;
-        ``ordered=False`` streams slot by slot, or whole shards when all keys are wanted, and is what to use
-        for an export. A prefix with a whole ``{tag}`` lies in one slot and is cheap either way.
+        ``ordered``: in the order of the keys. A small prefix takes one request per shard. With hash partitioning
+        (the default), ordering more than 8,192 keys merges all slots, which takes a request for each (1,024);
+        ``ordered=False`` streams shard by shard and is what to use for an export. A prefix with a whole ``{tag}``
+        lies in one slot and is cheap either way.
         """
         check_scan(prefix, start, end, limit)
         consistency = consistency_of(policy, self._core)
         self._driver.begin(timeout_seconds)
+        core, wanted = self._core, wanted_range(prefix, start, end)
         return Scan(
             self._driver,
-            prefix=prefix,
-            start=start,
-            end=end,
-            limit=limit,
-            ordered=ordered,
-            consistency=consistency,
-            timeout_seconds=timeout_seconds,
+            lambda shard_map: plan_scan(core, shard_map, wanted, ordered, limit, consistency),
+            timeout_seconds,
         )
+
+    async def scan_page(
+        self,
+        *,
+        prefix: bytes = b"",
+        start: bytes | None = None,
+        end: bytes | None = None,
+        limit: int = 1000,
+        cursor: str | bytes | None = None,
+        policy: ReadPolicy = LINEARIZABLE,
+        timeout_seconds: float | None = None,
+    ) -> ScanPage:
+        """One page of an ordered scan, of about 4 MiB at most. Its ``cursor`` gets the next, from any router."""
+        check_scan(prefix, start, end, limit)
+        if not limit:
+            raise InvalidArgument("a page needs a limit of at least 1")
+        if cursor is not None:
+            start = start_of(cursor, wanted_range(prefix, start, end))
+        scan = self.scan(
+            prefix=prefix, start=start, end=end, limit=limit + 1, policy=policy, timeout_seconds=timeout_seconds
+        )
+        return await first_page(scan, limit)
+
+    async def delete_prefix(self, prefix: bytes, *, timeout_seconds: float | None = None) -> int:
+        """Remove the keys that begin with ``prefix``, which must not be empty; how many there were.
+
+        Not atomic: a key that is written meanwhile may stay. The timeout is for each page. After an error, call again.
+        """
+        return await delete_prefix(self._driver, prefix, timeout_seconds)
+
+    # --- read, compute, write
+
+    async def transact(
+        self, function: Callable[[Transaction], Awaitable[Result]], *, timeout_seconds: float | None = None
+    ) -> Result:
+        """Run ``await function(transaction)`` and commit its writes if nothing that it read has changed; its result.
+
+        On a conflict the function runs again, until the timeout, so it should have no other effects. If it raises,
+        nothing is written. All its keys must share a ``{tag}``, else ``InvalidArgument``.
+        """
+        return await transact(self._driver, function, timeout_seconds)
+
+    async def add(
+        self, key: bytes, amount: int = 1, *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
+    ) -> int:
+        """Add ``amount`` to the decimal number under ``key`` (0 when absent); the number right after that.
+
+        ``ttl_seconds`` counts only if this creates the key. A call counts once; to repeat one whose outcome is
+        unknown may count twice.
+        """
+        ttl_ms = 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds)
+        deadline_us = self._dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        call = self._core.additions.add(key, amount, ttl_ms, deadline_us)
+        await self._dispatcher.wait(call)
+        if call.error is not None:
+            raise call.error
+        return call.total
+
+    # --- changes
+
+    def watch(
+        self,
+        *,
+        key: bytes | None = None,
+        prefix: bytes = b"",
+        start: bytes | None = None,
+        end: bytes | None = None,
+        token: str | bytes | None = None,
+        timeout_seconds: float | None = None,
+        outage_seconds_max: float | None = 60,
+    ) -> Watch:
+        """The changes of one ``key``, or of keys as ``scan`` names them, from the moment the watch is entered.
+
+        With the ``token`` of a change or a watch of the same keys, from there on. ``timeout_seconds`` is for entering.
+        After that the watch moves between replicas by itself. It raises ``Compacted`` when none has its next changes
+        any more, and ``Unavailable`` when none was up to date for ``outage_seconds_max`` (None: it waits for ever).
+        """
+        keys = watched_keys(self._driver, key, prefix, start, end)
+        return Watch(self._driver, keys, token, timeout_seconds, outage_seconds_max, follows=False)
+
+    def follow(
+        self,
+        *,
+        key: bytes | None = None,
+        prefix: bytes = b"",
+        start: bytes | None = None,
+        end: bytes | None = None,
+        timeout_seconds: float | None = None,
+        outage_seconds_max: float | None = 60,
+    ) -> Watch:
+        """As ``watch``, but the present keys come first, as changes, and it never raises ``Compacted``.
+
+        When changes are gone it lists the keys again and yields the differences, deletions too.
+        """
+        keys = watched_keys(self._driver, key, prefix, start, end)
+        return Watch(self._driver, keys, None, timeout_seconds, outage_seconds_max, follows=True)
 
     # --- reading from replicas
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NoReturn, TypeVar
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError
 from shardraft.requests import Consistency
 from shardraft_router.core.limits import check_key, check_value, ttl_ms_of
-from shardraft_router.core.transactions import Workspace, conflict_wait_us
+from shardraft_router.core.transactions import Workspace
 from shardraft_router.dispatcher import now_us
 
 if TYPE_CHECKING:
@@ -114,7 +114,7 @@ async def transact(
             if await transaction._commit():
                 return result
         conflicts += 1
-        wait_us = conflict_wait_us(conflicts, driver.random, driver.limits)
+        wait_us = driver.core.tasks.conflict_wait_us(conflicts)
         if now_us() + wait_us >= deadline_us:
             raise DeadlineExceeded(f"others changed what the transaction read, {conflicts} times; it was not applied")
         await driver.sleep(wait_us / 1e6)

@@ -35,6 +35,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "put": ("data", "Store a value under a key."),
         "delete": ("data", "Delete a key."),
         "scan": ("data", "List keys and values."),
+        "watch": ("watch", "Print changes as they happen."),
         "import": ("transfer", "Store a directory tree or JSON lines."),
         "export": ("transfer", "Write all keys and values as JSON lines."),
         "status": ("status", "Show shards, leaders and learners."),

@@ -15,6 +15,7 @@ from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.places import Places
+from shardraft.host.polls import Polls
 from shardraft.host.proofs import Proofs, lineage_refusal
 from shardraft.host.replica import Replica
 from shardraft.host.room import RoomWatch
@@ -23,6 +24,7 @@ from shardraft.host.voter import Voter
 from shardraft.requests import (
     UNKNOWN_MEMBERSHIP,
     ChangeMembersRequest,
+    ChangesRequest,
     Consistency,
     HoldLevelRequest,
     MapReply,
@@ -58,6 +60,7 @@ class Clients:
         pending: PendingRequests,
         outbox: Outbox,
         proofs: Proofs,
+        polls: Polls,
         tree: Tree,
         administration: Administration,
         places: Places,
@@ -86,6 +89,7 @@ class Clients:
             WriteRequest: self._write,
             ReadRequest: self._read,
             ScanRequest: self._read,
+            ChangesRequest: polls.requested,
             MapRequest: self._map,
             StatusRequest: self._status,
             TransferRequest: administration.transfer,

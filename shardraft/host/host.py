@@ -33,6 +33,7 @@ from shardraft.host.messages import (
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.places import Places
+from shardraft.host.polls import Polls
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store
 from shardraft.host.proofs import Proofs
 from shardraft.host.reads import AnswerableReads
@@ -129,6 +130,7 @@ class Host:
         self.proofs = Proofs(
             config, first_number, self.replicas, self.reads, self.tree, self.levels, self.outbox, self.touch
         )
+        self.polls = Polls(self.replicas, self.proofs, self.outbox, config.limits)
         self.clients = self._open_door(recovered.shard_map, now_us)
         self.departure = Departure(self.voters, self.touch)
         self._steps = self._step_table()
@@ -158,6 +160,7 @@ class Host:
             self.pending,
             self.outbox,
             self.proofs,
+            self.polls,
             self.tree,
             self.administration,
             self.places,
@@ -296,6 +299,7 @@ class Host:
         self.copying.connection_closed(event.connection, event.now_us)
         self.reads.connection_closed(event.connection)
         self.proofs.connection_closed(event.connection)
+        self.polls.connection_closed(event.connection)
 
     def _shard_map_kept(self, event: events.ShardMapKept) -> None:
         """A learner heard which shards there are: follow those that are not followed yet, from nothing."""
@@ -341,6 +345,7 @@ class Host:
     def _level_raised(self, event: events.LevelRaised) -> None:
         for waiting in self.levels.raised_to(event):
             self._link_frame(waiting)
+
     def _cut_logs(self, now_us: int) -> None:
         self.compaction.share_room(replica.log.log_bytes for replica in self.replicas.values())
         for replica in self.replicas.values():
@@ -368,7 +373,7 @@ class Host:
         """When ``begin_turn`` must be called even if nothing happens; in the past when work is left over."""
         if self._touched or self.tree.busy or self.reads.waiting or self.places.has_changed:
             return 0
-        return min(self._timing.next_deadline_us(), self.proofs.deadline_us)
+        return min(self._timing.next_deadline_us(), self.proofs.deadline_us, self.polls.deadline_us)
 
     def begin_turn(self, now_us: int) -> Turn:
         """Step all touched shards and hand out everything that came of it."""
@@ -388,6 +393,7 @@ class Host:
         self.proofs.answer(now_us)
         self._piggybacking.turn()
         self.reads.turn()
+        self.polls.turn(now_us)
         self.administration.turn(now_us)
         outbox = self.outbox
         state_batch = self.flushing.take(now_us)

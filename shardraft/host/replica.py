@@ -13,9 +13,10 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, WrongShard
+from shardraft.host.history import ChangeHistory
 from shardraft.host.pending import Pending, PendingRequests
+from shardraft.host.scans import scan_page
 from shardraft.kv.commands import ApplyResult, Batch, BatchCodec, Expiring, Stored
-from shardraft.kv.expiries import Ended
 from shardraft.kv.machine import HASH_CHECKS_MAX, Machine
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
 from shardraft.raft.log import RaftLog
@@ -57,6 +58,7 @@ class Replica:
         self.shard = shard
         self.log = log
         self.machine = machine
+        self.history = ChangeHistory(log, machine, codec, limits.history_bytes_max)
         self.tier: Callable[[], int] = lambda: 0
         self.serving = True
         """Reads are answered; not while a copy is being installed, nor once a learner's log diverged."""
@@ -75,6 +77,7 @@ class Replica:
     def compact(self, index: Index) -> None:
         """Forget the entries up to and including ``index``, which are flushed."""
         self.log.compact_to(index)
+        self.history.trim()
 
     @property
     def applied_behind(self) -> bool:
@@ -98,7 +101,9 @@ class Replica:
         machine = self.machine
         if entry.kind == EntryKind.BATCH:
             batch = self.batch_of(entry)
+            before = machine.revision
             result = machine.apply_batch(entry.index, entry.term, entry.time_us, entry.checksum, batch)
+            self.history.note_batch(entry.index, before, result)
             self.applied_batch(entry, result)
         elif entry.kind == EntryKind.NOOP:
             machine.apply_noop(entry.index, entry.term, entry.time_us, entry.checksum)
@@ -109,7 +114,7 @@ class Replica:
             machine.apply_expiry(entry.index, entry.term, entry.time_us, entry.checksum, before_us)
         elif entry.kind == EntryKind.KEY_EXPIRY:
             ended = machine.apply_key_expiry(entry.index, entry.term, entry.time_us, entry.checksum, entry.payload)
-            self.applied_expiry(entry, ended)
+            self.history.note_expiry(entry.index, ended.keys)
         else:
             raise UnknownEntryKind(
                 f"shard {self.shard}: entry {entry.index} is of kind {entry.kind}, which a newer program wrote; "
@@ -128,9 +133,6 @@ class Replica:
 
     def applied_batch(self, entry: Entry, result: ApplyResult) -> None:
         """Called after each applied batch; the leader answers its client here."""
-
-    def applied_expiry(self, entry: Entry, ended: Ended) -> None:
-        """Called after each entry that expires keys, which does not name them itself."""
 
     @property
     def time_us(self) -> int:
@@ -180,14 +182,10 @@ class Replica:
     def _answer_scan(self, pending: Pending, request: ScanRequest) -> int:
         machine = self.machine
         start = max(request.start, machine.key_range.start)
-        end = machine.key_range.end
-        if request.end and (not end or request.end < end):
-            end = request.end
-        if end and start >= end:
+        page = scan_page(machine, request, self._limits.scan_entries_max, self._limits.page_bytes_max)
+        if page is None:
             self._pending.fail(pending, WrongShard(epoch=machine.epoch, shard=self.shard))
             return _READ_KEY_BYTES
-        entries_max = min(request.limit, self._limits.scan_entries_max)
-        page = machine.scan(start, end, entries_max, self._limits.page_bytes_max)
         found, next_start = page.rows, page.next_start
         applied_index = pending.scanned_index or machine.last_applied
         if next_start is not None and not found and not (request.goes_on and next_start > start):
@@ -195,6 +193,7 @@ class Replica:
             pending.request = attrs.evolve(request, start=next_start)
             pending.scanned_index = applied_index
             return _SCAN_BYTES + page.spent_bytes
+        ttls_ms = [self.time_left_ms(stored) for _, stored in found]
         reply = ScanReply(
             request.request_id,
             applied_index,
@@ -205,6 +204,8 @@ class Replica:
             [stored.revision for _, stored in found],
             next_start is not None,
             next_start if next_start is not None and request.goes_on else b"",
+            machine.revision,
+            ttls_ms if any(ttls_ms) else (),
         )
         self._pending.answer(pending, reply)
         return _SCAN_BYTES + page.spent_bytes

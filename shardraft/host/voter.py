@@ -257,6 +257,7 @@ class Voter(Replica):
 
     def compact(self, index: Index) -> None:
         self.raft.compact(index)
+        self.history.trim()
 
     def pass_on_reads(self, answerable: AnswerableReads) -> None:
         """Hand on the reads whose index is applied by now."""

@@ -9,6 +9,7 @@ from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.kv.commands import BatchResult
 from shardraft.requests import (
     ChangeMembersReply,
+    ChangesReply,
     ChildStatus,
     ClientReply,
     ErrorReply,
@@ -29,6 +30,7 @@ from shardraft.requests import (
     WriteReply,
 )
 from shardraft.types import INTEGER_MAX
+from shardraft.wire.changes import decode_changes_reply, encode_changes_reply
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
 from shardraft.wire.reads import decode_read_reply, encode_read_reply
 from shardraft.wire.refusals import read_error, write_error
@@ -103,7 +105,7 @@ def _decode_read(request_id: int, read: Any) -> ClientReply:
 
 def _encode_scan(reply: ScanReply) -> bytes:
     size = items_bytes(reply.keys) + items_bytes(reply.values)
-    message = _begin(reply.request_id, size // 8 + len(reply.keys))
+    message = _begin(reply.request_id, size // 8 + len(reply.keys) + len(reply.ttls_ms))
     scan = message.init("scan")
     scan.appliedIndex = reply.applied_index
     if reply.age_us is not None:
@@ -115,6 +117,10 @@ def _encode_scan(reply: ScanReply) -> bytes:
     scan.more = reply.more
     if reply.next_start:
         scan.next = reply.next_start
+    if reply.revision is not None:
+        scan.revision = reply.revision
+    if reply.ttls_ms:
+        scan.ttlsMs = pack_numbers(reply.ttls_ms)
     return _framed(message)
 
 
@@ -122,10 +128,15 @@ def _decode_scan(request_id: int, scan: Any) -> ClientReply:
     keys = data_list(scan.keys)
     values = data_list(scan.values)
     revisions = unpack_numbers(scan.revisions)
-    if not len(keys) == len(values) == len(revisions):
+    ttls_ms = unpack_numbers(scan.ttlsMs)
+    if not len(keys) == len(values) == len(revisions) or len(ttls_ms) not in (0, len(keys)):
         raise ValueError("columns of different lengths")
     age_us = _age(scan.ageUs)
-    return ScanReply(request_id, scan.appliedIndex, age_us, scan.tier, keys, values, revisions, scan.more, scan.next)
+    reached = None if scan.revision == _NOT_KNOWN else scan.revision
+    return ScanReply(
+        request_id, scan.appliedIndex, age_us, scan.tier, keys, values, revisions, scan.more, scan.next, reached,
+        ttls_ms,
+    )  # fmt: skip
 
 
 def _age(age_us: int) -> int | None:
@@ -333,6 +344,7 @@ _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     WriteReply: encode_write_reply,
     ReadReply: encode_read_reply,
     ScanReply: _encode_scan,
+    ChangesReply: encode_changes_reply,
     MapReply: _encode_map,
     StatusReply: _encode_status,
     TransferReply: _encode_transfer,
@@ -346,6 +358,7 @@ _DECODERS: Final[dict[str, Callable[[int, Any], ClientReply]]] = {
     "write": _decode_write,
     "read": _decode_read,
     "scan": _decode_scan,
+    "changes": decode_changes_reply,
     "map": _decode_map,
     "status": _decode_status,
     "transfer": _decode_transfer,

@@ -8,6 +8,7 @@ from typing import Any, Final
 from shardraft.errors import ErrorCode, ProtocolError, UnknownRequest
 from shardraft.requests import (
     ChangeMembersRequest,
+    ChangesRequest,
     ClientRequest,
     Consistency,
     HoldLevelRequest,
@@ -20,6 +21,8 @@ from shardraft.requests import (
     TransferRequest,
     WriteRequest,
 )
+from shardraft.shards.keyspace import KeyRange
+from shardraft.wire.changes import decode_changes_request, encode_changes_request
 from shardraft.wire.reads import decode_read_request, encode_read_request
 from shardraft.wire.schema import MALFORMED, data_list, load, open_message
 from shardraft.wire.writes import decode_write_request, pieces_of_write_request
@@ -44,6 +47,8 @@ def encode_request(request: ClientRequest) -> bytes:
         return encode_read_request(request)
     if isinstance(request, ScanRequest):
         return _encode_scan(request)
+    if isinstance(request, ChangesRequest):
+        return encode_changes_request(request)
     if isinstance(request, TransferRequest | SnapshotRequest | ChangeMembersRequest):
         return _encode_administration(request)
     message = load("client").Request.new_message(_FIXED_WORDS)
@@ -95,7 +100,9 @@ def _framed(message: Any) -> bytes:
 
 
 def _encode_scan(request: ScanRequest) -> bytes:
-    message = load("client").Request.new_message(_FIXED_WORDS + (len(request.start) + len(request.end)) // 8)
+    within = request.within or KeyRange()
+    size = len(request.start) + len(request.end) + len(within.start) + len(within.end)
+    message = load("client").Request.new_message(_FIXED_WORDS + size // 8)
     message.requestId = request.request_id
     message.shard = request.shard
     message.epoch = request.epoch
@@ -107,6 +114,8 @@ def _encode_scan(request: ScanRequest) -> bytes:
     scan.limit = request.limit
     scan.keysOnly = request.keys_only
     scan.goesOn = request.goes_on
+    if request.within is not None:
+        scan.withinStart, scan.withinEnd = within.start, within.end
     scan.ageUsMax = request.age_us_max
     scan.indexMin = request.index_min
     return _framed(message)
@@ -150,6 +159,7 @@ def _decode_read(request_id: int, message: Any) -> ClientRequest:
 
 def _decode_scan(request_id: int, message: Any) -> ClientRequest:
     scan = message.scan
+    within = KeyRange(scan.withinStart, scan.withinEnd)
     return ScanRequest(
         request_id,
         message.shard,
@@ -163,6 +173,7 @@ def _decode_scan(request_id: int, message: Any) -> ClientRequest:
         scan.goesOn,
         scan.ageUsMax,
         scan.indexMin,
+        within if within.start or within.end else None,
     )
 
 
@@ -199,6 +210,7 @@ _DECODERS: Final[dict[str, Callable[[int, Any], ClientRequest]]] = {
     "write": _decode_write,
     "read": _decode_read,
     "scan": _decode_scan,
+    "changes": decode_changes_request,
     "map": _decode_map,
     "status": _decode_status,
     "transfer": _decode_transfer,

@@ -75,6 +75,9 @@ from shardraft.raft.ready import HardState
 from shardraft.requests import (
     ChangeMembersReply,
     ChangeMembersRequest,
+    ChangesReply,
+    ChangesRequest,
+    ChangesStatus,
     ChildStatus,
     ClientReply,
     ClientRequest,
@@ -95,6 +98,8 @@ from shardraft.requests import (
     RoomStatus,
     ScanReply,
     ScanRequest,
+    ShardChanges,
+    ShardCursor,
     ShardStatus,
     SnapshotReply,
     SnapshotRequest,
@@ -227,6 +232,8 @@ LINK_MESSAGES: Final[tuple[LinkMessage, ...]] = (
 REQUESTS: Final[dict[str, ClientRequest]] = {
     "write": WriteRequest(1, 7, 5, 9_000, CODEC.encode_batch(BATCH)),
     "read": ReadRequest(2, 7, 5, 9_000, Consistency.STALE, [b"\x00\x01a", b""]),
+    "changes": ChangesRequest(4, 2, [b"a", b"b", b"x"], 2, (ShardCursor(7, b"\1\0", 40),), 100, 1000, 3000, (1,)),
+    "scan_within": ScanRequest(3, 7, 1, 50, Consistency.STALE, b"", b"", 9, within=KeyRange(b"a", b"b")),
     "scan": ScanRequest(
         3, 7, 5, 9_000, Consistency.LINEARIZABLE, b"\x00\x01", b"\x00\x02", 100, keys_only=True, goes_on=True
     ),
@@ -241,6 +248,14 @@ REQUESTS: Final[dict[str, ClientRequest]] = {
 REPLIES: Final[dict[str, ClientReply]] = {
     "write": WriteReply(1, BatchResult(40, b"\x01\x04\x06", (39,), (40, 0, 42))),
     "read": ReadReply(2, 13, 250, 2, [b"one", None, b""], (40, 0, 41)),
+    "changes": ChangesReply(
+        4,
+        (
+            ShardChanges(ChangesStatus.TOO_OLD, False, 5, 9, [], [], ()),
+            ShardChanges(ChangesStatus.BEHIND, True, 13, 44, [b"a", b"b", b"a"], [b"1", b"", None], (41, 42, 44)),
+        ),
+    ),
+    "scan_expiring": ScanReply(3, 13, None, 0, [b"a"], [b"1"], (40,), more=False, revision=44, ttls_ms=(900,)),
     "scan": ScanReply(3, 13, None, 0, [b"a", b"b"], [b"1", b""], (40, 41), more=True, next_start=b"bc"),
     "map": MapReply(4, SHARD_MAP, (LearnerPlace(9, "127.0.0.1:5009", 1, 2),)),
     "status": StatusReply(
@@ -373,9 +388,7 @@ FORMATS: Final[dict[str, Format]] = {
     "hello_reply_refused": Format(
         encode_hello_reply,
         decode_hello_reply,
-        HelloReply(
-            version=1, feature_level=1, error=HelloRefused(ErrorCode.PERMISSION_DENIED, "of another cluster")
-        ),
+        HelloReply(version=1, feature_level=1, error=HelloRefused(ErrorCode.PERMISSION_DENIED, "of another cluster")),
     ),
     "hard_state": Format(encode_hard_state, decode_hard_state, HardState(4, 2, 13)),
     "machine_state": Format(encode_machine_state, decode_machine_state, MACHINE_STATE),

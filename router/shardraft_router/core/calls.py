@@ -15,6 +15,7 @@ from typing import Literal, TypeAlias
 from shardraft.errors import ShardraftError
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import ClientReply, ClientRequest
+from shardraft.shards.keyspace import KeyRange
 from shardraft_router.core.freshness import Freshness
 
 Certainty: TypeAlias = Literal["no", "unknown"]
@@ -166,8 +167,8 @@ class PageCall(Call):
     """
 
     __slots__ = (
-        "age_us",
-        "consistency", "end", "found_keys", "found_values", "keys_only", "limit", "next_start", "shard_end", "start",
+        "age_us", "consistency", "end", "found_keys", "found_revisions", "found_ttls_ms", "found_values", "keys_only",
+        "limit", "next_start", "revision", "shard_end", "start", "within",
     )  # fmt: skip
 
     def __init__(
@@ -181,6 +182,11 @@ class PageCall(Call):
         self.consistency = consistency
         self.found_keys: Sequence[bytes] = ()
         self.found_values: Sequence[bytes] = ()
+        self.found_revisions: Sequence[int] = ()
+        self.found_ttls_ms: Sequence[int] = ()
+        self.within: KeyRange | None = None
+        self.revision: int | None = None
+        """These two as in ``ScanRequest`` and ``ScanReply``."""
         self.next_start: bytes | None = None
         self.age_us: int | None = None
         self.shard_end = b""
@@ -306,13 +312,22 @@ def _own(error: ShardraftError) -> ShardraftError:
 class ReadGroup(Group):
     """Reads of many user ``keys``, in parts of one shard each; the first part that fails fails the group."""
 
-    __slots__ = ("_values", "consistency", "keys")
+    __slots__ = ("_revisions", "_values", "consistency", "keys")
 
     def __init__(self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int) -> None:
         super().__init__(deadline_us)
         self.keys = keys
         self.consistency = consistency
         self._values: list[bytes | None] = [None] * len(keys)
+        self._revisions: list[tuple[Sequence[int], Sequence[int]]] = []
+
+    def revisions(self) -> list[int]:
+        """The revision of each of ``keys``, 0 for an absent one; once done without error."""
+        revisions = [0] * len(self.keys)
+        for places, found in self._revisions:
+            for place, revision in zip(places, found, strict=True):
+                revisions[place] = revision
+        return revisions
 
     def found(self) -> dict[bytes, bytes]:
         """Those of ``keys`` that exist, in their order, with their values; once done without error."""
@@ -336,6 +351,7 @@ class ReadGroup(Group):
             values = self._values
             for place, value in zip(part.places, part.values, strict=True):
                 values[place] = value
+            self._revisions.append((part.places, part.revisions))
             return super().part_done(part)
         self.error = part.error
         self.give_up()

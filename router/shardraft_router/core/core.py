@@ -33,9 +33,13 @@ from shardraft_router.core.limits import Given, RouterLimits, check_key, check_k
 from shardraft_router.core.links import Link, Links, LinkState
 from shardraft_router.core.outcomes import expire_batch, expire_calls
 from shardraft_router.core.pacing import Pacing
+from shardraft_router.core.polling import PollAttempt
 from shardraft_router.core.replicas import Replicas
 from shardraft_router.core.scans import Scan, plan_scan, wanted_range
 from shardraft_router.core.sessions import SessionSource
+from shardraft_router.core.tasks import CoreTasks
+from shardraft_router.core.transactions import Additions
+from shardraft_router.core.watches import Watches
 
 _DOUBT_US: Final = 50_000
 """How often one looks whether a request that is long unanswered was passed over."""
@@ -61,6 +65,9 @@ class RouterCore:
         self._sessions = SessionSource(session)
         self._maps = MapSource(self._links, self._exchange, self._heard_map)
         self._host_calls = HostCalls(self._links, self._exchange)
+        self.tasks = CoreTasks(self._exchange)
+        self.watches = Watches(self, self.tasks, self._replicas, self._exchange)
+        self.additions = Additions(self, self.tasks, self._exchange)
         self._lanes: Lanes | None = None
         self._unmapped: list[Call] = []
         """Calls with user keys, made before the map was known."""
@@ -201,7 +208,7 @@ class RouterCore:
         """A scan over the user's keys; the map must be known."""
         assert self._lanes is not None, "a scan is planned on a shard map"
         wanted = wanted_range(prefix, start, end)
-        return plan_scan(self, self._lanes.shard_map, wanted, prefix, ordered, limit, consistency)
+        return plan_scan(self, self._lanes.shard_map, wanted, ordered, limit, consistency)
 
     def submit_page(self, call: PageCall) -> None:
         """Read one page of a scan."""
@@ -291,7 +298,7 @@ class RouterCore:
         attempt = link.pending.pop(reply.request_id, None)
         if attempt is None:
             return
-        if attempt.left_us > link.answered_us:
+        if attempt.left_us > link.answered_us and not isinstance(attempt, PollAttempt):
             link.answered_us = min(attempt.left_us, now_us)
         strays = len(self._exchange.strays)
         try:
@@ -328,7 +335,13 @@ class RouterCore:
 
     def flush(self, now_us: int) -> None:
         """Send everything that may be sent. Call it after any other input, before ``take``."""
+        if self.tasks.count:
+            self.tasks.run(now_us)
+        if self.watches.watchers and self._lanes is not None:
+            self.watches.poller.flush(self._lanes.shard_map, now_us)
         self._exchange.flush_lanes(now_us)
+        if self.tasks.ready:
+            self._exchange.wake_at(now_us)
         if self._unmapped or self._maps.is_wanted(now_us):
             self._maps.refresh(now_us)
         if self._host_calls.waiting:
@@ -341,6 +354,8 @@ class RouterCore:
     @property
     def wants_flush(self) -> bool:
         """Whether something waits that the next flush may send."""
+        if self.tasks.ready or self.watches.poller.has_unsent:
+            return True
         return bool(self._unmapped or self._host_calls.waiting or self._exchange.has_unsent)
 
     def take(self) -> Output:
@@ -358,6 +373,7 @@ class RouterCore:
     def close(self) -> None:
         """Nothing will be sent any more: fail every call as if its deadline had come."""
         self._expire(NEVER_US - 1)
+        self.watches.close()
 
     # --- inside
 
@@ -404,6 +420,10 @@ class RouterCore:
                 self._drop(link, now_us, f"it said nothing for {self.limits.silence_ms_max} ms")
                 return
             lost_us = attempt.left_us + unanswered_us
+            if now_us < lost_us and isinstance(attempt, PollAttempt):
+                # Its time counts from the end of its hold, so what is sent after it may be due before it.
+                self._exchange.wake_at(min(silent_us, lost_us, now_us + silence_us))
+                continue
             if now_us < lost_us:
                 self._exchange.wake_at(min(silent_us, lost_us))
                 return
@@ -428,6 +448,7 @@ class RouterCore:
         for lane in self._lanes.all() if self._lanes is not None else ():
             earliest = min(earliest, lane.expire(now_us, why))
         earliest = min(earliest, self._host_calls.expire(now_us))
+        earliest = min(earliest, self.additions.expire(now_us, why))
         self._sweep()
         exchange.expiry_us = earliest
 

@@ -81,6 +81,10 @@ class RouterLimits:
     """Each shard has a queue for each bound and token in use; after so many new ones the empty ones are let go."""
     rho_ppm: int = 1_000
     """How much too slow this machine's clock may run, in parts per million; ages are stretched by it."""
+    watch_hold_ms: int = 1_000
+    """A host holds a watch's poll this long. A replica without a proof from the last three holds is left."""
+    watch_backlog_bytes_max: int = 8 << 20
+    """Changes that wait for one watch's consumer; above it nothing is asked for until they are taken."""
     cancelled_calls_max: int = 256
     """Cancelled calls that still hold memory in queues; at it all queues are swept."""
 

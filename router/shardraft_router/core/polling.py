@@ -238,7 +238,9 @@ class Poller:
     def _choose(self, tried: set[str]) -> Link | None:
         """A replica to try; the same for all shards if it is as good as any, so that one request carries them."""
         link, last = self._replicas.next_link(tried), self._favourite
-        if link is not None and last is not None and last.up and last.tier == link.tier and last.endpoint not in tried:
+        if link is None or link in self._replicas.preferred:
+            return link
+        if last is not None and last.up and last.tier == link.tier and last.endpoint not in tried:
             return last
         self._favourite = link
         return link
@@ -308,6 +310,8 @@ class Poller:
             source.tried.add(link.endpoint)
 
     def _deliver(self, cohort: Cohort, cursor: CohortCursor, page: ShardChanges) -> None:
+        if page.keys:
+            self._exchange.frontier.saw(cursor.shard, page.applied_index)
         for watcher in cohort.deliver(cursor, page):
             if watcher.backlog_bytes > self._exchange.limits.watch_backlog_bytes_max:
                 self.leave(watcher)
@@ -334,13 +338,16 @@ class Poller:
         best = None if self._holds % _RETURN_HOLDS else self._replicas.next_link(set())
         for source in self._sources.values():
             source.silent_holds += 1
-            if best is not None and source.link is not None and source.link.tier < best.tier:
+            if best is not None and source.link is not None and self._is_better(best, source.link):
                 source.link = None
         if not self._holds % _MERGE_HOLDS:
             self._merge(COHORT_WATCHERS_MAX)
             # Hosts would go on sending what only former members watched.
             for cohort in [each for each in self._cohorts if each.size < each.first_size and each.is_current]:
                 self._form(self._dissolve(cohort))
+
+    def _is_better(self, link: Link, than: Link) -> bool:
+        return link is not than and (link.tier > than.tier or link in self._replicas.preferred)
 
     def _check_outage(self, cohort: Cohort, cursor: CohortCursor, now_us: int) -> None:
         source = self._sources[cursor.shard]

@@ -273,6 +273,7 @@ class ReadLane:
             True,
             age_us_max=age_us_max,
             index_min=index_min,
+            within=call.within,
         )
         exchange.send(link, attempt, request, now_us)
 
@@ -320,6 +321,7 @@ class ReadLane:
             return
         call.found_keys, call.found_values = reply.keys, reply.values
         call.age_us = self._age_us(reply.age_us, attempt.sent_us, now_us)
+        call.found_revisions, call.found_ttls_ms, call.revision = reply.revisions, reply.ttls_ms, reply.revision
         if reply.more:
             call.next_start = reply.next_start or reply.keys[-1] + b"\0"
         elif call.shard_end and (not call.end or call.shard_end < call.end):

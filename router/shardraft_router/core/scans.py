@@ -14,11 +14,11 @@ from typing import Final, Protocol, TypeAlias
 import attrs
 
 from shardraft.errors import InvalidArgument, ShardraftError
-from shardraft.requests import Consistency
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, Partitioning, prefix_range, slot_of
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import Revision
 from shardraft_router.core.calls import Call, PageCall, ReadGroup
+from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import Given, RouterLimits
 from shardraft_router.core.positions import seal, unseal
 
@@ -100,7 +100,7 @@ class PageReader(Protocol):
 
     def submit_page(self, call: PageCall) -> None: ...
 
-    def read_many(self, keys: Sequence[bytes], consistency: Consistency, deadline_us: int) -> ReadGroup: ...
+    def read_many(self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int) -> ReadGroup: ...
 
     def cancel(self, call: Call) -> object: ...
 
@@ -108,7 +108,7 @@ class PageReader(Protocol):
 class Scan:
     """One scan under way."""
 
-    def __init__(self, core: PageReader, consistency: Consistency, limit: int | None) -> None:
+    def __init__(self, core: PageReader, consistency: Freshness, limit: int | None) -> None:
         self.finished = False
         self._core = core
         self._consistency = consistency
@@ -151,7 +151,7 @@ class PagedScan(Scan):
         core: PageReader,
         shard_map: ShardMap,
         wanted: KeyRange,
-        consistency: Consistency,
+        consistency: Freshness,
         limit: int | None,
         keys_only: bool = False,
     ) -> None:
@@ -220,7 +220,7 @@ class SortedScan(Scan):
     """Keys of many slots in order. Most prefixes are small: read all and sort. Else begin again, and merge slots."""
 
     def __init__(
-        self, core: PageReader, shard_map: ShardMap, wanted: KeyRange, consistency: Consistency, limit: int | None
+        self, core: PageReader, shard_map: ShardMap, wanted: KeyRange, consistency: Freshness, limit: int | None
     ) -> None:
         super().__init__(core, consistency, limit)
         self._slots = shard_map.slots
@@ -280,9 +280,7 @@ class MergedScan(Scan):
     slot, and the values of a few chunks. A key that is gone by the time its value is read is left out.
     """
 
-    def __init__(
-        self, core: PageReader, ranges: Iterable[KeyRange], consistency: Consistency, limit: int | None
-    ) -> None:
+    def __init__(self, core: PageReader, ranges: Iterable[KeyRange], consistency: Freshness, limit: int | None) -> None:
         super().__init__(core, consistency, limit)
         self._streams = [SlotStream(key_range) for key_range in ranges]
         self._first_keys = core.limits.page_keys_max if limit is None else 4 + 2 * limit // len(self._streams)
@@ -409,7 +407,7 @@ def plan_scan(
     wanted: KeyRange,
     ordered: bool,
     limit: int | None,
-    consistency: Consistency,
+    consistency: Freshness,
 ) -> Scan:
     """The scan of the user keys in ``wanted``."""
     paged = PagedScan(core, shard_map, wanted, consistency, limit)

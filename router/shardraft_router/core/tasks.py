@@ -50,6 +50,10 @@ class CoreTasks:
         heappush(self._sleeping, (call.deadline_us, self._serial, call))
         return call
 
+    def conflict_wait_us(self, conflicts: int) -> int:
+        """How long to wait after that many conflicts in a row. All of it is jitter: rivals must come apart."""
+        return self._exchange.random.randint(0, self._exchange.back_off_us(conflicts)) + 1
+
     def run(self, now_us: int) -> None:
         self.now_us = now_us
         sleeping = self._sleeping

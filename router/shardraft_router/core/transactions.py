@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from random import Random
 from typing import Final, Protocol, TypeAlias
 
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError
@@ -23,7 +22,7 @@ from shardraft.requests import Consistency
 from shardraft.types import NEVER_US, Revision
 from shardraft_router.core.calls import Call, ReadCall, WriteCall
 from shardraft_router.core.exchange import Exchange, deadline_exceeded
-from shardraft_router.core.limits import Given, RouterLimits, check_key
+from shardraft_router.core.limits import Given, check_key
 from shardraft_router.core.outcomes import refusal
 from shardraft_router.core.tasks import CoreTasks, Steps
 
@@ -154,7 +153,7 @@ class Additions:
                 conflicts = conflicts + 1 if isinstance(write.error, Conflict) else 0
                 self._settle(calls, write.error)
                 if conflicts:
-                    yield self._tasks.sleep(conflict_wait_us(conflicts, self._exchange.random, self._exchange.limits))
+                    yield self._tasks.sleep(self._tasks.conflict_wait_us(conflicts))
         del self._waiting[key]
 
     def _write(self, key: bytes, calls: Sequence[AddCall], total: int, revision: Revision) -> WriteCall:
@@ -177,11 +176,6 @@ class Additions:
     def _fail(self, calls: Sequence[AddCall], error: ShardraftError) -> None:
         for call in calls:
             self._exchange.fail(call, refusal(error, maybe_applied=False))
-
-
-def conflict_wait_us(conflicts: int, random: Random, limits: RouterLimits) -> int:
-    """How long to wait after that many conflicts in a row. All of it is jitter: rivals must come apart."""
-    return 1 + random.randrange(min(limits.back_off_ms_min << min(conflicts - 1, 16), limits.back_off_ms_max) * 1000)
 
 
 def _latest_deadline(calls: Sequence[AddCall]) -> int:

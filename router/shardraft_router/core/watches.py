@@ -8,20 +8,21 @@ from copy import copy
 from typing import Final
 
 from shardraft.errors import Compacted, InvalidArgument, ShardraftError, Unavailable, Unimplemented
-from shardraft.requests import NO_KEYS, Consistency
+from shardraft.requests import NO_KEYS
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, Revision
 from shardraft_router.core.calls import PageCall
 from shardraft_router.core.cohorts import Change, ChangeOrigin, Watcher
 from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.freshness import Demand
 from shardraft_router.core.polling import Poller
 from shardraft_router.core.positions import UNWATCHED, WatchPosition, decode_token, position_of
 from shardraft_router.core.replicas import Replicas
 from shardraft_router.core.scans import PageReader, span_of
 from shardraft_router.core.tasks import CoreTasks, Steps
 
-_PRESENT: Final = Consistency.LINEARIZABLE
+_PRESENT: Final = Demand(age_us_max=0)
 """Linearizable at any replica: never behind what a watcher has seen, and no work for leaders."""
 _TIMEOUT_US: Final = 10_000_000
 _RELIST_HOLDS: Final = 2
