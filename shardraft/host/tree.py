@@ -1,11 +1,13 @@
-"""This host's place in the read tree: a feed for its children, and on a learner the link to its parent."""
+"""This host's place in the read tree: a feed for its children, and on a learner the links to its parents."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from shardraft.config import HostConfig
 from shardraft.errors import ProtocolError
+from shardraft.host.events import ParentConnected, ParentUnreachable
 from shardraft.host.flushing import Flushing
 from shardraft.host.learning import LearnerReplica
 from shardraft.host.messages import LinkMessage
@@ -14,18 +16,21 @@ from shardraft.host.replica import Replica
 from shardraft.host.voter import Voter
 from shardraft.learner.feed import Feed
 from shardraft.learner.learner import Learner
-from shardraft.learner.messages import Attach, ChildHello, FeedAck, LearnerMessage, ParentHello
+from shardraft.learner.messages import Attach, ChildHello, Detach, FeedAck, LearnerMessage, ParentHello
 from shardraft.learner.ready import NOTHING_TO_FEED, NOTHING_TO_SAY, FeedReady, LearnerReady
 from shardraft.raft.ready import LogWrite, Refused
 from shardraft.requests import ChildStatus, LearnerPlace
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, NO_SHARD, HostId, Index, ShardId, is_endpoint
 
+_LEADS_US: Final = 5_000_000
+"""A host that is found to lead twice, this far apart, hands children over: a short term of office moves nobody."""
+
 
 class Tree:
     """Every replica here is fed to whoever attaches; a learner's replicas are fed by its parent.
 
-    ``write`` adds a log write to the forming batch.
+    ``write`` adds a log write to the forming batch, and ``level`` is the feature level that this program knows.
     """
 
     def __init__(
@@ -37,7 +42,15 @@ class Tree:
         write: Callable[[LogWrite], None],
         shard_map: ShardMap | None,
         learner: Learner | None,
+        voters: dict[ShardId, Voter],
+        level: int,
     ) -> None:
+        self._voters = voters
+        self._level = level
+        self._led = False
+        self._look_us = 0
+        self._asks: dict[ShardId, LinkMessage] = {}
+        self._dials: tuple[str, ...] = ()
         self._host = host
         self.learner = learner
         self.feed = Feed(host, config.limits, config.raft.heartbeat_ms)
@@ -49,12 +62,12 @@ class Tree:
         self._write = write
         self._behind: dict[ShardId, LearnerReplica] = {}
         if self.learner is None:
-            self.feed.set_hello(ParentHello(host, 0, (host,), shard_map))
+            self.feed.set_hello(ParentHello(host, 0, (host,), shard_map, level))
 
     def tell_map(self, shard_map: ShardMap) -> None:
         """Clients are told another map from now on: so are children."""
         assert self.learner is None, "a learner is told its map by its parent"
-        self.feed.set_hello(ParentHello(self._host, 0, (self._host,), shard_map))
+        self.feed.set_hello(ParentHello(self._host, 0, (self._host,), shard_map, self._level))
 
     def add_fed(self, replica: Replica) -> None:
         """Offer a replica of this host to children."""
@@ -84,13 +97,17 @@ class Tree:
 
     # Events.
 
-    def parent_connected(self, connection: int, now_us: int) -> None:
+    def parent_connected(self, event: ParentConnected) -> None:
         assert self.learner is not None, "only a learner has a parent"
-        self.learner.connected(connection, now_us)
+        self.learner.connected(event.connection, event.now_us, event.endpoint, event.host)
 
-    def connection_closed(self, connection: int) -> None:
+    def parent_unreachable(self, event: ParentUnreachable) -> None:
+        assert self.learner is not None, "only a learner has a parent"
+        self.learner.unreachable(event.endpoint, event.now_us)
+
+    def connection_closed(self, connection: int, now_us: int) -> None:
         if self.learner is not None:
-            self.learner.disconnected(connection)
+            self.learner.disconnected(connection, now_us)
         self.feed.detach(connection)
 
     def received(self, connection: int, message: LearnerMessage, now_us: int) -> None:
@@ -102,6 +119,8 @@ class Tree:
                 self.feed.attach(connection, message)
             elif isinstance(message, ChildHello):
                 self.feed.greet(connection, message)
+            elif isinstance(message, Detach):
+                self.feed.detach_shard(connection, message.shard)
             elif self.learner is not None:
                 self.learner.received(connection, message, now_us)
             else:
@@ -145,12 +164,12 @@ class Tree:
     def ask(self, shard: ShardId, number: int, ask: LinkMessage, now_us: int) -> None:
         """Send a learner's newest ask for a proof upward, for the first time or again."""
         assert self.learner is not None, "a voter asks its leader"
-        if self.learner.is_attached:
-            self._outbox.to_link(self.learner.connection, ask)
+        self._asks[shard] = ask
+        self.learner.asked(shard, number, now_us)
 
     def proved(self, connection: int, shard: ShardId, number: int, index: Index, now_us: int) -> bool:
         """A proof arrived, perhaps for an ask that was answered before; whether it is of a parent, and so counts."""
-        return self.learner is not None and self.learner.is_linked_by(connection)
+        return self.learner is not None and self.learner.proved(connection, shard, number, index, now_us)
 
     # Turns.
 
@@ -171,10 +190,20 @@ class Tree:
         """Forward first, then write, then apply (cut-through: a relay's children do not wait for it)."""
         if self.learner is not None:
             self._turn_of_learner(self.learner, now_us)
+        elif now_us >= self._look_us:
+            self._spare_leader(now_us)
         self.feed.tick(now_us)
         ready = self.feed.take_ready()
         if ready is not NOTHING_TO_FEED:
             self._send_feed(ready)
+
+    def _spare_leader(self, now_us: int) -> None:
+        """Where leaders are spread evenly, no host is better off than another, and none hands children over."""
+        self._look_us = now_us + _LEADS_US
+        leads = 2 * sum([voter.raft.leading is not None for voter in self._voters.values()]) > len(self._voters)
+        if leads and self._led:
+            self.feed.hand_over()
+        self._led = leads
 
     def _turn_of_learner(self, learner: Learner, now_us: int) -> None:
         for replica in self.replicas.values():
@@ -202,8 +231,11 @@ class Tree:
                     self._behind[replica.shard] = replica
 
     def _send_learner(self, learner: Learner, ready: LearnerReady) -> None:
-        for message in ready.messages:
-            self._outbox.to_link(ready.connection, message)
+        for connection, messages in ready.messages:
+            self._outbox.link_messages.setdefault(connection, []).extend(messages)
+        for connection, shard in ready.asks:
+            self._outbox.to_link(connection, self._asks[shard])
+        self._dials += ready.dials
         self._outbox.closes.extend(ready.closes)
         self._outbox.notes.extend(ready.notes)
         if ready.shard_map is not None:
@@ -241,6 +273,11 @@ class Tree:
         if not self._copies_wanted:
             return ()
         taken, self._copies_wanted = self._copies_wanted, []
+        return taken
+
+    def take_dials(self) -> tuple[str, ...]:
+        """Where the driver is to look for a parent."""
+        taken, self._dials = self._dials, ()
         return taken
 
     def take_map_heard(self) -> ShardMap | None:

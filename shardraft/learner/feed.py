@@ -9,7 +9,7 @@ The caller's contract::
     feed.acknowledged(connection, ack)
     feed.detach(connection)                               # the connection is gone
     feed.committed(shard, commit_index)                   # O(1); also as soon as a relay received entries
-    feed.tick(now_us)                                     # heartbeats; when next_deadline_us has passed
+    feed.tick(now_us)                                     # every turn, and at next_deadline_us
     ready = feed.take_ready()                             # once per turn
 
 Entries are sent up to the commit index only, and before this host applied or even persisted them:
@@ -23,7 +23,9 @@ from typing import Final
 
 from shardraft.config import Limits
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.learner.lending import Lending
 from shardraft.learner.messages import (
+    HEALING_LEVEL,
     Attach,
     AttachOutcome,
     AttachReply,
@@ -33,6 +35,8 @@ from shardraft.learner.messages import (
     FeedHeartbeat,
     LearnerMessage,
     ParentHello,
+    Referral,
+    ReferralReason,
 )
 from shardraft.learner.ports import CommittedLog
 from shardraft.learner.ready import NOTHING_TO_FEED, WHOLE_LINK, ChildShardStatus, ChildStatus, FeedReady, LearnerNote
@@ -40,10 +44,16 @@ from shardraft.learner.shard_feed import Cursor, CursorState, HashAt, Link, Shar
 from shardraft.types import HostId, Index, ShardId
 
 _IDLE_HEARTBEAT: Final = FeedHeartbeat(())
+_HEARTBEATS_PER_SILENCE: Final = 3
+_REFERRED_MAX: Final = 4
+"""So many children are named to a learner for which there is no room."""
 
 
 class Feed:
-    """All children of one host. ``hello`` is None until the host knows its own place in the tree."""
+    """All children of one host. ``hello`` is None until the host knows its own place in the tree.
+
+    ``heartbeat_ms`` is for children that do not say how much silence they bear; no others get heartbeats more often.
+    """
 
     def __init__(self, host: HostId, limits: Limits, heartbeat_ms: int) -> None:
         self.host = host
@@ -59,6 +69,9 @@ class Feed:
         self._pending: dict[ShardId, ShardFeed] = {}
         self._closes: list[int] = []
         self._notes: list[LearnerNote] = []
+        self._lending = Lending(limits, self._shards, self._links)
+        self._lending_is_due = False
+        self._now_us = 0
 
     # What this host holds.
 
@@ -107,26 +120,53 @@ class Feed:
     def greet(self, connection: int, hello: ChildHello) -> None:
         """A child introduced itself, or its descendants changed.
 
-        Raises ``ProtocolError`` when the child is above this host (a loop) or ``children_max`` is
-        reached; the caller closes the connection. A child's former connection is forgotten and closed.
+        Raises ``ProtocolError`` when the child is above this host (a loop) or ``check_room`` does; the caller closes
+        the connection. A child's former connection is forgotten and closed.
         """
         if hello.child == self.host or any(place.host == self.host for place in hello.descendants):
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"host {hello.child} is above host {self.host}: a loop")
-        link = self._links.get(connection)
-        if link is None:
-            link = self._new_link(connection, hello)
-        elif link.child != hello.child:
+        known = self._links.get(connection)
+        link = known or self._new_link(connection, hello)
+        if link.child != hello.child:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a connection belongs to one child")
         link.endpoint = hello.endpoint
         link.descendants = hello.descendants
-        self._list_descendants()
+        if link.is_guest and not hello.is_guest:
+            self._take_as_child(link)
+        if known is None and self.hello is not None:
+            link.post(self.hello)
+        if not link.is_guest:
+            self._list_descendants()
 
-    def check_room(self, child: HostId) -> None:
-        """Raise ``ProtocolError`` when ``child`` would be one more than ``children_max``."""
-        others = sum([link.child != child for link in self._links.values()])
-        if others >= self._limits.children_max:
-            text = f"host {self.host} has no room for learner {child}: it already feeds {others}"
+    def _take_as_child(self, link: Link) -> None:
+        children = self._children()
+        link.is_guest = link.is_turned_away = len(children) >= self._limits.children_max
+        if not link.is_turned_away:
+            self._note(WHOLE_LINK, link, f"a child joined from {link.endpoint}")
+            return
+        endpoints = [child.endpoint for child in children if child.endpoint]
+        first = link.child % max(len(endpoints), 1)
+        named = (endpoints[first:] + endpoints[:first])[:_REFERRED_MAX]
+        link.post(Referral(ReferralReason.FULL, WHOLE_LINK, tuple(named)))
+
+    def _children(self) -> list[Link]:
+        return [link for link in self._links.values() if not link.is_guest]
+
+    def check_room(self, child: HostId, level: int = 0) -> None:
+        """Raise ``ProtocolError`` when there is no room for ``child``, not even to tell it where else to go."""
+        limits = self._limits
+        others = [link for link in self._links.values() if link.child != child]
+        fed = sum([not link.is_guest for link in others])
+        is_crowded = len(others) >= limits.children_max + limits.guests_max
+        if is_crowded or (fed >= limits.children_max and level < HEALING_LEVEL):
+            text = f"host {self.host} has no room for learner {child}: it already feeds {fed}"
             raise ProtocolError(ErrorCode.OVERLOADED, text)
+
+    def hand_over(self) -> None:
+        """This host leads: ask the children beyond ``leader_children_max`` to move to another of their parents."""
+        for link in self._children()[self._limits.leader_children_max :]:
+            if link.level >= HEALING_LEVEL:
+                link.post(Referral(ReferralReason.LEADS, WHOLE_LINK, ()))
 
     def attach(self, connection: int, attach: Attach) -> AttachOutcome:
         """Begin feeding one shard; the ``AttachReply`` leaves with the next ready. Raises ``ProtocolError``."""
@@ -134,15 +174,23 @@ class Feed:
         if link is None:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a child says hello before it attaches")
         feed = self._shards.get(attach.shard)
-        if feed is None:
+        if feed is None or link.is_turned_away:
             link.post(AttachReply(attach.shard, AttachOutcome.UNKNOWN_SHARD, 0))
             return AttachOutcome.UNKNOWN_SHARD
         outcome = feed.attach(link, attach)
+        self._lending_is_due = True
         if outcome is AttachOutcome.DIVERGED:
             self._note(attach.shard, link, f"the child diverged at index {attach.applied_index}")
         self._pending[attach.shard] = feed
         self._reopen_waiting(link)
         return outcome
+
+    def detach_shard(self, connection: int, shard: ShardId) -> None:
+        """The child has another source for ``shard``."""
+        link = self._links.get(connection)
+        if link is not None and shard in link.cursors:
+            self._shards[shard].detach(link)
+            self._reopen_waiting(link)
 
     def acknowledged(self, connection: int, ack: FeedAck) -> None:
         """The child holds entries durably: its window opens. Late news of a former connection is ignored."""
@@ -164,6 +212,7 @@ class Feed:
             return
         feed = self._shards[shard]
         feed.copy_finished(cursor, index)
+        self._lending_is_due = True
         self._pending[shard] = feed
         self._reopen_waiting(link)
 
@@ -195,8 +244,9 @@ class Feed:
         for shard in tuple(link.cursors):
             self._shards[shard].detach(link)
         self._dirty.pop(connection, None)
-        self._note(WHOLE_LINK, link, "the child left")
-        self._list_descendants()
+        if not link.is_guest:
+            self._note(WHOLE_LINK, link, "the child left")
+            self._list_descendants()
 
     # What leaves.
 
@@ -209,9 +259,11 @@ class Feed:
 
     def tick(self, now_us: int) -> None:
         """Send heartbeats when they are due: one shared message to every child that waits for nothing."""
+        self._now_us = now_us
         if not self._links or now_us < self._heartbeat_due_us:
             return
-        self._heartbeat_due_us = now_us + self._heartbeat_us
+        self._heartbeat_due_us = now_us + min([link.heartbeat_us for link in self._links.values()])
+        self._lending_is_due = True
         for link in self._links.values():
             link.post(self._heartbeat(link) if link.waiting else _IDLE_HEARTBEAT)
 
@@ -222,9 +274,10 @@ class Feed:
         """Everything to send, once. At most ``feed_turn_bytes_max``, to a round; the rest with the next call."""
         if not (self._pending or self._dirty or self._closes or self._notes):
             return NOTHING_TO_FEED  # The case of nearly every turn.
-        wanted: list[tuple[int, ShardId]] = []
         if self._pending:
-            self._give(wanted)
+            self._give()
+        wanted = self._lending.arrange(self._now_us) if self._lending_is_due else []
+        self._lending_is_due = False
         messages: list[tuple[int, tuple[LearnerMessage, ...]]] = []
         for connection, link in self._dirty.items():
             messages.append((connection, tuple(link.outbox)))
@@ -235,7 +288,7 @@ class Feed:
         self._notes.clear()
         return ready
 
-    def _give(self, wanted: list[tuple[int, ShardId]]) -> None:
+    def _give(self) -> None:
         """Round after round, shard after shard, until all were given what fits or the turn's bytes are spent."""
         budget = self._limits.feed_turn_bytes_max
         pending = self._pending
@@ -244,7 +297,9 @@ class Feed:
             feed = pending.pop(shard)
             budget -= feed.give_round()
             if feed.copies_wanted:
-                wanted.extend(feed.copies_wanted.items())
+                for connection in feed.copies_wanted:
+                    self._lending.want(shard, connection, self._now_us)
+                self._lending_is_due = True
                 feed.copies_wanted.clear()
             if feed.behind:
                 pending[shard] = feed
@@ -253,7 +308,7 @@ class Feed:
 
     def children(self) -> tuple[ChildStatus, ...]:
         """Every child, in the order in which they joined."""
-        return tuple(self._status(link) for link in self._links.values())
+        return tuple(self._status(link) for link in self._children())
 
     def _status(self, link: Link) -> ChildStatus:
         shards = tuple(
@@ -267,12 +322,12 @@ class Feed:
         for former in [link for link in self._links.values() if link.child == hello.child]:
             self.detach(former.connection)
             self._closes.append(former.connection)
-        self.check_room(hello.child)
+        self.check_room(hello.child, hello.level)
         link = Link(connection, hello.child, hello.endpoint, hello.descendants, self._dirty)
+        link.level = hello.level
+        link.heartbeat_us = max(self._heartbeat_us, hello.silence_ms * 1000 // _HEARTBEATS_PER_SILENCE)
+        self._heartbeat_due_us = min(self._heartbeat_due_us, self._now_us + link.heartbeat_us)
         self._links[connection] = link
-        if self.hello is not None:
-            link.post(self.hello)
-        self._note(WHOLE_LINK, link, f"a child joined from {hello.endpoint}")
         return link
 
     def _reopen(self, shard: ShardId, cursor: Cursor) -> None:
@@ -294,9 +349,9 @@ class Feed:
         """Children first-hand, then what they told of theirs; nobody twice, ourselves never."""
         tier = self.hello.tier if self.hello is not None else 0
         found: dict[HostId, DescendantPlace] = {}
-        for link in self._links.values():
+        for link in self._children():
             found[link.child] = DescendantPlace(link.child, link.endpoint, tier + 1, self.host)
-        for link in self._links.values():
+        for link in self._children():
             for place in link.descendants:
                 if len(found) < self._limits.descendants_max:
                     found.setdefault(place.host, place)

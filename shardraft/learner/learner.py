@@ -1,36 +1,30 @@
-"""The child's side of the read tree: one link to one parent, for all shards of a learner.
+"""The child's side of the read tree: all shards of a learner, and what its parents say of them.
 
 The caller's contract::
 
-    learner.add_shard(shard)                        # each LearnerShard that the host holds
-    learner.connected(connection, now_us)           # the link to the parent is up
-    learner.received(connection, message, now_us)   # what the parent says
-    learner.disconnected(connection)
-    learner.persisted(shard, index)                 # the log of that shard is durable up to there
-    learner.copy_installed(shard)                   # a copy replaced state and log
-    learner.copy_failed(shard, now_us)              # one came, and could not be taken in
-    learner.set_descendants(feed.descendants)       # what is below us, every turn
-    learner.tick(now_us)                            # when next_deadline_us has passed
-    ready = learner.take_ready()                    # once per turn
-    feed.set_hello(learner.hello)                   # what we tell our own children
+    learner.add_shard(shard)                                # each LearnerShard that the host holds
+    learner.connected(connection, now_us, endpoint, host)   # an attempt of ``LearnerReady.dials`` succeeded
+    learner.unreachable(endpoint, now_us)                   # or failed
+    learner.received(connection, message, now_us)           # what a parent says
+    learner.disconnected(connection, now_us)
+    learner.persisted(shard, index)                         # the log of that shard is durable up to there
+    learner.copy_installed(shard)                           # a copy replaced state and log
+    learner.copy_failed(shard, now_us)                      # one came, and could not be taken in
+    learner.set_descendants(feed.descendants)               # what is below us, every turn
+    learner.tick(now_us)                                    # every turn, and at next_deadline_us
+    ready = learner.take_ready()                            # once per turn
+    feed.set_hello(learner.hello)                           # what we tell our own children
 
-What it takes from a parent: entries that follow its log without a gap. A duplicate is dropped, a
+What it takes from a shard's source: entries that follow its log without a gap. A duplicate is dropped, a
 gap or anything else that no correct parent sends closes the link, and the next one resumes where
 the log ends. Heartbeats move no cursor. A shard that diverged takes and serves nothing more.
-
-A parent that does not hold a shard, or has no parent itself, is left for another (``parents`` says which) after a
-while. Where nobody holds all shards, a learner so goes from one to the next, and follows each shard part of the time.
+``sources`` decides who feeds which shard, and ``parents`` keeps the links.
 """
 
 from __future__ import annotations
 
-import attrs
-
-from shardraft.config import Limits
-from shardraft.learner.fresh_entries import BadParent, fresh_entries
+from shardraft.config import Limits, TransportConfig
 from shardraft.learner.messages import (
-    Attach,
-    AttachOutcome,
     AttachReply,
     ChildHello,
     DescendantPlace,
@@ -39,45 +33,24 @@ from shardraft.learner.messages import (
     FeedHeartbeat,
     LearnerMessage,
     ParentHello,
+    Referral,
+    ReferralReason,
 )
-from shardraft.learner.parents import Parents
+from shardraft.learner.parents import Parents, Uplink
 from shardraft.learner.ports import LearnerShard
-from shardraft.learner.ready import (
-    NOTHING_TO_SAY,
-    WHOLE_LINK,
-    FollowedShardStatus,
-    Following,
-    LearnerNote,
-    LearnerReady,
-)
-from shardraft.learner.refused_copies import RefusedCopies
+from shardraft.learner.ready import NOTHING_TO_SAY, WHOLE_LINK, FollowedShardStatus, Following, LearnerReady
+from shardraft.learner.sources import Followed, Sources
+from shardraft.raft.entry import Entry
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import NO_HOST, HostId, Index, ShardId
-
-_FOLLOWING = {
-    AttachOutcome.STREAMING: Following.STREAMING,
-    AttachOutcome.PARKED: Following.PARKED,
-    AttachOutcome.COPYING: Following.COPYING,
-    AttachOutcome.DIVERGED: Following.DIVERGED,
-    AttachOutcome.UNKNOWN_SHARD: Following.UNKNOWN,
-}
+from shardraft.types import FEATURE_LEVEL, NEVER_US, NO_HOST, HostId, Index, ShardId
 
 
-@attrs.define(slots=True, eq=False)
-class _Followed:
-    """One shard and how far the present parent knows us in it."""
-
-    replica: LearnerShard
-    following: Following = Following.DETACHED
-    parent_commit_index: Index = 0
-    acknowledged_index: Index = 0
-    persisted_index: Index = 0
-    told: Following = Following.DETACHED
-    """What was last said of it in a note."""
+class BadParent(Exception):
+    """The parent sent what closes the link; the text says what."""
 
 
 class Learner:
-    """A learner's link to its parent. ``shard_map`` is None until it was ever heard.
+    """A learner below its parents, of which ``parents`` are given. ``level`` is the feature level of its program.
 
     ``hello`` is what this learner tells its own children: None until it first heard from a parent,
     and still the last known place while it has none (its children stay where they are).
@@ -90,296 +63,295 @@ class Learner:
         limits: Limits,
         shard_map: ShardMap | None = None,
         parents: tuple[str, ...] = (),
+        timing: TransportConfig | None = None,
+        level: int = FEATURE_LEVEL,
     ) -> None:
         self.host = host
         self.endpoint = endpoint
-        self.shard_map = shard_map
         self.hello: ParentHello | None = None
         self.parent: HostId = NO_HOST
-        """The parent that this learner is attached to, or ``NO_HOST``."""
-        self.parents = Parents(parents, limits, shard_map)
+        """The parent that feeds most shards, or ``NO_HOST``."""
+        introduction = ChildHello(host, endpoint, (), level, limits.silence_ms_max)
+        self._parents = Parents(parents, introduction, timing or TransportConfig())
+        self._sources = Sources(host, limits, self._parents, shard_map)
+        self._links = self._parents.links
+        self._shards = self._sources.shards
+        self._level = level
         self._silence_us = limits.silence_ms_max * 1000
-        self._lacks_us = limits.parent_lacks_ms_max * 1000
-        self._shards: dict[ShardId, _Followed] = {}
-        self._descendants: tuple[DescendantPlace, ...] = ()
-        self.connection = 0
-        self._is_connected = False
-        self._heard_us = 0
-        self._ask_again_us: int | None = None
-        self._leave_us: int | None = None
-        """When the parent is given up unless it has what it lacks; None while it lacks nothing."""
-        self._refused = RefusedCopies(limits)
-        self._messages: list[LearnerMessage] = []
-        self._acks: dict[ShardId, _Followed] = {}
+        self._shun_us = limits.parent_lacks_ms_max * 1000
+        self._acks: dict[ShardId, Followed] = {}
         self._shard_map_heard: ShardMap | None = None
-        self._closes: list[int] = []
-        self._notes: list[LearnerNote] = []
 
     # What the host holds and what became durable.
 
     def add_shard(self, replica: LearnerShard) -> None:
         """Follow one more shard, from the end of its log on."""
         assert replica.shard not in self._shards, "a shard is followed once"
-        followed = self._shards[replica.shard] = _Followed(replica)
-        if self.is_attached:
-            self._attach(followed)
+        self._shards[replica.shard] = Followed(replica, persisted_index=replica.last_index)
+        self._sources.due_us = 0
 
     def persisted(self, shard: ShardId, index: Index) -> None:
-        """The log of ``shard`` is durable up to ``index``: the parent may send as much again."""
+        """The log of ``shard`` is durable up to ``index``: its source may send as much again."""
         followed = self._shards[shard]
         followed.persisted_index = index
-        if self.is_attached and index > followed.acknowledged_index:
+        if index > followed.acknowledged_index:
             self._acks[shard] = followed
 
     def copy_installed(self, shard: ShardId) -> None:
-        """A received copy stands in place of state and log of ``shard``; the parent that sent it goes on from there."""
+        """A received copy stands in place of state and log of ``shard``; whoever sent it goes on from there."""
         followed = self._shards[shard]
         followed.acknowledged_index = followed.persisted_index = followed.replica.last_index
-        self._acks.pop(shard, None)
-        if self.is_attached and followed.following is Following.DETACHED:
-            self._attach(followed)
+        followed.stalled_since_us = None
+        self._sources.due_us = 0
 
     def copy_failed(self, shard: ShardId, now_us: int) -> None:
-        """A copy of ``shard`` could not be taken in. The parent closes the link; the next is asked for another, at once
-        or after a while.
-        """
-        self._refused.add(shard, self._shards[shard].replica.last_index, now_us)
+        """A copy of ``shard`` could not be taken in. Its sender closes the link; the next is asked for another."""
+        self._sources.copy_failed(self._shards[shard], now_us)
 
     def set_descendants(self, descendants: tuple[DescendantPlace, ...]) -> None:
-        """Every learner below this one; told to the parent when it changed. Cheap when it is the same."""
-        if descendants is self._descendants:
-            return
-        self._descendants = descendants
-        if self._is_connected:
-            self._messages.append(self._child_hello())
+        """Every learner below this one; told to the parents when it changed. Cheap when it is the same."""
+        if descendants is not self._parents.introduction.descendants:
+            self._parents.tell_descendants(descendants)
 
-    # The link.
+    # Proofs.
 
-    def connected(self, connection: int, now_us: int) -> None:
-        """A link to a parent is up; a former one is given up."""
-        if self._is_connected:
-            self._close("another link took its place")
-        self.connection = connection
-        self._is_connected = True
-        self._heard_us = now_us
-        self._leave_us = now_us + self._lacks_us
-        self._messages.append(self._child_hello())
+    def asked(self, shard: ShardId, number: int, now_us: int) -> None:
+        """The host has an ask for a proof to send; ``LearnerReady.asks`` says where, now and later."""
+        self._sources.asked(self._shards[shard], number, now_us)
 
-    def disconnected(self, connection: int) -> None:
-        """The link is gone. Every shard keeps serving what it holds."""
-        if self._is_connected and connection == self.connection:
-            self._note(WHOLE_LINK, "the link to the parent closed")
-            self._forget_link()
+    def proved(self, connection: int, shard: ShardId, number: int, index: Index, now_us: int) -> bool:
+        """A proof arrived; whether it came from above."""
+        link, followed = self._links.get(connection), self._shards.get(shard)
+        if link is None or followed is None:
+            return False
+        link.heard_us = now_us
+        self._sources.proved(followed, link, number, index, now_us)
+        return True
+
+    # Links.
+
+    def connected(self, connection: int, now_us: int, endpoint: str = "", host: HostId = NO_HOST) -> None:
+        """A link to ``endpoint`` is up, and ``host`` answered there."""
+        self._parents.connected(connection, endpoint, host, now_us)
+        self._sources.due_us = 0
+
+    def unreachable(self, endpoint: str, now_us: int) -> None:
+        """Nobody answered at ``endpoint``, or this learner was refused."""
+        self._parents.failed(endpoint, now_us)
+        self._sources.due_us = 0
+
+    def disconnected(self, connection: int, now_us: int) -> None:
+        """A connection is gone. Every shard keeps serving what it holds."""
+        link = self._links.get(connection)
+        if link is not None:
+            self._forget(link, "the link to the parent closed", now_us)
 
     def received(self, connection: int, message: LearnerMessage, now_us: int) -> None:
-        """One message of the parent; what a former link still delivers is ignored."""
-        if not self._is_connected or connection != self.connection:
+        """One message from above; what a former link still delivers is ignored."""
+        link = self._links.get(connection)
+        if link is None:
             return
-        self._heard_us = now_us
+        link.heard_us = now_us
         try:
             if isinstance(message, FeedEntries):
-                self._entries(message)
+                self._entries(link, message)
             elif isinstance(message, FeedHeartbeat):
                 self._heartbeat(message)
             elif isinstance(message, AttachReply):
-                self._attach_reply(message, now_us)
+                if message.shard in self._shards:
+                    self._sources.answered(self._shards[message.shard], link, message, now_us)
             elif isinstance(message, ParentHello):
-                self._parent_hello(message)
+                self._parent_hello(link, message)
+            elif isinstance(message, Referral):
+                self._referral(link, message, now_us)
             else:
                 raise BadParent(f"a parent sends no {type(message).__name__}")
         except BadParent as bad:
-            self._close(str(bad))
+            self._close(link, str(bad), now_us)
 
     def heard(self, connection: int, now_us: int) -> None:
-        """Part of a message of the parent arrived: it is not silent, and before it is attached it may be saying so."""
-        if self._is_connected and connection == self.connection:
-            self._heard_us = now_us
-            if not self.is_attached:
-                self._leave_us = now_us + self._lacks_us
+        """Part of a long message arrived: its sender is not silent, and answers may be waiting behind it."""
+        link = self._links.get(connection)
+        if link is None:
+            return
+        link.heard_us = link.used_us = now_us
+        for followed in self._shards.values():
+            if followed.source is link and followed.trial is None:
+                followed.unanswered_since_us = followed.stalled_since_us = None
 
     def tick(self, now_us: int) -> None:
-        """Give up a silent parent, or one that lacks a shard; until then, ask it again."""
-        if not self._is_connected:
-            return
-        if now_us - self._heard_us >= self._silence_us:
-            self._close("the parent is silent")
-        elif self._leave_us is not None and now_us >= self._leave_us:
-            self._leave(now_us)
-        elif self._ask_again_us is not None and now_us >= self._ask_again_us:
-            self._ask_again_us = None
-            for followed in self._shards.values():
-                if followed.following is Following.UNKNOWN:
-                    self._attach(followed)
-        if self._refused.deadline_us is not None and now_us >= self._refused.deadline_us:
-            for shard in self._refused.end_waits(now_us):
-                if self.is_attached and self._shards[shard].following in (Following.DETACHED, Following.UNKNOWN):
-                    self._attach(self._shards[shard])
+        """Give up silent parents, and find a source for each shard that needs one."""
+        for link in [link for link in self._links.values() if now_us - link.heard_us >= self._silence_us]:
+            self._close(link, "the parent is silent", now_us)
+        if now_us >= self._sources.due_us:
+            self._sources.arrange(now_us)
+            self._find_place()
 
     @property
     def next_deadline_us(self) -> int | None:
-        """When ``tick`` is due; None without a parent."""
-        if not self._is_connected:
-            return None
-        due = (self._heard_us + self._silence_us, self._ask_again_us, self._leave_us, self._refused.deadline_us)
-        return min(deadline_us for deadline_us in due if deadline_us is not None)
+        """When ``tick`` is due; None while only an event can change anything."""
+        due_us = 0 if self._sources.asks else self._sources.due_us
+        for link in self._links.values():
+            due_us = min(due_us, link.heard_us + self._silence_us)
+        return None if due_us == NEVER_US else due_us
+
+    def _close(self, link: Uplink, why: str, now_us: int) -> None:
+        self._parents.closes.append(link.connection)
+        self._forget(link, f"link closed: {why}", now_us)
+
+    def _forget(self, link: Uplink, what: str, now_us: int) -> None:
+        self._sources.note(WHOLE_LINK, link, what)
+        self._parents.lost(link, now_us)
+        self._sources.link_ended(link)
+        self._find_place()
 
     # What leaves.
 
     def take_ready(self) -> LearnerReady:
         """Everything to say, once."""
-        if not (self._messages or self._acks or self._closes or self._notes or self._shard_map_heard):
-            return NOTHING_TO_SAY
-        for shard, followed in self._acks.items():
-            followed.acknowledged_index = followed.persisted_index
-            self._messages.append(FeedAck(shard, followed.persisted_index))
-        self._acks.clear()
+        parents, sources = self._parents, self._sources
+        if self._acks:
+            self._acknowledge()
+        if not (parents.closes or parents.dials or sources.notes or sources.asks or self._shard_map_heard):
+            return LearnerReady(parents.take_messages()) if parents.has_messages else NOTHING_TO_SAY
         ready = LearnerReady(
-            self.connection,
-            tuple(self._messages),
+            parents.take_messages(),
+            tuple(sources.asks),
             self._shard_map_heard,
-            tuple(self._closes),
-            tuple(self._notes),
+            tuple(parents.dials),
+            tuple(parents.closes),
+            tuple(sources.notes),
         )
-        self._messages.clear()
-        self._closes.clear()
-        self._notes.clear()
+        parents.closes, parents.dials, sources.notes, sources.asks = [], [], [], []
         self._shard_map_heard = None
         return ready
+
+    def _acknowledge(self) -> None:
+        for shard, followed in self._acks.items():
+            if followed.source is not None and followed.persisted_index > followed.acknowledged_index:
+                followed.acknowledged_index = followed.persisted_index
+                self._parents.post(followed.source, FeedAck(shard, followed.persisted_index))
+        self._acks.clear()
 
     # What others ask.
 
     @property
+    def shard_map(self) -> ShardMap | None:
+        """None until it was ever heard."""
+        return self._sources.shard_map
+
+    @property
     def is_attached(self) -> bool:
-        """The parent answered our hello and the link is up."""
+        """A parent answered our hello, and the link is up."""
         return self.parent != NO_HOST
 
     def is_linked_by(self, connection: int) -> bool:
-        """Whether that connection is the one to the parent, attached or not yet."""
-        return self._is_connected and connection == self.connection
+        """Whether this learner made that connection."""
+        return connection in self._links
 
     @property
     def tier(self) -> int | None:
-        """One more than the parent's, as last heard; None before that."""
+        """One more than the lowest parent's, as last heard; None before that."""
         return self.hello.tier if self.hello is not None else None
 
     @property
     def is_following(self) -> bool:
-        """Every shard of the map is here and in step with the parent: nothing is asked, copied or diverged."""
-        return (
-            self.is_attached
-            and self.shard_map is not None
-            and len(self._shards) >= len(self.shard_map.shards)
-            and all(item.following in (Following.STREAMING, Following.PARKED) for item in self._shards.values())
-        )
+        """Every shard of the map is here and in step with its parent: nothing is asked, copied or diverged."""
+        shard_map = self.shard_map
+        if shard_map is None or len(self._shards) < len(shard_map.shards):
+            return False
+        return all(followed.is_in_step for followed in self._shards.values())
 
     def has_diverged(self, shard: ShardId) -> bool:
         """The shard must not be served: its log is not the committed one."""
         return self._shards[shard].following is Following.DIVERGED
 
-    def wants_copy(self, shard: ShardId) -> bool:
-        """The parent said that a copy follows; chunks that come unasked are not for this log."""
-        followed = self._shards.get(shard)
-        return followed is not None and followed.following is Following.COPYING
+    def copy_source(self, connection: int, shard: ShardId) -> HostId:
+        """The host that announced a copy of ``shard`` on that connection; ``NO_HOST``: chunks come unasked."""
+        followed, link = self._shards.get(shard), self._links.get(connection)
+        if followed is None or link is None or link is not followed.source:
+            return NO_HOST
+        return link.host if followed.following is Following.COPYING or followed.replica.installing else NO_HOST
 
     def shards(self) -> tuple[FollowedShardStatus, ...]:
         """How every shard stands, by shard."""
-        return tuple(
-            FollowedShardStatus(shard, item.following, item.replica.last_index, item.parent_commit_index)
-            for shard, item in sorted(self._shards.items())
-        )
+        return tuple(_status(self._shards[shard]) for shard in sorted(self._shards))
 
-    # What the parent said.
+    # What parents say.
 
-    def _parent_hello(self, message: ParentHello) -> None:
-        if self.host in message.path:
+    def _parent_hello(self, link: Uplink, message: ParentHello) -> None:
+        heard, known = message.shard_map, self.shard_map
+        if heard is not None and known is not None and heard.cluster_id != known.cluster_id:
+            raise BadParent("the parent is of another cluster")
+        if self.host in message.path and not link.is_guest:
             raise BadParent(f"host {message.parent} is below this learner: a loop")
-        self._hear_shard_map(message.shard_map)
-        was_attached = self.is_attached
-        self.parent = message.parent
-        path = (*message.path, self.host)
-        self.hello = ParentHello(self.host, message.tier + 1, path, self.shard_map)
-        if not was_attached:
-            self._leave_us = None
-            self._note(WHOLE_LINK, f"attached at tier {message.tier + 1}")
-            for shard in sorted(self._shards):
-                self._attach(self._shards[shard])
+        if link.host not in (NO_HOST, message.parent):
+            raise BadParent(f"host {link.host} calls itself host {message.parent}")
+        link.hello, link.host, link.has_news = message, message.parent, True
+        self._sources.due_us = 0
 
-    def _hear_shard_map(self, heard: ShardMap | None) -> None:
-        known = self.shard_map
+    def _find_place(self) -> None:
+        """This learner is below all who feed it, and below their ancestors."""
+        fed = {link.connection: 0 for link in self._links.values() if link.hello is not None and not link.is_guest}
+        for followed in self._shards.values():
+            if followed.parent is not None and followed.parent.connection in fed:
+                fed[followed.parent.connection] += 1
+        ranked = sorted([(-shards, connection) for connection, shards in fed.items()])
+        links = [self._links[connection] for shards, connection in ranked if shards or not ranked[0][0]]
+        former, self.parent = self.parent, links[0].host if links else NO_HOST
+        if not links:
+            return
+        for link in links:
+            self._hear_shard_map(link)
+        hellos = [link.hello for link in links if link.hello is not None]
+        tier = self._sources.tier = 1 + max([hello.tier for hello in hellos])
+        path = dict.fromkeys([host for hello in hellos for host in hello.path])
+        self._parents.ancestors = hellos[0].ancestors
+        ancestors = (links[0].endpoint, *hellos[0].ancestors) if links[0].endpoint else ()
+        told = ParentHello(self.host, tier, (*path, self.host), self.shard_map, self._level, ancestors)
+        if told != self.hello:
+            self.hello = told
+        if self.parent != former:
+            self._sources.note(WHOLE_LINK, links[0], f"attached at tier {tier}")
+
+    def _hear_shard_map(self, link: Uplink) -> None:
+        heard, known = link.hello.shard_map if link.hello is not None and link.has_news else None, self.shard_map
+        link.has_news = False
         if heard is None:
             return
-        if known is not None and heard.cluster_id != known.cluster_id:
-            raise BadParent("the parent is of another cluster")
         # Hosts come and go within one epoch, and an older list of them than ours is corrected by the next parent.
         if known is None or heard.epoch > known.epoch or (heard.epoch == known.epoch and heard != known):
-            self.shard_map = self._shard_map_heard = heard
-            self.parents.tell(heard)
+            self._sources.shard_map = self._shard_map_heard = heard
+            self._sources.due_us = 0
 
-    def _attach(self, followed: _Followed) -> None:
-        """Ask for what follows our log; not while a copy is about to replace it (``copy_installed`` asks then)."""
-        replica = followed.replica
-        if followed.following is Following.DIVERGED or replica.installing or self._refused.is_waiting(replica.shard):
-            return
-        followed.following = Following.ATTACHING
-        followed.acknowledged_index = index = replica.last_index
-        applied_hash = replica.applied_hash if replica.last_applied == index else 0
-        epoch = self.shard_map.epoch if self.shard_map is not None else 0
-        self._messages.append(Attach(replica.shard, index, replica.last_term, applied_hash, epoch))
+    def _referral(self, link: Uplink, message: Referral, now_us: int) -> None:
+        if message.reason is ReferralReason.FULL:
+            self._parents.referred = message.endpoints
+            self._close(link, "the parent has no room for another learner", now_us)
+            self._parents.shun(link.endpoint, now_us + self._shun_us)
+        elif message.reason is ReferralReason.LEADS:
+            self._sources.relieve(link, now_us)
+        elif message.shard in self._shards and message.endpoints:
+            self._sources.referred(self._shards[message.shard], link, message.endpoints[0])
 
-    def _attach_reply(self, message: AttachReply, now_us: int) -> None:
+    def _entries(self, link: Uplink, message: FeedEntries) -> None:
         followed = self._shards.get(message.shard)
-        if followed is None or followed.following in (Following.DIVERGED, Following.DETACHED):
-            return
-        following = _FOLLOWING[message.outcome]
-        if following is not followed.told and following is not Following.STREAMING:
-            self._note(message.shard, f"{following.value} at index {followed.replica.last_index}")
-        followed.told = following
-        followed.following = following
-        followed.parent_commit_index = max(followed.parent_commit_index, message.commit_index)
-        if following is Following.UNKNOWN:
-            self._lacking(now_us)
-        elif self._leave_us is not None and not self._asked_in_vain():
-            self._leave_us = None
-
-    def _lacking(self, now_us: int) -> None:
-        if self._ask_again_us is None:
-            self._ask_again_us = now_us + self._silence_us
-        if self._leave_us is None:
-            self._leave_us = now_us + self._lacks_us
-
-    def _asked_in_vain(self) -> list[ShardId]:
-        """The shards that the parent lacks, or was just asked for again."""
-        vain = (Following.UNKNOWN, Following.ATTACHING)
-        return [shard for shard, followed in sorted(self._shards.items()) if followed.following in vain]
-
-    def _leave(self, now_us: int) -> None:
-        """The parent lacks a shard, or cannot feed any: let another feed all of them, but end no copy for that."""
-        if not self.is_attached:
-            if self.parents.has_other:
-                self._close("the parent is not attached itself")
-            else:
-                self._leave_us = now_us + self._lacks_us
-            return
-        is_copying = any(
-            item.following is Following.COPYING or item.replica.installing for item in self._shards.values()
-        )
-        self.parents.lacks_shard()
-        if is_copying or not self.parents.has_other:
-            self._leave_us = now_us + self._lacks_us
-        else:
-            self._close(f"the parent does not feed shard {self._asked_in_vain()[0]}")
-
-    def _entries(self, message: FeedEntries) -> None:
-        followed = self._shards.get(message.shard)
-        if followed is None or not message.entries or followed.following is Following.DIVERGED:
-            return
+        if followed is None or link is not followed.source or followed.following is not Following.STREAMING:
+            return  # They were on their way when the shard left, or attached anew.
         replica = followed.replica
-        if replica.installing:
+        if replica.installing or not message.entries:
             return
         followed.parent_commit_index = max(followed.parent_commit_index, message.commit_index)
-        entries = fresh_entries(message, replica)
+        followed.stalled_since_us = None
+        entries = _fresh_entries(message, replica)
         if entries:
             replica.accept(entries, message.commit_index)
+        else:
+            # The former source sent them, so no write follows that would open the window of this one.
+            followed.acknowledged_index = message.entries[0].index - 1
+            self._acks[message.shard] = followed
+        if followed.loan is not None:
+            self._sources.due_us = 0
 
     def _heartbeat(self, message: FeedHeartbeat) -> None:
         for shard, commit_index in message.commit_indexes:
@@ -387,27 +359,27 @@ class Learner:
             if followed is not None and commit_index > followed.parent_commit_index:
                 followed.parent_commit_index = commit_index
 
-    # The end of a link.
 
-    def _close(self, why: str) -> None:
-        self._note(WHOLE_LINK, f"link closed: {why}")
-        self._closes.append(self.connection)
-        self._forget_link()
+def _status(followed: Followed) -> FollowedShardStatus:
+    replica, parent = followed.replica, followed.parent
+    following = followed.following if followed.loan is None else Following.COPYING
+    host = NO_HOST if parent is None else parent.host
+    return FollowedShardStatus(replica.shard, following, replica.last_index, followed.parent_commit_index, host)
 
-    def _forget_link(self) -> None:
-        if self.is_attached and self._leave_us is None:
-            self.parents.was_whole()
-        self._is_connected = False
-        self.parent = NO_HOST
-        self._ask_again_us = self._leave_us = None
-        self._messages.clear()
-        self._acks.clear()
-        for followed in self._shards.values():
-            if followed.following is not Following.DIVERGED:
-                followed.following = followed.told = Following.DETACHED
 
-    def _child_hello(self) -> ChildHello:
-        return ChildHello(self.host, self.endpoint, self._descendants)
-
-    def _note(self, shard: ShardId, what: str) -> None:
-        self._notes.append(LearnerNote(shard, self.parent, what))
+def _fresh_entries(message: FeedEntries, replica: LearnerShard) -> tuple[Entry, ...]:
+    """The entries of ``message`` that follow the log; raises ``BadParent`` when they do not fit it."""
+    entries = message.entries
+    last_index, term = replica.last_index, replica.last_term
+    first_index = entries[0].index
+    if first_index > last_index + 1:
+        raise BadParent(f"a gap in shard {message.shard}: {first_index} after {last_index}")
+    known = last_index + 1 - first_index
+    for index, entry in enumerate(entries, first_index):
+        if entry.index != index:
+            raise BadParent(f"a gap in shard {message.shard}: {entry.index} in place of {index}")
+        if (entry.term < term) if index > last_index else (index == last_index and entry.term != term):
+            raise BadParent(f"shard {message.shard}: the entry at {index} has term {entry.term}, ours was {term}")
+        if index > last_index:
+            term = entry.term
+    return entries[known:] if known else entries

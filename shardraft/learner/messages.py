@@ -8,13 +8,16 @@ recovery: a child of another lineage is refused. Heartbeats never move a cursor.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import attrs
 
 from shardraft.raft.entry import Entry
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId, Term
+
+HEALING_LEVEL: Final = 1
+"""Programs of a lower feature level know no guests, ``Detach``, ``Referral`` or asks for proofs."""
 
 
 @attrs.frozen(slots=True)
@@ -29,11 +32,18 @@ class DescendantPlace:
 
 @attrs.frozen(slots=True)
 class ChildHello:
-    """The child's first message, and sent again whenever ``descendants`` changed. ``endpoint`` is "HOST:PORT"."""
+    """The child's first message, and sent again whenever anything in it changed. ``endpoint`` is "HOST:PORT".
+
+    ``level`` is the feature level that its program knows, ``silence_ms`` how long it bears silence (0: not said).
+    A guest comes for a proof or a copy only: it is nobody's child or descendant for that.
+    """
 
     child: HostId
     endpoint: str
     descendants: tuple[DescendantPlace, ...]
+    level: int = 0
+    silence_ms: int = 0
+    is_guest: bool = False
 
 
 @attrs.frozen(slots=True)
@@ -42,12 +52,15 @@ class ParentHello:
 
     A child that finds itself on the path leaves (a loop). ``shard_map`` tells a child which shards
     there are; it keeps the one with the higher epoch. Sent again whenever anything in it changed.
+    ``ancestors`` are the endpoints of its own parent, of that one's, and so on: who can stand in for it.
     """
 
     parent: HostId
     tier: int
     path: tuple[HostId, ...]
     shard_map: ShardMap | None = None
+    level: int = 0
+    ancestors: tuple[str, ...] = ()
 
 
 @attrs.frozen(slots=True)
@@ -119,4 +132,33 @@ class FeedHeartbeat:
     commit_indexes: tuple[tuple[ShardId, Index], ...]
 
 
-LearnerMessage: TypeAlias = ChildHello | ParentHello | Attach | AttachReply | FeedEntries | FeedAck | FeedHeartbeat
+@attrs.frozen(slots=True)
+class Detach:
+    """Stop feeding me ``shard``: another host does."""
+
+    shard: ShardId
+
+
+class ReferralReason(IntEnum):
+    """Why a parent sends a child elsewhere. Numbers are never reused."""
+
+    COPY = 1
+    """Take the copy of the shard from this sibling, then attach here again."""
+    FULL = 2
+    """There is no room here; these children may have some."""
+    LEADS = 3
+    """This host leads: move to another of your parents if one can feed you."""
+
+
+@attrs.frozen(slots=True)
+class Referral:
+    """From parent to child. ``shard`` is 0 where it is about the whole link."""
+
+    reason: ReferralReason
+    shard: ShardId
+    endpoints: tuple[str, ...]
+
+
+LearnerMessage: TypeAlias = (
+    ChildHello | ParentHello | Attach | AttachReply | FeedEntries | FeedAck | FeedHeartbeat | Detach | Referral
+)

@@ -65,15 +65,18 @@ class ChildStatus:
 
 @attrs.frozen(slots=True)
 class LearnerReady:
-    """What a learner has to say to its parent on ``connection``, and what it learnt.
+    """What a learner has to say to its parents, by connection, and what it learnt.
 
+    ``asks`` names (connection, shard): send the newest ask for a proof of that shard there.
+    ``dials``: make one attempt to connect to each of these endpoints.
     ``shard_map``: keep it, make the shards in it and ``Learner.add_shard`` each that is not there yet.
-    ``closes``: connections to the parent that the learner already forgot.
+    ``closes``: connections that the learner already forgot.
     """
 
-    connection: int = 0
-    messages: tuple[LearnerMessage, ...] = ()
+    messages: tuple[tuple[int, tuple[LearnerMessage, ...]], ...] = ()
+    asks: tuple[tuple[int, ShardId], ...] = ()
     shard_map: ShardMap | None = None
+    dials: tuple[str, ...] = ()
     closes: tuple[int, ...] = ()
     notes: tuple[LearnerNote, ...] = ()
 
@@ -93,7 +96,7 @@ class Following(Enum):
     """Ahead of the parent."""
     COPYING = "copying"
     UNKNOWN = "unknown"
-    """The parent does not hold the shard; asked again after a while."""
+    """Whoever was asked last does not hold the shard."""
     DIVERGED = "diverged"
     """Serves nothing and takes nothing until it is made anew."""
 
@@ -106,3 +109,4 @@ class FollowedShardStatus:
     following: Following
     last_index: Index
     parent_commit_index: Index
+    parent: HostId

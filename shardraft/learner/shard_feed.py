@@ -63,6 +63,11 @@ class Link:
     cursors: dict[ShardId, Cursor] = attrs.field(factory=dict)
     waiting: dict[ShardId, Cursor] = attrs.field(factory=dict)
     in_flight_bytes: int = 0
+    level: int = 0
+    heartbeat_us: int = 0
+    is_guest: bool = True
+    """It has no place among the children, because it wants none or ``is_turned_away``."""
+    is_turned_away: bool = False
 
     def post(self, message: LearnerMessage) -> None:
         if not self.outbox:
@@ -83,6 +88,8 @@ class Cursor:
     in_flight_bytes: int = 0
     marks: deque[tuple[Index, int]] = attrs.field(factory=deque)
     """(last index, entry bytes) of each message that was sent and not acknowledged."""
+    lenders: tuple[HostId, ...] = ()
+    """The siblings that it was referred to for the copy that it needs."""
 
     def sent(self, last_index: Index, entry_bytes: int) -> None:
         self.next_index = last_index + 1
@@ -136,9 +143,12 @@ class ShardFeed:
 
     def attach(self, link: Link, attach: Attach) -> AttachOutcome:
         """Put the child where it belongs and tell it; a cursor that it had is forgotten."""
+        former = link.cursors.get(self.shard)
         self.detach(link)
         index = attach.applied_index
         cursor = Cursor(link, index + 1, index, attach.applied_term, attach.applied_hash)
+        if former is not None:
+            cursor.lenders = former.lenders
         link.cursors[self.shard] = cursor
         return self._place(cursor, self._outcome(cursor))
 
@@ -153,6 +163,13 @@ class ShardFeed:
         self.detach(cursor.link)
         cursor.link.post(AttachReply(self.shard, AttachOutcome.UNKNOWN_SHARD, 0))
         return AttachOutcome.UNKNOWN_SHARD
+
+    def holds(self, link: Link) -> bool:
+        """Whether that child holds so much that the log here goes on from there."""
+        cursor = link.cursors.get(self.shard)
+        if cursor is None or cursor.place in (CursorState.COPYING, CursorState.DIVERGED):
+            return False
+        return cursor.acknowledged_index + 1 >= self._log.first_index
 
     def lag_of(self, cursor: Cursor) -> int:
         """Committed entries that the child does not hold durably."""
@@ -250,6 +267,8 @@ class ShardFeed:
         """Put the cursor where ``outcome`` says and tell the child."""
         if outcome is AttachOutcome.COPYING and not self.can_copy:
             return self.turn_away(cursor)
+        if outcome is not AttachOutcome.COPYING:
+            cursor.lenders = ()
         cursor.link.post(AttachReply(self.shard, outcome, self.commit_index))
         self._enter(cursor, CursorState(outcome))
         return outcome

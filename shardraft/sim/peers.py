@@ -1,4 +1,4 @@
-"""Who is connected to whom: the links between voter hosts, and each learner's link to its parent.
+"""Who is connected to whom: the links between voter hosts, and each learner's links to its parents.
 
 What a server's transport does in the background: it notices that a connection closed, tries again
 after a while, and says so to the host.
@@ -13,17 +13,15 @@ from typing import Final
 import attrs
 
 from shardraft.errors import ProtocolError
-from shardraft.host.events import ParentConnected, PeerConnected, PeerDisconnected
+from shardraft.host.events import ParentConnected, ParentUnreachable, PeerConnected, PeerDisconnected
 from shardraft.host.silence import LOOK_US, Silence
-from shardraft.learner.parents import Parents
 from shardraft.sim.clock import Agenda
 from shardraft.sim.failure import SimulationFailure
-from shardraft.sim.network import Direction, Network, Stream
+from shardraft.sim.network import Direction, Network
 from shardraft.sim.process import Process
 from shardraft.types import HostId
 
 _CONNECT_US: Final = (1_000, 40_000)
-_RECONNECT_US: Final = (20_000, 200_000)
 _RESET_US: Final = (100, 3_000)
 """A dying process closes its sockets; its peers hear of it after this."""
 
@@ -176,8 +174,17 @@ class PeerLinks:
         return True
 
 
-class ParentLink:
-    """A learner's link to its parent, the one that the learner names; ``process_at`` finds it."""
+@attrs.frozen(slots=True)
+class TreeEdge:
+    """A connection that a learner made."""
+
+    child: Process
+    parent: Process
+    number_at_parent: int
+
+
+class ParentDialer:
+    """Connects a learner to whom it names; ``process_at`` finds them."""
 
     def __init__(
         self,
@@ -188,72 +195,63 @@ class ParentLink:
         process_at: Callable[[str], Process],
     ) -> None:
         self.child = child
-        self.parent: Process | None = None
-        """The parent of the link that there is, or was last."""
-        self.number_at_parent = 0
+        self.edges: dict[int, TreeEdge] = {}
+        """By the child's number of the connection."""
         self.go_along: Callable[[Process, Process], bool] = lambda parent, child: True
-        self.on_linked: Callable[[ParentLink], None] = lambda link: None
+        self.on_linked: Callable[[TreeEdge], None] = lambda edge: None
         self._agenda = agenda
         self._random = random
         self._network = network
         self._process_at = process_at
-        self._connection = 0
-
-    @property
-    def _parents(self) -> Parents:
-        host = self.child.host
-        assert host is not None, "the child runs"
-        assert host.tree.learner is not None, "the child is a learner"
-        return host.tree.learner.parents
+        child.on_dial = self._dial
 
     def look(self) -> None:
-        """Something swallowed open connections. If it was this one, the child finds out that it is not answered."""
-        if self._connection in self.child.streams:
-            stream, end = self.child.streams[self._connection]
+        """Something swallowed open connections. If it was one of these, the child finds out that it is not answered."""
+        for number in self.edges:
             silence = Silence(self.child.config.transport.unanswered_ms_max)
-            self._agenda.after(LOOK_US, self._look, self.child.boot, self._connection, stream, end, silence)
+            self._agenda.after(LOOK_US, self._look, number, silence)
 
-    def _look(self, boot: int, number: int, stream: Stream, end: int, silence: Silence) -> None:
-        if boot != self.child.boot or number != self._connection:
+    def _look(self, number: int, silence: Silence) -> None:
+        if number not in self.child.streams:
             return
+        stream, end = self.child.streams[number]
         if not self.child.is_paused and silence.is_too_long(stream.sent_in_vain[end], 0):
             self.child.close(number)
             return
         if silence.is_doubtful:
             stream.send(end, ())
-        self._agenda.after(LOOK_US, self._look, boot, number, stream, end, silence)
+        self._agenda.after(LOOK_US, self._look, number, silence)
 
     def process_started(self) -> None:
-        """The child looks for a parent."""
-        self._connection = 0
-        self._agenda.after(self._random.randrange(*_CONNECT_US), self._connect, self.child.boot)
+        """The child has no connection yet."""
+        self.edges.clear()
 
     def connection_closed(self, number: int) -> None:
-        """If it was the one to the parent, another is sought."""
-        if number == self._connection:
-            self._connection = 0
-            self._try_again(self.child.boot)
+        """A connection of the child is gone."""
+        self.edges.pop(number, None)
 
-    def _try_again(self, boot: int) -> None:
-        if self.child.host is not None:
-            self._parents.turn_to_next(self.child.clock.now_us())
-        self._agenda.after(self._random.randrange(*_RECONNECT_US), self._connect, boot)
+    def _dial(self, endpoint: str) -> None:
+        self._agenda.after(self._random.randrange(*_CONNECT_US), self._connect, self.child.boot, endpoint)
 
-    def _connect(self, boot: int) -> None:
-        child = self.child
-        if boot != child.boot or self._connection or child.host is None:
+    def _fail(self, boot: int, endpoint: str) -> None:
+        if boot == self.child.boot:
+            self.child.take(ParentUnreachable, endpoint)
+
+    def _connect(self, boot: int, endpoint: str) -> None:
+        child, parent = self.child, self._process_at(endpoint)
+        if boot != child.boot:
             return
-        parent = self._process_at(self._parents.endpoint)
-        is_reached = parent.is_up and self._network.reaches_both_ways(child.node, parent.node)
-        if not is_reached or not self.go_along(parent, child):
-            self._try_again(boot)
+        if not self._network.reaches_both_ways(child.node, parent.node):
+            self._agenda.after(child.config.transport.connect_timeout_ms * 1000, self._fail, boot, endpoint)
+            return
+        if not parent.is_up or not self.go_along(parent, child):
+            self._fail(boot, endpoint)
             return
         number, ours = child.new_connection()
         their_number, theirs = parent.new_connection()
         stream = self._network.open_stream(ours, theirs)
         child.opened(number, stream, 0)
         parent.opened(their_number, stream, 1)
-        self._connection = number
-        child.take(ParentConnected, number)
-        self.parent, self.number_at_parent = parent, their_number
-        self.on_linked(self)
+        child.take(ParentConnected, number, endpoint, parent.node)
+        edge = self.edges[number] = TreeEdge(child, parent, their_number)
+        self.on_linked(edge)

@@ -52,7 +52,7 @@ def test_a_learner_leaves_a_parent_whose_replica_left(cluster: Cluster) -> None:
     cluster.run(1)
     assert following(learner) is Following.STREAMING
     remove_from(cluster, parent)
-    assert not learner.links, "it closed the link"
+    assert following(learner) is Following.UNKNOWN
     cluster.attach(101, a_follower(cluster, besides=parent))
     put(cluster, cluster.leader_of(SHARD), 1, b"k", b"v")
     cluster.run(1)

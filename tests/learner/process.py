@@ -224,7 +224,7 @@ class Process:
 
     def chunk(self, connection: int, chunk: CopyChunk) -> None:
         replica = self.replicas[chunk.shard]
-        if not self.learner.wants_copy(chunk.shard) and not replica.installing:
+        if not self.learner.copy_source(connection, chunk.shard):
             return
         received = replica.receiver.receive(self.learner.parent, chunk, replica.last_index, self.tree.now_us)
         for command in received.commands:
@@ -242,7 +242,7 @@ class Process:
 
     def closed(self, connection: int) -> None:
         if self.links.pop(connection, None) is not None:
-            self.learner.disconnected(connection)
+            self.learner.disconnected(connection, self.tree.now_us)
             self.feed.detach(connection)
             self.copies.forget_connection(connection, self.tree.now_us)
 
@@ -281,8 +281,8 @@ class Process:
             for item in ready.shard_map.shards:
                 self.disk[item.shard] = Stored()
                 self.open_shard(item.shard)
-        if ready.messages:
-            self.send(ready.connection, ready.messages)
+        for connection, messages in ready.messages:
+            self.send(connection, messages)
         for connection in ready.closes:
             self.hang_up(connection)
         self.feed.set_hello(self.learner.hello)

@@ -21,7 +21,7 @@ from shardraft.learner.messages import (
 )
 from shardraft.learner.ready import Following, LearnerReady
 from shardraft.shards.shard_map import HostPlace, ShardMap
-from shardraft.types import Index
+from shardraft.types import FEATURE_LEVEL, Index
 from tests.learner.logs import SHARD, ListLog, ListShard, entries, entry
 
 US, PARENT, GRANDPARENT = 50, 20, 1
@@ -42,8 +42,9 @@ class Child:
         self.now_us = 0
 
     def turn(self) -> LearnerReady:
+        self.learner.tick(self.now_us)
         self.ready = self.learner.take_ready()
-        self.said += self.ready.messages
+        self.said += [message for _, messages in self.ready.messages for message in messages]
         return self.ready
 
     def connect(self, connection: int = 1) -> None:
@@ -53,6 +54,7 @@ class Child:
     def hear(self, *messages: LearnerMessage, connection: int = 1) -> None:
         for message in messages:
             self.learner.received(connection, message, self.now_us)
+            self.learner.tick(self.now_us)
         self.turn()
 
     def attach(self, outcome: AttachOutcome = AttachOutcome.STREAMING) -> None:
@@ -88,7 +90,7 @@ def test_a_learner_says_hello_first_and_attaches_when_it_was_answered() -> None:
     child = Child(ListLog(entries(1, 5)))
     child.shard.applied_hash = 0xABC
     child.connect()
-    assert child.said == [ChildHello(US, "us:1", ())]
+    assert child.said == [ChildHello(US, "us:1", (), FEATURE_LEVEL, 1_000)]
     assert not child.learner.is_attached
     child.hear(HELLO)
     assert child.said[1:] == [Attach(SHARD, 5, 1, 0xABC, 3)]
@@ -109,12 +111,12 @@ def test_a_learner_is_one_tier_below_its_parent_and_adds_itself_to_the_path() ->
     assert (child.learner.tier, child.learner.hello) == (None, None)
     child.attach()
     assert child.learner.tier == 2
-    assert child.learner.hello == ParentHello(US, 2, (GRANDPARENT, PARENT, US), SHARD_MAP)
+    assert child.learner.hello == ParentHello(US, 2, (GRANDPARENT, PARENT, US), SHARD_MAP, FEATURE_LEVEL)
 
 
 def test_children_stay_where_they_are_while_their_parent_has_none(child: Child) -> None:
     told = child.learner.hello
-    child.learner.disconnected(1)
+    child.learner.disconnected(1, child.now_us)
     assert child.learner.parent == 0
     assert child.learner.hello is told
 
@@ -137,11 +139,13 @@ def test_a_fresh_learner_hears_from_its_parent_which_shards_there_are() -> None:
     learner = Learner(US, "us:1", Limits())
     learner.connected(1, 0)
     learner.received(1, HELLO, 0)
+    learner.tick(0)
     ready = learner.take_ready()
     assert ready.shard_map == SHARD_MAP
     assert learner.shard_map == SHARD_MAP
     learner.add_shard(ListShard())
-    assert learner.take_ready().messages == (Attach(SHARD, 0, 0, 0, 3),)
+    learner.tick(0)
+    assert learner.take_ready().messages == ((1, (Attach(SHARD, 0, 0, 0, 3),)),)
 
 
 def test_only_a_later_map_takes_the_place_of_the_one_known(child: Child) -> None:
@@ -167,13 +171,13 @@ def test_descendants_are_told_when_they_change_and_only_then(child: Child) -> No
     below = (DescendantPlace(60, "below:1", 3, US),)
     child.learner.set_descendants(below)
     child.turn()
-    assert child.said == [ChildHello(US, "us:1", below)]
+    assert child.said == [ChildHello(US, "us:1", below, FEATURE_LEVEL, 1_000)]
     child.learner.set_descendants(below)
     child.turn()
     assert len(child.said) == 1
-    child.learner.disconnected(1)
+    child.learner.disconnected(1, child.now_us)
     child.connect(2)
-    assert child.said[1:] == [ChildHello(US, "us:1", below)]
+    assert child.said[1:] == [ChildHello(US, "us:1", below, FEATURE_LEVEL, 1_000)]
 
 
 # Entries.
@@ -233,11 +237,11 @@ def test_a_term_below_that_of_the_last_entry_closes_the_link() -> None:
 
 
 def test_what_a_former_link_still_delivers_is_ignored(child: Child) -> None:
+    child.learner.disconnected(1, child.now_us)
     child.connect(2)
-    assert child.ready.closes == (1,), "one parent at a time"
     child.hear(feed(6, 8), connection=1)
     assert child.shard.last_index == 5
-    child.learner.disconnected(1)
+    child.learner.disconnected(1, child.now_us)
     child.hear(HELLO, AttachReply(SHARD, AttachOutcome.STREAMING, 8), feed(6, 8), connection=2)
     assert child.shard.last_index == 8
 
@@ -271,7 +275,7 @@ def test_entries_are_acknowledged_when_they_are_persisted_and_not_before(child: 
 
 def test_what_was_received_over_a_former_link_is_not_acknowledged_over_the_next(child: Child) -> None:
     child.hear(feed(6, 8))
-    child.learner.disconnected(1)
+    child.learner.disconnected(1, child.now_us)
     child.connect(2)
     child.hear(HELLO, connection=2)
     child.said.clear()
@@ -282,9 +286,9 @@ def test_what_was_received_over_a_former_link_is_not_acknowledged_over_the_next(
 def test_an_acknowledgement_that_its_link_did_not_outlive_is_not_sent_over_the_next(child: Child) -> None:
     child.hear(feed(6, 8))
     child.learner.persisted(SHARD, 8)
-    child.learner.disconnected(1)
+    child.learner.disconnected(1, child.now_us)
     child.connect(2)
-    assert child.said == [ChildHello(US, "us:1", ())]
+    assert child.said == [ChildHello(US, "us:1", (), FEATURE_LEVEL, 1_000)]
 
 
 # What the parent makes of it.
@@ -306,11 +310,11 @@ def test_a_diverged_shard_serves_nothing_and_takes_nothing_over_any_link() -> No
     assert child.learner.has_diverged(SHARD)
     assert [note.what for note in child.ready.notes if note.shard == SHARD] == ["diverged at index 5"]
     child.hear(AttachReply(SHARD, AttachOutcome.STREAMING, 9), feed(6, 7))
-    child.learner.disconnected(1)
+    child.learner.disconnected(1, child.now_us)
     child.said.clear()
     child.connect(2)
     child.hear(HELLO, connection=2)
-    assert child.said == [ChildHello(US, "us:1", ())]
+    assert child.said == [ChildHello(US, "us:1", (), FEATURE_LEVEL, 1_000)]
     assert child.learner.has_diverged(SHARD)
     assert child.shard.last_index == 5
 
@@ -318,7 +322,7 @@ def test_a_diverged_shard_serves_nothing_and_takes_nothing_over_any_link() -> No
 def test_after_a_copy_the_learner_takes_what_follows_it() -> None:
     child = Child(ListLog(entries(1, 5)))
     child.attach(AttachOutcome.COPYING)
-    assert child.learner.wants_copy(SHARD)
+    assert child.learner.copy_source(1, SHARD) == PARENT
     assert not child.learner.is_following
     child.shard.log.reset(40, 2)
     child.learner.copy_installed(SHARD)
@@ -334,11 +338,11 @@ def test_no_entries_are_asked_for_or_taken_while_a_copy_is_being_installed() -> 
     child.attach(AttachOutcome.COPYING)
     child.shard.installing = True
     child.hear(feed(6, 7))
-    child.learner.disconnected(1)
+    child.learner.disconnected(1, child.now_us)
     child.said.clear()
     child.connect(2)
     child.hear(HELLO, connection=2)
-    assert child.said == [ChildHello(US, "us:1", ())]
+    assert child.said == [ChildHello(US, "us:1", (), FEATURE_LEVEL, 1_000)]
     assert child.shard.last_index == 5
     child.shard.log.reset(40, 2)
     child.shard.installing = False
@@ -352,13 +356,8 @@ def test_a_shard_that_the_parent_does_not_hold_is_asked_for_again_after_a_while(
     child.attach(AttachOutcome.UNKNOWN_SHARD)
     asked = len(child.said)
     assert not child.learner.is_following
-    child.now_us = SECOND_US - 1
-    child.hear(FeedHeartbeat(()))
-    child.learner.tick(child.now_us)
-    child.turn()
-    assert len(child.said) == asked
-    assert child.learner.next_deadline_us == SECOND_US
-    child.learner.tick(SECOND_US)
+    assert 0 < child.learner.next_deadline_us < SECOND_US
+    child.now_us = child.learner.next_deadline_us
     child.turn()
     assert child.said[asked:] == [Attach(SHARD, 0, 0, 0, 3)]
 
@@ -374,7 +373,6 @@ def test_a_parent_that_says_nothing_for_too_long_is_left(child: Child) -> None:
     assert child.turn().closes == ()
     child.learner.tick(1_600_000)
     assert child.turn().closes == (1,)
-    assert child.learner.next_deadline_us is None
     assert child.following is Following.DETACHED
 
 

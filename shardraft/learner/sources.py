@@ -1,0 +1,488 @@
+"""Who feeds which shard of a learner (docs/protocol.md, "The read tree").
+
+Each shard has at most one source, and finds it by itself::
+
+    searching   no source: it attaches at the first candidate that answers and holds the shard
+    following   its source feeds it
+    moving      its source feeds it while another is tried; it changes over only once that one has proved better
+    borrowing   a sibling sends it a copy; then it returns to its parent
+
+A new source always goes on where the log ends, so no change leaves a gap, and the learner's children see none of it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import Enum
+from typing import Final
+
+import attrs
+
+from shardraft.config import Limits
+from shardraft.learner.messages import HEALING_LEVEL, Attach, AttachOutcome, AttachReply, Detach
+from shardraft.learner.parents import Parents, Reach, Uplink
+from shardraft.learner.ports import LearnerShard
+from shardraft.learner.ready import Following, LearnerNote
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import NEVER_US, HostId, Index, ShardId
+
+_ASK_AGAIN_US: Final = 20_000
+"""Those who lacked a shard are asked again after this, then after twice as long, up to ``silence_ms_max``."""
+_DOUBT_US_MAX: Final = 10_000_000
+"""So long after the last ask nobody looks for who could answer it."""
+_DOUBLINGS_MAX: Final = 4
+"""How often the wait for an answer doubles, from one candidate to the next."""
+_LINGER_US: Final = 2_000_000
+"""A link that feeds nothing is kept this long if it may be needed again."""
+
+_FOLLOWING: Final = {
+    AttachOutcome.STREAMING: Following.STREAMING,
+    AttachOutcome.PARKED: Following.PARKED,
+    AttachOutcome.COPYING: Following.COPYING,
+    AttachOutcome.DIVERGED: Following.DIVERGED,
+    AttachOutcome.UNKNOWN_SHARD: Following.UNKNOWN,
+}
+
+
+class Motive(Enum):
+    """Why a shard that has a source tries another; the words go into the log."""
+
+    UNANSWERED = "proves nothing, and may be cut off from the voters"
+    STALLED = "does not send what is committed"
+    STAND_IN = "stood in for a given parent"
+    LEADS = "leads, and has enough children"
+
+
+@attrs.define(slots=True, eq=False)
+class Trial:
+    """The search for a better source. ``link`` is the candidate that has until ``due_us``."""
+
+    motive: Motive
+    began_us: int
+    tried: set[HostId]
+    link: Uplink | None = None
+    due_us: int = 0
+    rounds: int = 0
+    has_proved: bool = False
+    attached_index: Index | None = None
+
+
+@attrs.define(slots=True, eq=False)
+class Loan:
+    """A copy from the sibling at ``endpoint``. It is over once the log reaches ``index``, where the sibling was."""
+
+    parent: Uplink
+    endpoint: str
+    index: Index | None = None
+
+
+@attrs.define(slots=True, eq=False)
+class Followed:
+    """One shard, and how it stands with its source."""
+
+    replica: LearnerShard
+    source: Uplink | None = None
+    following: Following = Following.DETACHED
+    told: Following = Following.DETACHED
+    """What was last said of it in a note."""
+    parent_commit_index: Index = 0
+    acknowledged_index: Index = 0
+    persisted_index: Index = 0
+    trial: Trial | None = None
+    loan: Loan | None = None
+
+    searching_since_us: int | None = None
+    lacking: set[HostId] = attrs.field(factory=set)
+    """Who was asked for the shard in vain, in this round of the search."""
+    rounds: int = 0
+    waits_until_us: int = 0
+
+    refused_index: Index = 0
+    refused_copies: int = 0
+    """So many copies could not be taken in while the log ended at ``refused_index``."""
+
+    ask_number: int | None = None
+    asked_us: int = 0
+    unanswered_since_us: int | None = None
+    stalled_since_us: int | None = None
+    """Since when entries are proved to exist, and none came."""
+    return_us: int | None = None
+    returns: int = 0
+    """How often the given parents were tried since one of them last fed the shard."""
+
+    @property
+    def parent(self) -> Uplink | None:
+        """The source, unless that is a sibling which lends a copy."""
+        return self.source if self.loan is None else self.loan.parent
+
+    @property
+    def is_in_step(self) -> bool:
+        return self.loan is None and self.following in (Following.STREAMING, Following.PARKED)
+
+
+class Sources:
+    """Decides for every shard. ``arrange`` is due at ``due_us``; whoever changes anything else sets that to 0."""
+
+    def __init__(self, host: HostId, limits: Limits, parents: Parents, shard_map: ShardMap | None) -> None:
+        self.shard_map = shard_map
+        self.tier = 0
+        """This learner's; 0 until it first had a parent."""
+        self.shards: dict[ShardId, Followed] = {}
+        self.due_us = 0
+        self.asks: list[tuple[int, ShardId]] = []
+        self.notes: list[LearnerNote] = []
+        self._host = host
+        self._limits = limits
+        self._parents = parents
+        self._patience_us = limits.parent_patience_ms * 1000
+        self._lacks_us = limits.parent_lacks_ms_max * 1000
+        self._relieves_from_us = 0
+
+    def arrange(self, now_us: int) -> None:
+        """Take the next step for every shard, and close the links that none needs."""
+        self.due_us = NEVER_US
+        if not self.shards:
+            if self.shard_map is None:
+                self._reach([*self._parents.given, *self._parents.referred], set(), now_us, False)
+            return
+        for followed in self.shards.values():
+            if followed.following is Following.DIVERGED or followed.replica.installing:
+                continue
+            if not self._has_come(followed.waits_until_us, now_us):
+                continue
+            if followed.loan is not None:
+                self._borrow(followed, followed.loan, now_us)
+            elif followed.source is None:
+                self._search(followed, now_us)
+            elif followed.following is Following.UNKNOWN:
+                self._attach(followed, followed.source)
+            elif followed.following is not Following.COPYING:
+                self._judge(followed, followed.source, now_us)
+        self._release_links(now_us)
+
+    def _has_come(self, time_us: int, now_us: int) -> bool:
+        """Whether it is that time; if not, ``arrange`` is due then."""
+        if now_us < time_us:
+            self.due_us = min(self.due_us, time_us)
+        return now_us >= time_us
+
+    def _reach(self, endpoints: Sequence[str], tried: set[HostId], now_us: int, guest: bool) -> Reach:
+        # Processes that start together are slow to answer, and nobody reads here yet.
+        patience_us = self._patience_us if self.tier else self._lacks_us
+        while True:
+            reach = self._parents.reach(endpoints, tried, patience_us, now_us, guest)
+            link = reach.link
+            if link is None or link.hello is None or self._host not in link.hello.path:
+                self.due_us = min(self.due_us, reach.due_us)
+                return reach
+            tried.add(link.host)  # It is below this learner.
+
+    def _release_links(self, now_us: int) -> None:
+        needed: set[int] = set()
+        is_searching = False
+        for followed in self.shards.values():
+            is_searching |= followed.source is None or followed.following is Following.ATTACHING
+            for used in (followed.source, followed.parent, followed.trial.link if followed.trial else None):
+                if used is not None:
+                    needed.add(used.connection)
+        for link in tuple(self._parents.links.values()):
+            if link.connection in needed or not needed:
+                link.used_us = now_us
+            elif not (is_searching or link.is_guest) or self._has_come(link.used_us + _LINGER_US, now_us):
+                self._parents.release(link)
+
+    # Searching.
+
+    def _search(self, followed: Followed, now_us: int) -> None:
+        if followed.searching_since_us is None:
+            followed.searching_since_us = now_us
+        for link in self._parents.links.values():
+            if link.hello is not None and not link.is_guest and link.host not in followed.lacking:
+                self._follow(followed, link)
+                return
+        # An operator places learners below learners to spare the voter hosts, so these come last, and late.
+        widens_us = followed.searching_since_us + self._limits.parent_search_ms_max * 1000
+        is_wide = self.tier == 1 or bool(followed.lacking) or self._has_come(widens_us, now_us)
+        reach = self._reach(self._candidates(followed, is_wide), followed.lacking, now_us, False)
+        if reach.link is not None:
+            self._follow(followed, reach.link)
+        elif followed.lacking and not reach.is_pending:
+            followed.lacking.clear()
+            self._pause(followed, now_us)
+
+    def _candidates(self, followed: Followed, is_wide: bool) -> list[str]:
+        parents = self._parents
+        voters = parents.voters(self.shard_map, followed.replica.shard) if is_wide else []
+        return [*parents.given, *parents.referred, *parents.ancestors, *voters]
+
+    def _pause(self, followed: Followed, now_us: int) -> None:
+        wait_us = min(_ASK_AGAIN_US << min(followed.rounds, 16), self._limits.silence_ms_max * 1000)
+        followed.rounds += 1
+        followed.waits_until_us = now_us + wait_us
+        self._has_come(followed.waits_until_us, now_us)
+
+    def _follow(self, followed: Followed, link: Uplink) -> None:
+        self._parents.become_child(link)
+        self._attach(followed, link)
+        if followed.unanswered_since_us is not None:
+            followed.unanswered_since_us = None  # The new source has its time from the next ask on.
+            self._ask(followed, link)
+
+    def _attach(self, followed: Followed, link: Uplink) -> None:
+        followed.source, followed.following, followed.stalled_since_us = link, Following.ATTACHING, None
+        followed.acknowledged_index = self._post_attach(followed.replica, link)
+
+    def _post_attach(self, replica: LearnerShard, link: Uplink) -> Index:
+        index = replica.last_index
+        applied_hash = replica.applied_hash if replica.last_applied == index else 0
+        epoch = self.shard_map.epoch if self.shard_map is not None else 0
+        self._parents.post(link, Attach(replica.shard, index, replica.last_term, applied_hash, epoch))
+        return index
+
+    def _detach(self, followed: Followed, link: Uplink | None) -> None:
+        """An older program is not told: it stops sending when its window is full."""
+        if link is not None and link.level >= HEALING_LEVEL:
+            self._parents.post(link, Detach(followed.replica.shard))
+
+    def answered(self, followed: Followed, link: Uplink, reply: AttachReply, now_us: int) -> None:
+        """A source or a candidate says what it makes of an attach, or that this changed."""
+        trial = followed.trial
+        if trial is not None and link is trial.link:
+            self._candidate_answered(followed, trial, link, reply)
+        if link is not followed.source or followed.following is Following.DIVERGED:
+            return
+        following = _FOLLOWING[reply.outcome]
+        if following is not followed.told and following is not Following.STREAMING:
+            self.note(reply.shard, link, f"{following.value} at index {followed.replica.last_index}")
+        followed.following = followed.told = following
+        followed.parent_commit_index = max(followed.parent_commit_index, reply.commit_index)
+        self.due_us = 0
+        if not followed.is_in_step:
+            self._end_trial(followed)
+        if followed.loan is not None:
+            followed.loan.index = None if following is Following.COPYING else reply.commit_index
+        elif following is Following.UNKNOWN:
+            self._lacks(followed, link, now_us)
+        elif followed.is_in_step:
+            followed.searching_since_us, followed.rounds = None, 0
+            followed.lacking.clear()
+
+    def _lacks(self, followed: Followed, link: Uplink, now_us: int) -> None:
+        """A voter host holds only some shards. A learner is about to hold all, so it is given time."""
+        if followed.searching_since_us is None:
+            followed.searching_since_us = now_us
+        if link.hello is not None and link.hello.tier and now_us < followed.searching_since_us + self._lacks_us:
+            self._pause(followed, now_us)
+        else:
+            followed.lacking.add(link.host)
+            followed.source = None
+
+    def link_ended(self, link: Uplink) -> None:
+        """Every shard that depended on the link goes on without it."""
+        self.due_us = 0
+        for followed in self.shards.values():
+            trial, loan = followed.trial, followed.loan
+            if trial is not None and link is trial.link:
+                self._drop_candidate(followed, trial)
+            if link is followed.source:
+                self._end_trial(followed)
+                followed.source = None
+                if followed.following is not Following.DIVERGED:
+                    followed.following = followed.told = Following.DETACHED
+                if loan is not None:
+                    loan.index = 0
+
+    def copy_failed(self, followed: Followed, now_us: int) -> None:
+        """After the first another is asked for at once; after each further one there is a wait, whoever sends it."""
+        if followed.refused_index != followed.replica.last_index:
+            followed.refused_index, followed.refused_copies = followed.replica.last_index, 0
+        if followed.refused_copies:
+            followed.waits_until_us = now_us + self._limits.copy_again_us(followed.refused_copies)
+        followed.refused_copies += 1
+        self.due_us = 0
+
+    # Borrowing.
+
+    def referred(self, followed: Followed, link: Uplink, endpoint: str) -> None:
+        """The parent says that a sibling has the copy that this shard waits for."""
+        if link is followed.source and followed.following is Following.COPYING and followed.loan is None:
+            self.note(followed.replica.shard, link, f"taking a copy from {endpoint}")
+            followed.loan, followed.source = Loan(link, endpoint), None
+            self.due_us = 0
+
+    def _borrow(self, followed: Followed, loan: Loan, now_us: int) -> None:
+        if followed.source is None and loan.index is None:
+            reach = self._parents.reach((loan.endpoint,), set(), self._lacks_us, now_us, True)
+            if reach.link is not None:
+                self._attach(followed, reach.link)
+                return
+            if reach.is_pending:
+                self._has_come(reach.due_us, now_us)
+                return
+        elif loan.index is None or followed.replica.last_index < loan.index:
+            return  # The entries after the copy come from the sibling too: the parent may have cut them off its log.
+        self._detach(followed, followed.source)
+        followed.loan, followed.source, followed.following = None, None, Following.DETACHED
+        if loan.parent.connection in self._parents.links:
+            self._follow(followed, loan.parent)
+        else:
+            self._search(followed, now_us)
+
+    # Asks for proofs, by whose answers a source is judged.
+
+    def asked(self, followed: Followed, number: int, now_us: int) -> None:
+        """The newest ask of this shard goes to its source, and to a candidate that answers in its place."""
+        followed.ask_number, followed.asked_us = number, now_us
+        if followed.unanswered_since_us is None:
+            followed.unanswered_since_us = now_us
+            self._has_come(now_us + self._patience_us, now_us)
+        self._ask(followed, followed.source or followed.parent)
+        if followed.trial is not None and followed.trial.motive is Motive.UNANSWERED:
+            self._ask(followed, followed.trial.link)
+
+    def _ask(self, followed: Followed, link: Uplink | None) -> None:
+        if link is not None and link.level >= HEALING_LEVEL:
+            self.asks.append((link.connection, followed.replica.shard))
+
+    def proved(self, followed: Followed, link: Uplink, number: int, index: Index, now_us: int) -> None:
+        """Whoever is at ``link`` is in touch with the leader, which has committed up to ``index``."""
+        trial = followed.trial
+        if link is followed.source:
+            if followed.unanswered_since_us is not None:
+                followed.unanswered_since_us = None if number == followed.ask_number else now_us
+            if index > followed.replica.last_index and followed.stalled_since_us is None:
+                followed.stalled_since_us = now_us
+                self._has_come(now_us + self._lacks_us, now_us)
+            if trial is not None and trial.motive is Motive.UNANSWERED:
+                self._end_trial(followed)
+                self.due_us = 0
+        elif trial is not None and link is trial.link and not trial.has_proved:
+            trial.has_proved = True
+            if trial.motive is Motive.UNANSWERED:
+                # When an election ends, everybody answers, in any order. And when an ancestor is cut off, it moves
+                # sooner than those below it would. So the source gets a last chance, the longer the lower it is.
+                trial.due_us = now_us + self._limits.parent_grace_ms * 1000 * self.tier
+                self._ask(followed, followed.source)
+            self.due_us = 0
+
+    # Moving.
+
+    def relieve(self, link: Uplink, now_us: int) -> None:
+        """A parent that leads asks to be left. Not often: two leaders could pass a learner back and forth."""
+        if now_us < self._relieves_from_us:
+            return
+        self._relieves_from_us = now_us + self._limits.parent_return_ms_max * 1000
+        for followed in self.shards.values():
+            if followed.source is link and followed.is_in_step and followed.trial is None:
+                followed.trial = Trial(Motive.LEADS, now_us, {link.host})
+        self.due_us = 0
+
+    def _judge(self, followed: Followed, source: Uplink, now_us: int) -> None:
+        trial = followed.trial
+        is_unanswered = self._is_unanswered(followed, source, now_us)
+        if trial is not None and is_unanswered is not (trial.motive is Motive.UNANSWERED):
+            self._end_trial(followed)
+        if followed.trial is None:
+            motive = Motive.UNANSWERED if is_unanswered else self._other_motive(followed, source, now_us)
+            if motive is None:
+                return
+            followed.trial = Trial(motive, now_us, {source.host})
+        self._try(followed, followed.trial, source, now_us)
+
+    def _is_unanswered(self, followed: Followed, source: Uplink, now_us: int) -> bool:
+        if now_us - followed.asked_us >= _DOUBT_US_MAX:
+            followed.unanswered_since_us = None
+        since_us = followed.unanswered_since_us
+        if since_us is None or source.level < HEALING_LEVEL:
+            return False
+        return self._has_come(since_us + self._patience_us, now_us)
+
+    def _other_motive(self, followed: Followed, source: Uplink, now_us: int) -> Motive | None:
+        if not followed.is_in_step:
+            return None
+        stalled_us = followed.stalled_since_us
+        if stalled_us is not None and self._has_come(stalled_us + self._lacks_us * self.tier, now_us):
+            followed.stalled_since_us = None
+            if followed.persisted_index >= followed.replica.last_index:  # Else it is our disk that holds it up.
+                return Motive.STALLED
+        if self._parents.is_given(source):
+            followed.return_us, followed.returns = None, 0
+            return None
+        if followed.return_us is None:
+            wait_ms = self._limits.parent_return_ms_min << min(followed.returns, 16)
+            followed.return_us = now_us + min(wait_ms, self._limits.parent_return_ms_max) * 1000
+        if not self._has_come(followed.return_us, now_us):
+            return None
+        followed.return_us = None
+        followed.returns += 1
+        return Motive.STAND_IN
+
+    def _try(self, followed: Followed, trial: Trial, source: Uplink, now_us: int) -> None:
+        link = trial.link
+        has_won = trial.has_proved and (trial.motive is not Motive.UNANSWERED or now_us >= trial.due_us)
+        if link is not None and has_won and trial.attached_index is None:
+            self._parents.become_child(link)
+            trial.attached_index = self._post_attach(followed.replica, link)
+            trial.due_us = now_us + self._lacks_us
+        if self._has_come(trial.due_us, now_us):
+            self._drop_candidate(followed, trial)
+            self._try_next(followed, trial, source, now_us)
+
+    def _try_next(self, followed: Followed, trial: Trial, source: Uplink, now_us: int) -> None:
+        is_doubt = trial.motive is Motive.UNANSWERED
+        # An election leaves every learner's asks unanswered, and must not bring them all to the voter hosts.
+        has_lasted = now_us - trial.began_us >= self._lacks_us * (self.tier - 1)
+        is_wide = trial.motive is Motive.STALLED or (is_doubt and has_lasted)
+        endpoints = self._candidates(followed, True) if is_wide else list(self._parents.given)
+        reach = self._reach(endpoints, trial.tried, now_us, True)
+        if reach.is_pending:
+            return
+        self.due_us = 0
+        link = trial.link = reach.link
+        if is_doubt:
+            trial.due_us = now_us + (self._patience_us << min(trial.rounds, _DOUBLINGS_MAX))
+            trial.rounds += 1
+            self._ask(followed, link)
+            self._ask(followed, source)
+            if link is None:
+                trial.tried = {source.host}
+        elif link is None:
+            followed.trial = None
+        else:
+            trial.due_us = now_us + self._lacks_us
+            trial.has_proved = followed.ask_number is None or link.level < HEALING_LEVEL
+            if not trial.has_proved:
+                self._ask(followed, link)
+
+    def _candidate_answered(self, followed: Followed, trial: Trial, link: Uplink, reply: AttachReply) -> None:
+        """It becomes the source once it has all that this learner has. A copy is worth it only to get on at all."""
+        if trial.attached_index is None or reply.outcome is AttachOutcome.PARKED:
+            return
+        self.due_us = 0
+        is_better = reply.outcome is AttachOutcome.STREAMING or (
+            reply.outcome is AttachOutcome.COPYING and trial.motive in (Motive.UNANSWERED, Motive.STALLED)
+        )
+        if not is_better or (trial.motive is Motive.STALLED and reply.commit_index <= followed.replica.last_index):
+            self._drop_candidate(followed, trial)
+            return
+        left = followed.source
+        assert left is not None, "a trial ends with its source"
+        self.note(reply.shard, link, f"left host {left.host}, which {trial.motive.value}")
+        self._detach(followed, left)
+        followed.source, followed.acknowledged_index, followed.trial = link, trial.attached_index, None
+        followed.unanswered_since_us = followed.stalled_since_us = None
+
+    def _drop_candidate(self, followed: Followed, trial: Trial) -> None:
+        if trial.link is not None:
+            trial.tried.add(trial.link.host)
+            if trial.attached_index is not None:
+                self._detach(followed, trial.link)
+        trial.link, trial.attached_index, trial.has_proved, trial.due_us = None, None, False, 0
+
+    def _end_trial(self, followed: Followed) -> None:
+        if followed.trial is not None:
+            self._drop_candidate(followed, followed.trial)
+            followed.trial = None
+
+    def note(self, shard: ShardId, link: Uplink, what: str) -> None:
+        self.notes.append(LearnerNote(shard, link.host, what))
