@@ -15,6 +15,7 @@
 #    20 childHello         21 parentHello          22 attach         23 attachReply
 #    24 feedEntries        25 feedAck              26 feedHeartbeat      27 levelNotice
 #    28 ask                29 proof
+#    30 detach             31 referral
 #
 # Records are little-endian and unsigned. Those of kinds 1 to 19 begin with the same 24 bytes:
 #
@@ -134,6 +135,12 @@ struct ChildHello {
   # Where it listens, "HOST:PORT".
   descendants @2 :List(DescendantPlace);
   # Every learner below it.
+  level @3 :UInt32;
+  # The feature level that its program knows.
+  silenceMs @4 :UInt32;
+  # How long it bears silence; heartbeats come three times as often. 0: as often as between voters.
+  isGuest @5 :Bool;
+  # It comes for a proof or a copy only, and takes no place in the tree here.
 }
 
 struct ParentHello {
@@ -149,6 +156,22 @@ struct ParentHello {
   # Whether `shardMap` says anything.
   shardMap @4 :Common.ShardMap;
   # The map that the parent knows.
+  level @5 :UInt32;
+  # The feature level that its program knows.
+  ancestors @6 :List(Text);
+  # Where its own parent listens, then that one's, and so on.
+}
+
+struct Referral {
+  # A parent sends a child elsewhere.
+
+  reason @0 :UInt16;
+  # 1: take the copy of the shard from this sibling, then attach again. 2: no room here, try these children.
+  # 3: this host leads, so move to another of your parents if you can.
+  shard @1 :UInt32;
+  # 0 where it is about the whole link.
+  endpoints @2 :List(Text);
+  # "HOST:PORT" each.
 }
 
 struct LinkFrame {
@@ -189,4 +212,8 @@ struct LinkFrame {
   # As in PeerFrame; from the child.
   proofs @15 :Data;
   # As in PeerFrame; from the parent.
+  detaches @16 :Data;
+  # 4 bytes each: a shard that the child takes from another host from now on. Only to a parent of level 1 or higher.
+  referrals @17 :List(Referral);
+  # From the parent, and only to a child of level 1 or higher.
 }

@@ -209,7 +209,15 @@ class Limits:
     hosts_max: int = 256
     """Voter hosts in the map; one more is refused, its hello and an operator's word for it alike."""
     children_max: int = 32
-    """Learners that one host feeds; one more is refused as Overloaded."""
+    """Learners that one host feeds; one more is referred to these, or refused as Overloaded if its program is older."""
+    leader_children_max: int = 4
+    """A host that leads most of its shards asks further learners to move to another of their given parents."""
+    guests_max: int = 32
+    """Learners beyond ``children_max`` that come for a proof, a copy or a referral; one more is refused."""
+    copy_referrals_max: int = 2
+    """Siblings that a learner is sent to for a copy; after so many its parent sends one. 0: parents send all."""
+    copy_queue_ms_max: int = 10_000
+    """A learner waits this long for a sibling to be free; then its parent sends copies too, ``copies_max`` at once."""
     descendants_max: int = 4096
     """Learners below a host that it lists in its hello and its status; further ones are fed and not listed."""
     feed_bytes_in_flight_max: int = 4 << 20
@@ -223,13 +231,20 @@ class Limits:
     silence_ms_max: int = 1_000
     """A learner whose parent says nothing for this long drops the link and attaches anew."""
     parent_lacks_ms_max: int = 1_500
-    """A parent without a replica of a shard is kept this long, and until a copy that it sends is done; then the
-    learner turns to the next. So it does when the parent has no parent itself for this long."""
+    """A learner above that lacks a shard, or a parent, is waited for this long; so is, for each tier, a parent that
+    holds back what is committed. Then others are tried."""
+    parent_patience_ms: int = 200
+    """When an attempt to connect, or an ask for a proof, has no answer for this long, another parent is tried too."""
+    parent_grace_ms: int = 400
+    """Once another has answered in its place, a parent has this long to answer, for each tier; then it is left."""
+    parent_return_ms_min: int = 2_000
+    parent_return_ms_max: int = 60_000
+    """The wait before a learner that is fed by others tries its given parents again doubles from one to the other."""
     parent_search_ms_max: int = 10_000
     """A learner whose given parents were tried in vain for this long asks the voter hosts that it was told of, too."""
 
     def __attrs_post_init__(self) -> None:
-        check_numbers(self, ("copy_bytes_per_second_max",))
+        check_numbers(self, ("copy_bytes_per_second_max", "copy_referrals_max", "leader_children_max"))
         resent_ms = max(self.deadline_ms_max, CLIENT_TIMEOUT_MS_MAX)
         for name in ("session_timeout_ms", "session_idle_ms_min"):
             check_least(self, name, resent_ms + 1, "clients may send a write again until then: it would apply twice")

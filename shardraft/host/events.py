@@ -92,10 +92,20 @@ class ConnectionClosed:
 
 @attrs.frozen(slots=True)
 class ParentConnected:
-    """This learner's link to its parent is up."""
+    """One of ``Turn.dials`` succeeded: ``host`` answered at ``endpoint``."""
 
     now_us: int
     connection: int
+    endpoint: str = ""
+    host: HostId = 0
+
+
+@attrs.frozen(slots=True)
+class ParentUnreachable:
+    """One of ``Turn.dials`` failed, or was refused."""
+
+    now_us: int
+    endpoint: str
 
 
 @attrs.frozen(slots=True)
@@ -261,6 +271,7 @@ Event: TypeAlias = (
     | RequestReceived
     | ConnectionClosed
     | ParentConnected
+    | ParentUnreachable
     | LinkFrameReceived
     | LinkIsSending
     | LinkIsReceiving

@@ -56,8 +56,8 @@ class Host:
     """One process as a pure machine. The driver's loop is in the package's docstring.
 
     ``recovered`` is what the store held at start and ``store`` its read side; ``random`` is seeded by the
-    driver. A learner's host has ``is_learner`` set, holds no voters and follows a parent instead, one of the
-    endpoints ``parents`` to begin with; the driver connects to ``tree.learner.parents.endpoint``.
+    driver. A learner's host has ``is_learner`` set, holds no voters and follows parents instead, those at
+    the endpoints ``parents`` if it can.
 
     ``feature_level`` is the highest that the program knows, and ``level_hold`` the one above which this process is not
     to raise its data directory, whatever an operator said before.
@@ -97,8 +97,7 @@ class Host:
             self.host, config, store, codec, random, self.rounds, self.pending, self.outbox, self.commits
         )
         known_map = recovered.shard_map
-        learner = Learner(self.host, endpoint, config.limits, known_map, parents) if is_learner else None
-        self.tree = Tree(self.host, config, self.outbox, self.flushing, self.commits.write, known_map, learner)
+        self.tree = self._make_tree(known_map, endpoint, parents if is_learner else None, feature_level)
         self.replicas: dict[ShardId, Replica] = {}
         self.lifecycle = ReplicaLifecycle(
             self.host, self.voters, self.replicas, self._maker, self.outbox, self.flushing, self.tree, self.touch,
@@ -134,6 +133,12 @@ class Host:
         self.clients = self._open_door(recovered.shard_map, now_us)
         self.departure = Departure(self.voters, self.touch)
         self._steps = self._step_table()
+
+    def _make_tree(self, known: ShardMap | None, endpoint: str, parents: tuple[str, ...] | None, level: int) -> Tree:
+        host, config, learner = self.host, self.config, None
+        if parents is not None:
+            learner = Learner(host, endpoint, config.limits, known, parents, config.transport, level)
+        return Tree(host, config, self.outbox, self.flushing, self.commits.write, known, learner, self.voters, level)
 
     def _make_levels(self, recovered: Recovered, known: int, hold: int) -> Levels:
         hold = min(hold, recovered.level_hold)
@@ -200,7 +205,8 @@ class Host:
             events.PeerDisconnected: self._peer_disconnected,
             events.RequestReceived: self.clients.requested,
             events.ConnectionClosed: self._connection_closed,
-            events.ParentConnected: lambda event: self.tree.parent_connected(event.connection, event.now_us),
+            events.ParentConnected: self.tree.parent_connected,
+            events.ParentUnreachable: self.tree.parent_unreachable,
             events.LinkFrameReceived: self._link_frame,
             events.LinkIsSending: lambda event: self.tree.link_is_sending(event.connection, event.now_us),
             events.LinkIsReceiving: lambda event: self.copying.link_is_receiving(event.connection, event.now_us),
@@ -295,7 +301,7 @@ class Host:
 
     def _connection_closed(self, event: events.ConnectionClosed) -> None:
         self.levels.link_closed(event.connection)
-        self.tree.connection_closed(event.connection)
+        self.tree.connection_closed(event.connection, event.now_us)
         self.copying.connection_closed(event.connection, event.now_us)
         self.reads.connection_closed(event.connection)
         self.proofs.connection_closed(event.connection)
@@ -414,6 +420,7 @@ class Host:
             closes=outbox.take_closes(),
             notes=outbox.take_notes(),
             levels=levels,
+            dials=self.tree.take_dials(),
         )
 
     def _turn_of(self, voter: Voter, now_us: int) -> None:

@@ -85,7 +85,7 @@ class Levels:
         """What each voter host said last, of those that there is a link from; a learner's parent is ``NO_HOST``."""
         self._heard_in_use = 0
         """The highest level of which anybody said that it is in use."""
-        self._parent_link = 0
+        self._parent_links: set[int] = set()
         self._waiting: list[LinkFrameReceived] = []
         self._ordered = raised
         """The level to which the store is to raise the directory, or did."""
@@ -113,8 +113,8 @@ class Levels:
         self._hear_in_use(notice)
 
     def heard_from_parent(self, connection: int, notice: LevelNotice) -> None:
-        """The parent of this learner says how far it is."""
-        self._parent_link = connection
+        """A parent of this learner says how far it is."""
+        self._parent_links.add(connection)
         self._heard[NO_HOST] = notice
         self._hear_in_use(notice)
 
@@ -128,15 +128,16 @@ class Levels:
 
         Those are no more than a parent sends without an answer (``feed_link_bytes_in_flight_max``).
         """
-        if self._heard_in_use <= self.raised or event.connection != self._parent_link:
+        if self._heard_in_use <= self.raised or event.connection not in self._parent_links:
             return False
         self._waiting.append(event)
         return True
 
     def link_closed(self, connection: int) -> None:
         """What came from a parent that is gone is of no use."""
-        if connection == self._parent_link:
-            self._waiting.clear()
+        if connection in self._parent_links:
+            self._parent_links.remove(connection)
+            self._waiting = [event for event in self._waiting if event.connection != connection]
 
     # What the store and operators say.
 

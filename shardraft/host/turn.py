@@ -242,6 +242,8 @@ class Turn:
     otherwise its commit is answered with ``Host.finish_turn(number)``, in order. ``shard_map`` is a map
     to keep (``Store.save_shard_map``), answered with ``ShardMapKept``. ``places`` are the voter hosts to be
     connected to from now on, all of them, or None while these stay as they are. ``closes`` names connections to close.
+    ``dials`` are endpoints at which a learner tries once to connect, answered with ``ParentConnected`` or
+    ``ParentUnreachable``.
     """
 
     number: int
@@ -257,6 +259,7 @@ class Turn:
     closes: tuple[int, ...] = ()
     notes: tuple[HostNote, ...] = ()
     levels: LevelTurn | None = None
+    dials: tuple[str, ...] = ()
 
 
 @attrs.frozen(slots=True)

@@ -10,7 +10,7 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.learner.messages import HEALING_LEVEL, Referral, ReferralReason
-from shardraft.learner.shard_feed import Cursor, Link, CursorState, ShardFeed
+from shardraft.learner.shard_feed import Cursor, CursorState, Link, ShardFeed
 from shardraft.types import ShardId
 
 
@@ -42,7 +42,8 @@ class Lending:
         own: list[tuple[int, ShardId]] = []
         for shard, needs in tuple(self.needs.items()):
             for connection, need in tuple(needs.items()):
-                if need.cursor.link.cursors.get(shard) is not need.cursor or need.cursor.place is not CursorState.COPYING:
+                cursor = need.cursor
+                if cursor.link.cursors.get(shard) is not cursor or cursor.place is not CursorState.COPYING:
                     del needs[connection]
             if needs:
                 self._arrange(self._shards[shard], list(needs.values()), own, now_us)

@@ -88,7 +88,7 @@ class Connections:
             text = f"a learner needs an id that no voter host has, not {hello.host}"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
         elif hello.role is Role.LEARNER:
-            self._host.tree.feed.check_room(hello.host)
+            self._host.tree.feed.check_room(hello.host, hello.feature_level)
         identity = self._identity
         return HelloReply(
             cluster_id=identity.cluster_id,

@@ -66,7 +66,7 @@ class Driver:
 
     ``on_notes`` hears what the host says, ``on_places`` to which hosts links are to be kept, ``on_levels`` that all
     links are to be told how far the host is with feature levels; ``on_failure`` is called once when a disk fails, and
-    the caller then ends the process (docs/protocol.md, "Promises").
+    the caller then ends the process (docs/protocol.md, "Promises"). ``on_dial`` hears where to look for a parent.
     """
 
     def __init__(
@@ -80,6 +80,7 @@ class Driver:
         on_failure: Callable[[BaseException], None],
         on_places: Callable[[tuple[HostPlace, ...]], None],
         on_levels: Callable[[], None] = nothing,
+        on_dial: Callable[[str], None] = lambda endpoint: None,
     ) -> None:
         self._host = host
         self._store = store
@@ -88,6 +89,7 @@ class Driver:
         self._on_notes = on_notes
         self._on_places = on_places
         self._on_levels = on_levels
+        self._on_dial = on_dial
         self._log_thread = DiskThread("shardraft-log", on_failure, inbox.call_soon)
         self._writer = make_writer()
         self._log = LogCommits(store, self._writer, self._log_thread.submit, self._log_committed, on_failure)
@@ -135,6 +137,8 @@ class Driver:
             self._on_places(turn.places)
         for connection in turn.closes:
             self._network.close(connection)
+        for endpoint in turn.dials:
+            self._on_dial(endpoint)
         if turn.notes:
             self._on_notes(turn.notes)
 

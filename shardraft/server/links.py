@@ -1,7 +1,8 @@
-"""Outbound connections of one process: to every other voter host, or to a learner's parent."""
+"""Outbound connections of one process: to every other voter host, or to a learner's parents."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from random import Random
 
@@ -10,9 +11,8 @@ import trio
 
 from shardraft.config import HostConfig
 from shardraft.errors import ErrorCode, ProtocolError
-from shardraft.host.events import ConnectionClosed, ParentConnected
+from shardraft.host.events import ConnectionClosed, ParentConnected, ParentUnreachable
 from shardraft.host.silence import Silence
-from shardraft.learner.parents import Parents
 from shardraft.server.connections import ANSWERS_LEVEL, Connections
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import LinkIntake
@@ -24,7 +24,7 @@ from shardraft.storage.log.clock import now_us
 from shardraft.transport.connection import Connection, Readers
 from shardraft.transport.dialer import Caller, Dialer
 from shardraft.transport.flow import nothing
-from shardraft.transport.notes import ConnectFailed, ConnectionRefused, Record, TransportNote
+from shardraft.transport.notes import ConnectionRefused, Record, TransportNote
 from shardraft.types import Endpoint, HostId
 from shardraft.wire.hello import Hello, HelloReply
 from shardraft.wire.peer import SIGN_OF_LIFE, encode_peer_frame
@@ -240,23 +240,29 @@ class PeerLinks:
 
 
 class ParentLink:
-    """A learner's link to its parent, both ways; the next of ``parents`` is tried when one is gone or refuses.
+    """A learner's link to the parent at ``endpoint``, both ways. Raises ``ValueError`` if that is no address.
 
     ``look`` is called about once a second: a parent that is heard may still not hear this learner (``host.silence``).
     """
 
-    def __init__(self, parents: Parents, surroundings: Surroundings) -> None:
-        self._parents = parents
+    def __init__(self, endpoint: str, surroundings: Surroundings) -> None:
+        self._endpoint = endpoint
         self._surroundings = surroundings
         self._number = 0
         self._watch: Watch | None = None
         self._answers = 0
         """How often the parent said that it hears this learner, or was in the middle of a long frame."""
         self._intake = self._intake_of(0)
+        record = surroundings.telemetry.record_transport
         self._dialer = surroundings.dialer(
-            Endpoint.of(parents.endpoint), self, surroundings.greeting, self._note, surroundings.inbox
+            Endpoint.of(endpoint), self, surroundings.greeting, record, surroundings.inbox
         )
-        self.run = self._dialer.run
+
+    async def run_once(self) -> bool:
+        """Connect, and serve the connection until it ends; whether there was one."""
+        self._number = 0
+        await self._dialer.run_once()
+        return self._number != 0
 
     def connected(self, connection: Connection, reply: HelloReply) -> None:
         around = self._surroundings
@@ -264,7 +270,7 @@ class ParentLink:
         self._intake = self._intake_of(self._number)
         self._watch = Watch(connection, reply)
         around.network.connections[self._number] = connection
-        around.inbox.put(ParentConnected(now_us(), self._number))
+        around.inbox.put(ParentConnected(now_us(), self._number, self._endpoint, reply.host))
 
     def _intake_of(self, number: int) -> LinkIntake:
         around = self._surroundings
@@ -281,7 +287,7 @@ class ParentLink:
         self._intake.hear()
 
     def look(self) -> None:
-        """Turn to the next parent if this one does not hear what is said to it: it waits for what is never repeated."""
+        """End the link if the parent does not hear what is said to it: it waits for what is never repeated."""
         if self._watch is not None:
             self._watch.look(self._answers)
             self._watch.ask()
@@ -291,17 +297,44 @@ class ParentLink:
         around = self._surroundings
         del around.network.connections[self._number]
         around.inbox.put(ConnectionClosed(now_us(), self._number))
-        self._try_next()
 
-    def _note(self, note: TransportNote) -> None:
-        self._surroundings.telemetry.record_transport(note)
-        # Of a connection that came to be, ``disconnected`` was told first and has chosen the next already.
-        if isinstance(note, ConnectFailed | ConnectionRefused) and note.remote == str(self._dialer.endpoint):
-            self._try_next()
 
-    def _try_next(self) -> None:
-        self._parents.turn_to_next(now_us())
+class ParentLinks:
+    """The connections that a learner's host asks for. Whom to try, and when again, is decided there."""
+
+    def __init__(self, surroundings: Surroundings) -> None:
+        self._surroundings = surroundings
+        self._send, self._dials = trio.open_memory_channel[str](math.inf)  # At most one attempt for each endpoint.
+        self._running: list[ParentLink] = []
+        self._failed: dict[str, ParentLink] = {}
+        """Used again, so that the log counts the attempts."""
+
+    def dial(self, endpoint: str) -> None:
+        """Make one attempt; the host hears what came of it."""
+        self._send.send_nowait(endpoint)
+
+    async def run(self) -> None:
+        """Keep the links until cancelled."""
+        async with trio.open_nursery() as nursery:
+            async for endpoint in self._dials:
+                nursery.start_soon(self._attempt, endpoint)
+
+    async def _attempt(self, endpoint: str) -> None:
+        around = self._surroundings
         try:
-            self._dialer.endpoint = Endpoint.of(self._parents.endpoint)
-        except ValueError as error:  # Another host said it. The attempt at the former one leads on to the next.
-            self._surroundings.telemetry.warn("parent-place-refused", reason=str(error))
+            link = self._failed.pop(endpoint, None) or ParentLink(endpoint, around)
+        except ValueError as error:  # Another host said it.
+            around.telemetry.warn("parent-place-refused", reason=str(error))
+        else:
+            self._running.append(link)
+            was_connected = await link.run_once()
+            self._running.remove(link)
+            if was_connected:
+                return
+            self._failed[endpoint] = link
+        around.inbox.put(ParentUnreachable(now_us(), endpoint))
+
+    def look(self) -> None:
+        """End the links on which this learner is not heard; called about once a second."""
+        for link in self._running:
+            link.look()

@@ -20,7 +20,7 @@ from shardraft.server.connections import Connections, hello_of
 from shardraft.server.driver import Driver
 from shardraft.server.inbox import Inbox
 from shardraft.server.joining import PlaceChecks
-from shardraft.server.links import ParentLink, PeerLinks, Surroundings
+from shardraft.server.links import ParentLinks, PeerLinks, Surroundings
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.telemetry import Telemetry
@@ -61,7 +61,6 @@ class Running:
         self._on_failure = on_failure
         self._stop_asked = False
         self._room: Room | None = None
-        self._parent_link: ParentLink | None = None
         self._random = Random(secrets.randbits(64))
         self._inbox = Inbox(config.limits.inbox_events_max)
         self._network = Network()
@@ -83,6 +82,7 @@ class Running:
             self._host, self._identity, book, self._inbox, self._network, self._place_checks
         )
         self._peer_links = PeerLinks(self._surroundings(), self._disk_is_stale)
+        self._parent_links = ParentLinks(self._surroundings())
         self._driver = Driver(
             self._host,
             store,
@@ -93,6 +93,7 @@ class Running:
             on_failure,
             self._peer_links.connect_to,
             self._tell_levels,
+            self._parent_links.dial,
         )
         self._listener = Listener(
             self._connections.admit,
@@ -164,10 +165,7 @@ class Running:
     async def _keep_links(self) -> None:
         with self._links:
             async with trio.open_nursery() as nursery:
-                learner = self._host.tree.learner
-                if learner is not None:
-                    self._parent_link = ParentLink(learner.parents, self._surroundings())
-                    nursery.start_soon(self._parent_link.run)
+                nursery.start_soon(self._parent_links.run)
                 nursery.start_soon(self._peer_links.run)
 
     def _surroundings(self) -> Surroundings:
@@ -209,8 +207,7 @@ class Running:
         """Look after the disk and the links to other hosts, with one wake-up for both."""
         while self._look_at_disk():
             self._peer_links.look()
-            if self._parent_link is not None:
-                self._parent_link.look()
+            self._parent_links.look()
             await trio.sleep(_LOOK_SECONDS)
 
     def _look_at_disk(self) -> bool:

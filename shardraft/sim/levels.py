@@ -21,7 +21,7 @@ from shardraft.raft.ready import LogWrite, Role
 from shardraft.sim.clock import Agenda
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.network import Network
-from shardraft.sim.peers import ParentLink, PeerLinks
+from shardraft.sim.peers import ParentDialer, PeerLinks, TreeEdge
 from shardraft.sim.process import Process
 from shardraft.types import FEATURE_LEVEL, HostId, Index, ShardId, Term
 
@@ -38,7 +38,7 @@ class LevelLinks:
         network: Network,
         processes: dict[HostId, Process],
         peers: PeerLinks,
-        parents: dict[HostId, ParentLink],
+        parents: dict[HostId, ParentDialer],
     ) -> None:
         self._agenda = agenda
         self._network = network
@@ -70,14 +70,14 @@ class LevelLinks:
             self._heard.pop((source.node, target.node, target.boot), None)
             self._hear(source.node, target, self._said[source.node])
 
-    def linked(self, link: ParentLink) -> None:
+    def linked(self, link: TreeEdge) -> None:
         """A parent says on a new link how far it is."""
         self._say_to_child(link)
 
     def changed(self, process: Process, notice: LevelNotice) -> None:
         """A host says on all its links that it is further, and has none to whom that is too far."""
         self._say(process, notice)
-        for link in self._parents.values():
+        for link in [edge for dialer in self._parents.values() for edge in dialer.edges.values()]:
             if link.parent is process:
                 self._say_to_child(link)
         for other in self._processes.values():
@@ -91,9 +91,8 @@ class LevelLinks:
         self._count += 1
         self._said[process.node] = self._count, notice
 
-    def _say_to_child(self, link: ParentLink) -> None:
+    def _say_to_child(self, link: TreeEdge) -> None:
         parent = link.parent
-        assert parent is not None, "the link is up"
         notice = self._said[parent.node][1]
         if notice.in_use > link.child.feature_level:
             parent.close(link.number_at_parent)

@@ -7,6 +7,7 @@ pile up and time pass.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from random import Random
 from typing import Any, Final, Protocol
@@ -120,6 +121,7 @@ class Process:
         """The highest level that its program knows."""
         self.parents: tuple[str, ...] = ()
         """The endpoints of the parents that a learner is given at each start."""
+        self.on_dial: Callable[[str], None] = lambda endpoint: None
         self.boot = 0
         self.turns = 0
         self.streams: dict[int, tuple[Stream, int]] = {}
@@ -310,6 +312,8 @@ class Process:
             self._ask_state_disk(turn)
         for number in turn.closes:
             self.close(number)
+        for endpoint in turn.dials:
+            self.on_dial(endpoint)
 
     def _carry_out_levels(self, levels: LevelTurn) -> None:
         if levels.notice is not None:

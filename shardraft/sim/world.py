@@ -45,7 +45,7 @@ from shardraft.sim.levels import LevelLinks
 from shardraft.sim.network import LinkQuality, Network, Node
 from shardraft.sim.operator import Operator
 from shardraft.sim.options import SimulationOptions, crowd, lower_limits, vary_config, vary_router, vary_workload
-from shardraft.sim.peers import ParentLink, PeerLinks
+from shardraft.sim.peers import ParentDialer, PeerLinks
 from shardraft.sim.process import Process
 from shardraft.sim.readers import ReplicaReaders
 from shardraft.sim.report import FULL, REFUSED, SENT_BY_FOLLOWER, STOPPED, TORN
@@ -81,7 +81,7 @@ class World:
         self._standings = Standings()
         self.processes: dict[HostId, Process] = {}
         self.leases = Leases(self.processes)
-        self.parents: dict[HostId, ParentLink] = {}
+        self.parents: dict[HostId, ParentDialer] = {}
         self.shard_map = self._make_map()
         self.invariants = Invariants(self.shard_map, self.codec, self.config)
         for place in self.shard_map.hosts:
@@ -152,7 +152,7 @@ class World:
                 parents = list(tier_above)
                 self.random.shuffle(parents)
                 child.parents = tuple(parent.endpoint for parent in parents)
-                self.parents[child.node] = ParentLink(self.agenda, self.random, self.network, child, self.process_at)
+                self.parents[child.node] = ParentDialer(self.agenda, self.random, self.network, child, self.process_at)
             node, tier_above = node + count, tier or tier_above
 
     def _make_programs(self) -> None:

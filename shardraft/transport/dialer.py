@@ -87,10 +87,14 @@ class Dialer:
     async def run(self) -> NoReturn:
         """Connect again and again until cancelled."""
         while True:
-            stream = await self._open()
-            if stream is not None:
-                await self._serve(stream)
+            await self.run_once()
             await trio.sleep(self._wait_seconds())
+
+    async def run_once(self) -> None:
+        """Make one attempt, and serve the connection until it ends."""
+        stream = await self._open()
+        if stream is not None:
+            await self._serve(stream)
 
     async def _open(self) -> trio.abc.Stream | None:
         try:

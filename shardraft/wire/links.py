@@ -13,10 +13,13 @@ from shardraft.learner.messages import (
     AttachReply,
     ChildHello,
     DescendantPlace,
+    Detach,
     FeedAck,
     FeedEntries,
     FeedHeartbeat,
     ParentHello,
+    Referral,
+    ReferralReason,
 )
 from shardraft.wire.columns import Kind, Payloads, RecordKind, StructKind, read_entries
 from shardraft.wire.maps import read_shard_map, shard_map_bytes, write_shard_map
@@ -32,6 +35,9 @@ _PLACE_BYTES: Final = 64
 def _write_child_hello(builder: Any, hello: ChildHello) -> None:
     builder.child = hello.child
     builder.endpoint = hello.endpoint
+    builder.level = hello.level
+    builder.silenceMs = min(hello.silence_ms, 2**32 - 1)
+    builder.isGuest = hello.is_guest
     places = builder.init("descendants", len(hello.descendants))
     for place, descendant in zip(places, hello.descendants, strict=True):
         place.host = descendant.host
@@ -44,7 +50,7 @@ def _read_child_hello(reader: Any) -> ChildHello:
     descendants = tuple(
         DescendantPlace(place.host, place.endpoint, place.tier, place.parent) for place in reader.descendants
     )
-    return ChildHello(reader.child, reader.endpoint, descendants)
+    return ChildHello(reader.child, reader.endpoint, descendants, reader.level, reader.silenceMs, reader.isGuest)
 
 
 def _child_hello_bytes(hello: ChildHello) -> int:
@@ -56,6 +62,8 @@ def _write_parent_hello(builder: Any, hello: ParentHello) -> None:
     builder.parent = hello.parent
     builder.tier = hello.tier
     builder.path = hello.path
+    builder.level = hello.level
+    builder.ancestors = hello.ancestors
     if hello.shard_map is not None:
         builder.hasShardMap = True
         write_shard_map(builder.init("shardMap"), hello.shard_map)
@@ -63,14 +71,40 @@ def _write_parent_hello(builder: Any, hello: ParentHello) -> None:
 
 def _read_parent_hello(reader: Any) -> ParentHello:
     shard_map = read_shard_map(reader.shardMap) if reader.hasShardMap else None
-    return ParentHello(reader.parent, reader.tier, tuple(reader.path), shard_map)
+    return ParentHello(reader.parent, reader.tier, tuple(reader.path), shard_map, reader.level, tuple(reader.ancestors))
 
 
 def _parent_hello_bytes(hello: ParentHello) -> int:
-    size = _PLACE_BYTES + 8 * len(hello.path)
+    size = _PLACE_BYTES + 8 * len(hello.path) + _endpoints_bytes(hello.ancestors)
     if hello.shard_map is not None:
         size += shard_map_bytes(hello.shard_map)
     return size
+
+
+def _endpoints_bytes(endpoints: tuple[str, ...]) -> int:
+    return sum([_PLACE_BYTES + 4 * len(endpoint) for endpoint in endpoints])
+
+
+def _write_referral(builder: Any, referral: Referral) -> None:
+    builder.reason = int(referral.reason)
+    builder.shard = referral.shard
+    builder.endpoints = referral.endpoints
+
+
+def _read_referral(reader: Any) -> Referral:
+    return Referral(ReferralReason(reader.reason), reader.shard, tuple(reader.endpoints))
+
+
+def _referral_bytes(referral: Referral) -> int:
+    return _PLACE_BYTES + _endpoints_bytes(referral.endpoints)
+
+
+def _pack_detach(message: Detach) -> bytes:
+    return _COUNT.pack(message.shard)
+
+
+def _unpack_detaches(rows: Rows, _: list[bytes]) -> Sequence[Detach]:
+    return [Detach(shard) for (shard,) in rows]
 
 
 def _pack_attach(message: Attach) -> bytes:
@@ -154,6 +188,8 @@ LINK_KINDS: Final[dict[type, Kind]] = {
     FeedHeartbeat: RecordKind(
         26, "feedHeartbeats", _COUNT, _pack_heartbeat, _unpack_heartbeats, Payloads("commitIndexes", _commit_indexes)
     ),
+    Detach: RecordKind(30, "detaches", _COUNT, _pack_detach, _unpack_detaches),
+    Referral: StructKind(31, "referrals", _write_referral, _read_referral, _referral_bytes),
     **LINKED_KINDS,
 }
 """What travels between a parent and a child of the read tree."""

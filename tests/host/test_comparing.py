@@ -98,7 +98,8 @@ def test_a_stopped_replica_feeds_no_learner(cluster: Cluster) -> None:
     write(cluster, 30, EVERY)
     cluster.run(2)
     assert followed.machine.last_applied == last_applied
-    assert astray.host.tree.feed.children() == (), "it was told so, and left to ask elsewhere"
+    (child,) = astray.host.tree.feed.children()
+    assert [fed.shard for fed in child.shards] == [2], "it was told so, and asks elsewhere for that shard"
 
 
 def test_a_stopped_replica_ends_the_copies_that_it_sends() -> None:

@@ -25,8 +25,7 @@ def test_a_learner_turns_from_a_parent_without_room_to_one_that_has_it() -> None
     cluster.run(1)
     assert following(learner) is Following.UNKNOWN
     cluster.run(3)
-    assert not learner.links, "it closed the link"
-    assert failures(full) == [1]
+    assert failures(full) == [1, 2]
     cluster.attach(101, story.source.host.host)
     cluster.run(2)
     assert following(learner) is Following.STREAMING
@@ -37,8 +36,6 @@ def test_the_only_parent_tries_again_after_growing_waits_and_in_the_end_has_room
     cluster, full = story.cluster, story.leader
     full.store.room_bytes = 0
     learner = cluster.add_learner(101, parent=full.host.host)
-    assert learner.host.tree.learner is not None
-    learner.host.tree.learner.parents.lacks_shard()
     for _ in range(16):
         if not learner.links:
             cluster.attach(101, full.host.host)

@@ -26,7 +26,6 @@ from shardraft.host.host import Host
 from shardraft.host.silence import Silence
 from shardraft.learner.feed import Feed
 from shardraft.learner.messages import ChildHello, FeedAck, FeedHeartbeat
-from shardraft.learner.parents import Parents
 from shardraft.raft.messages import TimeoutNow
 from shardraft.server.connections import Connections
 from shardraft.server.inbox import Inbox
@@ -183,7 +182,7 @@ ACKNOWLEDGEMENT = encode_link_frame((FeedAck(7, 9),))
 )
 async def test_a_parent_that_is_heard_and_does_not_hear_is_left(heard: list[bytes] | None, hears: bool) -> None:
     inbox = Inbox(100)
-    link = ParentLink(Parents(("parent:1",), Limits()), surroundings_with(inbox, Network()))
+    link = ParentLink("parent:1", surroundings_with(inbox, Network()))
     ours, theirs = trio.testing.memory_stream_pair()
     connection = connection_over(ours)
     link.connected(connection, HelloReply(host=PEER))
@@ -258,7 +257,7 @@ async def test_a_learner_without_room_is_refused_with_the_reason_before_it_is_le
     connections = Connections(cast(Host, Full()), identity, cast(PeerBook, None), inbox, Network(), NO_CHECKS)
     assert connections.admit(Hello(role=Role.LEARNER, host=50)).host == 1
     with pytest.raises(ProtocolError, match="no room for learner 51"):
-        connections.admit(Hello(role=Role.LEARNER, host=51))
+        connections.admit(Hello(role=Role.LEARNER, host=51, feature_level=0))
     inbox.close()
 
 

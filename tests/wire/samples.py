@@ -51,10 +51,13 @@ from shardraft.learner.messages import (
     AttachReply,
     ChildHello,
     DescendantPlace,
+    Detach,
     FeedAck,
     FeedEntries,
     FeedHeartbeat,
     ParentHello,
+    Referral,
+    ReferralReason,
 )
 from shardraft.raft.contact import Place
 from shardraft.raft.entry import EntryKind, encode_entry
@@ -214,6 +217,12 @@ ORDERED_MESSAGES: Final[tuple[PeerMessage, ...]] = (
 )
 PROOFS: Final = (Ask(7, 3 << 32, 250_000), Proof(7, 3 << 32, 1 << 51, 1_200))
 LEVEL_NOTICES: Final = (LevelNotice(able=4, agreed=3, raised=2, in_use=1),)
+HEALING: Final[tuple[LinkMessage, ...]] = (
+    ChildHello(9, "127.0.0.1:5009", (), level=1, silence_ms=900, is_guest=True),
+    ParentHello(9, 1, (1, 9), level=1, ancestors=("127.0.0.1:5001",)),
+    Referral(ReferralReason.COPY, 7, ("127.0.0.1:5010",)),
+    Detach(7),
+)
 LINK_MESSAGES: Final[tuple[LinkMessage, ...]] = (
     ChildHello(9, "127.0.0.1:5009", (DescendantPlace(10, "127.0.0.1:5010", 2, 9),)),
     ParentHello(1, 0, (1,), SHARD_MAP),
@@ -379,6 +388,7 @@ FORMATS: Final[dict[str, Format]] = {
     "peer_frame_levels": Format(encode_peer_frame, decode_peer_frame, LEVEL_NOTICES),
     "peer_frame_keep": Format(encode_peer_frame, decode_peer_frame, (TimeoutNow(7, 4, 1, 2, keep=True),)),
     "link_frame": Format(encode_link_frame, decode_link_frame, LINK_MESSAGES),
+    "link_frame_healing": Format(encode_link_frame, decode_link_frame, HEALING),
     "hello": Format(encode_hello, decode_hello, HELLO),
     "hello_reply": Format(
         encode_hello_reply,

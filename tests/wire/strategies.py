@@ -29,10 +29,13 @@ from shardraft.learner.messages import (
     AttachReply,
     ChildHello,
     DescendantPlace,
+    Detach,
     FeedAck,
     FeedEntries,
     FeedHeartbeat,
     ParentHello,
+    Referral,
+    ReferralReason,
 )
 from shardraft.raft.contact import Place
 from shardraft.raft.entry import Entry, EntryKind, encode_entry
@@ -274,6 +277,8 @@ link_messages = tuples_of(
         st.builds(Attach, u32, u64, u64, u64, u64),
         st.builds(AttachReply, u32, st.sampled_from(AttachOutcome), u64),
         feeds(),
+        st.builds(Detach, u32),
+        st.builds(Referral, st.sampled_from(ReferralReason), u32, tuples_of(st.just("sibling:1"))),
         st.builds(FeedAck, u32, u64),
         st.builds(FeedHeartbeat, tuples_of(st.tuples(u32, u64))),
         level_notices,

@@ -115,7 +115,7 @@ def test_every_message_between_hosts_has_a_kind_and_a_sample() -> None:
     kinds = set(get_args(PeerMessage)) - {ShardMessage} | all_below(ShardMessage)
     assert kinds == set(PEER_KINDS) == {type(message) for message in of_peers}
     of_links = (*samples.LINK_MESSAGES, *samples.PROOFS)
-    assert set(get_args(LinkMessage)) == set(LINK_KINDS) == {type(message) for message in of_links}
+    assert set(get_args(LinkMessage)) == set(LINK_KINDS) == {type(message) for message in (*of_links, *samples.HEALING)}
 
 
 def test_kinds_have_numbers_of_their_own() -> None:

@@ -327,6 +327,11 @@ class CopyReceiver:
         if self._installing is None:
             self._receiving = None
 
+    def abandon_unless_from(self, source: HostId) -> None:
+        """Only ``source`` sends from now on: its copy need not wait until another's has been silent for long."""
+        if self._receiving is not None and self._receiving.source != source:
+            self.abandon()
+
     def _of_another_copy(self, name: _CopyName, chunk: CopyChunk, now_us: int) -> Received:
         """Begin another copy at its first chunk, if it is the better one (see ``_gives_way``)."""
         if not self._gives_way(name, now_us):

@@ -253,10 +253,12 @@ class Copying:
         replica = self._tree.replicas.get(chunk.shard)
         if learner is None or replica is None:
             return
-        receiver = self._receiver(chunk.shard)
-        if not (learner.wants_copy(chunk.shard) or receiver.installing):
+        source = learner.copy_source(connection, chunk.shard)
+        if source == NO_HOST:
             return
-        received = receiver.receive(learner.parent, chunk, replica.last_index, now_us)
+        receiver = self._receiver(chunk.shard)
+        receiver.abandon_unless_from(source)
+        received = receiver.receive(source, chunk, replica.last_index, now_us)
         if received.reply is not None:
             self._outbox.to_link(connection, received.reply)
         self._take(replica, connection, received)
