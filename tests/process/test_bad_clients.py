@@ -76,7 +76,7 @@ SCAN = ScanRequest(7, SHARD, 1, 10_000, Consistency.LINEARIZABLE, b"", b"", 10)
         (write(batch([b"\x00\x01" + b"k" * 481], [b""])), InvalidArgument, "a key is longer than 480 bytes"),
         (write(batch([KEY], [bytes((1 << 20) + 1)])), TooLarge, "a value of 1048577 bytes"),
         (write(batch([KEY] * 4097, [b""] * 4097)), TooLarge, "a batch of 4097 operations"),
-        (write(batch([KEY] * 5, [bytes(1 << 20)] * 5)), TooLarge, "a batch of 5242905 bytes"),
+        (write(batch([KEY] * 5, [bytes(1 << 20)] * 5)), TooLarge, "a batch of 5242895 bytes"),
         (write(batch([], [])), InvalidArgument, "the batch holds no operation"),
         (write(attrs.evolve(batch([KEY], [b""]), kinds=b"\x09")), InvalidArgument, "does not know"),
         (write(attrs.evolve(batch([KEY], [b"v"]), kinds=bytes([DELETE]))), InvalidArgument, "a delete carries a value"),
