@@ -6,11 +6,13 @@ VENV := .venv
 BIN := $(VENV)/bin
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-mounts check bench bench-deps bench-profile bench-puts sim-soak planted-bugs upgrade compiled test-compiled wheel clean
+.PHONY: help venv demo test test-seeds test-planted test-mounts check bench bench-deps bench-profile bench-puts sim-soak planted-bugs upgrade compiled test-compiled wheel clean
 
 help:
 	@echo "make demo        the main job: a real cluster, an import, a kill -9 in the middle, every byte compared"
-	@echo "make test        all tests"
+	@echo "make test        all tests but those of the next two"
+	@echo "make test-seeds  hundreds of simulated worlds, compiled; PLAIN=1: without a C compiler"
+	@echo "make test-planted  each known mistake is still found by its kept seed"
 	@echo "make test-mounts  hosts on small and on failing disks; as root, and what cannot be mounted is skipped"
 	@echo "make check       ruff and mypy --strict"
 	@echo "make sim-soak    fresh seeds of the simulator on all cores, 30 minutes; MINUTES=N: so many"
@@ -34,7 +36,10 @@ demo: $(VENV)/running
 # "make test TESTS=tests/cli" runs a part of them.
 TESTS ?= tests
 test: $(VENV)/developing
-	$(BIN)/python -m pytest -n 2 --dist worksteal $(TESTS)
+	$(BIN)/python -m pytest -n 2 --dist worksteal -m "not seeds and not planted" $(TESTS)
+
+test-planted: $(VENV)/developing
+	$(BIN)/python -m pytest -n 2 --dist worksteal -m planted tests/planted
 
 # Each mounts file systems of its own, so "make test" leaves them out.
 test-mounts: $(VENV)/developing
@@ -59,6 +64,9 @@ compiled: $(VENV)/compiling
 # The tests of the compiled rooms and of the router, simulated worlds both ways, and a wheel.
 test-compiled: $(VENV)/developing
 	$(BIN)/python -m pytest tests/compiling/compiled.py
+
+test-seeds: $(VENV)/developing $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m pytest -n 2 --dist worksteal $(if $(COMPILE),-o pythonpath=) -m seeds tests/sim
 
 wheel: $(VENV)/developing
 	HATCH_BUILD_HOOKS_ENABLE=1 $(BIN)/python -m build --wheel --no-isolation

@@ -122,7 +122,7 @@ def test_worlds_go_the_same_way_compiled() -> None:
 def test_the_compiled_rooms_pass_their_tests() -> None:
     tests = [f"tests/{room}" for room in UNIT_TESTS]
     options = ["-q", "-o", "pythonpath=", "-p", "no:cacheprovider", "-m", "not replaces_code"]
-    ran = run(["-m", "pytest", *options, *tests])
+    ran = run(["-m", "pytest", "-n", "2", *options, *tests])
     assert ran.returncode == 0, ran.stdout[-4000:]
     # A roster that is compiled takes no group of a test's own, so these tests fail, and what passed above was compiled.
     assert run(["-m", "pytest", *options[:-2], "tests/host/test_roster.py"]).returncode == pytest.ExitCode.TESTS_FAILED

@@ -114,6 +114,7 @@ def test_the_patch_still_fits_the_product(bug: PlantedBug, tmp_path: Path) -> No
         compile(patched, str(path), "exec")
 
 
+@pytest.mark.planted
 @pytest.mark.parametrize("bug", BUGS, ids=NAMES)
 def test_the_simulator_finds_it(bug: PlantedBug) -> None:
     found = find(bug, load().get(bug.name), SEEDS_TRIED)

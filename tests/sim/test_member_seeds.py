@@ -25,6 +25,7 @@ def simulation(seed: int, *, seconds: float = 20.0) -> Simulation:
     return Simulation(SimulationOptions(seed=seed, hosts=3, spares=2, learners=learners, seconds=seconds))
 
 
+@pytest.mark.seeds
 @pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_PER_TEST))
 def test_groups_whose_members_change_keep_every_promise(first: int) -> None:
     changes = 0

@@ -53,6 +53,7 @@ def kinds_in(report: Report) -> set[str]:
     return set(report.faults_by_kind) | {name for name, count in frames.items() if count}
 
 
+@pytest.mark.seeds
 @pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_PER_TEST))
 def test_seeds_keep_every_promise_and_together_meet_every_kind_of_fault(first: int, kinds_seen: Path) -> None:
     kinds: set[str] = set()

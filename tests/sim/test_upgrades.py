@@ -6,6 +6,8 @@ that an older program could start from. When all is healed, the level has risen 
 
 from __future__ import annotations
 
+import pytest
+
 from shardraft.sim.faults.programs import BARRED, TAKEN_BACK, UPGRADED
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
@@ -13,6 +15,7 @@ from shardraft.sim.run import simulate
 SEEDS = 8
 
 
+@pytest.mark.seeds
 def test_a_feature_level_rises_among_faults_and_harms_nobody() -> None:
     seen: set[str] = set()
     for seed in range(SEEDS):
