@@ -121,3 +121,14 @@ def test_small_writes_find_a_silent_host_as_soon_as_ever_however_often_they_are_
     seen.pass_time(10)
     assert isinstance(call.error, DeadlineExceeded)
     assert len(seen.batches_sent()) >= 6
+
+
+def test_a_silent_link_is_dropped_where_requests_are_given_up_sooner_than_hosts() -> None:
+    cluster = FakeCluster(shards=1)
+    cluster.lead(1)
+    seen = World(cluster, limits=RouterLimits(silence_ms_max=2_500, unanswered_ms_max=500)).ready()
+    seen.holding = True
+    seen.put(b"key", seconds=60)
+    seen.pass_time(2.4)
+    seen.core.tick(seen.now_us + 200_000)
+    assert list(seen.core.take().drops) == [at(1)]

@@ -427,7 +427,9 @@ class RouterCore:
             if now_us < lost_us:
                 self._exchange.wake_at(min(silent_us, lost_us))
                 return
-            if now_us < link.parts_us + silence_us and link.answered_us < lost_us:
+            # Giving up the requests of a silent link would let its silence begin anew, and it would never be dropped.
+            is_silent = link.heard_us < attempt.left_us
+            if is_silent or (now_us < link.parts_us + silence_us and link.answered_us < lost_us):
                 self._exchange.wake_at(min(silent_us, now_us + _DOUBT_US))
                 return
             del link.pending[request_id]
