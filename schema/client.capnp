@@ -279,6 +279,8 @@ struct MapReply {
   # The map.
   learners @1 :List(LearnerPlace);
   # The learners below this host.
+  valueBytesMax @2 :UInt32;
+  # The largest value that this host takes; 0 from programs that do not tell it.
 }
 
 struct FollowerStatus {

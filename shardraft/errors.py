@@ -221,6 +221,10 @@ class DeadlineExceeded(ShardraftError, TimeoutError):
     exit_code = 3
 
 
+class Unreachable(DeadlineExceeded, Unavailable):
+    """The deadline passed while no host, or no leader, could be reached."""
+
+
 class Unimplemented(ShardraftError):
     """This host does not know the request (it comes from a newer program)."""
 

@@ -301,6 +301,7 @@ class MapReply:
     request_id: int
     shard_map: ShardMap
     learners: tuple[LearnerPlace, ...]
+    value_bytes_max: int = 0
 
 
 @attrs.frozen(slots=True)

@@ -154,6 +154,14 @@ class Driver(ABC):
         dispatcher.flush_soon()  # Then it is seen whether the call took the place: it may be refused at once.
         return deadline_us
 
+    async def await_map(self, deadline_us: int) -> None:
+        """Wait until a host has told the shard map, and with it how large a value may be."""
+        if self.core.shard_map is None:
+            call = self.core.await_map(deadline_us)
+            await self.wait(call)
+            if call.error is not None:
+                raise call.error
+
     async def sleep(self, seconds: float) -> None:
         await self.wait_until(self.signal(), now_us() + round(seconds * 1e6))
 

@@ -57,6 +57,7 @@ class Router:
         self._driver = driver
         self._dispatcher = driver.dispatcher
         self._core = driver.core
+        self._knows_limits = False
         self._has_warned = False
 
     # --- single keys
@@ -112,6 +113,8 @@ class Router:
         if ttl_seconds is not None:
             kind, value = PUT_EXPIRING, expiring(value, ttl_ms_of(ttl_seconds))
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        if not self._knows_limits:
+            await self._learn_limits([value], deadline_us)
         call = self._core.write(kind, key, value, condition, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
@@ -203,6 +206,7 @@ class Router:
             return {}
         keys, values = list(items.keys()), list(items.values())
         deadline_us = deadline_us or await self._driver.take_turn(timeout_seconds)
+        await self._learn_limits(values, deadline_us)
         group = self._core.put_many(keys, values, deadline_us, 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds))
         await dispatcher.wait(group)
         revisions = group.revisions()
@@ -222,6 +226,7 @@ class Router:
         operations = [operation_of(write) for write in writes]
         dispatcher = self._dispatcher
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        await self._learn_limits([value for _, _, value, _ in operations], deadline_us)
         call = self._core.write_atomic(operations, deadline_us)
         await dispatcher.wait(call)
         if call.by_luck and not self._has_warned:
@@ -406,6 +411,18 @@ class Router:
         """The learners below all reachable voter hosts, in order of tier and host id."""
         await self._survey(self._driver.begin(timeout_seconds))
         return self._driver.core.learners
+
+    async def value_bytes_max(self, *, timeout_seconds: float | None = None) -> int:
+        """The size of the largest value that this router sends: 1 MiB, or more if the hosts are configured to."""
+        await self._driver.await_map(self._driver.begin(timeout_seconds))
+        return self._core.limits.value_bytes_max
+
+    async def _learn_limits(self, values: Sequence[object], deadline_us: int) -> None:
+        """Only a host can say whether a value above the usual limit is too large."""
+        self._knows_limits = self._core.shard_map is not None
+        usual = self._core.limits.value_bytes_max
+        if not self._knows_limits and any(isinstance(value, bytes) and len(value) > usual for value in values):
+            await self._driver.await_map(deadline_us)
 
     async def _survey(self, deadline_us: int) -> None:
         """Hear from every voter host which learners it knows; only the first answer tells who the voters are."""

@@ -4,22 +4,44 @@ from __future__ import annotations
 
 import json
 import signal
+import socket
 import sys
 import time
 from collections.abc import AsyncIterator
+from contextlib import nullcontext, suppress
 from pathlib import Path
+from typing import Any
 
 import attrs
 import click
 import trio
 
-from shardraft.cli.common import SHARDS_MAX, host_count, tiers
+from shardraft.cli.common import SHARDS_MAX, endpoint, host_count, tiers
 from shardraft.cli.failures import EXIT_REFUSED
-from shardraft.cli.layout import Layout, Place, Wish, check_first_start, settle, write_atomically
-from shardraft.cli.readiness import is_ready
+from shardraft.cli.layout import (
+    ASK_SECONDS_MAX,
+    DEFAULT_LEARNERS,
+    LOOPBACK,
+    Layout,
+    Place,
+    Wish,
+    all_work,
+    check_wish,
+    parts_of,
+    remove,
+    settle,
+    write_atomically,
+)
+from shardraft.cli.serve import config_of
 from shardraft.cli.supervisor import LEVELS, ChildCommand, Supervisor, take_lock
+from shardraft.errors import InvalidArgument, ShardraftError
+from shardraft.requests import StatusReply
+from shardraft.server.gateway_process import GatewayProcess, listen_for_http
+from shardraft.transport.sockets import check_listen_address, why_not_connected
+from shardraft.types import Endpoint
 from shardraft_router.endpoints import default_data_dir
 
+HTTP_PORT = 7480
 READY_POLL_SECONDS = 0.1
 SLOW_START_SECONDS = 30.0
 """After this long without a working cluster the terminal is told that it is still waiting."""
@@ -35,12 +57,24 @@ class DevOptions:
     restart: bool
     log_level: str
     log_format: str
+    config: Path | None
+    fresh: bool
+    http: Endpoint | None
+    serves_http: bool
 
 
 @click.command("dev")
 @click.option("--hosts", type=host_count, metavar="1|3|5", help="Voter hosts.  [default: 3]")
 @click.option("--shards", type=click.IntRange(1, SHARDS_MAX), metavar="N", help="Shards.  [default: 8]")
 @click.option("--learners", type=tiers, metavar="N,N,...", help="Learners of tier 1, 2, ...  [default: 2,2]")
+@click.option("--partitioning", type=click.Choice(["hash", "range"]), help="How keys are spread.  [default: hash]")
+@click.option(
+    "--config",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Limits and timeouts other than the defaults, as TOML, for all processes of this run.",
+)
+@click.option("--fresh", is_flag=True, help="Delete the cluster in the data directory, and make a new one.")
 @click.option(
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),
@@ -53,6 +87,13 @@ class DevOptions:
     metavar="N",
     help="The first of consecutive ports.  [default: ports that are free]",
 )
+@click.option(
+    "--http",
+    type=endpoint,
+    metavar="HOST:PORT",
+    help=f"Where to serve HTTP.  [default: {LOOPBACK}:{HTTP_PORT}, or a port that is free]",
+)
+@click.option("--no-http", is_flag=True, help="Serve no HTTP.")
 @click.option(
     "--ready-file",
     type=click.Path(dir_okay=False, path_type=Path),
@@ -68,12 +109,12 @@ def dev_command(
     hosts: int | None,
     shards: int | None,
     learners: tuple[int, ...] | None,
-    data_dir: Path | None,
     port: int | None,
-    ready_file: Path | None,
+    partitioning: str | None,
+    data_dir: Path | None,
     no_restart: bool,
-    log_level: str,
-    log_format: str,
+    no_http: bool,
+    **given: Any,
 ) -> int:
     """Start a whole local cluster and watch over it.
 
@@ -83,14 +124,12 @@ def dev_command(
     data_dir = data_dir or default_data_dir()
     if data_dir is None:
         raise click.UsageError("this user has no home directory to keep a cluster in: name another with --data-dir")
-    options = DevOptions(
-        data_dir.absolute(),
-        Wish(hosts, shards, learners, port),
-        ready_file,
-        not no_restart,
-        log_level,
-        log_format,
-    )
+    wish = Wish(hosts, shards, learners, port, partitioning)
+    options = DevOptions(data_dir.absolute(), wish, restart=not no_restart, serves_http=not no_http, **given)
+    if no_http and options.http is not None:
+        raise click.UsageError("give either --http or --no-http")
+    if options.config is not None:
+        config_of(options.config)
     return trio.run(_dev, options)
 
 
@@ -98,25 +137,77 @@ def command_of(place: Place, layout: Layout, options: DevOptions) -> ChildComman
     """The command line that runs one process of the cluster."""
     command = [*layout.command_of(place, options.data_dir)]
     command += ["--log-level", options.log_level, "--log-format", options.log_format]
+    if options.config is not None:
+        command += ["--config", str(options.config.absolute())]
     log_path = options.data_dir / "logs" / f"{place.name}.log"
     return ChildCommand(place.name, tuple(command), log_path, layout.parents_of(place) if place.tier else ())
 
 
 async def _dev(options: DevOptions) -> int:
+    data_dir = options.data_dir
     if options.ready_file is not None:
         options.ready_file.unlink(missing_ok=True)
-    check_first_start(options.data_dir, options.wish)
-    lock = await take_lock(options.data_dir / "dev.lock")
-    layout = settle(options.data_dir, options.wish)
-    return await Dev(options, layout, lock).run()
+    made = [path for path in (data_dir / "logs", data_dir, *data_dir.parents) if not path.exists()]
+    lock = await take_lock(data_dir / "dev.lock")
+    found = parts_of(data_dir)
+    dev = None
+    try:
+        with _http_listener(options) or nullcontext() as listener:
+            # A layout without any host's data is what a start left that was cut short.
+            if data_dir / "cluster.json" in found and (options.fresh or not any(data_dir.glob("host-*"))):
+                check_wish(options.wish)
+                remove(found)
+                found.clear()
+            dev = Dev(options, settle(data_dir, options.wish), lock, listener)
+            return await dev.run()
+    finally:
+        has_failed = dev is None or (dev.exit_code and not dev.ready)
+        if has_failed and data_dir / "cluster.json" not in found:
+            remove(parts_of(data_dir) - found | {data_dir / "dev.lock"})
+            for directory in made:
+                with suppress(OSError):
+                    directory.rmdir()
+
+
+def _http_listener(options: DevOptions) -> socket.socket | None:
+    if not options.serves_http:
+        return None
+    if options.http is None:
+        first = options.wish.port
+        if first is None or not first <= HTTP_PORT < first + 5 + sum(options.wish.learners or DEFAULT_LEARNERS):
+            with suppress(OSError):
+                return listen_for_http(Endpoint(LOOPBACK, HTTP_PORT))
+        return listen_for_http(Endpoint(LOOPBACK, 0))
+    try:
+        check_listen_address(options.http.host, insecure=False)
+        return listen_for_http(options.http)
+    except InvalidArgument:
+        raise click.UsageError("--http: a local cluster listens on loopback only; see shardraft gateway") from None
+    except OSError as error:
+        raise click.UsageError(f"--http: cannot listen on {options.http}: {why_not_connected(error)}") from None
+
+
+async def is_ready(layout: Layout) -> bool:
+    """Ask every process of ``layout``; whether the whole cluster works."""
+    from shardraft_router import open_router
+
+    endpoints = [str(place.endpoint) for place in layout.hosts]
+    try:
+        async with open_router(endpoints, timeout_seconds=ASK_SECONDS_MAX) as router:
+            answers = await router.status()
+    except ShardraftError:
+        return False
+    return all_work(layout, [answer for answer in answers if isinstance(answer, StatusReply)])
 
 
 class Dev:
     """One run of the local cluster, from the first process started to the last one stopped."""
 
-    def __init__(self, options: DevOptions, layout: Layout, lock: int) -> None:
+    def __init__(self, options: DevOptions, layout: Layout, lock: int, listener: socket.socket | None) -> None:
         self.options = options
         self.layout = layout
+        self.endpoints = ",".join(str(place.endpoint) for place in layout.hosts)
+        self.gateway = None if listener is None else GatewayProcess(listener, ["--endpoint", self.endpoints], say)
         self.ready = False
         self.exit_code = 0
         self.finished = trio.Event()
@@ -142,6 +233,8 @@ class Dev:
                 await self.finished.wait()
                 if self.options.ready_file is not None:
                     self.options.ready_file.unlink(missing_ok=True)
+                if self.gateway is not None:
+                    await self.gateway.stop()
                 if not await self.supervisor.stop():
                     self.exit_code = EXIT_REFUSED
                 nursery.cancel_scope.cancel()
@@ -158,23 +251,24 @@ class Dev:
             self.finished.set()
 
     async def watch_start(self) -> None:
-        """Wait until the cluster works, then say so; give up when it cannot start."""
+        """Wait until the cluster works, then say so and serve HTTP; give up when it cannot start."""
         started = time.monotonic()
         patience = SLOW_START_SECONDS
         while not self.finished.is_set():
             dead = self.supervisor.deaths_before_use()
             if dead is not None:
-                text = f"{dead.name} does not start: {dead.last_line} (see {dead.command.log_path})"
-                print(f"error: {text}", file=sys.stderr)
+                print(f"error: {dead.name} does not start: {dead.last_line}", file=sys.stderr)
                 self.exit_code = EXIT_REFUSED
                 self.finished.set()
                 return
-            if await is_ready(self.layout):
+            if await is_ready(self.layout) and not self.finished.is_set():
                 self.ready = True
                 # Before this, processes that look for each other in vain are nothing to be alarmed about.
                 self.supervisor.alarming = LEVELS[2:]
-                self.write_ready_file()
                 self.announce(time.monotonic() - started)
+                self.write_ready_file()
+                if self.gateway is not None:
+                    await self.gateway.run()
                 return
             if time.monotonic() - started > patience:
                 say(f"still not ready after {patience:.0f} s; the logs are in {self.options.data_dir / 'logs'}")
@@ -189,8 +283,10 @@ class Dev:
             say(f"  {place.name:<12} {place.endpoint!s:<18} pid {pid:<8} {role}")
         say(f"ready after {seconds:.1f} s. Try, in another terminal:")
         if self.options.data_dir != default_data_dir():
-            say(f"  export SHARDRAFT_ENDPOINT={','.join(str(place.endpoint) for place in self.layout.hosts)}")
+            say(f"  export SHARDRAFT_ENDPOINT={self.endpoints}")
         say("  shardraft put hello world && shardraft get hello")
+        if self.gateway is not None:
+            say(f"  curl {self.gateway.endpoint}/v1/kv/hello")
         say("  shardraft status")
         say("Ctrl-C stops the cluster and keeps its data.")
 
@@ -218,6 +314,8 @@ class Dev:
             for place in self.layout.learners
         ]
         value = {"hosts": hosts, "learners": learners, "shards": self.layout.shards}
+        if self.gateway is not None:
+            value["http"] = str(self.gateway.endpoint)
         write_atomically(self.options.ready_file, json.dumps(value, indent=2) + "\n")
 
 

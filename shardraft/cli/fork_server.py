@@ -189,6 +189,8 @@ def _become(command: list[str]) -> NoReturn:
     from shardraft.cli.main import main
 
     _set_title(command)
+    # The server's streams remember what kind of file they were opened on.
+    sys.stdout, sys.stderr = (os.fdopen(number, "w", buffering=1, closefd=False) for number in (1, 2))
     sys.argv[1:] = command[len(SHARDRAFT) :]
     main()
 

@@ -6,7 +6,9 @@ import errno
 import json
 import os
 import random
+import re
 import secrets
+import shutil
 import socket
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -17,11 +19,15 @@ import click
 
 from shardraft.cli.common import parse_endpoint
 from shardraft.cli.fork_server import SHARDRAFT
+from shardraft.cli.view import view_of
+from shardraft.requests import StatusReply
 from shardraft.storage.directory import sync_directory
 from shardraft.types import NO_HOST, Endpoint, HostId
 
 FORMAT_VERSION: Final = 1
 LOOPBACK: Final = "127.0.0.1"
+ASK_SECONDS_MAX: Final = 2.0
+"""For one look at whether all processes work."""
 FREE_PORTS: Final = range(20_000, 32_000)
 """Below the range from which the kernel takes ports for outgoing connections, which could be in the way later."""
 
@@ -103,10 +109,25 @@ def settle(data_dir: Path, wish: Wish) -> Layout:
     return layout
 
 
-def check_first_start(data_dir: Path, wish: Wish) -> None:
-    """Raise ``click.UsageError`` for a port that is taken before there is even a directory."""
-    if not (data_dir / "cluster.json").exists():
-        _check_ports(_make(wish))
+def check_wish(wish: Wish) -> None:
+    """Raise ``click.UsageError`` if a new cluster would need a port that is taken."""
+    _check_ports(_make(wish))
+
+
+def parts_of(data_dir: Path) -> set[Path]:
+    """What a cluster keeps in ``data_dir``. Anything else there is somebody else's."""
+    name = r"(host|learner)-\d+"
+    logs = {path for path in data_dir.glob("logs/*") if re.fullmatch(rf"{name}\.log(\.1)?", path.name)}
+    return logs | {path for path in data_dir.glob("*") if re.fullmatch(rf"{name}|cluster\.json", path.name)}
+
+
+def remove(parts: set[Path]) -> None:
+    """Delete parts of a cluster; its layout last, so that what an interruption leaves is still known for a cluster."""
+    for path in sorted(parts, key=lambda path: path.name == "cluster.json"):
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
 
 
 def _check_ports(layout: Layout) -> None:
@@ -132,7 +153,10 @@ def _adapt(kept: Layout, wish: Wish, data_dir: Path) -> Layout:
         ("--port", wish.port, kept.hosts[0].endpoint.port),
     ):
         if asked is not None and asked != made:
-            raise click.UsageError(f"the cluster in {data_dir} was made with {what} {made}; give another --data-dir")
+            raise click.UsageError(
+                f"the cluster in {data_dir} was made with {what} {made}; give another --data-dir, "
+                "or --fresh to delete its data"
+            )
     if wish.learners is None:
         return kept
     known = {place.host: place.endpoint for place in kept.learners}
@@ -155,6 +179,21 @@ def _learners(
         learners.extend(row)
         above = tuple(row)
     return tuple(learners)
+
+
+def all_work(layout: Layout, replies: Sequence[StatusReply]) -> bool:
+    """Whether every shard has a leader and every process has applied what was committed when it was asked."""
+    view = view_of(replies)
+    following = {learner.host for learner in view.learners if learner.lag_entries == 0}
+    level = min((min(host.level.known, host.level.hold) for host in view.hosts), default=0)
+    return (
+        {place.host for place in layout.hosts} == {host.host for host in view.hosts}
+        and view.all_led
+        and all(host.level.in_use >= level for host in view.hosts)
+        and len(view.shards) == layout.shards
+        and all(entries == 0 for shard in view.shards for _, entries in shard.behind)
+        and {place.host for place in layout.learners} <= following
+    )
 
 
 def free_ports(taken: Sequence[int]) -> Iterator[int]:

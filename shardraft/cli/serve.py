@@ -210,13 +210,13 @@ def _serve(*, exit_with_parent: bool, config_path: Path | None, **options: Any) 
     from shardraft.server.options import ServerOptions
 
     if config_path is not None:
-        options["config"] = _config_of(config_path)
+        options["config"] = config_of(config_path)
     if exit_with_parent:
         threading.Thread(target=_stop_when_input_ends, name="exit-with-parent", daemon=True).start()
     return run(ServerOptions(exit_with_parent=exit_with_parent, **options))
 
 
-def _config_of(path: Path) -> HostConfig:
+def config_of(path: Path) -> HostConfig:
     from shardraft.server.config_file import read_config
 
     try:

@@ -1,6 +1,7 @@
 """Starts child processes, keeps them running, collects what they log, and never leaves one behind.
 
-A child is started with a pipe as its standard input and ``--exit-with-parent``: whatever happens to
+A child has a process group of its own, so Ctrl-C in the terminal reaches only this process, which then stops them.
+It is started with a pipe as its standard input and ``--exit-with-parent``: whatever happens to
 this process, the pipe closes with it and the child stops. A child also holds the data directory's
 lock, so the next supervisor waits until the last of them is gone.
 """
@@ -11,15 +12,16 @@ import fcntl
 import json
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import IO, Final
 
 import attrs
 import trio
 
+from shardraft.cli.fork_server import FORK_SERVER, Fork
 from shardraft.types import Endpoint
 
 STOP_SECONDS_MAX: Final = 10.0
@@ -61,7 +63,8 @@ class Child:
         self.pid = 0
         self.last_line = ""
         self.quick_deaths = 0
-        self.process: trio.Process | None = None
+        self.process: Fork | None = None
+        self.ended = trio.Event()
 
     @property
     def name(self) -> str:
@@ -69,7 +72,7 @@ class Child:
 
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal to the process, if it runs."""
-        if self.process is not None and self.process.returncode is None:
+        if self.process is not None:
             self.process.send_signal(number)
 
     @property
@@ -114,12 +117,13 @@ class Supervisor:
     async def stop(self) -> bool:
         """Ask all children to stop, wait, and kill those that do not; whether all stopped by themselves."""
         self._stopping = True
+        self.alarming = LEVELS[3:]  # Each misses the others as they go.
         for child in self.children.values():
             child.send_signal(signal.SIGTERM)
         with trio.move_on_after(STOP_SECONDS_MAX):
             for child in self.children.values():
                 if child.process is not None:
-                    await child.process.wait()
+                    await child.ended.wait()
         slow = [child for child in self.children.values() if child.runs]
         for child in slow:
             self._say(f"{child.name} (pid {child.pid}) did not stop within {STOP_SECONDS_MAX:.0f} s; killing it")
@@ -146,36 +150,29 @@ class Supervisor:
             await trio.sleep(back_off)
 
     async def _run_once(self, child: Child) -> int:
-        process = await trio.lowlevel.open_process(
-            child.command.command,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            process_group=0,  # Ctrl-C in the terminal reaches this process only, which then stops its children.
-            pass_fds=(self._lock,),
-        )
-        child.process = process
-        child.pid = process.pid
-        self._changed()
-        try:
-            await self._collect_log(child, process)
-            return await process.wait()
-        finally:
-            if process.returncode is None:
-                process.kill()
-                with trio.CancelScope(shield=True):
-                    await process.wait()
-            assert process.stdin is not None
-            assert process.stdout is not None
-            with trio.CancelScope(shield=True):
-                await process.stdin.aclose()
-                await process.stdout.aclose()
+        reading, writing = os.pipe()
+        with closing(trio.lowlevel.FdStream(reading)) as output:
+            try:
+                process = await trio.to_thread.run_sync(FORK_SERVER.start, child.command.command, writing, self._lock)
+            finally:
+                os.close(writing)
+            child.process, child.pid, child.ended = process, process.pid, trio.Event()
+            try:
+                if self._stopping:
+                    process.send_signal(signal.SIGTERM)
+                self._changed()
+                await self._collect_log(child, output)
+                while (code := process.returncode) is None:
+                    await trio.lowlevel.wait_readable(process.status)
+                return code
+            finally:
+                process.close()
+                child.ended.set()
 
-    async def _collect_log(self, child: Child, process: trio.Process) -> None:
-        assert process.stdout is not None
+    async def _collect_log(self, child: Child, output: trio.abc.ReceiveStream) -> None:
         with open_log(child.command.log_path) as log:
             rest = b""
-            async for data in process.stdout:
+            async for data in output:
                 log.write(data)
                 *lines, rest = (rest + data).split(b"\n")
                 if len(rest) > LINE_BYTES_MAX:

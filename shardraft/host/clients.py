@@ -69,9 +69,11 @@ class Clients:
         room: RoomWatch,
         touch: Callable[[Voter], None],
         shard_map: ShardMap | None,
+        value_bytes_max: int,
         now_us: int,
     ) -> None:
         self.shard_map = shard_map
+        self._value_bytes_max = value_bytes_max
         self._host = host
         self._voters = voters
         self._replicas = replicas
@@ -178,7 +180,8 @@ class Clients:
             error = Unavailable("this learner has not heard the shard map yet")
             self._pending.refuse(connection, request, error)
             return
-        self._outbox.reply(connection, MapReply(request.request_id, shard_map, self._tree.learner_places()))
+        learners = self._tree.learner_places()
+        self._outbox.reply(connection, MapReply(request.request_id, shard_map, learners, self._value_bytes_max))
 
     def _status(self, connection: int, request: StatusRequest, now_us: int) -> None:
         tree, replicas = self._tree, self._replicas

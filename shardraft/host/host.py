@@ -174,6 +174,7 @@ class Host:
             self.room,
             self.touch,
             shard_map,
+            self.config.limits.value_bytes_max,
             now_us,
         )
 

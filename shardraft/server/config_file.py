@@ -2,15 +2,35 @@
 
 from __future__ import annotations
 
+import codecs
 import difflib
+import re
 import tomllib
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import attrs
 
-from shardraft.config import HostConfig
+from shardraft.config import CLIENT_FRAME_BYTES_MAX, KEY_BYTES_STORED_MAX, HostConfig
 from shardraft.errors import InvalidArgument
+
+_DEFAULTS: Final = HostConfig()
+_NAMES: Final = {
+    part.name: [field.name for field in attrs.fields(type(getattr(_DEFAULTS, part.name)))]
+    for part in attrs.fields(HostConfig)
+}
+_ALL_TABLES: Final = "there are " + ", ".join(f"[{table}]" for table in _NAMES)
+_UNITS: Final[dict[str, tuple[str, float]]] = {
+    **dict.fromkeys(("b", "byte", "bytes"), ("bytes", 1)),
+    **{unit: ("bytes", 1000**power) for power, unit in enumerate(("kb", "mb", "gb", "tb"), 1)},
+    **{unit: ("bytes", 1024**power) for power, unit in enumerate(("kib", "mib", "gib", "tib"), 1)},
+    "us": ("milliseconds", 0.001),
+    **dict.fromkeys(("ms", "millis", "milliseconds"), ("milliseconds", 1)),
+    **dict.fromkeys(("s", "sec", "secs", "seconds"), ("milliseconds", 1000)),
+    **dict.fromkeys(("min", "minutes"), ("milliseconds", 60_000)),
+    **dict.fromkeys(("h", "hours"), ("milliseconds", 3_600_000)),
+}
+"""Units that people write, each as a multiple of ours. They serve for hints only."""
 
 
 def read_config(path: Path) -> HostConfig:
@@ -20,28 +40,100 @@ def read_config(path: Path) -> HostConfig:
     exist, a value that is no possible one.
     """
     try:
-        tables = tomllib.loads(path.read_text("utf-8"))
-        defaults = HostConfig()
-        _check_names(tables, [part.name for part in attrs.fields(HostConfig)], "table")
-        return attrs.evolve(
-            defaults, **{table: _changed(getattr(defaults, table), table, values) for table, values in tables.items()}
-        )
-    except (OSError, ValueError) as error:  # Neither UTF-8 nor TOML are ValueErrors, and so are our own.
+        tables = tomllib.loads(_text_of(path))
+        for table, values in tables.items():
+            _check_table(table, values)
+        _make_room_for_values(tables.get("limits", {}))
+        parts = {table: attrs.evolve(getattr(_DEFAULTS, table), **values) for table, values in tables.items()}
+        return attrs.evolve(_DEFAULTS, **parts)
+    except tomllib.TOMLDecodeError as error:
+        raise InvalidArgument(f"{path}: {_unit_in_line(_text_of(path), error) or error}") from error
+    except (OSError, ValueError) as error:
         raise InvalidArgument(f"{path}: {error}") from error
 
 
-def _changed(part: Any, table: str, values: Any) -> Any:
+def _text_of(path: Path) -> str:
+    """As editors and shells save it: UTF-8 with or without a byte order mark, or UTF-16 with one."""
+    data = path.read_bytes()
+    is_wide = len(data) > 2 and data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    try:
+        return data.decode("utf-16" if is_wide else "utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"line {line} is no {error.encoding}: save the file as UTF-8") from None
+
+
+def _check_table(table: str, values: Any) -> None:
     if not isinstance(values, dict):
-        raise ValueError(f"{table} is a table: write [{table}] above its values")
-    _check_names(values, [field.name for field in attrs.fields(type(part))], f"name in [{table}]")
+        if table in _NAMES:
+            raise ValueError(f"{table} is a table: write [{table}] above its values")
+        raise ValueError(_unknown(table, values, ""))
+    if table not in _NAMES:
+        near = difflib.get_close_matches(table.lower(), _NAMES, n=1)
+        raise ValueError(f"no such table: {table}; " + (f"did you mean {near[0]}?" if near else _ALL_TABLES))
     for name, value in values.items():
+        if name not in _NAMES[table]:
+            raise ValueError(_unknown(name, value, table))
         if not isinstance(value, int) or isinstance(value, bool):
-            raise ValueError(f"{name} in [{table}] is a whole number, not {value!r}")
-    return attrs.evolve(part, **values)
+            raise ValueError(f"{name} in [{table}] is a whole number, not {value!r}{_write_instead(name, str(value))}")
 
 
-def _check_names(given: dict[str, Any], known: list[str], what: str) -> None:
-    for name in given:
-        if name not in known:
-            near = difflib.get_close_matches(name, known, n=1)
-            raise ValueError(f"no such {what}: {name}" + (f"; did you mean {near[0]}?" if near else ""))
+def _unknown(name: str, value: object, table: str) -> str:
+    """What is wrong with a name that ``table`` does not have: its place, its unit or its spelling."""
+    homes = {known: home for home, names in _NAMES.items() for known in names}
+    homes |= dict.fromkeys(_NAMES.get(table, ()), table)
+    if name in homes:
+        return f"{name} belongs in [{homes[name]}]: write it below a line [{homes[name]}]"
+    words, unit = _split(name)
+    alike = [known for known in homes if _split(known)[0] == words and _family(unit) in ("", _family(_split(known)[1]))]
+    near = alike if len(alike) == 1 else difflib.get_close_matches(name, alike or homes, n=1)
+    wrong = f"no such name in [{table}]: {name}" if table else f"no such {'name' if near else 'table'}: {name}"
+    if not near:
+        return wrong if table else f"{wrong}; {_ALL_TABLES}"
+    where = "" if homes[near[0]] == table else f" in [{homes[near[0]]}]"
+    if unit and _UNITS[unit][1] != 1 and (instead := _write_instead(near[0], f"{value}{unit}")):
+        return wrong + instead + where
+    return f"{wrong}; did you mean {near[0]}{where}?"
+
+
+def _split(name: str) -> tuple[set[str], str]:
+    """The words of a name that say what it is about, and its unit."""
+    words = [word for word in re.split(r"[_-]", name.lower()) if word not in ("max", "min", "size")]
+    return {word for word in words if word not in _UNITS}, next((word for word in words if word in _UNITS), "")
+
+
+def _family(unit: str) -> str:
+    return _UNITS[unit][0] if unit else ""
+
+
+def _write_instead(name: str, amount: str) -> str:
+    """The line that says an amount like "4 MiB" or "0.5s" in the unit of ``name``; empty if there is none."""
+    family = _family(_split(name)[1])
+    found = re.fullmatch(r"(\d+(?:\.\d+)?) *([a-z]+)", amount.lower().strip())
+    if not family or not found:
+        return ""
+    unit = {"k": "kib", "m": "mib" if family == "bytes" else "min", "g": "gib"}.get(found[2], found[2])
+    if unit not in _UNITS or _family(unit) != family:
+        return f"; the unit is {family}"
+    return f"; the unit is {family}: write {name} = {round(float(found[1]) * _UNITS[unit][1]):_}"
+
+
+def _unit_in_line(text: str, error: tomllib.TOMLDecodeError) -> str:
+    """``heartbeat_ms = 2s`` is no TOML, and the parser only says where it gave up."""
+    place = re.search(r"at line (\d+)", str(error))
+    found = place and re.match(r"\s*(\w+)\s*=([^#]*)", text.split("\n")[int(place[1]) - 1])
+    if not place or not found or not (instead := _write_instead(found[1], found[2])):
+        return ""
+    return f"line {place[1]}: {found[1]} is a whole number, not {found[2].strip()}{instead}"
+
+
+def _make_room_for_values(limits: dict[str, int]) -> None:
+    """A value travels in a batch and in a page: whoever raises its limit means that it shall get through."""
+    defaults = _DEFAULTS.limits
+    value_bytes = limits.get("value_bytes_max", 0)
+    if value_bytes <= defaults.value_bytes_max:
+        return
+    most = CLIENT_FRAME_BYTES_MAX * 4 // 5 - limits.get("page_bytes_max", defaults.page_bytes_max)
+    if value_bytes > most > 0:
+        raise ValueError(f"value_bytes_max must be at most {most}: no client takes a page with a larger value")
+    limits.setdefault("batch_bytes_max", max(defaults.batch_bytes_max, value_bytes + KEY_BYTES_STORED_MAX))

@@ -20,8 +20,7 @@ from anyio.to_thread import run_sync
 
 from shardraft.cli.common import SHARDS_MAX, check_host_count, tiers
 from shardraft.cli.fork_server import FORK_SERVER, Fork
-from shardraft.cli.layout import Layout, Place, Wish, settle
-from shardraft.cli.readiness import ASK_SECONDS_MAX, all_work
+from shardraft.cli.layout import ASK_SECONDS_MAX, Layout, Place, Wish, all_work, settle
 from shardraft.cli.view import view_of
 from shardraft.errors import InvalidArgument, Unavailable
 from shardraft.requests import StatusReply

@@ -147,6 +147,7 @@ def _encode_map(reply: MapReply) -> bytes:
     places = sum(48 + 4 * len(learner.endpoint) for learner in reply.learners)
     message = _begin(reply.request_id, (shard_map_bytes(reply.shard_map) + places) // 8)
     map_reply = message.init("map")
+    map_reply.valueBytesMax = reply.value_bytes_max
     write_shard_map(map_reply.init("shardMap"), reply.shard_map)
     for place, learner in zip(map_reply.init("learners", len(reply.learners)), reply.learners, strict=True):
         place.host = learner.host
@@ -158,7 +159,7 @@ def _encode_map(reply: MapReply) -> bytes:
 
 def _decode_map(request_id: int, reader: Any) -> ClientReply:
     learners = tuple(LearnerPlace(place.host, place.endpoint, place.tier, place.parent) for place in reader.learners)
-    return MapReply(request_id, read_shard_map(reader.shardMap), learners)
+    return MapReply(request_id, read_shard_map(reader.shardMap), learners, reader.valueBytesMax)
 
 
 def _encode_status(reply: StatusReply) -> bytes:

@@ -7,21 +7,25 @@ import os
 import signal
 import socket
 import subprocess
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
 from shardraft.cli.dev import stop_signals
+from shardraft_router.blocking import open_router
 from tests.dev_cluster import SHARDRAFT, DevCluster, dev_cluster, runs
 from tests.eventually import eventually
 
-ALONE = ("--hosts", "1", "--shards", "2", "--learners", "0")
+ALONE = ("--hosts", "1", "--shards", "2", "--learners", "0", "--no-http")
+RANGES = ("--partitioning", "range")
 
 
 def test_the_ready_file_names_every_process_of_the_cluster(tmp_path: Path) -> None:
     with dev_cluster(tmp_path, "--shards", "3", "--learners", "1,1") as cluster:
         places = cluster.places
-        assert set(places) == {"hosts", "learners", "shards"}
+        assert set(places) == {"hosts", "learners", "shards", "http"}
         assert places["shards"] == 3
         assert [set(host) for host in places["hosts"]] == [{"id", "endpoint", "pid", "data_dir"}] * 3
         assert [(host["id"], Path(host["data_dir"])) for host in places["hosts"]] == [
@@ -35,6 +39,38 @@ def test_the_ready_file_names_every_process_of_the_cluster(tmp_path: Path) -> No
         assert str(cluster.data_dir) in said
         assert all(endpoint in said for endpoint in cluster.endpoints)
         assert "shardraft put hello world" in said
+        with closing(HTTPConnection(places["http"], timeout=60)) as http:
+            http.request("GET", "/v1/kv/absent")
+            assert http.getresponse().status == 404
+        assert cluster.stop(signal.SIGINT) == 0
+        assert cluster.output.read_text().endswith("SIGINT: stopping the cluster\nstopped\n")
+
+
+def test_fresh_makes_another_cluster_and_deletes_only_the_old_one(tmp_path: Path) -> None:
+    with dev_cluster(tmp_path, *ALONE) as cluster, open_router(cluster.endpoints) as router:
+        router.put(b"old", b"")
+    (cluster.data_dir / "logs" / "notes.txt").touch()
+    assert "with --partitioning hash; give another --data-dir, or --fresh" in failing(tmp_path, *RANGES)[1]
+    config = tmp_path / "limits.toml"
+    config.write_text("value_bytes_max = 2_000_000")
+    assert "belongs in [limits]" in failing(tmp_path, "--fresh", "--config", str(config))[1]
+    assert (cluster.data_dir / "host-1").exists(), "a start that is refused deletes nothing"
+    config.write_text("[limits]\nvalue_bytes_max = 2_000_000")
+    with dev_cluster(tmp_path, *ALONE, *RANGES, "--fresh", "--config", str(config)) as cluster:
+        with open_router(cluster.endpoints) as router:
+            router.put(b"new", bytes(2_000_000))
+            assert router.get(b"old") is None
+            assert len({router.admin.shard_of(b"key%d" % number) for number in range(20)}) == 1
+        assert (cluster.data_dir / "logs" / "notes.txt").exists()
+
+
+def test_a_host_insists_on_its_assertions_and_dev_gives_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONOPTIMIZE", "1")
+    with dev_cluster(tmp_path, *ALONE) as cluster:
+        (place,) = cluster.endpoints
+        ran = cluster.shardraft("host", "--id=1", f"--listen={place}", f"--peer=1={place}", f"--data-dir={tmp_path}")
+    assert (ran.returncode, ran.stderr.count(b"\n")) == (2, 1)
+    assert ran.stderr.startswith(b"error: a host needs its assertions: start it without python -O")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -125,6 +161,7 @@ def test_a_host_that_cannot_start_ends_it_all_with_the_hosts_own_words(tmp_path:
     assert code == 1
     assert line.startswith("error: host-1 does not start: ")
     assert "host that never ran" in line
+    assert list(foreign.parent.iterdir()) == [foreign], "it leaves what it found, and nothing else"
 
 
 def test_the_clusters_own_commands_find_it_in_the_default_directory(tmp_path: Path) -> None:

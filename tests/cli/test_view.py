@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import attrs
 
-from shardraft.cli.layout import Layout, Place
-from shardraft.cli.readiness import all_work
+from shardraft.cli.layout import Layout, Place, all_work
 from shardraft.cli.status import as_value, change_of, room_in_words
 from shardraft.cli.view import level_in_words, view_of
 from shardraft.errors import Unavailable

@@ -52,6 +52,10 @@ def _told(values: dict[str, int]) -> list[tuple[str, str]]:
         ("[raft]\nheartbeat_ms = 400", "election_timeout_ms must be at least three times heartbeat_ms"),
         ("[limits]\nsession_timeout_ms = 5000", "session_timeout_ms must be at least 60001: clients may send a write"),
         ("[limits]\noutbox_bytes_max = 5000", "outbox_bytes_max must be at least 33554433: links to"),
+        ("value_bytes_max = 1", "value_bytes_max belongs in [limits]"),
+        ("[limits]\nheartbeat_ms = 1", "heartbeat_ms belongs in [raft]"),
+        ("max_value_size = 1", "no such name: max_value_size; did you mean value_bytes_max in [limits]?"),
+        ("[limits]\nvalue_bytes_max = 20_000_000", "value_bytes_max must be at most 9227468"),
         ("[[", "Invalid"),
     ],
 )
@@ -66,3 +70,27 @@ def test_bytes_that_are_no_text_are_told(path: Path) -> None:
     path.write_bytes(b"\xff\xfe")
     with pytest.raises(InvalidArgument, match="utf-8"):
         read_config(path)
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ('value_bytes_max = "4 MiB"', "bytes: write value_bytes_max = 4_194_304"),
+        ("value_bytes_max = 4MB  # photos", "bytes: write value_bytes_max = 4_000_000"),
+        ("value_mb_max = 4", "bytes: write value_bytes_max = 4_000_000"),
+        ("value_bytes_max = 4s", "bytes"),
+        ("session_timeout_ms = 5m", "milliseconds: write session_timeout_ms = 300_000"),
+        ("election_timeout_seconds = 1.5", "milliseconds: write election_timeout_ms = 1_500 in [raft]"),
+    ],
+)
+def test_a_wrong_unit_is_worked_out(path: Path, line: str, hint: str) -> None:
+    path.write_text(f"[limits]\n{line}")
+    with pytest.raises(InvalidArgument) as told:
+        read_config(path)
+    assert str(told.value).endswith(f"the unit is {hint}")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_from_windows_reads_like_any_other(path: Path, encoding: str) -> None:
+    path.write_bytes("# größer\r\n[limits]\r\nlog_bytes_max = 1_000_000\r\n".encode(encoding))
+    assert read_config(path) == HostConfig(limits=Limits(log_bytes_max=1_000_000))

@@ -67,6 +67,10 @@ def test_reads_and_writes_from_before_proofs_are_understood(name: str) -> None:
     assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == FORMATS[name].sample
 
 
+def test_a_map_from_before_hosts_told_their_limit_is_understood() -> None:
+    assert decode_reply((GOLDEN / "older" / "reply_map.bin").read_bytes()).value_bytes_max == 0
+
+
 def test_a_frame_from_before_feature_levels_is_understood() -> None:
     for name, messages in (("peer_frame_orders", samples.ORDERED_MESSAGES), ("link_frame", samples.LINK_MESSAGES[:-1])):
         assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == messages

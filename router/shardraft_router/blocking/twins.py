@@ -200,11 +200,13 @@ class BlockingRouter(_Twin[original.Router]):
     read = _blocking(original.Router.read)
     put = _blocking(original.Router.put)
     delete = _blocking(original.Router.delete)
+    keep = _blocking(original.Router.keep)
     get_many = _blocking(original.Router.get_many)
     put_many = _blocking(original.Router.put_many)
     batch = _blocking(original.Router.batch)
     scan = _making(BlockingScan, original.Router.scan)
     status = _blocking(original.Router.status)
+    value_bytes_max = _blocking(original.Router.value_bytes_max)
     learners = _blocking(original.Router.learners)
 
     @property

@@ -392,6 +392,8 @@ class RouterCore:
             self._drop(link, now_us, "it belongs to another cluster")
             return
         self._replicas.report(link, reply.learners)
+        if reply.value_bytes_max > self.limits.value_bytes_max:
+            self.limits = self.limits.with_values_of(reply.value_bytes_max)
         if self._lanes is None:
             self._links.adopt(shard_map)
             self._lanes = Lanes(shard_map, self._links, self._replicas, self._sessions, self._exchange)

@@ -8,7 +8,7 @@ from typing import Protocol, TypeAlias
 
 import attrs
 
-from shardraft.errors import DeadlineExceeded, ShardraftError
+from shardraft.errors import DeadlineExceeded, NotLeader, ShardraftError, Unavailable, Unreachable
 from shardraft.kv.commands import BatchCodec
 from shardraft.requests import ClientRequest
 from shardraft.types import NEVER_US
@@ -186,6 +186,7 @@ def deadline_exceeded(applied: Certainty, shard: int | None, cause: Exception | 
     """The error of a call whose deadline passed; ``cause`` is the last that kept it from its result."""
     outcome = "it was not applied" if applied == "no" else "its outcome is unknown"
     because = f" ({cause})" if cause is not None else ""
-    error = DeadlineExceeded(f"the deadline passed; {outcome}{because}", applied=applied, shard=shard)
+    kind = Unreachable if isinstance(cause, Unavailable | NotLeader) else DeadlineExceeded
+    error = kind(f"the deadline passed; {outcome}{because}", applied=applied, shard=shard)
     error.__cause__ = cause
     return error

@@ -24,7 +24,7 @@ class RouterLimits:
     key_bytes_max: int = 480
     """The user's key; a longer one is refused as InvalidArgument before anything is sent."""
     value_bytes_max: int = 1 << 20
-    """A larger value is refused as TooLarge before anything is sent."""
+    """A larger value is refused as TooLarge before anything is sent, unless a host has told that it takes it."""
     batch_operations_max: int = CLIENT_OPERATIONS_MAX
     """Operations of one batch. Coalescing goes on in the next batch; a caller's own batch is TooLarge."""
     batch_bytes_max: int = CLIENT_BATCH_BYTES_MAX
@@ -90,6 +90,11 @@ class RouterLimits:
 
     def __attrs_post_init__(self) -> None:
         check_numbers(self)
+
+    def with_values_of(self, size: int) -> RouterLimits:
+        """These limits for a cluster that takes larger values."""
+        batch_bytes_max = max(self.batch_bytes_max, size + self.key_bytes_max)
+        return attrs.evolve(self, value_bytes_max=size, batch_bytes_max=batch_bytes_max)
 
 
 def check_key(key: object, limits: RouterLimits) -> None:

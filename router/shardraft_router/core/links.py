@@ -124,13 +124,16 @@ class Links:
             self.by_host[link.host] = next(twins, self._places.get(link.host, link))
 
     def obstacle(self) -> Unavailable | None:
-        """What keeps everything from being sent: no voter host, or as long as none is known no host, is connected."""
+        """What stands in the way of all calls: most voter hosts, or while none is known all hosts, are unreachable."""
         if not self.voters:
             links = list(self.seeds)
         else:
             links = [link for host in self.voters if (link := self.of(host)) is not None]
         if any(link.up for link in links):
-            return None
+            down = [f"{link.endpoint}: {link.reason}" for link in links if link.state is LinkState.DOWN]
+            if not self.voters or 2 * len(down) <= len(links):
+                return None
+            return Unavailable("no majority of the hosts can be reached: " + "; ".join(down))
         reasons = [f"{link.endpoint}: {link.reason or 'not connected yet'}" for link in links]
         return Unavailable("no host can be reached: " + "; ".join(reasons))
 

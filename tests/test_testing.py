@@ -1,0 +1,83 @@
+"""The cluster for tests, and what a program meets when its cluster is configured, short of hosts, or gone."""
+
+from __future__ import annotations
+
+import os
+import pickle
+from typing import Any
+
+import anyio
+import pytest
+
+import shardraft
+from shardraft.testing import AsyncCluster, BlockingCluster, cluster
+from shardraft.testing.fixtures import shardraft_cluster  # noqa: F401
+from shardraft_router.blocking import DeadlineExceeded, InvalidArgument, Put, Stale, TooLarge, Unavailable, open_router
+from tests.dev_cluster import runs
+from tests.eventually import eventually
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_a_cluster_outlives_its_leader_and_leaves_nothing(backend: str) -> None:
+    async def main() -> None:
+        async with shardraft.testing.cluster() as running, shardraft.open_router(running.endpoints) as router:
+            pids = running.pids
+            await router.put(b"key", b"value")
+            killed = await running.kill_leader(b"key")
+            assert not runs(pids[killed])
+            assert "became-leader" in running.log_of(killed)
+            assert await running.leader(b"key") != killed
+            assert await router.get(b"key") == b"value"
+        assert not any(map(runs, pids.values()))
+        assert not running.data_dir.exists()
+
+    anyio.run(main, backend=backend)
+
+
+def test_both_kinds_have_the_same_names() -> None:
+    assert {name for name in set(dir(AsyncCluster)) ^ set(dir(BlockingCluster)) if name[0] != "_"} == set()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        ({"hosts": 2}, "hosts, not 2"),
+        ({"shards": 0}, "1 to 1024 shards"),
+        ({"learners": (0, 1)}, "has no parents"),
+        ({"partitioning": "ring"}, "not 'ring'"),
+        ({"config": {"heartbeat_ms": 10}}, r"belongs in \[raft\]"),
+    ],
+)
+def test_a_cluster_that_cannot_be_is_refused(arguments: dict[str, Any], said: str) -> None:
+    with pytest.raises(InvalidArgument, match=said), cluster(**arguments):
+        pass
+
+
+def test_with_too_few_hosts_calls_are_both_unavailable_and_late(request: pytest.FixtureRequest) -> None:
+    running = request.getfixturevalue("shardraft_cluster")
+    with open_router() as router:
+        router.put(b"key", b"value")
+        for hosts, said in (((1, 2), "no majority"), ((3,), "no host can be reached")):
+            for host in hosts:
+                running.kill(host)
+            router.status()
+            for call, arguments in ((router.get, [b"key"]), (router.put, [b"key", b""])):
+                with pytest.raises(Unavailable, match=said) as raised:
+                    call(*arguments, timeout_seconds=0.1)
+                assert isinstance(pickle.loads(pickle.dumps(raised.value)), DeadlineExceeded)
+    with pytest.raises(Unavailable, match="no majority to elect one"):
+        running.kill_leader()
+
+
+def test_a_raised_limit_of_values_holds_from_a_clients_first_call() -> None:
+    value = os.urandom(5 << 20)
+    with cluster(learners=1, config={"limits": {"value_bytes_max": len(value)}}) as running:
+        for name, *arguments in (("put", b"a", value), ("put_many", {b"b": value}), ("batch", [Put(b"c", value)])):
+            with open_router(running.endpoints, timeout_seconds=60) as router:
+                getattr(router, name)(*arguments)
+        with open_router(running.endpoints, timeout_seconds=60) as router:
+            with pytest.raises(TooLarge, match=f"above the limit of {len(value)}"):
+                router.put(b"d", value + b"!")
+            assert router.value_bytes_max() == len(value)
+            assert sorted(key for key, found in router.scan(ordered=False) if found == value) == [b"a", b"b", b"c"]
+            eventually(lambda: (reading := router.read(b"a", Stale())).tier == 1 and reading.value == value)
