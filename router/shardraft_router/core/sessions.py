@@ -23,12 +23,14 @@ class Session:
     sequences are handed out ascending.
     """
 
-    __slots__ = ("next_sequence", "opened", "outstanding", "session")
+    __slots__ = ("has_lost_attempt", "next_sequence", "opened", "outstanding", "session")
 
     def __init__(self, session: SessionId) -> None:
         self.session = session
         self.next_sequence = 0
         self.opened = False
+        self.has_lost_attempt = False
+        """Some batch was never answered, so a copy of it may still arrive."""
         self.outstanding: dict[int, int] = {}
 
     @property
@@ -40,6 +42,11 @@ class Session:
         for sequence in self.outstanding:
             return sequence
         return self.next_sequence
+
+    @property
+    def may_close(self) -> bool:
+        """Whether the shard may forget it now. A late copy of a first batch would open it anew, and apply twice."""
+        return self.opened and not self.outstanding and not self.has_lost_attempt
 
     def begin(self) -> int:
         """The sequence of a fresh batch."""

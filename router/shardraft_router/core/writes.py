@@ -13,10 +13,10 @@ from shardraft.errors import (
     ShardraftError,
     WrongShard,
 )
-from shardraft.kv.commands import ANY_REVISION, KEEP, BatchResult, Outcome
+from shardraft.kv.commands import ANY_REVISION, KEEP, Batch, BatchResult, Outcome
 from shardraft.requests import ClientReply, ErrorReply, WriteReply, WriteRequest
 from shardraft_router.core.batches import BatchCalls, FrozenBatch, freeze, halve, singles
-from shardraft_router.core.calls import AtomicCall, PutsCall, WriteCall
+from shardraft_router.core.calls import AtomicCall, PutsCall, Question, WriteCall
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.links import Link
 from shardraft_router.core.outcomes import (
@@ -55,6 +55,7 @@ class WriteLane:
         "session",
         "under_way",
         "unsettled",
+        "urgent",
         "waiting",
     )  # fmt: skip
 
@@ -66,6 +67,8 @@ class WriteLane:
         self._exchange = exchange
         self.session: Session = sessions.fresh()
         self.pending: list[Writing] = []
+        self.urgent: list[Writing] = []
+        """Calls that go before all others, however many batches are under way."""
         self.waiting: list[FrozenBatch] = []
         self.unsettled: dict[int, FrozenBatch] = {}
         """Frozen batches by object id, in order of freezing; the waiting ones included."""
@@ -82,6 +85,21 @@ class WriteLane:
             self.queued = True
             self._exchange.lanes_to_flush.append(self)
 
+    def submit_urgent(self, call: WriteCall) -> None:
+        """Take a routed call that goes with the next flush."""
+        self.urgent.append(call)
+        self._exchange.queue(self)
+
+    def close_session(self) -> Question | None:
+        """The request that frees the session at the shard, if it may be freed; further writes open another."""
+        session, shard, epoch = self.session, self.route.shard.shard, self.route.epoch
+        if not session.may_close:
+            return None
+        self.session = self._sessions.fresh()
+        last = Batch(session.session, session.next_sequence, session.next_sequence, False, False, epoch, b"", (), ())
+        payload, timeout_ms = self._exchange.codec.encode_batch(last), self._exchange.limits.close_ms_max
+        return lambda request_id: WriteRequest(request_id, shard, epoch, timeout_ms, payload)
+
     def accept(self, batch: FrozenBatch) -> None:
         """Take a piece of a regrouped batch of whatever session."""
         batch.lane = self
@@ -92,7 +110,7 @@ class WriteLane:
 
     @property
     def has_unsent(self) -> bool:
-        return bool(self.pending or self.waiting)
+        return bool(self.pending or self.waiting or self.urgent)
 
     def flush(self, now_us: int) -> None:
         if not self.has_unsent:
@@ -111,6 +129,8 @@ class WriteLane:
         return not (self._target.searching and self.under_way)
 
     def _next_batch(self) -> FrozenBatch | None:
+        if self.urgent and (urgent := self._freeze(self.urgent)) is not None:
+            return urgent
         while self.waiting:
             batch = self.waiting.pop(0)
             if batch.is_live:
@@ -125,18 +145,20 @@ class WriteLane:
         session = self.session
         if session.next_sequence - session.answered_below >= limits.session_window_max:
             return None
-        calls = self._take_pending()
+        return self._freeze(self.pending)
+
+    def _freeze(self, queue: list[Writing]) -> FrozenBatch | None:
+        calls = self._take_calls(queue)
         if not calls:
             return None
-        batch = freeze(session, calls, self)
+        batch = freeze(self.session, calls, self)
         batch.encode(self._exchange.codec, self.route.epoch)
         self.unsettled[id(batch)] = batch
         return batch
 
-    def _take_pending(self) -> BatchCalls:
+    def _take_calls(self, pending: list[Writing]) -> BatchCalls:
         """The calls of the next batch: one atomic call, or as many others as one batch may hold."""
         limits = self._exchange.limits
-        pending = self.pending
         calls: list[WriteCall | PutsCall] = []
         size = operations = place = 0
         for place, call in enumerate(pending):  # How far the loop came is used after it.
@@ -202,6 +224,7 @@ class WriteLane:
 
     def batch_lost(self, batch: FrozenBatch, link: Link, now_us: int, reason: ShardraftError) -> None:
         self._attempt_ended(batch)
+        batch.session.has_lost_attempt = True
         batch.lost_attempts += 1
         batch.maybe_applied = True
         batch.cause = reason
@@ -352,7 +375,7 @@ class WriteLane:
         ``why`` is what keeps anything from being sent, if something does.
         """
         shard = self.route.shard.shard
-        earliest = expire_calls(self.pending, now_us, shard, why, self._exchange)
+        earliest = expire_calls([*self.urgent, *self.pending], now_us, shard, why, self._exchange)
         for batch in list(self.unsettled.values()):
             batch.cause = why or batch.cause
             earliest = min(earliest, expire_batch(batch, now_us, shard, self._exchange))
@@ -362,6 +385,7 @@ class WriteLane:
     def sweep(self) -> None:
         """Forget what nobody waits for any more, and what is not under way."""
         self.pending = [call for call in self.pending if not call.done]
+        self.urgent = [call for call in self.urgent if not call.done]
         dead = [batch for batch in self.waiting if not batch.is_live]
         for batch in dead:
             self.waiting.remove(batch)
@@ -369,10 +393,10 @@ class WriteLane:
 
     def drain(self) -> list[Writing | FrozenBatch]:
         """The map changed: everything that is not under way, to be routed anew."""
-        left = [*self.waiting, *self.pending]
+        left = [*self.waiting, *self.urgent, *self.pending]
         for batch in self.waiting:
             del self.unsettled[id(batch)]
-        self.waiting, self.pending = [], []
+        self.waiting, self.urgent, self.pending = [], [], []
         return left
 
 

@@ -52,9 +52,9 @@ class ShardOracle:
         self.items: dict[bytes, tuple[Revision, bytes]] = {}
         self.expires_ms: dict[bytes, int] = {}
         """When each of the items that expire does."""
-        self.expired = 0
+        self.expired: set[bytes] = set()
         self._rows: set[Expiry] = set()
-        self._time_us = 0
+        self.time_us = 0
         self._codec = codec
         self._limits = limits
         self._sessions: dict[SessionId, _Session] = {}
@@ -67,7 +67,7 @@ class ShardOracle:
         """The next committed entry."""
         assert entry.index == self.applied_index + 1
         self.applied_index = entry.index
-        self._time_us = entry.time_us
+        self.time_us = entry.time_us
         if entry.kind == EntryKind.BATCH:
             self._apply_batch(self._codec.decode_batch(entry.payload), entry.time_us)
         elif entry.kind == EntryKind.EXPIRY:
@@ -83,14 +83,14 @@ class ShardOracle:
         rows_max, bytes_left = EXPIRY_BUDGET.unpack(budget)
         sizes = {key: len(value) for key, (_, value) in self.items.items()}
         for expires_ms, key in sorted(self._rows)[:rows_max]:
-            if 1000 * expires_ms > self._time_us or bytes_left <= 0:
+            if 1000 * expires_ms > self.time_us or bytes_left <= 0:
                 return
             self._rows.remove((expires_ms, key))
             bytes_left -= sizes.get(key, 0)
             if self.expires_ms.get(key) == expires_ms:
                 del self.items[key], self.expires_ms[key]
                 self.revision += 1
-                self.expired += 1
+                self.expired.add(key)
                 self._remember(key, self.revision, None)
 
     def _apply_batch(self, batch: Batch, time_us: int) -> None:
@@ -157,7 +157,7 @@ class ShardOracle:
         elif kind == DELETE or ttl_in(value):
             self._rows.discard((self.expires_ms.pop(key, 0), key))
             if kind != DELETE:
-                self.expires_ms[key] = -(-self._time_us // 1000) + ttl_in(value)
+                self.expires_ms[key] = -(-self.time_us // 1000) + ttl_in(value)
                 self._rows.add((self.expires_ms[key], key))
 
     def _all_hold(self, batch: Batch, first: Revision) -> bool:
@@ -201,6 +201,11 @@ class ShardOracle:
             if value is None
             else (self._written.get((key, revision)) == value)
         )
+
+    def puts_of(self, key: bytes) -> list[tuple[Revision, bytes]]:
+        """Every value that ``key`` ever had, in order, after its revision."""
+        versions = self._versions[key][1] if key in self._versions else []
+        return [(revision, value) for revision, value in versions if value is not None]
 
     def values(self) -> Iterator[bytes]:
         """Every value that was ever written."""

@@ -1,0 +1,46 @@
+"""A scheduler of which exactly one runs, however many are started.
+
+    python examples/scheduler.py HOST:PORT NAME [TTL_SECONDS]
+
+Start it in several terminals and kill the one that prints: another takes over with the next number. No number is
+skipped or given twice, since a job and the count of jobs are written together, and only while the election is won.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+
+from shardraft_router import DeadlineExceeded, Lease, LeaseLost, Put, Router, SessionExpired, open_router
+
+LAST = b"{scheduler}/last"
+EVERY_SECONDS = 0.5
+
+
+async def schedule(router: Router, term: Lease, name: str) -> None:
+    """Go on where the last leader stopped. Cancelled as soon as another may lead."""
+    number = int(await router.get(LAST) or b"0")
+    while True:
+        number += 1
+        job = Put(b"{scheduler}/jobs/%09d" % number, name.encode(), if_absent=True, ttl_seconds=3600)
+        await term.batch([job, Put(LAST, b"%d" % number)])
+        print(f"{name} scheduled job {number} in term {term.fencing}", flush=True)
+        await asyncio.sleep(EVERY_SECONDS)
+
+
+async def main(endpoints: str, name: str, ttl_seconds: float) -> None:
+    async with open_router(endpoints) as router:
+        while True:
+            try:
+                async with router.election(b"scheduler", name=name.encode(), ttl_seconds=ttl_seconds) as term:
+                    await schedule(router, term, name)
+            except (LeaseLost, DeadlineExceeded, SessionExpired) as error:
+                print(f"{name} stands again: {error}", file=sys.stderr)
+
+
+if __name__ == "__main__":
+    if len(sys.argv) not in (3, 4):
+        sys.exit("usage: python examples/scheduler.py HOST:PORT[,HOST:PORT...] NAME [TTL_SECONDS]")
+    with contextlib.suppress(KeyboardInterrupt):
+        asyncio.run(main(sys.argv[1], sys.argv[2], float(sys.argv[3]) if len(sys.argv) == 4 else 5.0))
