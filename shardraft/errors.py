@@ -124,6 +124,16 @@ class Conflict(ShardraftError):
         self.found_revision = found_revision
 
 
+class LockHeld(Conflict):
+    """Somebody else held the lock for as long as the caller would wait; ``found_revision`` is its fencing number."""
+
+
+class LeaseLost(ShardraftError):
+    """It cannot be proved any more that the caller holds its lock, so somebody else may. Only routers raise it."""
+
+    code = ErrorCode.CONFLICT
+
+
 class TooLarge(ShardraftError, ValueError):
     """A key, value, batch or frame is above its limit."""
 

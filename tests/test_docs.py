@@ -10,6 +10,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import textwrap
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -34,6 +35,13 @@ NOT_RUN = {
     "make demo": "the demo is run below; make test is what runs this",
     "make bench-puts": "takes minutes; a short run is below",
 }
+WITH_A_ROUTER = """
+import asyncio, shardraft_router
+async def main():
+    async with shardraft_router.open_router("{endpoint}") as router:
+{body}
+asyncio.run(main())
+"""
 BIN = Path(sys.executable).parent
 
 
@@ -106,6 +114,8 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, desk: Path) -> 
         if block.is_server or block.first_line in NOT_RUN or block.language not in ("sh", "python"):
             continue
         text = block.text.replace("127.0.0.1:7400", cluster.endpoints[0])
+        if block.language == "python" and re.search(r"^(async with|(\w+ = )?await) router", text, re.MULTILINE):
+            text = WITH_A_ROUTER.format(endpoint=cluster.endpoints[0], body=textwrap.indent(text, 8 * " "))
         command = [sys.executable, "-c", text] if block.language == "python" else ["bash", "-euc", text]
         ran = subprocess.run(
             command, cwd=desk, env=environment(cluster), capture_output=True, text=True, timeout=120, check=False

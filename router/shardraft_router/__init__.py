@@ -28,6 +28,8 @@ if TYPE_CHECKING:
         Conflict,
         DeadlineExceeded,
         InvalidArgument,
+        LeaseLost,
+        LockHeld,
         NotYet,
         Overloaded,
         PartialWrite,
@@ -41,7 +43,9 @@ if TYPE_CHECKING:
     from shardraft_router.admin import Admin
     from shardraft_router.async_driver import open_router
     from shardraft_router.core.cohorts import Change
+    from shardraft_router.core.locks import Contender
     from shardraft_router.core.scans import Item, ScanItem, ScanPage
+    from shardraft_router.lock import Lease
     from shardraft_router.readings import Reading
     from shardraft_router.router import Router
     from shardraft_router.scan import Scan
@@ -72,6 +76,8 @@ __all__ = [
     "Watch",
     "Change",
     "Transaction",
+    "Lease",
+    "Contender",
     "Put",
     "Delete",
     "Keep",
@@ -95,6 +101,8 @@ __all__ = [
     "Conflict",
     "DeadlineExceeded",
     "InvalidArgument",
+    "LeaseLost",
+    "LockHeld",
     "Overloaded",
     "PartialWrite",
     "SessionExpired",
@@ -107,12 +115,14 @@ __all__ = [
 _HOMES: Final = {
     "shardraft.errors": (
         "Conflict DeadlineExceeded InvalidArgument Overloaded PartialWrite SessionExpired ShardraftError TooLarge "
-        "NotYet TooStale Unavailable Compacted"
+        "NotYet TooStale Unavailable LeaseLost LockHeld Compacted"
     ),
     "shardraft.requests": "ChangeMembersReply LearnerPlace SnapshotReply StatusReply TransferReply",
     "shardraft_router.admin": "Admin",
     "shardraft_router.async_driver": "open_router",
     "shardraft_router.readings": "Reading",
+    "shardraft_router.core.locks": "Contender",
+    "shardraft_router.lock": "Lease",
     "shardraft_router.router": "Router",
     "shardraft_router.scan": "Scan",
     "shardraft_router.core.scans": "Item ScanItem ScanPage",

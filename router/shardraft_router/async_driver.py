@@ -97,10 +97,13 @@ class AsyncDriver(Driver):
 
     async def close(self) -> None:
         """End all tasks and connections; calls under way fail."""
-        self._end()
-        self._scope.cancel()
-        with anyio.CancelScope(shield=True):
-            await self._finished.wait()
+        try:
+            await self._close_sessions()
+        finally:
+            self._end()
+            self._scope.cancel()
+            with anyio.CancelScope(shield=True):
+                await self._finished.wait()
 
     async def wait_until(self, signal: Signal, deadline_us: int) -> bool:
         with anyio.move_on_after(max(0.0, (deadline_us - now_us()) / 1e6)) as scope:

@@ -73,6 +73,8 @@ class Dispatcher:
         self.closed = False
         self.fault: BaseException | None = None
         """What broke the router down."""
+        self.check_leases: Callable[[], None] | None = None
+        """Raises in the body of a lock that is lost; None until a lock is taken."""
         self.held: list[Call] = []
         """Answered, and woken after the next flush."""
         self._halves_min: int = core.limits.paced_operations_min
@@ -97,6 +99,8 @@ class Dispatcher:
         self._check_caller()
         if self.closed:
             raise self.closed_error()
+        if self.check_leases is not None:
+            self.check_leases()
         timeout_us = self._timeout_us if timeout_seconds is None else self.check_timeout(timeout_seconds)
         return now_us() + timeout_us
 

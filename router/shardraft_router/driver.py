@@ -201,6 +201,15 @@ class Driver(ABC):
         """What broke the router down: a bug, since every operating error is handled."""
         return self.dispatcher.fault
 
+    async def _close_sessions(self) -> None:
+        """Shards have room for only so many sessions, and short-lived programs would use it up."""
+        if self.dispatcher.closed:
+            return
+        with self.cancel_scope(shield=True):
+            for call in self.core.close_sessions(now_us()):
+                if not call.done:
+                    await self.dispatcher.wait(call)
+
     def _end(self) -> None:
         """Fail all calls under way, and refuse further ones."""
         self.dispatcher.closed = True

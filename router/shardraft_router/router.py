@@ -12,9 +12,11 @@ from shardraft.requests import Consistency, LearnerPlace, MapRequest, StatusRepl
 from shardraft_router.admin import Admin
 from shardraft_router.core import Call, HostCall, Question, WriteGroup
 from shardraft_router.core.limits import check_scan, expiring, ttl_ms_of
+from shardraft_router.core.locks import Contender
 from shardraft_router.core.scans import Item, ScanPage, plan_scan, start_of, wanted_range
 from shardraft_router.driver import Driver
 from shardraft_router.endpoints import parse_endpoint, parse_endpoints
+from shardraft_router.lock import Lease
 from shardraft_router.readings import Reading, reading_of
 from shardraft_router.scan import Scan, delete_prefix, first_page
 from shardraft_router.transaction import Result, Transaction, transact
@@ -377,6 +379,47 @@ class Router:
     def prefer(self, endpoint: str | None) -> None:
         """Send reads that need no leader to the learner or host at "HOST:PORT", and to others only where it fails."""
         self._core.prefer(None if endpoint is None else parse_endpoints([endpoint])[0])
+
+    # --- locks
+
+    def lock(
+        self,
+        lock: bytes,
+        *,
+        ttl_seconds: float = 10.0,
+        wait_seconds: float | None = None,
+        name: bytes = b"",
+        timeout_seconds: float | None = None,
+    ) -> Lease:
+        """Wait in turn for ``lock`` and hold it: ``async with router.lock(b"reports") as lease``. Not reentrant.
+
+        A holder that dies keeps the others out for ``ttl_seconds``. After ``wait_seconds`` (0: at once, None: never)
+        entering raises ``LockHeld``. ``name`` tells others who this is. See ``Lease`` for a lock that is lost.
+        """
+        return Lease(
+            self._driver,
+            lock,
+            name,
+            ttl_seconds=ttl_seconds,
+            wait_seconds=wait_seconds,
+            timeout_seconds=timeout_seconds,
+        )
+
+    def election(
+        self, election: bytes, *, name: bytes, ttl_seconds: float = 10.0, timeout_seconds: float | None = None
+    ) -> Lease:
+        """Stand in ``election`` as ``name``; the body runs while this candidate leads. It is a ``lock`` with names."""
+        return self.lock(election, name=name, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds)
+
+    async def contenders(self, lock: bytes, *, timeout_seconds: float | None = None) -> list[Contender]:
+        """Who holds a lock or leads an election, and then who waits, in turn. Empty when it is free."""
+        dispatcher = self._dispatcher
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        call = self._core.locks.queue(lock, deadline_us)
+        await dispatcher.wait(call)
+        if call.error is not None:
+            raise call.error
+        return call.contenders
 
     # --- the cluster
 

@@ -70,6 +70,7 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
     help='Only faults of these kinds, named as in the report: "crash leader,slow disk". Default: the seed chooses.',
 )
 @click.option("--readers", type=click.IntRange(0, 64), default=0, help="Clients that read at replicas with bounds.")
+@click.option("--locks", is_flag=True, help="Clients also take locks and keep keys that expire.")
 @click.option("--crowded", is_flag=True, help="More tasks than may call at a time, slow lines, and low limits.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per seed.")
 def sim_command(
@@ -86,6 +87,7 @@ def sim_command(
     only_faults: tuple[int, ...] | None,
     kinds: tuple[str, ...] | None,
     readers: int,
+    locks: bool,
     crowded: bool,
     as_json: bool,
 ) -> int:
@@ -112,6 +114,7 @@ def sim_command(
             only_faults=only_faults,
             kinds=kinds,
             readers=readers,
+            locks=locks,
             crowded=crowded,
         )
         report = _shrink(options) if shrink else _run(options, print if trace else None)

@@ -22,6 +22,7 @@ class SimulationOptions:
     seed's faults that strike, where not all of them shall; ``kinds`` names the kinds of faults, as reports call
     them, where the seed shall not choose. ``config`` and ``workload``
     None let the seed choose: limits small enough that logs are compacted and copies sent within seconds.
+    ``locks``: further clients contend for a lock, keep keys alive, and close their sessions.
     ``crowded``: clients have more tasks than may call at a time, slow lines, and hosts with limits unknown to them.
     """
 
@@ -33,6 +34,7 @@ class SimulationOptions:
     learners: tuple[int, ...] = (1, 1)
     seconds: float = 20.0
     upgrades: bool = False
+    locks: bool = False
     faults: bool = True
     only_faults: tuple[int, ...] | None = None
     kinds: tuple[str, ...] | None = None
@@ -53,6 +55,8 @@ class SimulationOptions:
             command += f" --learners {','.join(str(count) for count in self.learners) or '0'}"
         if self.readers:
             command += f" --readers {self.readers}"
+        if self.locks:
+            command += " --locks"
         if self.upgrades:
             command += " --upgrades"
         if self.kinds is not None:

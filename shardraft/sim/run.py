@@ -77,6 +77,8 @@ class Simulation:
         self.faults.stop()
         self._check_clients()
         recovery_ms = self._recover()
+        if world.locks is not None:
+            world.locks.finish()
         self._read_everything()
         if world.readers is not None:
             world.readers.demand_proofs()
@@ -210,6 +212,8 @@ class Simulation:
         checked = attrs.asdict(counts)
         if world.readers is not None:
             checked.update(world.readers.checked())
+        if world.locks is not None:
+            checked |= world.locks.counts
         checked["replicas_compared"] = compared
         checked["operations_linearized"] = len(world.workload.history.operations)
         return Report(

@@ -42,6 +42,7 @@ from shardraft.sim.failure import TRAIL_LINES, SimulationFailure
 from shardraft.sim.faults.crash_points import CrashPoint
 from shardraft.sim.faults.programs import Programs
 from shardraft.sim.levels import LevelLinks
+from shardraft.sim.locks import LockWorkload
 from shardraft.sim.network import LinkQuality, Network, Node
 from shardraft.sim.operator import Operator
 from shardraft.sim.options import SimulationOptions, crowd, lower_limits, vary_config, vary_router, vary_workload
@@ -100,6 +101,7 @@ class World:
         self.judge = Judge(self.shard_map, self.invariants)
         self.workload = Workload(self.agenda, self.random, workload, self.judge, self.config.limits)
         self.readers = ReplicaReaders(self) if options.readers else None
+        self.locks = LockWorkload(self) if options.locks else None
         self.clients: list[SimClient] = []
         for _ in range(workload.clients):
             client = self.add_client(vary_router(self.random, self.config))
@@ -200,6 +202,8 @@ class World:
             self.readers.start()
         if self.programs is not None:
             self.programs.start()
+        if self.locks is not None:
+            self.locks.start()
 
     def run(self, seconds: float) -> None:
         """Let that much virtual time pass. Raises ``SimulationFailure`` when a promise is broken."""
@@ -438,6 +442,8 @@ class World:
                 self.trace.note(self.agenda.now_us, f"{process.node} {show(note)}")
         if turn.replies:
             self.operator.hear(turn.replies)
+        if self.locks is not None and not process.is_learner:
+            self.locks.checks.voter_is_awake()
         self.invariants.check_replicas(process)
         if self.readers is not None:
             self.readers.observer.turn_begun(process.node, turn)

@@ -26,7 +26,19 @@ SEEDS_MAX = 500
 SAID_MAX = 110
 """Letters of what the simulator said that the list shows."""
 
-WORLD = ("hosts", "spares", "readers", "shards", "learners", "seconds", "upgrades", "crowded", "kinds", "only_faults")
+WORLD = (
+    "hosts",
+    "spares",
+    "readers",
+    "shards",
+    "learners",
+    "seconds",
+    "upgrades",
+    "locks",
+    "crowded",
+    "kinds",
+    "only_faults",
+)
 """What a bug's World line may say."""
 
 KEPT = DIRECTORY / "caught.json"

@@ -73,7 +73,7 @@ class PlantedBug:
             name = option.removeprefix("--")
             if name in ("hosts", "spares", "readers", "shards"):
                 given[name] = int(value)
-            elif name in ("upgrades", "crowded"):
+            elif name in ("upgrades", "locks", "crowded"):
                 given[name] = value == "yes"
             elif name == "seconds":
                 given[name] = float(value)

@@ -23,6 +23,7 @@ def save(options: SimulationOptions, reason: str, directory: Path = DIRECTORY) -
         "only_faults": options.only_faults,
         "kinds": options.kinds,
         "readers": options.readers,
+        "locks": options.locks,
         "crowded": options.crowded,
         "reason": reason.splitlines()[0],
     }
@@ -46,5 +47,6 @@ def load(path: Path) -> SimulationOptions:
         only_faults=None if only is None else tuple(only),
         kinds=None if kinds is None else tuple(kinds),
         readers=content.get("readers", 0),
+        locks=content.get("locks", False),
         crowded=content.get("crowded", False),
     )

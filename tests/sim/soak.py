@@ -51,6 +51,7 @@ def world_of(seed: int) -> SimulationOptions:
     stories = (*MOVES, *MEANWHILE) if spares else (*LINKS, *MEANWHILE)
     kinds = random.choice((None, stories))
     options = attrs.evolve(options, readers=random.choice((0, 0, 2)))
+    options = attrs.evolve(options, locks=options.seed % 4 == 0)
     return attrs.evolve(options, spares=spares, kinds=kinds, crowded=random.random() < 0.2)
 
 

@@ -357,8 +357,11 @@ class BlockingDriver(Driver):
 
     async def close(self) -> None:
         """Close all connections; calls under way fail."""
-        if not self.dispatcher.closed:
-            self._end()
+        try:
+            await self._close_sessions()
+        finally:
+            if not self.dispatcher.closed:
+                self._end()
 
     def _end(self) -> None:
         try:

@@ -31,6 +31,7 @@ from shardraft_router.core.host_calls import HostCalls, MapSource
 from shardraft_router.core.lanes import Lanes, to_routing_keys
 from shardraft_router.core.limits import Given, RouterLimits, check_key, check_keys, check_puts, check_value
 from shardraft_router.core.links import Link, Links, LinkState
+from shardraft_router.core.locks import Locks
 from shardraft_router.core.outcomes import expire_batch, expire_calls
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.polling import PollAttempt
@@ -40,6 +41,7 @@ from shardraft_router.core.sessions import SessionSource
 from shardraft_router.core.tasks import CoreTasks
 from shardraft_router.core.transactions import Additions
 from shardraft_router.core.watches import Watches
+from shardraft_router.core.writes import WriteLane
 
 _DOUBT_US: Final = 50_000
 """How often one looks whether a request that is long unanswered was passed over."""
@@ -68,6 +70,7 @@ class RouterCore:
         self.tasks = CoreTasks(self._exchange)
         self.watches = Watches(self, self.tasks, self._replicas, self._exchange)
         self.additions = Additions(self, self.tasks, self._exchange)
+        self.locks = Locks(self, self.tasks, self.watches, self._sessions, self._exchange)
         self._lanes: Lanes | None = None
         self._unmapped: list[Call] = []
         """Calls with user keys, made before the map was known."""
@@ -221,6 +224,20 @@ class RouterCore:
         self._host_calls.submit(call)
         return call
 
+    def write_lane(self, routing_key: bytes) -> WriteLane:
+        """The lane of the shard that has a key; the map must be known."""
+        assert self._lanes is not None
+        return self._lanes.writes[self._lanes.shard_map.shard_of(routing_key).shard]
+
+    def close_sessions(self, now_us: int) -> list[HostCall]:
+        """Ask each shard's leader, once, to free this router's session there; call it before ``close``."""
+        calls: list[HostCall] = []
+        for lane in self._lanes.writes.values() if self._lanes is not None else ():
+            link = self._links.of(lane.route.leader)
+            if link is not None and link.up and (question := lane.close_session()) is not None:
+                calls.append(self.ask_host(link.endpoint, question, now_us + 1000 * self.limits.close_ms_max))
+        return calls
+
     def cancel(self, call: Call) -> Certainty:
         """Nobody waits for ``call`` any more; it will not be reported as completed.
 
@@ -372,6 +389,7 @@ class RouterCore:
 
     def close(self) -> None:
         """Nothing will be sent any more: fail every call as if its deadline had come."""
+        self.locks.close()
         self._expire(NEVER_US - 1)
         self.watches.close()
 

@@ -17,6 +17,7 @@ from shardraft.requests import (
     SnapshotReply,
     StatusReply,
     TransferReply,
+    WriteReply,
 )
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Certainty, HostCall
@@ -25,6 +26,7 @@ from shardraft_router.core.links import Link, Links, LinkState
 from shardraft_router.core.outcomes import refusal
 
 _ANSWERS: Final = (
+    WriteReply,  # To the batch that closes a session.
     MapReply,
     StatusReply,
     TransferReply,

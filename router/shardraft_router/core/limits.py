@@ -85,6 +85,12 @@ class RouterLimits:
     """A host holds a watch's poll this long. A replica without a proof from the last three holds is left."""
     watch_backlog_bytes_max: int = 8 << 20
     """Changes that wait for one watch's consumer; above it nothing is asked for until they are taken."""
+    lock_ttl_ms_min: int = 100
+    """A lock with a shorter time to live is InvalidArgument."""
+    release_ms_max: int = 2_000
+    """Leaving a lock waits this long for its release, which then goes on in the background."""
+    close_ms_max: int = 250
+    """Closing a router waits this long for shards to free its sessions; those that are left expire."""
     cancelled_calls_max: int = 256
     """Cancelled calls that still hold memory in queues; at it all queues are swept."""
 

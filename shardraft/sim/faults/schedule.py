@@ -98,6 +98,8 @@ class Faults:
         ]
         if self._world.options.spares:
             kinds += MemberFaults(self, self.leaders).kinds
+        if self._world.locks is not None:
+            kinds += self._world.locks.fault_kinds
         if self._world.learners():
             kinds += [self._crash_learner, self._cut_learner]
         return kinds
