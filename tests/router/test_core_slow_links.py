@@ -127,6 +127,7 @@ def test_a_silent_link_is_dropped_where_requests_are_given_up_sooner_than_hosts(
     cluster = FakeCluster(shards=1)
     cluster.lead(1)
     seen = World(cluster, limits=RouterLimits(silence_ms_max=2_500, unanswered_ms_max=500)).ready()
+    seen.pass_time(5)
     seen.holding = True
     seen.put(b"key", seconds=60)
     seen.pass_time(2.4)
