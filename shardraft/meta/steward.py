@@ -1,0 +1,148 @@
+"""The steward: from the reports of hosts to the requests that carry out the plan (docs/protocol.md, "The steward").
+
+It remembers only how far changes had come and which hosts failed. Losing that costs time and nothing else, so it is
+neither stored nor handed over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import attrs
+
+from shardraft.config import PlannerConfig
+from shardraft.meta.planner import Action, Step, plan
+from shardraft.meta.state import DOUBLINGS_MAX, ClusterState, ShardState, map_of, state_of
+from shardraft.shards.marks import gist
+from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.survey import MoveRequest, Setback, SurveyReply
+from shardraft.types import HostId, Index, ShardId
+
+ANSWER_MS_MAX: Final = 2_000
+"""A host that takes longer to answer the steward is left out of this round."""
+_INSTALLED_BYTES_PER_MS: Final = 2_000
+"""Nothing shows progress while a copy is made or installed: large shards get the time that a slow disk needs."""
+
+
+@attrs.frozen(slots=True)
+class Move:
+    """A step, and the request for it that goes to the host ``leader``."""
+
+    step: Step
+    leader: HostId
+    request: MoveRequest
+
+
+@attrs.frozen(slots=True)
+class Decision:
+    """First ``shard_map`` is told to the hosts ``behind``, then ``moves`` are asked for. No answer is needed.
+
+    The next survey is due after ``pause_ms``. ``waits`` are for the log.
+    """
+
+    shard_map: ShardMap
+    pause_ms: int
+    behind: tuple[HostId, ...] = ()
+    moves: tuple[Move, ...] = ()
+    waits: tuple[Step, ...] = ()
+
+
+class Steward:
+    """Each voter host has one; it decides something only while its host leads the lowest shard that has a leader."""
+
+    def __init__(self, host: HostId, config: PlannerConfig) -> None:
+        self._host = host
+        self._config = config
+        self.rest_ms = max(config.look_ms, min(config.rest_ms, config.dead_after_ms // 4))
+        self._progress: dict[tuple[ShardId, Index, HostId], tuple[tuple[Index, int], int]] = {}
+        """How far each staging replica got at best, and when."""
+        self._failed: dict[HostId, tuple[int, int]] = {}
+        """How often in a row a host failed, and when last. Replaced whole: ``decide`` may run in another thread."""
+
+    def setbacks(self, now_us: int) -> tuple[Setback, ...]:
+        """The failures that still count. They go into this host's report, so the next steward knows them too."""
+        every = [Setback(host, times, max(0, now_us - at_us) // 1000) for host, (times, at_us) in self._failed.items()]
+        return tuple(each for each in every if each.ago_ms < 2 * self._config.avoid_ms << DOUBLINGS_MAX)
+
+    def decide(self, replies: Sequence[SurveyReply], now_us: int) -> Decision:
+        """What to do about the reports of one survey, of which there is at least one."""
+        replies = sorted(replies, key=lambda reply: (reply.host != self._host, reply.host))
+        state, shard_map = state_of(replies), map_of(replies)
+        if state.steward != self._host:
+            return Decision(shard_map, self.rest_ms)
+        # A host that neither answers nor holds anything may be forgotten, by all but one that was down.
+        needed = {host for shard in shard_map.shards for host in (each.host for each in shard.membership.members)}
+        hosts = tuple(place for place in shard_map.hosts if place.host in needed or state.hosts[place.host].answers)
+        shard_map = attrs.evolve(shard_map, hosts=hosts)
+        behind = tuple(reply.host for reply in replies if _is_behind(reply, shard_map))
+        state = self._with_stalls(state, now_us)
+        steps = [] if state.is_off else plan(state)
+        shards = {shard.shard: shard for shard in state.shards}
+        moves = tuple(_move(step, shards[step.shard]) for step in steps if step.action is not Action.WAIT)
+        for move in moves:
+            if move.step.action is Action.GIVE_UP:
+                self._blame(state, shards[move.step.shard], now_us)
+        waits = tuple(step for step in steps if step.action is Action.WAIT)
+        return Decision(shard_map, self._config.look_ms if moves else self._pause_ms(state), behind, moves, waits)
+
+    def _with_stalls(self, state: ClusterState, now_us: int) -> ClusterState:
+        """Only what goes beyond the best so far is progress: a copy may begin again and again."""
+        before, self._progress = self._progress, {}
+        shards = []
+        for shard in state.shards:
+            patience_us = (self._config.patience_ms + shard.size_bytes // _INSTALLED_BYTES_PER_MS) * 1000
+            stalled = []
+            for host, reached in shard.staging.items():
+                key = shard.shard, shard.membership_index, host
+                best, since_us = before.get(key, (reached, now_us))
+                self._progress[key] = (reached, now_us) if reached > best else (best, since_us)
+                if reached <= best and now_us - since_us >= patience_us:
+                    stalled.append(host)
+            # One that has everything makes no progress either, while it waits for another.
+            to_blame = [
+                host for host in stalled if shard.staging[host][0] < shard.commit_index or not state.hosts[host].answers
+            ]
+            if to_blame or len(stalled) < len(shard.staging):
+                stalled = to_blame
+            shards.append(attrs.evolve(shard, stalled=tuple(stalled)) if stalled else shard)
+        return attrs.evolve(state, shards=tuple(shards))
+
+    def _blame(self, state: ClusterState, shard: ShardState, now_us: int) -> None:
+        for host in shard.stalled or shard.staging:
+            if not state.hosts[host].avoided_ms:
+                self._failed = {**self._failed, host: (state.hosts[host].failures + 1, now_us)}
+
+    def _pause_ms(self, state: ClusterState) -> int:
+        """Until something may be different that this host would not notice by itself."""
+        config = self._config
+        if any(shard.leader and shard.is_changing for shard in state.shards):
+            return config.look_ms
+        ends_ms = [self.rest_ms, state.manual_ms]
+        if any(shard.heir or not shard.leader for shard in state.shards):
+            ends_ms.append(4 * config.look_ms)
+        for host in state.hosts.values():
+            ends_ms += [host.away_ms, host.avoided_ms]
+            if host.answers:
+                ends_ms.append(config.settle_ms - host.uptime_ms)
+            else:
+                ends_ms += [config.calm_ms - host.silent_ms, config.dead_after_ms - host.silent_ms]
+        return max(config.look_ms, min(end_ms for end_ms in ends_ms if end_ms > 0))
+
+
+def _move(step: Step, shard: ShardState) -> Move:
+    if step.action is Action.LEAD:
+        request = MoveRequest(1, shard.shard, ANSWER_MS_MAX, shard.membership_index, lead=step.add[0])
+    else:
+        request = MoveRequest(1, shard.shard, ANSWER_MS_MAX, shard.membership_index, step.add, step.remove)
+    return Move(step, shard.leader, request)
+
+
+def _is_behind(reply: SurveyReply, shard_map: ShardMap) -> bool:
+    """Whether the host lacks something that its own replicas will not bring it."""
+    own = reply.shard_map
+    if gist(own.marks) != gist(shard_map.marks) or any(own.host_by_id(each.host) is None for each in shard_map.hosts):
+        return True
+    elsewhere = {each.shard: each.membership for each in shard_map.shards if not each.membership.replica_on(reply.host)}
+    is_left_over = any(report.shard in elsewhere for report in reply.replicas)
+    return is_left_over or any(elsewhere.get(each.shard, each.membership) != each.membership for each in own.shards)

@@ -1,0 +1,128 @@
+"""Carries the steward's surveys and requests to the hosts, as a client would.
+
+Each request has a connection of its own: they are rare, and a cluster at rest then keeps nothing open and sets no timer
+for the steward.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Sequence
+from typing import Final
+
+import trio
+
+from shardraft.errors import ProtocolError
+from shardraft.host.host import Host
+from shardraft.meta.planner import describe
+from shardraft.meta.steward import ANSWER_MS_MAX, Decision
+from shardraft.requests import ClientReply, ClientRequest, ErrorReply
+from shardraft.server.joining import converse_once
+from shardraft.server.telemetry import Telemetry
+from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.survey import SurveyReply, TellMapRequest
+from shardraft.storage.log.clock import now_us
+from shardraft.transport.connection import Connection
+from shardraft.transport.handshake import shake_hands_as_client
+from shardraft.types import Endpoint, HostId, is_endpoint
+from shardraft.wire.client import decode_reply, encode_request
+from shardraft.wire.hello import Hello, Role
+
+_PAUSES_PER_WORK: Final = 20
+"""With many shards the steward looks less often: planning takes a twentieth of a core at most."""
+
+
+class Stewardship:
+    """``run`` sleeps until ``look`` finds that a survey is due. ``listen`` is where this host reaches itself."""
+
+    def __init__(self, host: Host, listen: Endpoint, telemetry: Telemetry) -> None:
+        self._host = host
+        self._listen = listen
+        self._telemetry = telemetry
+        self._due = trio.Event()
+        self._work_seconds = 0.0
+        self._said: set[tuple[int, tuple[HostId, ...]]] = set()
+
+    def look(self) -> None:
+        if self._host.surveys.is_due(now_us()):
+            self._due.set()
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        surveys, look_ms = self._host.surveys, self._host.config.planner.look_ms
+        while True:
+            await self._due.wait()
+            while surveys.is_due(now_us()):
+                decision = await self._survey()
+                if decision is not None:
+                    await self._carry_out(decision)
+                surveys.end(surveys.steward.rest_ms if decision is None else decision.pause_ms, now_us())
+                await trio.sleep(max(look_ms / 1000, _PAUSES_PER_WORK * self._work_seconds))
+            self._due = trio.Event()
+
+    async def _survey(self) -> Decision | None:
+        shard_map, request = self._host.places.as_of(now_us()), self._host.surveys.begin()
+        frames = await self._ask_all(shard_map, [(place.host, request) for place in shard_map.hosts])
+        # With a thousand shards this takes longer than heartbeats can wait.
+        return await trio.to_thread.run_sync(self._decide, frames)
+
+    def _decide(self, frames: Sequence[bytes]) -> Decision | None:
+        began = time.thread_time()
+        replies = [reply for reply in map(_reply_in, frames) if isinstance(reply, SurveyReply)]
+        decision = self._host.surveys.steward.decide(replies, now_us()) if replies else None
+        self._work_seconds = time.thread_time() - began
+        return decision
+
+    async def _carry_out(self, decision: Decision) -> None:
+        shard_map, say = decision.shard_map, self._telemetry.say
+        await self._ask_all(shard_map, [(host, TellMapRequest(1, shard_map)) for host in decision.behind])
+        frames = await self._ask_all(shard_map, [(move.leader, move.request) for move in decision.moves])
+        for move, reply in zip(decision.moves, map(_reply_in, frames), strict=True):
+            if isinstance(reply, ErrorReply) and reply.error.applied == "no":
+                say("planner-step-refused", logging.DEBUG, step=describe(move.step), reason=str(reply.error))
+            else:
+                say("planner-step", step=describe(move.step))
+        waits = {(step.shard, step.remove): step for step in decision.waits if step.remove and not step.add}
+        for key in sorted(waits.keys() - self._said):
+            say("planner-waits", reason=describe(waits[key]))
+        self._said = set(waits)
+
+    async def _ask_all(self, shard_map: ShardMap, requests: Sequence[tuple[HostId, ClientRequest]]) -> list[bytes]:
+        """The frame that answers each request; an empty one where none came in time."""
+        frames = [b""] * len(requests)
+
+        async def one(number: int) -> None:
+            frames[number] = await self._ask(shard_map, *requests[number])
+
+        with trio.move_on_after(ANSWER_MS_MAX / 1000):
+            async with trio.open_nursery() as nursery:
+                for number in range(len(requests)):
+                    nursery.start_soon(one, number)
+        return frames
+
+    async def _ask(self, shard_map: ShardMap, host: HostId, request: ClientRequest) -> bytes:
+        place, config = shard_map.host_by_id(host), self._host.config
+        if place is None or not is_endpoint(place.endpoint):
+            return b""
+
+        async def ask(connection: Connection) -> bytes:
+            hello = await shake_hands_as_client(connection, Hello(role=Role.CLIENT, cluster_id=shard_map.cluster_id))
+            if hello.host != host:
+                return b""  # Its successor listens there.
+            connection.send(encode_request(request))
+            frames = await connection.receive_frames()
+            return bytes(frames[0]) if frames else b""
+
+        endpoint = self._listen if host == self._host.host else Endpoint.of(place.endpoint)
+        try:
+            return await converse_once(endpoint, config.limits.frame_bytes_max, ask, config)
+        except (ProtocolError, OSError, trio.TooSlowError):
+            return b""
+
+
+def _reply_in(frame: bytes) -> ClientReply | None:
+    try:
+        return decode_reply(frame) if frame else None
+    except ProtocolError:
+        return None

@@ -1,0 +1,105 @@
+"""What the steward asks of hosts, and what they answer (docs/protocol.md, "The steward")."""
+
+from __future__ import annotations
+
+import attrs
+
+from shardraft.config import PlannerConfig
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import HostId, Index, Membership, ReplicaId, Revision, ShardId, Term
+
+
+@attrs.frozen(slots=True)
+class SurveyRequest:
+    """All that the planner needs to know of a voter host. ``shard`` is the lowest that the asker leads, or 0."""
+
+    request_id: int
+    shard: ShardId = 0
+
+
+@attrs.frozen(slots=True)
+class TellMapRequest:
+    """Keep what is news in this map: hosts, committed configurations, marks. Answered once that is durable."""
+
+    request_id: int
+    shard_map: ShardMap
+
+
+@attrs.frozen(slots=True)
+class MoveRequest:
+    """One step of a plan: ``lead`` is to lead the shard, or, where that is 0, hosts join and leave its voters at once.
+
+    Only the leader takes it, and only while its configuration is that of ``membership_index`` (else ``Conflict``). It
+    is answered like a transfer, or like a change of members.
+    """
+
+    request_id: int
+    shard: ShardId
+    timeout_ms: int
+    membership_index: Index
+    add: tuple[HostId, ...] = ()
+    remove: tuple[HostId, ...] = ()
+    lead: HostId = 0
+
+
+@attrs.frozen(slots=True)
+class Hearing:
+    """How long ago a host was heard; of a follower also up to where it holds the log."""
+
+    host: HostId
+    silent_ms: int
+    match_index: Index = 0
+
+
+@attrs.frozen(slots=True)
+class Setback:
+    """A host did not take its replica, ``times`` in a row, the last time ``ago_ms``."""
+
+    host: HostId
+    times: int
+    ago_ms: int
+
+
+@attrs.frozen(slots=True)
+class ReplicaReport:
+    """One replica. Only a leader knows ``followers``, and ``heir``: the host to which it is about to hand over.
+
+    ``size_bytes`` is an estimate. ``chunks`` counts what it has received of a copy.
+    """
+
+    shard: ShardId
+    replica: ReplicaId
+    term: Term
+    leads: bool
+    is_stopped: bool
+    membership: Membership
+    membership_index: Index
+    commit_index: Index
+    revision: Revision
+    size_bytes: int
+    chunks: int = 0
+    sends_copy: bool = False
+    heir: HostId = 0
+    followers: tuple[Hearing, ...] = ()
+
+
+@attrs.frozen(slots=True)
+class SurveyReply:
+    """One voter host.
+
+    ``heard`` are the hosts that it has heard since it started. ``manual_ms``: for so long yet an operator's own change
+    here keeps the planner from evening out. ``setbacks`` are those that it met as the steward.
+    """
+
+    request_id: int
+    host: HostId
+    uptime_ms: int
+    domain: str
+    disk_bytes: int
+    free_bytes: int
+    manual_ms: int
+    shard_map: ShardMap
+    config: PlannerConfig
+    replicas: tuple[ReplicaReport, ...]
+    heard: tuple[Hearing, ...]
+    setbacks: tuple[Setback, ...]

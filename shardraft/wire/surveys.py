@@ -1,0 +1,149 @@
+"""The steward's requests and the reports of hosts as Cap'n Proto (``schema/planning.capnp``)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from shardraft.config import PlannerConfig
+from shardraft.shards.survey import (
+    Hearing,
+    MoveRequest,
+    ReplicaReport,
+    Setback,
+    SurveyReply,
+    SurveyRequest,
+    TellMapRequest,
+)
+from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
+from shardraft.wire.schema import load
+
+
+def encode_planning_request(request: SurveyRequest | TellMapRequest | MoveRequest) -> bytes:
+    """One framed message of a single segment."""
+    if isinstance(request, TellMapRequest):
+        message = load("client").Request.new_message(24 + shard_map_bytes(request.shard_map) // 8)
+        write_shard_map(message.init("tellMap"), request.shard_map)
+    elif isinstance(request, SurveyRequest):
+        message = load("client").Request.new_message(24)
+        message.shard, message.survey = request.shard, None
+    else:
+        message = load("client").Request.new_message(24 + len(request.add) + len(request.remove))
+        message.shard, message.timeoutMs = request.shard, request.timeout_ms
+        move = message.init("move")
+        move.membershipIndex, move.lead = request.membership_index, request.lead
+        move.add, move.remove = request.add, request.remove
+    message.requestId = request.request_id
+    framed: bytes = message.to_bytes()
+    return framed
+
+
+def decode_survey_request(request_id: int, message: Any) -> SurveyRequest:
+    return SurveyRequest(request_id, message.shard)
+
+
+def decode_tell_map(request_id: int, message: Any) -> TellMapRequest:
+    return TellMapRequest(request_id, read_shard_map(message.tellMap))
+
+
+def decode_move(request_id: int, message: Any) -> MoveRequest:
+    move = message.move
+    add, remove = tuple(move.add), tuple(move.remove)
+    return MoveRequest(request_id, message.shard, message.timeoutMs, move.membershipIndex, add, remove, move.lead)
+
+
+def encode_survey(reply: SurveyReply) -> bytes:
+    """One framed message of a single segment."""
+    words = sum([32 + 4 * len(each.membership.members) + 3 * len(each.followers) for each in reply.replicas])
+    words += 3 * (len(reply.heard) + len(reply.setbacks)) + len(reply.domain) + shard_map_bytes(reply.shard_map) // 8
+    message = load("client").Reply.new_message(64 + words)
+    message.requestId = reply.request_id
+    survey = message.init("survey")
+    survey.host, survey.uptimeMs, survey.domain = reply.host, reply.uptime_ms, reply.domain
+    survey.diskBytes, survey.freeBytes, survey.manualMs = reply.disk_bytes, reply.free_bytes, reply.manual_ms
+    write_shard_map(survey.init("shardMap"), reply.shard_map)
+    _write_config(survey.init("config"), reply.config)
+    for builder, report in zip(survey.init("replicas", len(reply.replicas)), reply.replicas, strict=True):
+        _write_report(builder, report)
+    _write_hearings(survey.init("heard", len(reply.heard)), reply.heard)
+    for builder, setback in zip(survey.init("setbacks", len(reply.setbacks)), reply.setbacks, strict=True):
+        builder.host, builder.times, builder.agoMs = setback.host, setback.times, setback.ago_ms
+    framed: bytes = message.to_bytes()
+    return framed
+
+
+def decode_survey(request_id: int, reader: Any) -> SurveyReply:
+    """Raises one of ``schema.MALFORMED``."""
+    return SurveyReply(
+        request_id,
+        reader.host,
+        reader.uptimeMs,
+        reader.domain,
+        reader.diskBytes,
+        reader.freeBytes,
+        reader.manualMs,
+        read_shard_map(reader.shardMap),
+        _read_config(reader.config),
+        tuple([_read_report(each) for each in reader.replicas]),
+        _read_hearings(reader.heard),
+        tuple([Setback(each.host, max(1, each.times), each.agoMs) for each in reader.setbacks]),
+    )
+
+
+def _write_config(builder: Any, config: PlannerConfig) -> None:
+    builder.deadAfterMs, builder.calmMs, builder.settleMs = config.dead_after_ms, config.calm_ms, config.settle_ms
+    builder.patienceMs, builder.avoidMs, builder.manualMs = config.patience_ms, config.avoid_ms, config.manual_ms
+    builder.movesMax, builder.freeBytesMin = config.moves_max, config.free_bytes_min
+    builder.lookMs, builder.restMs = config.look_ms, config.rest_ms
+
+
+def _read_config(reader: Any) -> PlannerConfig:
+    return PlannerConfig(
+        dead_after_ms=reader.deadAfterMs,
+        calm_ms=reader.calmMs,
+        settle_ms=reader.settleMs,
+        patience_ms=reader.patienceMs,
+        avoid_ms=reader.avoidMs,
+        manual_ms=reader.manualMs,
+        moves_max=reader.movesMax,
+        free_bytes_min=reader.freeBytesMin,
+        look_ms=reader.lookMs,
+        rest_ms=reader.restMs,
+    )
+
+
+def _write_report(builder: Any, report: ReplicaReport) -> None:
+    builder.shard, builder.replica, builder.term = report.shard, report.replica, report.term
+    builder.leads, builder.isStopped = report.leads, report.is_stopped
+    write_membership(builder.init("membership"), report.membership)
+    builder.membershipIndex, builder.commitIndex = report.membership_index, report.commit_index
+    builder.revision, builder.sizeBytes = report.revision, report.size_bytes
+    builder.chunks, builder.sendsCopy, builder.heir = report.chunks, report.sends_copy, report.heir
+    _write_hearings(builder.init("followers", len(report.followers)), report.followers)
+
+
+def _read_report(reader: Any) -> ReplicaReport:
+    return ReplicaReport(
+        reader.shard,
+        reader.replica,
+        reader.term,
+        reader.leads,
+        reader.isStopped,
+        read_membership(reader.membership),
+        reader.membershipIndex,
+        reader.commitIndex,
+        reader.revision,
+        reader.sizeBytes,
+        reader.chunks,
+        reader.sendsCopy,
+        reader.heir,
+        _read_hearings(reader.followers),
+    )
+
+
+def _write_hearings(builders: Any, hearings: tuple[Hearing, ...]) -> None:
+    for builder, hearing in zip(builders, hearings, strict=True):
+        builder.host, builder.silentMs, builder.matchIndex = hearing.host, hearing.silent_ms, hearing.match_index
+
+
+def _read_hearings(readers: Any) -> tuple[Hearing, ...]:
+    return tuple([Hearing(each.host, each.silentMs, each.matchIndex) for each in readers])
