@@ -38,9 +38,9 @@ def transfer_command(
     shardraft transfer --shard 3 --to 2
     shardraft transfer --all --to 2
 
-    No write is lost, and none waits for longer than a round or two. The new leader stays in office although
-    another host is preferred, until it stops or somebody else is elected; to undo it, transfer the shard
-    to its preferred host. A host that does not take over within an election timeout is given up: the old
+    No write is lost, and none waits for longer than a round or two. Two minutes later the planner evens
+    leaders out again, unless it is off (shardraft plan --off); to keep leaders off a host, see shardraft
+    away. A host that does not take over within an election timeout is given up: the old
     leader goes on, and the exit code is 1.
     """
     if (shard is None) == (not all_shards):

@@ -16,6 +16,7 @@ from shardraft.cli.operating import Done, Report, for_each, operate, view
 from shardraft.cli.status import change_of
 from shardraft.cli.view import ClusterView, ShardView
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError
+from shardraft.meta.state import ClusterState, state_of
 from shardraft.types import NO_HOST, Endpoint, HostId, ShardId
 
 if TYPE_CHECKING:
@@ -79,6 +80,9 @@ def member_command() -> None:
     meanwhile. A change after which a shard could lose its majority is refused. Start a new host
     first, with shardraft host --join: the cluster hears from it where it listens. --at says that
     a host listens elsewhere; the cluster looks there before it changes anything.
+
+    The planner does all this by itself: see shardraft drain and shardraft plan. It evens out nothing for two minutes
+    after such a command.
     """
 
 
@@ -171,16 +175,30 @@ def _change(
             await _tell_place(router, wish.add, str(wish.endpoint), report)
 
         look = Look(router)
+        planned = await _survey(router)
+        if planned and wish.add in planned.hosts and planned.hosts[wish.add].drain:
+            await router.admin.drain(wish.add, undo=True)
 
         async def one(each: ShardId) -> None:
-            await _change_shard(look, each, wish, until, report)
+            await _change_shard(look, each, wish, planned, until, report)
 
         await for_each(shards, one)
         if wish.remove and shard is None and not report.exit_code:
+            if planned and wish.remove in planned.hosts:
+                await router.admin.drain(wish.remove)  # Or the planner would fill it again, should it come back.
+                await for_each([each.shard for each in (await view(router)).shards if wish.concerns(each)], one)
             await _forget(router, wish.remove, report)
         return report.end()
 
     return operate(target, change)
+
+
+async def _survey(router: Router) -> ClusterState | None:
+    """What the planner sees; None for a cluster that has none yet."""
+    try:
+        return state_of(await router.admin.survey())
+    except ShardraftError:
+        return None
 
 
 async def _await_newcomer(target: Target, host: HostId, report: Report) -> ClusterView:
@@ -274,11 +292,38 @@ class Look:
         return next((each for each in self._seen.shards if each.shard == shard), None)
 
 
-async def _change_shard(look: Look, shard: ShardId, wish: Wish, until: float, report: Report) -> None:
+async def _begin(look: Look, shard: ShardId, wish: Wish, planned: ClusterState | None, until: float) -> Wish:
+    """Ask for the change, and return what was asked for in the end: the planner may have been faster.
+
+    Its move is waited for. Where it has brought the new host already, another takes the place of the one that leaves.
+    """
+    asked, is_last = wish, False
+    while True:
+        try:
+            await look.router.admin.change_members(shard, add=asked.add, remove=asked.remove)
+            return asked
+        except (Conflict, InvalidArgument):
+            if planned is None or planned.is_off or is_last or time.monotonic() >= until:
+                raise
+            found = await look.at(shard, time.monotonic())
+            well = [host for host, each in planned.hosts.items() if each.answers and not each.drain]
+            if found is None or any(each.host not in well for each in found.staging):
+                raise
+        is_last = found.is_settled and not found.is_changing
+        if is_last and wish.remove and wish.remove not in found.voters:
+            asked = Wish(remove=wish.remove)
+        elif is_last and wish.remove and wish.add in found.voters:
+            others = [host for host in well if host not in found.voters]
+            asked = Wish(others[shard % len(others)], wish.remove) if others else wish
+
+
+async def _change_shard(
+    look: Look, shard: ShardId, wish: Wish, planned: ClusterState | None, until: float, report: Report
+) -> None:
     began = time.monotonic()
     report.say(f"shard {shard}: {wish.in_words}")
     try:
-        await look.router.admin.change_members(shard, add=wish.add, remove=wish.remove)
+        wish = await _begin(look, shard, wish, planned, until)
         done = await watch(look, shard, wish, until, report)
     except ShardraftError as error:
         report.failed(f"shard {shard}", {"shard": shard}, error)

@@ -65,20 +65,20 @@ class Report:
         return self.exit_code
 
 
-def operate(target: Target, body: Callable[[Router], Awaitable[int]]) -> int:
+def operate(target: Target, body: Callable[[Router], Awaitable[int]], hint: str = "see shardraft status") -> int:
     """Run ``body`` with a router to ``target`` and return its exit code; Ctrl-C says that the cluster goes on."""
     try:
         return with_router(target, body)
     except KeyboardInterrupt:
-        return _interrupted()
+        return _interrupted(hint)
     except BaseExceptionGroup as errors:
         if isinstance(leaf_of(errors), KeyboardInterrupt):
-            return _interrupted()
+            return _interrupted(hint)
         raise
 
 
-def _interrupted() -> int:
-    print("error: interrupted; what was begun goes on (see shardraft status)", file=sys.stderr)
+def _interrupted(hint: str) -> int:
+    print(f"error: interrupted; what was begun goes on ({hint})", file=sys.stderr)
     return EXIT_INTERRUPTED
 
 

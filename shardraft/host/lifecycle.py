@@ -187,6 +187,19 @@ class ReplicaLifecycle:
             if voter.raft.leader == NO_REPLICA:
                 self.former_leaders[voter.shard] = host
 
+    def drop_leftovers(self, shard_map: ShardMap, now_us: int) -> None:
+        """Remove replicas that never ask whether they have left: stopped ones, and those of a move that was given up.
+
+        A committed configuration with a higher number than theirs, and without this host, shows that they have.
+        """
+        for voter in self._voters.values():
+            shard = shard_map.shard_by_id(voter.shard)
+            if shard is None or not shard.membership_index or shard.membership.replica_on(self._host):
+                continue
+            is_past = shard.membership.members[-1].replica > voter.raft.replica
+            if is_past and (voter.stopped or (voter.raft.leading is None and not voter.raft.may_stand())):
+                self._leave(voter, now_us)
+
     def _leave(self, voter: Voter, now_us: int) -> None:
         if voter.shard in self._leaving:
             return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from typing import Final
 
 import attrs
 
@@ -21,6 +22,9 @@ from shardraft.raft.membership import UNKNOWN, decode_membership, encode_members
 from shardraft.raft.ready import HardState
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import HostId
+
+_PREFERRED: Final = 1
+"""First replicas lie on all hosts in turn, so leaders begin even. Where this one has left, the planner sees to it."""
 
 
 def first_state(shard: Shard, epoch: int) -> MachineState:
@@ -92,7 +96,7 @@ class ReplicaMaker:
             random=Random(self._random.getrandbits(64)),
             now_us=now_us,
             time_us=state.time_us,
-            preferred=shard.membership.voters[0],  # The map's first voters take turns, so leaders spread evenly.
+            preferred=_PREFERRED,
             contact_of=self._rounds.contact_of,
         )
         machine = Machine(state, self._store, config.limits)

@@ -14,10 +14,10 @@ from shardraft.host.administration import Administration
 from shardraft.host.copies.copying import Copying
 from shardraft.host.followers import followers_of, live_followers
 from shardraft.host.levels import Levels
+from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
 from shardraft.host.places import Places
 from shardraft.host.ports import Store
-from shardraft.host.residence import Residence
 from shardraft.host.room import RoomWatch
 from shardraft.host.voter import Voter
 from shardraft.meta.steward import Steward
@@ -43,7 +43,7 @@ class Surveys:
         voters: dict[ShardId, Voter],
         outbox: Outbox,
         places: Places,
-        residence: Residence,
+        lifecycle: ReplicaLifecycle,
         levels: Levels,
         room: RoomWatch,
         copying: Copying,
@@ -61,12 +61,12 @@ class Surveys:
         self._voters = voters
         self._outbox = outbox
         self._places = places
-        self._residence = residence
+        self._lifecycle = lifecycle
         self._levels = levels
         self._room = room
         self._copying = copying
         self._administration = administration
-        self._started_us = now_us
+        self._started_us = places.marked_us = now_us
         self._visited_us = now_us
         """When a host with a better claim to be the steward asked last."""
         self._due_us = 0
@@ -125,7 +125,7 @@ class Surveys:
 
     def told(self, connection: int, request: TellMapRequest, now_us: int) -> None:
         if not self._refuses(connection, request.request_id) and self._places.told(connection, request, now_us):
-            self._residence.drop_leftovers(request.shard_map, now_us)
+            self._lifecycle.drop_leftovers(request.shard_map, now_us)
 
     def asked(self, connection: int, request: SurveyRequest, now_us: int) -> None:
         if self._refuses(connection, request.request_id):
@@ -133,6 +133,7 @@ class Surveys:
         led = self._lowest_led()
         if request.shard and (not led or request.shard < led):
             self._visited_us = now_us
+        self._places.expire_marks(now_us)
         shard_map, room = self._places.as_of(now_us), self._room.room
         sizes = self._sizes.estimate(room.state_bytes if room else 0, shard_map.partitioning)
         disk_bytes = min(self.disk_bytes, self._config.limits.state_bytes_max)
@@ -209,7 +210,7 @@ class ShardSizes:
         weights: dict[ShardId, int] = {}
         for shard, (_, read_bytes, row_bytes) in self._samples.items():
             machine = self._voters[shard].machine
-            sizes[shard] = read_bytes + machine.buffered_bytes
+            sizes[shard] = read_bytes + machine.buffer_bytes
             state_bytes -= read_bytes
             if row_bytes:
                 weights[shard] = 1 if partitioning is Partitioning.HASH else 1 + row_bytes * machine.revision
@@ -228,7 +229,7 @@ class ShardSizes:
         try:
             for key, record in scan:
                 rows += 1
-                read_bytes += len(key) + len(record)
+                read_bytes += len(key) + len(record or b"")
                 if rows * shards > _SAMPLE_ROWS_MAX or read_bytes * shards > _SAMPLE_BYTES_MAX:
                     return index, read_bytes, read_bytes // rows
         finally:

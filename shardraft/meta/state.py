@@ -8,9 +8,9 @@ from typing import Final, TypeAlias
 import attrs
 
 from shardraft.config import PlannerConfig
-from shardraft.shards.marks import MarkKind, newest
+from shardraft.shards.marks import MarkKind
 from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
-from shardraft.shards.survey import ReplicaReport, SurveyReply
+from shardraft.shards.survey import ReplicaReport, SurveyReply, map_of
 from shardraft.types import NO_HOST, HostId, Index, Revision, ShardId
 
 DOUBLINGS_MAX: Final = 3
@@ -91,14 +91,6 @@ class ClusterState:
 
     def is_dead(self, host: HostId) -> bool:
         return self.hosts[host].silent_ms > self.config.dead_after_ms and not self.hosts[host].away_ms
-
-
-def map_of(replies: Sequence[SurveyReply]) -> ShardMap:
-    """All that the maps of these hosts know together; a host is where the first of them says."""
-    joined = replies[0].shard_map
-    for reply in replies[1:]:
-        joined = joined.joined_with(reply.shard_map)
-    return attrs.evolve(joined, marks=newest(mark for reply in replies for mark in reply.shard_map.marks))
 
 
 def state_of(replies: Sequence[SurveyReply]) -> ClusterState:

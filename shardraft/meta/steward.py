@@ -13,10 +13,10 @@ import attrs
 
 from shardraft.config import PlannerConfig
 from shardraft.meta.planner import Action, Step, plan
-from shardraft.meta.state import DOUBLINGS_MAX, ClusterState, ShardState, map_of, state_of
+from shardraft.meta.state import DOUBLINGS_MAX, ClusterState, ShardState, state_of
 from shardraft.shards.marks import gist
 from shardraft.shards.shard_map import ShardMap
-from shardraft.shards.survey import MoveRequest, Setback, SurveyReply
+from shardraft.shards.survey import MoveRequest, Setback, SurveyReply, map_to_tell
 from shardraft.types import HostId, Index, ShardId
 
 ANSWER_MS_MAX: Final = 2_000
@@ -68,13 +68,9 @@ class Steward:
     def decide(self, replies: Sequence[SurveyReply], now_us: int) -> Decision:
         """What to do about the reports of one survey, of which there is at least one."""
         replies = sorted(replies, key=lambda reply: (reply.host != self._host, reply.host))
-        state, shard_map = state_of(replies), map_of(replies)
+        state, shard_map = state_of(replies), map_to_tell(replies)
         if state.steward != self._host:
-            return Decision(shard_map, self.rest_ms)
-        # A host that neither answers nor holds anything may be forgotten, by all but one that was down.
-        needed = {host for shard in shard_map.shards for host in (each.host for each in shard.membership.members)}
-        hosts = tuple(place for place in shard_map.hosts if place.host in needed or state.hosts[place.host].answers)
-        shard_map = attrs.evolve(shard_map, hosts=hosts)
+            return Decision(shard_map, self.rest_ms if replies[0].host == self._host else self._config.look_ms)
         behind = tuple(reply.host for reply in replies if _is_behind(reply, shard_map))
         state = self._with_stalls(state, now_us)
         steps = [] if state.is_off else plan(state)
@@ -127,6 +123,7 @@ class Steward:
                 ends_ms.append(config.settle_ms - host.uptime_ms)
             else:
                 ends_ms += [config.calm_ms - host.silent_ms, config.dead_after_ms - host.silent_ms]
+                ends_ms.append(max(host.silent_ms, 4 * config.look_ms))  # It may be starting: ask less and less often.
         return max(config.look_ms, min(end_ms for end_ms in ends_ms if end_ms > 0))
 
 

@@ -111,6 +111,8 @@ async def converse_once(
             remote=str(endpoint),
         )
         await connection.run(converse)
+    if not heard:
+        raise ProtocolError(ErrorCode.UNAVAILABLE, "the connection broke")
     return heard[0]
 
 

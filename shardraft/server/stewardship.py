@@ -7,6 +7,7 @@ for the steward.
 from __future__ import annotations
 
 import logging
+import shutil
 import time
 from collections.abc import Sequence
 from typing import Final
@@ -19,6 +20,7 @@ from shardraft.meta.planner import describe
 from shardraft.meta.steward import ANSWER_MS_MAX, Decision
 from shardraft.requests import ClientReply, ClientRequest, ErrorReply
 from shardraft.server.joining import converse_once
+from shardraft.server.options import ServerOptions
 from shardraft.server.telemetry import Telemetry
 from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.survey import SurveyReply, TellMapRequest
@@ -34,11 +36,13 @@ _PAUSES_PER_WORK: Final = 20
 
 
 class Stewardship:
-    """``run`` sleeps until ``look`` finds that a survey is due. ``listen`` is where this host reaches itself."""
+    """``run`` sleeps until ``look`` finds that a survey is due."""
 
-    def __init__(self, host: Host, listen: Endpoint, telemetry: Telemetry) -> None:
+    def __init__(self, host: Host, options: ServerOptions, telemetry: Telemetry) -> None:
         self._host = host
-        self._listen = listen
+        self._listen = options.listen
+        host.surveys.domain = options.domain
+        host.surveys.disk_bytes = shutil.disk_usage(options.data_dir).total
         self._telemetry = telemetry
         self._due = trio.Event()
         self._work_seconds = 0.0
@@ -57,7 +61,7 @@ class Stewardship:
                 decision = await self._survey()
                 if decision is not None:
                     await self._carry_out(decision)
-                surveys.end(surveys.steward.rest_ms if decision is None else decision.pause_ms, now_us())
+                surveys.end(4 * look_ms if decision is None else decision.pause_ms, now_us())
                 await trio.sleep(max(look_ms / 1000, _PAUSES_PER_WORK * self._work_seconds))
             self._due = trio.Event()
 
@@ -114,6 +118,7 @@ class Stewardship:
             frames = await connection.receive_frames()
             return bytes(frames[0]) if frames else b""
 
+        # What a host advertises may be out of its own reach.
         endpoint = self._listen if host == self._host.host else Endpoint.of(place.endpoint)
         try:
             return await converse_once(endpoint, config.limits.frame_bytes_max, ask, config)

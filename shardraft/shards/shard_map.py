@@ -19,6 +19,7 @@ from shardraft.shards.keyspace import (
     slot_of,
     split_evenly,
 )
+from shardraft.shards.marks import Mark
 from shardraft.types import META_SHARD, NO_REPLICA, HostId, Index, Membership, ReplicaId, ShardId
 
 __all__ = ["HostPlace", "Partitioning", "Shard", "ShardMap", "SLOTS_DEFAULT", "VOTERS_ALLOWED"]
@@ -88,6 +89,7 @@ class ShardMap:
     slots: int
     hosts: tuple[HostPlace, ...]
     shards: tuple[Shard, ...]
+    marks: tuple[Mark, ...] = ()
     # Look-up tables, derived from the fields above once, because the router looks up every operation.
     _starts: list[bytes] = attrs.field(init=False, eq=False, repr=False)
     _by_slot: tuple[Shard, ...] = attrs.field(init=False, eq=False, repr=False)
@@ -129,7 +131,7 @@ class ShardMap:
         """The map a cluster begins with, epoch 1: ``shards`` equal parts with the ids 1 to ``shards``.
 
         Each shard has as many voters as there are hosts, but at most ``voters_max`` (1, 3 or 5), and the
-        next lower odd number when that is even. Its replica 1 lies on the next host of the round for each
+        next lower odd number when that is even. Its replica 1 lies on another host in turn for each
         shard, and replicas 2 and up on the hosts after that. Raises ``ValueError`` for no hosts, other
         numbers of voters, or more shards than slots.
         """
@@ -138,6 +140,8 @@ class ShardMap:
         if not hosts:
             raise ValueError("a cluster needs at least one host")
         voters = max(count for count in VOTERS_ALLOWED if count <= min(len(hosts), voters_max))
+        # Each shard begins where the one before ended, if leaders still go round: then replicas are even as well.
+        stride = voters if voters_max == 3 and len(hosts) % voters else 1
         ranges = split_evenly(shards, slots if partitioning is Partitioning.HASH else SLOTS_MAX)
         return cls(
             cluster_id=cluster_id,
@@ -146,24 +150,29 @@ class ShardMap:
             slots=slots,
             hosts=hosts,
             shards=tuple(
-                Shard(number + 1, key_range, _round_robin(hosts, number, voters))
+                Shard(number + 1, key_range, _round_robin(hosts, number * stride, voters))
                 for number, key_range in enumerate(ranges)
             ),
         )
 
     def joined_with(self, other: ShardMap) -> ShardMap:
-        """The later of the two maps; of equal epochs this one, with what the other knows later, or besides.
+        """The later of the two maps with the hosts of both; of equal epochs this one, with later configurations.
 
         This very map when the other has nothing to add. A host is where this map says, if it does.
         """
         if other.epoch != self.epoch:
-            return other if other.epoch > self.epoch else self
-        hosts = self.hosts + tuple(place for place in other.hosts if self.host_by_id(place.host) is None)
+            return other.with_hosts(self.hosts) if other.epoch > self.epoch else self.with_hosts(other.hosts)
+        joined = self.with_hosts(other.hosts)
         told = {shard.shard: shard for shard in other.shards}
         shards = tuple(_later(shard, told.get(shard.shard, shard)) for shard in self.shards)
-        if len(hosts) == len(self.hosts) and shards == self.shards:
+        return joined if shards == self.shards else attrs.evolve(joined, shards=shards)
+
+    def with_hosts(self, places: Iterable[HostPlace]) -> ShardMap:
+        """The map with those of ``places`` whose hosts it lacks; this very one if there are none."""
+        more = [place for place in places if self.host_by_id(place.host) is None]
+        if not more:
             return self
-        return attrs.evolve(self, hosts=tuple(sorted(hosts, key=lambda place: place.host)), shards=shards)
+        return attrs.evolve(self, hosts=tuple(sorted([*self.hosts, *more], key=lambda place: place.host)))
 
     def shard_of(self, routing: bytes) -> Shard:
         """The shard that owns a routing key; there always is one."""

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import attrs
 
 from shardraft.config import PlannerConfig
+from shardraft.shards.marks import Mark, MarkKind, newest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, Membership, ReplicaId, Revision, ShardId, Term
 
@@ -103,3 +106,25 @@ class SurveyReply:
     replicas: tuple[ReplicaReport, ...]
     heard: tuple[Hearing, ...]
     setbacks: tuple[Setback, ...]
+
+
+def map_of(replies: Sequence[SurveyReply]) -> ShardMap:
+    """All that the maps of these hosts know together; a host is where the first of them says."""
+    joined = replies[0].shard_map
+    for reply in replies[1:]:
+        joined = joined.joined_with(reply.shard_map)
+    return attrs.evolve(joined, marks=newest(mark for reply in replies for mark in reply.shard_map.marks))
+
+
+def map_to_tell(replies: Sequence[SurveyReply], word: tuple[MarkKind, HostId, int] | None = None) -> ShardMap:
+    """What all hosts should know, with a new mark for an operator's ``word``: its kind, host and value.
+
+    A host that neither answers nor holds anything is left out: it may be forgotten, by all but one that was down.
+    """
+    shard_map = map_of(replies)
+    needed = {member.host for shard in shard_map.shards for member in shard.membership.members}
+    needed.update([reply.host for reply in replies])
+    marks = shard_map.marks
+    if word is not None:
+        marks = newest([*marks, Mark(word[0], word[1], marks[-1].version + 1 if marks else 1, word[2])])
+    return attrs.evolve(shard_map, hosts=tuple([each for each in shard_map.hosts if each.host in needed]), marks=marks)

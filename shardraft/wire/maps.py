@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.shard_map import HostPlace, Partitioning, Shard, ShardMap
 from shardraft.types import Member, Membership
 
@@ -16,7 +17,7 @@ def shard_map_bytes(shard_map: ShardMap) -> int:
         176 + len(shard.key_range.start) + len(shard.key_range.end) + 32 * len(shard.membership.members)
         for shard in shard_map.shards
     )
-    return 128 + hosts + shards
+    return 144 + hosts + shards + 24 * len(shard_map.marks)
 
 
 def write_shard_map(builder: Any, shard_map: ShardMap) -> None:
@@ -34,6 +35,9 @@ def write_shard_map(builder: Any, shard_map: ShardMap) -> None:
         place.end = shard.key_range.end
         write_membership(place.init("membership"), shard.membership)
         place.membershipIndex = shard.membership_index
+    if shard_map.marks:
+        for place, mark in zip(builder.init("marks", len(shard_map.marks)), shard_map.marks, strict=True):
+            place.kind, place.host, place.version, place.value = int(mark.kind), mark.host, mark.version, mark.value
 
 
 def read_shard_map(reader: Any) -> ShardMap:
@@ -50,6 +54,7 @@ def read_shard_map(reader: Any) -> ShardMap:
             )
             for place in reader.shards
         ),
+        tuple(Mark(MarkKind(each.kind), each.host, each.version, each.value) for each in reader.marks),
     )
 
 

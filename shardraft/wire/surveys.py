@@ -1,4 +1,4 @@
-"""The steward's requests and the reports of hosts as Cap'n Proto (``schema/planning.capnp``)."""
+"""The steward's requests and the reports of hosts as Cap'n Proto (``schema/client.capnp``)."""
 
 from __future__ import annotations
 

@@ -255,6 +255,10 @@ class CopyReceiver:
         return self._installing is not None
 
     @property
+    def chunks_received(self) -> int:
+        return self._next_number
+
+    @property
     def installs_ordered(self) -> bool:
         """The copy that the store is installing was sent by another than the leader."""
         return isinstance(self._installing, OrderedChunk)

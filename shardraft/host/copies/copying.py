@@ -135,6 +135,9 @@ class Copying:
         """Whether the copy that Raft wants for that follower is made or sent, and not to be tried again later."""
         return not self._retries.is_waiting(shard, replica)
 
+    def sends_to_follower(self, shard: ShardId) -> bool:
+        return self._outbound.sends_to_follower(shard)
+
     def needed_above(self, shard: ShardId) -> Index | None:
         """Entries above this index are or may be asked for by those who receive a copy of this host, or just did."""
         return self._outbound.needed_above(shard)
@@ -223,6 +226,11 @@ class Copying:
             self._ordered.take(voter, host, order, now_us)
         else:
             self._ordered.withdraw(order, now_us)
+
+    def chunks_received(self, shard: ShardId) -> int:
+        """How far the last copy for this host's replica has come."""
+        receiver = self._receivers.get(shard)
+        return 0 if receiver is None else receiver.chunks_received
 
     def installs_ordered(self, shard: ShardId) -> bool:
         """Whether the copy that is being installed here was sent by another than the leader."""

@@ -255,6 +255,10 @@ class OutboundCopies:
         transfer = self._transfers.get((shard, host, 0))
         return 0 if transfer is None or transfer.snapshot.copy is None else transfer.snapshot.copy.index
 
+    def sends_to_follower(self, shard: ShardId) -> bool:
+        """A copy of ``shard`` is on its way to a voter host."""
+        return any(key[0] == shard and key[1] != NO_HOST for key in self._transfers)
+
     def is_spooling(self, shard: ShardId) -> bool:
         """A snapshot of ``shard`` was asked for and is not there yet."""
         return any(snapshot.shard == shard and snapshot.copy is None for snapshot in self._snapshots.values())

@@ -1,0 +1,178 @@
+"""Real hosts join, are drained and die, under a client that reads back what it wrote.
+
+``pytest -s`` prints the longest time without a write, which is a figure and no gate.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from shardraft.cli.main import run
+from shardraft.types import HostId
+from tests.eventually import eventually
+from tests.process.cluster import ProcessCluster, free_endpoint, process_cluster
+from tests.process.server_process import ServerProcess
+from tests.upgrade import load, released
+
+QUICK = "[limits]\nlog_bytes_max = 20000\n[planner]\nsettle_ms = 500\nlook_ms = 200\nfree_bytes_min = 0\n"
+"""Logs are so short that newcomers need copies."""
+SECONDS_MAX = 90
+
+
+class Operator:
+    """Types commands, and starts further hosts."""
+
+    def __init__(self, cluster: ProcessCluster, capsys: pytest.CaptureFixture[str]) -> None:
+        self._cluster = cluster
+        self._capsys = capsys
+        self.target = ["--endpoint", ",".join(cluster.voter_endpoints), "--timeout", "30"]
+
+    def types(self, line: str, code: int = 0) -> str:
+        """What the command prints, or its complaint."""
+        found = run([*line.split(), *self.target])
+        said = self._capsys.readouterr()
+        assert found == code, said
+        return said.err if code else said.out
+
+    def joins(self, host: HostId) -> None:
+        cluster = self._cluster
+        endpoint = cluster.endpoints[host] = free_endpoint()
+        arguments = ("--join", self.target[1], "--config", str(cluster.directory / "limits.toml"))
+        cluster.processes[host] = ServerProcess("host", host, endpoint, cluster.directory / str(host), *arguments)
+        cluster.start(host)
+
+    def awaits_level(self) -> None:
+        eventually(lambda: {one.level.in_use for one in self._cluster.view().hosts} == {1}, within_seconds=SECONDS_MAX)
+
+    def awaits_even(self, hosts: Sequence[HostId], voters: int = 3) -> None:
+        def is_even() -> bool:
+            shards = self._cluster.view().shards
+            holds = Counter(host for shard in shards for host in shard.hosts)
+            leads = Counter(shard.leader for shard in shards)
+            counts = [[counted[host] for host in hosts] for counted in (holds, leads)]
+            is_whole = [sum(each) for each in counts] == [voters * self._cluster.shards, self._cluster.shards]
+            return is_whole and {*holds} == {*hosts} and all(max(each) - min(each) < 2 for each in counts)
+
+        eventually(is_even, within_seconds=SECONDS_MAX)
+
+
+@contextmanager
+def reading_back(cluster: ProcessCluster) -> Iterator[None]:
+    command = [sys.executable, load.__file__, "growing", *cluster.voter_endpoints]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as client:
+        try:
+            assert client.stdout is not None
+            while int(client.stdout.readline()) < 400:
+                pass
+            yield
+            result = json.loads(client.communicate(timeout=SECONDS_MAX)[0].splitlines()[-1])
+        finally:
+            client.kill()
+    assert result["wrong"] == []
+    print(result)
+
+
+def test_three_hosts_grow_to_five_and_shrink_to_three(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with process_cluster(tmp_path, shards=8, limits=QUICK) as cluster, reading_back(cluster):
+        operator, processes = Operator(cluster, capsys), cluster.processes
+        operator.joins(4)
+        operator.joins(5)
+        eventually(lambda: any(shard.hosts & {4, 5} for shard in cluster.view().shards), within_seconds=SECONDS_MAX)
+        steward = processes[cluster.leader_of(1)]
+        steward.kill()
+        steward.start()
+        operator.awaits_even((1, 2, 3, 4, 5))
+        hosts = json.loads(operator.types("hosts --json"))["hosts"]
+        assert [(host["id"], host["size_bytes"] > 0) for host in hosts] == [(host, True) for host in range(1, 6)]
+
+        operator.types("drain 1 --no-wait")
+        operator.types("drain 2 --no-wait")
+        assert "would leave 2 living hosts" in operator.types("drain 3", code=1)
+        eventually(lambda: any(not shard.hosts & {1, 2} for shard in cluster.view().shards), within_seconds=SECONDS_MAX)
+        processes[4].kill()
+        processes[4].start()
+        for host in (1, 2):
+            assert "it can be stopped" in operator.types(f"drain {host} --within {SECONDS_MAX}")
+            assert processes[host].stop() == 0
+        operator.awaits_even((3, 4, 5))
+
+
+def test_commands_are_refused_in_a_sentence_or_carried_out(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with process_cluster(tmp_path, limits=QUICK) as cluster:
+        operator = Operator(cluster, capsys)
+        operator.awaits_level()
+        assert "cannot heal" in operator.types("plan")
+        assert "there is no host 9 in this cluster: it has 1 2 3" in operator.types("drain 9", code=2)
+        assert "was not drained" in operator.types("drain 2 --undo")
+        assert "such as 90s" in operator.types("away 2 --for soon", code=2)
+        assert "at most 30 days" in operator.types("away 2 --for 31d", code=2)
+        for _ in range(2):
+            assert "away for 90 min" in operator.types("away 2 --for 1h30m")
+        assert "no majority" in operator.types("away 3 --for 1h", code=1)
+        eventually(lambda: {shard.leader for shard in cluster.view().shards} == {1, 3}, within_seconds=SECONDS_MAX)
+        operator.types("away 2 --undo")
+
+        operator.types("plan --off")
+        operator.joins(4)
+        eventually(lambda: "to host 4 (host" in operator.types("plan"), within_seconds=SECONDS_MAX)
+        assert "the planner is off" in operator.types("drain 3", code=1)
+        assert [shard["voters"] for shard in json.loads(operator.types("shards --json"))["shards"]] == [[1, 2, 3]] * 4
+
+        operator.types("away 4 --for 1h")  # So that the drain waits.
+        assert json.loads(operator.types("plan --on --json"))["planner"] == "on"
+        command = [sys.executable, "-m", "shardraft", "drain", "3", *operator.target]
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, preexec_fn=_hear_ctrl_c) as drain:
+            assert drain.stderr is not None
+            first = drain.stderr.readline()
+            drain.send_signal(signal.SIGINT)
+            assert "still holds 4 of 4 shards" in first
+            assert "--undo takes it back" in drain.stderr.read()
+        assert "draining" in operator.types("hosts")
+        operator.types("drain 3 --undo")
+        operator.types("away 4 --undo")
+        operator.awaits_even((1, 2, 3, 4))
+
+        assert "4" in operator.types("shards")
+        operator.types("member replace --host 3 --by 4")  # Although some shards have both by now.
+        assert [shard["voters"] for shard in json.loads(operator.types("shards --json"))["shards"]] == [[1, 2, 4]] * 4
+
+
+def _hear_ctrl_c() -> None:
+    """A shell lets what it runs in the background ignore it."""
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+
+
+def test_five_hosts_of_the_last_release_keep_five_voters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    if why_not := released.unpack(tmp_path / "released"):
+        pytest.skip(why_not)
+    cluster = ProcessCluster(tmp_path, hosts=5, shards=5)
+    operator = Operator(cluster, capsys)
+    try:
+        for process in cluster.processes.values():
+            process.program = tmp_path / "released"
+        cluster.start()
+        cluster.wait_until_ready()
+        operator.types("put colour blue")
+        assert "upgrade" in operator.types("plan", code=1)
+        (tmp_path / "limits.toml").write_text(QUICK)
+        for process in cluster.processes.values():
+            process.kill()
+            process.program = None
+            process.start()
+        operator.awaits_level()
+        operator.awaits_even((1, 2, 3, 4, 5), voters=5)
+        assert not [step for step in json.loads(operator.types("plan --json"))["steps"] if step["action"] == "change"]
+        operator.types(f"drain 5 --within {SECONDS_MAX}")
+        operator.awaits_even((1, 2, 3, 4))
+        assert operator.types("get colour").strip() == "blue"
+    finally:
+        cluster.abolish()
