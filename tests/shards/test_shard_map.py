@@ -42,9 +42,9 @@ def test_voters_go_round_the_hosts_so_that_each_is_first_about_as_often() -> Non
     shard_map = bootstrap(host_count=4, shards=4, voters_max=3)
     assert [[member.host for member in shard.membership.members] for shard in shard_map.shards] == [
         [10, 11, 12],
-        [11, 12, 13],
-        [12, 13, 10],
         [13, 10, 11],
+        [12, 13, 10],
+        [11, 12, 13],
     ]
     for shard in shard_map.shards:
         assert shard.membership.voters == (1, 2, 3)
@@ -127,7 +127,7 @@ def test_shards_and_hosts_are_found_by_id() -> None:
     assert shard_map.shard_by_id(5) is None
     assert shard_map.host_by_id(11) == HostPlace(11, "127.0.0.1:7001")
     assert shard_map.host_by_id(99) is None
-    assert [shard.shard for shard in shard_map.shards_on(10)] == [1, 3, 4]
+    assert [shard.shard for shard in shard_map.shards_on(10)] == [1, 2, 3]
     assert shard_map.shards_on(99) == ()
 
 
@@ -246,11 +246,11 @@ def test_maps_of_one_epoch_are_joined_into_what_either_knows_last() -> None:
     assert first.joined_with(first) is first
 
 
-def test_of_maps_of_different_epochs_the_later_stands_alone() -> None:
+def test_of_maps_of_different_epochs_the_later_stands_and_no_host_is_forgotten() -> None:
     first, moved = joining_maps()
     later = attrs.evolve(first, epoch=2)
-    assert moved.joined_with(later) is later
-    assert later.joined_with(moved) is later
+    assert moved.joined_with(later) == later.joined_with(moved) == attrs.evolve(later, hosts=moved.hosts)
+    assert first.joined_with(later) is later
 
 
 def test_a_host_that_both_maps_name_is_where_the_first_says() -> None:
