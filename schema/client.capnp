@@ -135,6 +135,19 @@ struct ChangeMembersRequest {
   # The host whose replica leaves; together with `add` only when that one votes. 0 for none.
 }
 
+struct MoveRequest {
+  # Another leader, or other voters, for a shard that is still as the planner saw it.
+
+  membershipIndex @0 :UInt64;
+  # That of the leader's configuration; any other is a conflict.
+  add @1 :List(UInt32);
+  # The hosts that join the voters.
+  remove @2 :List(UInt32);
+  # The hosts that leave them in the same change; naming a staging one gives its change up.
+  lead @3 :UInt32;
+  # The host that is to lead, or 0 for a change of voters.
+}
+
 struct PlaceRequest {
   # Know where a host listens, or forget it.
 
@@ -180,6 +193,12 @@ struct Request {
     # Do not raise the data directory above this feature level (conflict when it is); 65535 ends a former hold.
     changes @15 :ChangesRequest;
     # Wait for changes.
+    survey @16 :Void;
+    # What the planner needs to know of a voter host. `shard` is the lowest that the asker leads, or 0.
+    tellMap @17 :Common.ShardMap;
+    # Keep what is news in this map: hosts, committed configurations, marks. Answered like `place`.
+    move @18 :MoveRequest;
+    # One step of a plan. Answered like `transfer`, or like `changeMembers`.
   }
 }
 
@@ -409,6 +428,113 @@ struct Counter {
   # The number.
 }
 
+struct Hearing {
+  # When a host was heard last.
+
+  host @0 :UInt32;
+  # Its host id.
+  silentMs @1 :UInt64;
+  # Milliseconds since then.
+  matchIndex @2 :UInt64;
+  # Of a follower: the last index known to be durable there.
+}
+
+struct Setback {
+  # A host did not take its replica.
+
+  host @0 :UInt32;
+  # Its host id.
+  times @1 :UInt32;
+  # How often in a row.
+  agoMs @2 :UInt64;
+  # Milliseconds since the last time.
+}
+
+struct PlannerConfig {
+  # The table [planner] of a host's configuration.
+
+  deadAfterMs @0 :UInt64;
+  # Silence after which a host is replaced.
+  calmMs @1 :UInt64;
+  # Silence of a voter after which its shard is only repaired.
+  settleMs @2 :UInt64;
+  # Uptime from which a host gets replicas.
+  patienceMs @3 :UInt64;
+  # Time without progress after which a change is given up.
+  avoidMs @4 :UInt64;
+  # How long its target then gets no replicas.
+  manualMs @5 :UInt64;
+  # How long an operator's own changes are left alone.
+  movesMax @6 :UInt64;
+  # Replicas that one host sends and receives at once.
+  freeBytesMin @7 :UInt64;
+  # Room that a host keeps.
+  lookMs @8 :UInt64;
+  # Between two surveys while something moves.
+  restMs @9 :UInt64;
+  # The same while nothing does.
+}
+
+struct ReplicaReport {
+  # One replica, for the planner.
+
+  shard @0 :UInt32;
+  # The shard.
+  replica @1 :UInt32;
+  # Its replica number.
+  term @2 :UInt64;
+  # Raft's current term.
+  leads @3 :Bool;
+  # Whether it leads.
+  isStopped @4 :Bool;
+  # Whether it takes part in nothing any more.
+  membership @5 :Common.Membership;
+  # The configuration in effect here.
+  membershipIndex @6 :UInt64;
+  # The index of the entry that brought it, or of where it is known from.
+  commitIndex @7 :UInt64;
+  # The highest index known to be committed.
+  revision @8 :UInt64;
+  # The count of applied operations.
+  sizeBytes @9 :UInt64;
+  # An estimate of what it holds.
+  chunks @10 :UInt64;
+  # What it has received of a copy.
+  sendsCopy @11 :Bool;
+  # Whether it sends one to a voter host.
+  heir @12 :UInt32;
+  # The host to which it is about to hand its leadership, or 0.
+  followers @13 :List(Hearing);
+  # The other replicas; only the leader knows them.
+}
+
+struct SurveyReply {
+  # One voter host, for the planner.
+
+  host @0 :UInt32;
+  # Its host id.
+  uptimeMs @1 :UInt64;
+  # Milliseconds since it started.
+  domain @2 :Text;
+  # Its failure domain; empty for its address.
+  diskBytes @3 :UInt64;
+  # What it could hold.
+  freeBytes @4 :UInt64;
+  # What is left of that.
+  manualMs @5 :UInt64;
+  # For so long yet an operator's own change here keeps the planner from evening out.
+  shardMap @6 :Common.ShardMap;
+  # The map as it knows it.
+  config @7 :PlannerConfig;
+  # What it would plan with.
+  replicas @8 :List(ReplicaReport);
+  # Its replicas.
+  heard @9 :List(Hearing);
+  # The hosts that it has heard since it started.
+  setbacks @10 :List(Setback);
+  # Those that it met as the steward.
+}
+
 struct TransferReply {
   # Another leads, or the host asked for already did.
 
@@ -503,5 +629,7 @@ struct Reply {
     # To a hold: it is kept.
     changes @13 :ChangesReply;
     # To a poll for changes.
+    survey @14 :SurveyReply;
+    # To a survey.
   }
 }

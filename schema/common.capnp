@@ -185,6 +185,19 @@ struct HostPlace {
   # "HOST:PORT".
 }
 
+struct Mark {
+  # An operator's last word on one matter.
+
+  kind @0 :UInt8;
+  # 1 the host is drained, 2 it is away, 3 the planner is off.
+  host @1 :UInt32;
+  # The host; 0 for the planner's switch.
+  version @2 :UInt64;
+  # Of two marks of one kind and host the higher version counts, and then the lower value.
+  value @3 :UInt64;
+  # 0 when it is taken back or over; else 1, or the milliseconds that a host is still away.
+}
+
 struct ShardMap {
   # Who owns which keys.
 
@@ -200,4 +213,6 @@ struct ShardMap {
   # All voter hosts.
   shards @5 :List(Shard);
   # All shards, ascending by range, without gap or overlap.
+  marks @6 :List(Mark);
+  # What operators told the planner; clients need not look.
 }

@@ -294,12 +294,42 @@ class TransportConfig:
 
 
 @attrs.frozen(slots=True, kw_only=True)
+class PlannerConfig:
+    """When replicas and leaders move by themselves (docs/shards.md). The steward's values count: give all the same."""
+
+    dead_after_ms: int = 600_000
+    """A host that nobody has heard for this long is replaced, and so is a replica that its leader has not."""
+    calm_ms: int = 60_000
+    """While a voter is silent for longer, its shard is only repaired; leaders are evened out without its host."""
+    settle_ms: int = 10_000
+    """A host gets replicas and leaders once it has run for this long."""
+    patience_ms: int = 300_000
+    """A change of voters that makes no progress for this long is given up."""
+    avoid_ms: int = 300_000
+    """Its target then gets no replicas for this long; twice as long each time, up to eight times."""
+    manual_ms: int = 120_000
+    """After an operator's own transfer or change of members, nothing is evened out for this long."""
+    moves_max: int = 2
+    """Replicas that one host sends and receives at once; further moves wait."""
+    free_bytes_min: int = 20 << 30
+    """A host takes replicas and leaders while so much stays free, or a fifth of its disk if that is less. Below half of
+    that it gives them away."""
+    look_ms: int = 500
+    rest_ms: int = 30_000
+    """How often the steward surveys the hosts while something moves, and while nothing happens."""
+
+    def __attrs_post_init__(self) -> None:
+        check_numbers(self, ("settle_ms", "manual_ms", "free_bytes_min"))
+
+
+@attrs.frozen(slots=True, kw_only=True)
 class HostConfig:
     """All that the pure host is given besides its identity."""
 
     raft: RaftConfig = attrs.field(factory=RaftConfig)
     limits: Limits = attrs.field(factory=Limits)
     transport: TransportConfig = attrs.field(factory=TransportConfig)
+    planner: PlannerConfig = attrs.field(factory=PlannerConfig)
 
     def __attrs_post_init__(self) -> None:
         """Refuse limits with which connections would be closed again and again, by what is sent on them."""

@@ -16,6 +16,7 @@ from shardraft.errors import ShardraftError
 from shardraft.kv.commands import BatchResult
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.survey import MoveRequest, SurveyReply, SurveyRequest, TellMapRequest
 from shardraft.types import LEVEL_NOT_HELD, HostId, Index, Membership, ReplicaId, Revision, ShardId, Term
 
 UNKNOWN_MEMBERSHIP = Membership((), ())
@@ -203,6 +204,9 @@ ClientRequest: TypeAlias = (
     | ChangeMembersRequest
     | PlaceRequest
     | HoldLevelRequest
+    | SurveyRequest
+    | TellMapRequest
+    | MoveRequest
 )
 
 
@@ -438,7 +442,7 @@ class ChangeMembersReply:
 
 @attrs.frozen(slots=True)
 class PlaceReply:
-    """The place is kept, durably."""
+    """The place, or the map that was told, is kept durably."""
 
     request_id: int
 
@@ -470,5 +474,6 @@ ClientReply: TypeAlias = (
     | ChangeMembersReply
     | PlaceReply
     | HoldLevelReply
+    | SurveyReply
     | ErrorReply
 )

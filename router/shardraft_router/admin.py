@@ -15,6 +15,7 @@ from shardraft.errors import (
     Overloaded,
     ShardraftError,
     Unavailable,
+    Unimplemented,
     WrongShard,
 )
 from shardraft.requests import (
@@ -31,7 +32,9 @@ from shardraft.requests import (
     TransferReply,
     TransferRequest,
 )
+from shardraft.shards.marks import AWAY_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.survey import SurveyReply, SurveyRequest, TellMapRequest, map_of, map_to_tell
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
 from shardraft_router.core import Question
 from shardraft_router.core.limits import check_key
@@ -153,7 +156,61 @@ class Admin:
                 untold.append(HostUnreachable(place.endpoint, outcome))
         return tuple(untold)
 
+    async def survey(self, *, timeout_seconds: float | None = None) -> tuple[SurveyReply, ...]:
+        """The reports of all voter hosts that answer, at least one; ``shardraft.meta.state.state_of`` joins them.
+
+        Raises ``Conflict`` until feature level 1 is in use.
+        """
+        return await self._survey(self._driver.begin(timeout_seconds))
+
+    async def drain(self, host: HostId, *, undo: bool = False, timeout_seconds: float | None = None) -> None:
+        """Have the planner empty ``host``, as soon as enough others live, or use it again. Does not wait for that."""
+        await self._mark(MarkKind.DRAIN, host, int(not undo), timeout_seconds)
+
+    async def away(self, host: HostId, seconds: float, *, timeout_seconds: float | None = None) -> None:
+        """For so long ``host`` leads nothing and is not replaced, however silent it is; 0 ends that."""
+        if not 0 <= seconds * 1000 <= AWAY_MS_MAX:
+            raise InvalidArgument(f"a host is away for at most {AWAY_MS_MAX // 86_400_000} days: drain it instead")
+        await self._mark(MarkKind.AWAY, host, round(seconds * 1000), timeout_seconds)
+
+    async def switch_planner(self, *, on: bool, timeout_seconds: float | None = None) -> None:
+        """While the planner is off, it begins nothing; what is under way goes on."""
+        await self._mark(MarkKind.PLANNER_OFF, NO_HOST, int(not on), timeout_seconds)
+
     # --- inside
+
+    async def _survey(self, deadline_us: int) -> tuple[SurveyReply, ...]:
+        maps = [await self._map(deadline_us)]
+        outcomes: dict[str, ClientReply | ShardraftError] = {}
+        while endpoints := sorted({place.endpoint for each in maps for place in each.hosts} - outcomes.keys()):
+            outcomes.update(zip(endpoints, await self._ask_all(endpoints, SurveyRequest, deadline_us), strict=True))
+            maps = [each.shard_map for each in outcomes.values() if isinstance(each, SurveyReply)]
+        replies = {each.host: each for each in outcomes.values() if isinstance(each, SurveyReply)}
+        if not replies:
+            raise _most_telling(list(outcomes.values()))
+        return tuple(replies[host] for host in sorted(replies))
+
+    async def _mark(self, kind: MarkKind, host: HostId, value: int, timeout_seconds: float | None) -> None:
+        """Every host that answers keeps it; the steward tells the others when they are back."""
+        deadline_us = self._driver.begin(timeout_seconds)
+        replies = await self._survey(deadline_us)
+        shard_map = map_of(replies)
+        if kind is not MarkKind.PLANNER_OFF and shard_map.host_by_id(host) is None:
+            raise InvalidArgument(f"host {host} is not in the map of this cluster")
+        answered = {reply.host for reply in replies}
+        question = partial(TellMapRequest, shard_map=map_to_tell(replies, (kind, host, value)))
+        endpoints = [place.endpoint for place in shard_map.hosts if place.host in answered]
+        outcomes = await self._ask_all(endpoints, question, deadline_us, changes=True)
+        if not any(isinstance(outcome, PlaceReply) for outcome in outcomes):
+            raise _most_telling(outcomes)
+
+    async def _ask_all(
+        self, endpoints: Sequence[str], question: Question, deadline_us: int, *, changes: bool = False
+    ) -> list[ClientReply | ShardraftError]:
+        driver = self._driver
+        calls = [driver.core.ask_host(endpoint, question, deadline_us, changes=changes) for endpoint in endpoints]
+        await driver.wait_for_hosts(calls, "no")
+        return [call.error or call.reply or Unavailable(f"{call.endpoint} did not answer") for call in calls]
 
     async def _map(self, deadline_us: int) -> ShardMap:
         driver = self._driver
@@ -232,3 +289,12 @@ class Admin:
                 text += f" ({cause})"
             raise DeadlineExceeded(text, applied=applied, shard=cause.shard) from cause
         await self._driver.sleep(seconds)
+
+
+def _most_telling(outcomes: Sequence[ClientReply | ShardraftError]) -> ShardraftError:
+    """A host that refuses says more than one that is down."""
+    errors = [outcome for outcome in outcomes if isinstance(outcome, ShardraftError)]
+    if any(isinstance(error, Unimplemented) for error in errors):
+        return Conflict("the planner rests until all hosts are upgraded (see shardraft status)")
+    errors.sort(key=lambda error: not isinstance(error, Conflict))
+    return errors[0] if errors else Unavailable("no host answers what it was asked")

@@ -41,12 +41,17 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "status": ("status", "Show shards, leaders and learners."),
     },
     "Change a running cluster": {
+        "drain": ("planning", "Empty a host, so that it can go."),
+        "away": ("planning", "Spare a host that is being serviced."),
+        "plan": ("planning", "Show what moves next and why; switch the planner."),
         "transfer": ("leadership", "Let another host lead a shard."),
         "snapshot": ("snapshot", "Flush state and compact logs now."),
         "member": ("member", "Add, remove or replace hosts."),
         "level": ("level", "Hold the feature level during an upgrade."),
     },
     "Examine": {
+        "hosts": ("planning", "Show what each host holds, with size and load."),
+        "shards": ("planning", "Show where each shard lies, with size and load."),
         "sim": ("sim", "Run a cluster in the simulated world and check its promises."),
     },
 }

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
+DOMAIN_LETTERS_MAX = 100
 STOP_SECONDS_MAX = 15.0
 """A process whose supervisor is gone and that has not stopped after this long ends at once."""
 
@@ -44,8 +45,8 @@ def serve_options(command: Decorated) -> Decorated:
             "config_path",
             type=click.Path(exists=True, dir_okay=False, path_type=Path),
             metavar="FILE",
-            help="Limits and timeouts other than the defaults, as TOML: tables [raft], [limits] and [transport] with "
-            "the names of shardraft/config.py.",
+            help="Limits and timeouts other than the defaults, as TOML: tables [raft], [limits], [transport] and "
+            "[planner] with the names of shardraft/config.py.",
         ),
         click.option(
             "--hold-feature-level",
@@ -105,8 +106,16 @@ def serve_options(command: Decorated) -> Decorated:
     "--join",
     multiple=True,
     metavar="HOST:PORT[,...]",
-    help="Instead of --peer: start without shards in the running cluster of that host, and wait for "
-    '"shardraft member add".',
+    help="Instead of --peer: start without shards in the running cluster of that host; replicas then move here by "
+    "themselves.",
+)
+@click.option(
+    "--domain",
+    default="",
+    callback=lambda context, option, label: _checked_domain(label),
+    metavar="LABEL",
+    help="What this host fails together with, such as a rack or zone: replicas of a shard are kept apart.  "
+    "[default: its address]",
 )
 @click.option("--empty", is_flag=True, help="Say that the host starts without shards; --join implies it.")
 @click.option(
@@ -150,8 +159,7 @@ def host_command(
 
     \b
     shardraft host --id 4 --listen 10.0.0.4:7400 --data-dir /var/lib/shardraft \\
-      --empty --join 10.0.0.1:7400 --insecure
-    shardraft member add --host 4 --endpoint 10.0.0.1:7400
+      --join 10.0.0.1:7400 --insecure
     """
     if empty and not join:
         raise click.UsageError("an --empty host belongs to a cluster that runs: name one of its hosts with --join")
@@ -189,6 +197,12 @@ def learner_command(parents: tuple[str, ...], **options: Any) -> int:
     --advertise for that.
     """
     return _serve(parents=_endpoints(parents, "--parent"), **options)
+
+
+def _checked_domain(label: str) -> str:
+    if len(label) > DOMAIN_LETTERS_MAX or not label.isprintable():
+        raise click.BadParameter(f"a domain is at most {DOMAIN_LETTERS_MAX} printable characters")
+    return label
 
 
 def _endpoints(given: tuple[str, ...], option: str) -> tuple[Endpoint, ...]:

@@ -9,7 +9,7 @@ import attrs
 
 from shardraft.config import RaftConfig
 from shardraft.errors import Conflict, InvalidArgument, NotLeader, ShardraftError, Unavailable, WrongShard
-from shardraft.host.changing import change_members
+from shardraft.host.changing import change_members, move
 from shardraft.host.commits import Commits
 from shardraft.host.compaction import compaction_at
 from shardraft.host.copies.copying import Copying
@@ -30,6 +30,7 @@ from shardraft.requests import (
     TransferReply,
     TransferRequest,
 )
+from shardraft.shards.survey import MoveRequest
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Index, ShardId, Term
 
 _FED: Final = (AttachOutcome.STREAMING, AttachOutcome.PARKED)
@@ -124,6 +125,8 @@ class Administration:
         self._transfers: list[_Transfer] = []
         self._snapshots: list[_Snapshot] = []
         self._changes: list[_Change] = []
+        self.manual_us: int | None = None
+        """When an operator last moved a leader or a replica here."""
 
     def turn(self, now_us: int) -> None:
         """Answer what is done by now. Free while nobody waits."""
@@ -152,6 +155,7 @@ class Administration:
             self._pending.fail(pending, error)
             return
         self._touch(voter)
+        self.manual_us = now_us
         self._transfers.append(_Transfer(pending, voter, request.host))
 
     def _leader_of(self, shard: ShardId) -> Voter:
@@ -198,7 +202,26 @@ class Administration:
             self._pending.fail(pending, error)
             return
         self._touch(voter)
+        self.manual_us = now_us
         self._changes.append(_Change(pending, voter, voter.raft.term))
+
+    def move(self, connection: int, request: MoveRequest, now_us: int) -> None:
+        """Begin a step of the steward's."""
+        pending = self._pending.admit(connection, request, now_us)
+        if pending is None:
+            return
+        try:
+            voter = self._leader_of(request.shard)
+            move(voter, request, now_us)
+        except ShardraftError as error:
+            error.shard = request.shard
+            self._pending.fail(pending, error)
+            return
+        self._touch(voter)
+        if request.lead:
+            self._transfers.append(_Transfer(pending, voter, request.lead))
+        else:
+            self._changes.append(_Change(pending, voter, voter.raft.term))
 
     def _change_has_begun(self, change: _Change) -> bool:
         pending, raft = change.pending, change.voter.raft

@@ -19,6 +19,7 @@ from shardraft.host.polls import Polls
 from shardraft.host.proofs import Proofs, lineage_refusal
 from shardraft.host.replica import Replica
 from shardraft.host.room import RoomWatch
+from shardraft.host.surveys import Surveys
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter
 from shardraft.requests import (
@@ -40,6 +41,7 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.survey import MoveRequest, SurveyRequest, TellMapRequest
 from shardraft.types import HostId, ShardId
 
 _MEETING_US: Final = 5_000_000
@@ -67,6 +69,7 @@ class Clients:
         lifecycle: ReplicaLifecycle,
         levels: Levels,
         room: RoomWatch,
+        surveys: Surveys,
         touch: Callable[[Voter], None],
         shard_map: ShardMap | None,
         value_bytes_max: int,
@@ -97,6 +100,9 @@ class Clients:
             TransferRequest: administration.transfer,
             SnapshotRequest: administration.snapshot,
             ChangeMembersRequest: administration.change_members,
+            MoveRequest: administration.move,
+            SurveyRequest: surveys.asked,
+            TellMapRequest: surveys.told,
             PlaceRequest: places.asked,
             HoldLevelRequest: levels.asked,
         }
@@ -140,7 +146,7 @@ class Clients:
         """A shard of the map that is not here is on other hosts, and its range is no other than the client believes."""
         shard_map = self.shard_map
         if shard_map is not None and any(known.shard == shard for known in shard_map.shards):
-            leader = self._lifecycle.leader_hint(shard)
+            leader = self._places.whom_to_ask(shard, self._lifecycle.leader_hint(shard))
             return NotLeader("this host does not hold the shard", leader=leader, shard=shard)
         return WrongShard("this host does not hold the shard", epoch=shard_map.epoch if shard_map else 0, shard=shard)
 

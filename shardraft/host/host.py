@@ -40,6 +40,7 @@ from shardraft.host.reads import AnswerableReads
 from shardraft.host.replica import Replica
 from shardraft.host.room import RoomWatch
 from shardraft.host.rounds import Rounds
+from shardraft.host.surveys import Surveys
 from shardraft.host.timing import Deadlines, DiskWatch, Piggybacking, Timing
 from shardraft.host.tree import Tree
 from shardraft.host.turn import Outcome, Turn
@@ -130,6 +131,7 @@ class Host:
             config, first_number, self.replicas, self.reads, self.tree, self.levels, self.outbox, self.touch
         )
         self.polls = Polls(self.replicas, self.proofs, self.outbox, config.limits)
+        self.surveys = self._make_surveys(store, now_us)
         self.clients = self._open_door(recovered.shard_map, now_us)
         self.departure = Departure(self.voters, self.touch)
         self._steps = self._step_table()
@@ -139,6 +141,12 @@ class Host:
         if parents is not None:
             learner = Learner(host, endpoint, config.limits, known, parents, config.transport, level)
         return Tree(host, config, self.outbox, self.flushing, self.commits.write, known, learner, self.voters, level)
+
+    def _make_surveys(self, store: Store, now_us: int) -> Surveys:
+        return Surveys(
+            self.host, self.config, store, self.voters, self.outbox, self.places, self.lifecycle, self.levels,
+            self.room, self.copying, self.administration, now_us,
+        )  # fmt: skip
 
     def _make_levels(self, recovered: Recovered, known: int, hold: int) -> Levels:
         hold = min(hold, recovered.level_hold)
@@ -172,6 +180,7 @@ class Host:
             self.lifecycle,
             self.levels,
             self.room,
+            self.surveys,
             self.touch,
             shard_map,
             self.config.limits.value_bytes_max,
@@ -236,6 +245,7 @@ class Host:
         self._touched[voter.shard] = voter
 
     def _peer_frame(self, event: events.PeerFrameReceived) -> None:
+        self.surveys.heard_us[event.host] = event.now_us
         is_heard = event.host not in self.levels.deaf_to  # What is not, Raft and rounds say again.
         for message in event.messages:
             if isinstance(message, ShardMessage):
@@ -289,6 +299,7 @@ class Host:
     def _peer_connected(self, event: events.PeerConnected) -> None:
         self.rounds.connection_changed(event.host, is_open=True)
         self.levels.connected(event.host)
+        self.surveys.link_changed(event.host, event.now_us, is_open=True)
         for voter in self.voters.values():
             voter.raft.peer_connected(event.host, event.now_us)
             self._touched[voter.shard] = voter
@@ -296,6 +307,7 @@ class Host:
     def _peer_disconnected(self, event: events.PeerDisconnected) -> None:
         self.rounds.connection_changed(event.host, is_open=False)
         self.levels.disconnected(event.host)
+        self.surveys.link_changed(event.host, event.now_us, is_open=False)
         for voter in self.voters.values():
             voter.raft.peer_disconnected(event.host, event.now_us)
             self._touched[voter.shard] = voter

@@ -20,14 +20,15 @@ from shardraft.requests import (
     TransferRequest,
     WriteRequest,
 )
+from shardraft.shards.survey import MoveRequest
 from shardraft.types import Index, Term
 
 WaitingRequest: TypeAlias = (
-    WriteRequest | ReadRequest | ScanRequest | TransferRequest | SnapshotRequest | ChangeMembersRequest
+    WriteRequest | ReadRequest | ScanRequest | TransferRequest | SnapshotRequest | ChangeMembersRequest | MoveRequest
 )
 
 
-_BEGUN_AT_ONCE: Final = (TransferRequest, SnapshotRequest, ChangeMembersRequest)
+_BEGUN_AT_ONCE: Final = (TransferRequest, SnapshotRequest, ChangeMembersRequest, MoveRequest)
 
 
 class Pending:

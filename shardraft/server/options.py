@@ -23,6 +23,7 @@ class ServerOptions:
     ``cluster_token`` matter when a cluster is made and must not differ between its hosts: the
     cluster's id comes from the token. ``insecure`` allows to listen off loopback without TLS.
     ``http`` is where the process's HTTP gateway listens, if it has one.
+    ``domain`` names what this host fails together with; without one, that is its address.
     ``level_hold`` is the feature level above which this process does not raise its data directory.
     ``exit_with_parent``: the process stops gracefully when its standard input ends, because that is
     the pipe which its supervisor holds; ``cli`` watches it and sends the process SIGTERM.
@@ -40,6 +41,7 @@ class ServerOptions:
     cluster_token: str = "shardraft"
     http: Endpoint | None = None
     http_allowed_hosts: tuple[str, ...] = ()
+    domain: str = ""
     insecure: bool = False
     log_level: str = "info"
     log_format: str = "text"

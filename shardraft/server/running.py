@@ -23,6 +23,7 @@ from shardraft.server.joining import PlaceChecks
 from shardraft.server.links import ParentLinks, PeerLinks, Surroundings
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
+from shardraft.server.stewardship import Stewardship
 from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
 from shardraft.storage.log.clock import now_us
@@ -102,6 +103,7 @@ class Running:
             timing=config.transport,
             record=self._record,
         )
+        self._stewardship = Stewardship(self._host, options, telemetry)
         self._links = trio.CancelScope()
 
     def request_stop(self) -> None:
@@ -167,6 +169,7 @@ class Running:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._parent_links.run)
                 nursery.start_soon(self._peer_links.run)
+                nursery.start_soon(self._stewardship.run)
 
     def _surroundings(self) -> Surroundings:
         return Surroundings(
@@ -208,6 +211,7 @@ class Running:
         while self._look_at_disk():
             self._peer_links.look()
             self._parent_links.look()
+            self._stewardship.look()
             await trio.sleep(_LOOK_SECONDS)
 
     def _look_at_disk(self) -> bool:

@@ -29,12 +29,17 @@ from shardraft.requests import (
     TransferReply,
     WriteReply,
 )
+from shardraft.shards.survey import SurveyReply
 from shardraft.types import INTEGER_MAX
 from shardraft.wire.changes import decode_changes_reply, encode_changes_reply
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
 from shardraft.wire.reads import decode_read_reply, encode_read_reply
 from shardraft.wire.refusals import read_error, write_error
 from shardraft.wire.schema import MALFORMED, data_list, items_bytes, load, open_message, pack_numbers, unpack_numbers
+from shardraft.wire.surveys import (
+    decode_survey,
+    encode_survey,
+)
 from shardraft.wire.writes import decode_write_reply, encode_write_reply
 
 _FIXED_WORDS: Final = 32
@@ -353,6 +358,7 @@ _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     ChangeMembersReply: _encode_change_members,
     PlaceReply: _encode_place,
     HoldLevelReply: _encode_hold_level,
+    SurveyReply: encode_survey,
     ErrorReply: _encode_error,
 }
 _DECODERS: Final[dict[str, Callable[[int, Any], ClientReply]]] = {
@@ -367,5 +373,6 @@ _DECODERS: Final[dict[str, Callable[[int, Any], ClientReply]]] = {
     "changeMembers": _decode_change_members,
     "place": _decode_place,
     "holdLevel": _decode_hold_level,
+    "survey": decode_survey,
     "error": _decode_error,
 }

@@ -22,9 +22,16 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.survey import MoveRequest, SurveyRequest, TellMapRequest
 from shardraft.wire.changes import decode_changes_request, encode_changes_request
 from shardraft.wire.reads import decode_read_request, encode_read_request
 from shardraft.wire.schema import MALFORMED, data_list, load, open_message
+from shardraft.wire.surveys import (
+    decode_move,
+    decode_survey_request,
+    decode_tell_map,
+    encode_planning_request,
+)
 from shardraft.wire.writes import decode_write_request, pieces_of_write_request
 
 _FIXED_WORDS: Final = 24
@@ -51,6 +58,8 @@ def encode_request(request: ClientRequest) -> bytes:
         return encode_changes_request(request)
     if isinstance(request, TransferRequest | SnapshotRequest | ChangeMembersRequest):
         return _encode_administration(request)
+    if isinstance(request, SurveyRequest | TellMapRequest | MoveRequest):
+        return encode_planning_request(request)
     message = load("client").Request.new_message(_FIXED_WORDS)
     message.requestId = request.request_id
     if isinstance(request, MapRequest):
@@ -218,4 +227,7 @@ _DECODERS: Final[dict[str, Callable[[int, Any], ClientRequest]]] = {
     "changeMembers": _decode_change_members,
     "place": _decode_place,
     "holdLevel": _decode_hold_level,
+    "survey": decode_survey_request,
+    "tellMap": decode_tell_map,
+    "move": decode_move,
 }

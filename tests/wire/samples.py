@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import attrs
 
+from shardraft.config import PlannerConfig
 from shardraft.errors import (
     Compacted,
     Conflict,
@@ -114,7 +115,17 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.shard_map import HostPlace, Partitioning, Shard, ShardMap
+from shardraft.shards.survey import (
+    Hearing,
+    MoveRequest,
+    ReplicaReport,
+    Setback,
+    SurveyReply,
+    SurveyRequest,
+    TellMapRequest,
+)
 from shardraft.types import Identity, Member, Membership
 from shardraft.wire.client import (
     CapnpBatchCodec,
@@ -253,6 +264,9 @@ REQUESTS: Final[dict[str, ClientRequest]] = {
     "change_members": ChangeMembersRequest(8, 7, 9_000, add=4, remove=3),
     "place": PlaceRequest(9, 4, "d.example:4004"),
     "hold_level": HoldLevelRequest(10, 3),
+    "survey": SurveyRequest(11, 2),
+    "tell_map": TellMapRequest(12, attrs.evolve(SHARD_MAP, marks=(Mark(MarkKind.AWAY, 3, 7, 60_000),))),
+    "move": MoveRequest(13, 2, 900, 41, (4, 5), (1,), 3),
 }
 REPLIES: Final[dict[str, ClientReply]] = {
     "write": WriteReply(1, BatchResult(40, b"\x01\x04\x06", (39,), (40, 0, 42))),
@@ -306,6 +320,11 @@ REPLIES: Final[dict[str, ClientReply]] = {
     ),
     "place": PlaceReply(10),
     "hold_level": HoldLevelReply(11),
+    "survey": SurveyReply(
+        12, 2, 3, "rack 4", 5, 6, 7, SHARD_MAP, PlannerConfig(avoid_ms=8),
+        (ReplicaReport(1, 2, 3, True, False, Membership.of({1: 4}), 5, 6, 7, 8, 9, True, 10, (Hearing(1, 2, 3),)),),
+        (Hearing(4, 5),), (Setback(6, 7, 8),),
+    ),
     "error": ErrorReply(6, NotLeader("ask another", leader=2, applied="unknown", shard=7)),
 }
 ERRORS: Final[tuple[ShardraftError, ...]] = (

@@ -98,7 +98,7 @@ def schema_of_another_version(folder: Path, name: str, old: str, new: str) -> An
 
 def test_a_request_of_a_newer_program_names_its_id_and_leaves_the_connection_sound(tmp_path: Path) -> None:
     newer = schema_of_another_version(
-        tmp_path, "client", "    holdLevel @14 :UInt16;", "    holdLevel @14 :UInt16;\n    transmogrify @15 :Void;"
+        tmp_path, "client", "    holdLevel @14 :UInt16;", "    holdLevel @14 :UInt16;\n    transmogrify @19 :Void;"
     )
     request = newer.Request.new_message(requestId=55)
     request.transmogrify = None
@@ -119,7 +119,7 @@ def test_an_unknown_consistency_is_an_unknown_request(kind: str, consistency: in
 
 def test_a_reply_of_a_newer_program_is_refused_as_unknown(tmp_path: Path) -> None:
     newer = schema_of_another_version(
-        tmp_path, "client", "    holdLevel @12 :Void;", "    holdLevel @12 :Void;\n    riddle @13 :Void;"
+        tmp_path, "client", "    holdLevel @12 :Void;", "    holdLevel @12 :Void;\n    riddle @15 :Void;"
     )
     reply = newer.Reply.new_message(requestId=55)
     reply.riddle = None

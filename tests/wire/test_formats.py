@@ -52,6 +52,11 @@ def test_a_status_from_before_memberships_were_told_is_understood() -> None:
     assert decoded == attrs.evolve(sample, shards=sample.shards[:1], level=LevelStatus(), room=RoomStatus())
 
 
+def test_maps_from_before_marks_are_understood() -> None:
+    for name in ("shard_map", "reply_map"):
+        assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == FORMATS[name].sample
+
+
 def test_a_frame_from_before_copies_were_ordered_is_understood() -> None:
     assert FORMATS["peer_frame"].decode((GOLDEN / "older" / "peer_frame.bin").read_bytes()) == samples.PEER_MESSAGES
 

@@ -19,6 +19,7 @@ from shardraft.requests import (
     TransferReply,
     WriteReply,
 )
+from shardraft.shards.survey import SurveyReply
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Certainty, HostCall
 from shardraft_router.core.exchange import Exchange, deadline_exceeded
@@ -34,6 +35,7 @@ _ANSWERS: Final = (
     ChangeMembersReply,
     PlaceReply,
     HoldLevelReply,
+    SurveyReply,
 )
 
 _PATIENCE_US: Final = 5_000_000

@@ -70,6 +70,8 @@ class ShardRoute:
             # would be caught by a host that is cut off from the rest.
             others = [other for other in map(self._links.of, self.voters) if other is not None and other.up]
             if not others:
+                if self._links.up_voters():
+                    self._exchange.map_is_old = True  # The shard may have moved to those.
                 return None
             link = self._exchange.random.choice(others)
             self.leader = link.host
@@ -89,6 +91,8 @@ class ShardRoute:
             return  # Old news: another refusal, or an answer, has already moved the guess.
         if isinstance(error, NotLeader) and self._is_known(error.leader) and error.leader != link.host:
             self.leader = error.leader
+            if error.leader not in self.voters:
+                self._exchange.map_is_old = True
             self.redirects += 1
             if self.redirects > self._exchange.limits.redirects_max:
                 self._fail(now_us)
