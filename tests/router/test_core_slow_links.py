@@ -130,6 +130,8 @@ def test_a_silent_link_is_dropped_where_requests_are_given_up_sooner_than_hosts(
     seen.pass_time(5)
     seen.holding = True
     seen.put(b"key", seconds=60)
-    seen.pass_time(2.4)
+    seen.pass_time(0.6)
+    seen.core.tick(seen.now_us)  # Something else wakes the router.
+    seen.pass_time(1.8)
     seen.core.tick(seen.now_us + 200_000)
     assert list(seen.core.take().drops) == [at(1)]
