@@ -6,7 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-seeds test-planted test-mounts check bench bench-deps bench-profile bench-puts sim-soak planted-bugs upgrade compiled test-compiled wheel clean
+.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics check bench bench-deps bench-profile bench-puts sim-soak planted-bugs upgrade compiled test-compiled wheel clean
 
 help:
 	@echo "make demo        the main job: a real cluster, an import, a kill -9 in the middle, every byte compared"
@@ -14,6 +14,8 @@ help:
 	@echo "make test-seeds  hundreds of simulated worlds, compiled; PLAIN=1: without a C compiler"
 	@echo "make test-planted  each known mistake is still found by its kept seed"
 	@echo "make test-mounts  hosts on small and on failing disks; as root, and what cannot be mounted is skipped"
+	@echo "make test-openapi  schemathesis and a validator against the HTTP gateway"
+	@echo "make test-metrics  promtool, which must be installed, against /metrics and the dashboard"
 	@echo "make check       ruff and mypy --strict"
 	@echo "make sim-soak    fresh seeds of the simulator on all cores, 30 minutes; MINUTES=N: so many"
 	@echo "make planted-bugs  known mistakes, each put into a copy of the code; the simulator must find every one"
@@ -44,6 +46,13 @@ test-planted: $(VENV)/developing
 # Each mounts file systems of its own, so "make test" leaves them out.
 test-mounts: $(VENV)/developing
 	$(BIN)/python -m pytest tests/mounts/low_disks.py tests/mounts/broken_disks.py
+
+test-openapi: $(VENV)/developing
+	$(BIN)/python -m pip install --quiet --group openapi
+	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -s tests/gateway/conformance.py -k "not promtool"
+
+test-metrics: $(VENV)/developing
+	$(BIN)/python -m pytest -s tests/gateway/conformance.py -k promtool
 
 check: $(VENV)/developing
 	$(BIN)/ruff check .

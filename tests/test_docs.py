@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -30,6 +31,7 @@ README = (ROOT / "README.md").read_text()
 PAGES = {page.name: page.read_text() for page in sorted((ROOT / "docs").glob("*.md"))}
 OPERATING = PAGES["operating.md"]
 NOT_RUN = {
+    "curl -X PUT 127.0.0.1:7480/v1/kv/colour -d blue": "its watch never ends; tests/gateway runs it",
     "pip install .": "installs the package that is being tested; the cluster it then starts is this module's fixture",
     "shardraft member replace --host 3 --by 4": "its machines are those of the test about machines",
     "make demo": "the demo is run below; make test is what runs this",
@@ -113,7 +115,10 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, desk: Path) -> 
     for block in BLOCKS:
         if block.is_server or block.first_line in NOT_RUN or block.language not in ("sh", "python"):
             continue
+        if "curl " in block.text and shutil.which("curl") is None:
+            continue
         text = block.text.replace("127.0.0.1:7400", cluster.endpoints[0])
+        text = text.replace("127.0.0.1:7480", cluster.places["http"])
         if block.language == "python" and re.search(r"^(async with|(\w+ = )?await) router", text, re.MULTILINE):
             text = WITH_A_ROUTER.format(endpoint=cluster.endpoints[0], body=textwrap.indent(text, 8 * " "))
         command = [sys.executable, "-c", text] if block.language == "python" else ["bash", "-euc", text]

@@ -36,8 +36,8 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "delete": ("data", "Delete a key."),
         "scan": ("data", "List keys and values."),
         "watch": ("watch", "Print changes as they happen."),
-        "import": ("transfer", "Store a directory tree or JSON lines."),
-        "export": ("transfer", "Write all keys and values as JSON lines."),
+        "import": ("transfer", "Store a directory tree, JSON, CSV or TSV."),
+        "export": ("transfer", "Write all keys and values as JSON lines or a directory."),
         "status": ("status", "Show shards, leaders and learners."),
     },
     "Change a running cluster": {

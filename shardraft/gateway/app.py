@@ -30,7 +30,7 @@ class Gateway:
 
     def __init__(
         self,
-        endpoints: str | Sequence[str],
+        endpoints: str | Sequence[str] | None = None,
         *,
         near: str | None = None,
         allowed_hosts: Iterable[str] = (),
@@ -68,7 +68,9 @@ class Gateway:
         if self._backend is None:
             opening = open_router(self._endpoints, timeout_seconds=self._timeout_seconds)
             router = await self._closing.enter_async_context(opening)
-            self._backend = Backend(router, self._near, self.limits, self.usage)
+            router.prefer(self._near)
+            listings = anyio.Semaphore(self.limits.listings_max)
+            self._backend = Backend(router, self._near, self.limits, self.usage, listings)
             self._is_stopping = False
         return self._backend
 

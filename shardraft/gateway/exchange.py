@@ -66,11 +66,6 @@ def text_field(name: str, data: bytes) -> dict[str, Any]:
         return {f"{name}_base64": base64.b64encode(data).decode()}
 
 
-def opaque(data: bytes) -> str:
-    """A token or cursor as text that needs no quoting in a URL, a header or a shell."""
-    return base64.urlsafe_b64encode(data).decode().rstrip("=")
-
-
 class Problem(Exception):
     """A refusal. ``code`` is for programs, ``detail`` for people, and ``members`` are added to the document."""
 
@@ -112,6 +107,7 @@ class Backend:
     near: str | None
     limits: GatewayLimits
     usage: Usage
+    listings: anyio.Semaphore
 
 
 class HttpRequest:

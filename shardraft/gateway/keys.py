@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
-from shardraft.errors import Conflict, InvalidArgument
-from shardraft.gateway.exchange import OCTETS, HttpRequest, HttpResponse, Problem, json_response
-from shardraft_router import Linearizable, Reading, ReadPolicy, Stale
+from typing import Final
+
+import anyio
+
+from shardraft.errors import Conflict, InvalidArgument, Overloaded
+from shardraft.gateway.exchange import OCTETS, HttpRequest, HttpResponse, Problem, json_response, text_field
+from shardraft.gateway.locks import write_guarded
+from shardraft_router import AtLeast, Bounded, Delete, Linearizable, Put, Reading, ReadPolicy, Stale
+
+_TURN_SECONDS_MAX: Final = 10.0
 
 
 async def get_key(request: HttpRequest) -> HttpResponse:
@@ -22,24 +29,92 @@ async def get_key(request: HttpRequest) -> HttpResponse:
     return HttpResponse(200, OCTETS, reading.value, headers)
 
 
+async def list_keys(request: HttpRequest) -> HttpResponse:
+    arguments, listings = request.arguments, request.backend.listings
+    with anyio.move_on_after(request.timeout_seconds or _TURN_SECONDS_MAX) as waiting:
+        await listings.acquire()
+    if waiting.cancelled_caught:
+        raise Overloaded("this gateway was reading other pages of keys all the time")
+    try:
+        page = await request.router.scan_page(
+            prefix=request.key,
+            limit=arguments.get("limit", 1000),
+            cursor=arguments.get("cursor"),
+            policy=_policy(request),
+            timeout_seconds=request.timeout_seconds,
+        )
+    finally:
+        listings.release()
+    items = [
+        {
+            **text_field("key", item.key),
+            **({} if arguments.get("keys_only") else text_field("value", item.value)),
+            "revision": item.revision,
+            **({} if item.ttl_seconds is None else {"ttl_seconds": item.ttl_seconds}),
+        }
+        for item in page.items
+    ]
+    return json_response({"items": items, "cursor": page.cursor})
+
+
 async def put_key(request: HttpRequest) -> HttpResponse:
-    condition = _condition(request)
-    value = await request.body(1 << 20)
-    revision = await request.router.put(
-        request.key, value, if_revision=condition, timeout_seconds=request.timeout_seconds
-    )
-    return json_response({"revision": revision}, _revision_headers(revision))
+    key, condition, ttl = request.key, _condition(request), request.arguments.get("ttl")
+    value = await request.body(await request.router.value_bytes_max(timeout_seconds=request.timeout_seconds))
+    if _is_guarded(request):
+        revision = await write_guarded(request, Put(key, value, if_revision=condition, ttl_seconds=ttl))
+    else:
+        revision = await request.router.put(
+            key, value, if_revision=condition, ttl_seconds=ttl, timeout_seconds=request.timeout_seconds
+        )
+    return json_response({"revision": revision}, [*_revision_headers(revision), _token_header(request)])
 
 
 async def delete_key(request: HttpRequest) -> HttpResponse:
-    revision = await request.router.delete(
-        request.key, if_revision=_condition(request), timeout_seconds=request.timeout_seconds
-    )
-    return json_response({"deleted": revision is not None, "revision": revision})
+    key, condition = request.key, _condition(request)
+    if _is_guarded(request):
+        revision = await write_guarded(request, Delete(key, if_revision=condition)) or None
+    else:
+        revision = await request.router.delete(key, if_revision=condition, timeout_seconds=request.timeout_seconds)
+    return json_response({"deleted": revision is not None, "revision": revision}, [_token_header(request)])
+
+
+async def keep_key(request: HttpRequest) -> HttpResponse:
+    ttl, condition = request.arguments["ttl"], _condition(request)
+    try:
+        await request.router.keep(request.key, ttl, if_revision=condition, timeout_seconds=request.timeout_seconds)
+    except Conflict as conflict:
+        if conflict.found_revision:
+            raise
+        raise Problem(404, "not_found", "there is no such key; it may have expired") from None
+    return json_response({"ttl_seconds": ttl})
+
+
+async def add_to_counter(request: HttpRequest) -> HttpResponse:
+    amount, ttl = request.arguments.get("by", 1), request.arguments.get("ttl")
+    total = await request.router.add(request.key, amount, ttl_seconds=ttl, timeout_seconds=request.timeout_seconds)
+    return json_response({"value": total}, [_token_header(request)])
 
 
 def _policy(request: HttpRequest) -> ReadPolicy:
-    return Stale() if request.arguments.get("policy") == "stale" else Linearizable()
+    arguments = request.arguments
+    if len(arguments.keys() & {"policy", "max_age", "at_least"}) > 1:
+        raise InvalidArgument("policy, max_age and at_least contradict each other: give one of them")
+    if "max_age" in arguments:
+        return Bounded(arguments["max_age"])
+    if "at_least" in arguments:
+        return AtLeast(arguments["at_least"])
+    if arguments.get("policy") == "stale":
+        return Stale()
+    # No age at all is linearizable too, and the replica beside this gateway can answer it.
+    return Linearizable() if request.backend.near is None else Bounded(0)
+
+
+def _is_guarded(request: HttpRequest) -> bool:
+    return "lock" in request.arguments or "fencing" in request.arguments
+
+
+def _token_header(request: HttpRequest) -> tuple[bytes, bytes]:
+    return b"shardraft-token", request.router.causal().token_for(request.key).encode()
 
 
 def _condition(request: HttpRequest) -> int | None:

@@ -29,6 +29,10 @@ class GatewayLimits:
     """A body of which nothing arrives for this long gets 408."""
     body_ms_max: int = 60_000
     """So does one that takes this long in all."""
+    listings_max: int = 16
+    """Pages of keys that are being read; further ones wait, and get 503 when their timeout passes."""
+    lag_ms_max: int = 1_000
+    """No changes are fetched for a watcher that has not taken the last ones within this long, until it has."""
     heartbeat_ms: int = 15_000
     """A quiet watch says where it stands this often, which also keeps proxies from closing it."""
 

@@ -61,6 +61,23 @@ async def status(request: HttpRequest) -> HttpResponse:
     )
 
 
+async def tree(request: HttpRequest) -> HttpResponse:
+    replies, silent = _apart(await request.router.status(timeout_seconds=request.timeout_seconds))
+    committed = dict(sorted((shard.shard, shard.commit_index) for reply in replies for shard in reply.shards))
+    children = {reply.host: [child.host for child in reply.children if child.connected] for reply in replies}
+    nodes = [
+        {
+            "id": reply.host,
+            "tier": reply.tier,
+            "parents": [host for host, fed in children.items() if reply.host in fed],
+            "children": children[reply.host],
+            "lag_entries": sum(max(0, committed[shard.shard] - shard.applied_index) for shard in reply.shards),
+        }
+        for reply in replies
+    ]
+    return json_response({"nodes": nodes, "unreachable": _reasons(silent)})
+
+
 def _process(reply: StatusReply) -> dict[str, Any]:
     told = attrs.asdict(reply, value_serializer=_plain)
     del told["request_id"]

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from shardraft import __version__
-from shardraft.gateway.exchange import JSON, OCTETS, PROBLEM
+from shardraft.gateway.exchange import EVENTS, JSON, OCTETS, PROBLEM
 
 if TYPE_CHECKING:
     from shardraft.gateway.routes import HttpRoute
@@ -46,6 +46,22 @@ SCHEMAS: Final[dict[str, Json]] = {
     ),
     "Written": _object({"revision": _INTEGER}),
     "Deleted": _object({"deleted": _BOOLEAN, "revision": _or_null(_INTEGER)}),
+    "Item": _object(
+        {"revision": _INTEGER}, key=_TEXT, key_base64=_TEXT, value=_TEXT, value_base64=_TEXT, ttl_seconds=_NUMBER
+    ),
+    "Page": _object({"items": _list(_named("Item")), "cursor": _or_null(_TEXT)}),
+    "Lease": _object({"fencing": _INTEGER, "ttl_seconds": _NUMBER}),
+    "Holder": _object({"fencing": _INTEGER, "waiting": _INTEGER}, holder=_TEXT, holder_base64=_TEXT),
+    "Node": _object(
+        {
+            "id": _INTEGER,
+            "tier": _INTEGER,
+            "parents": _list(_INTEGER),
+            "children": _list(_INTEGER),
+            "lag_entries": _INTEGER,
+        }
+    ),
+    "Tree": _object({"nodes": _list(_named("Node")), "unreachable": _UNREACHABLE}),
     "Process": _object(
         {
             "id": _INTEGER,
@@ -71,7 +87,10 @@ _HEADERS: Final = {
     "Shardraft-Index": (_INTEGER, "How far the replica had applied its log."),
     "Shardraft-Tier": (_INTEGER, "The tier that answered; 0 is a voter."),
     "Shardraft-Age": (_NUMBER, "The answer is at most so many seconds old; absent where that is not proved."),
+    "Shardraft-Token": (_TEXT, "A read with this as `at_least` sees the write, at any tier."),
 }
+_REVISION: Final = ("ETag", "Shardraft-Revision")
+_PROVENANCE: Final = ("Shardraft-Index", "Shardraft-Tier", "Shardraft-Age")
 
 
 def _answer(description: str, schema: Json, *headers: str, media_type: str = JSON) -> Json:
@@ -80,9 +99,20 @@ def _answer(description: str, schema: Json, *headers: str, media_type: str = JSO
 
 
 ANSWERS: Final = {
-    "Value": _answer("The value, byte for byte.", _BINARY, *_HEADERS, media_type=OCTETS),
-    "Written": _answer("A majority has it on disk.", _named("Written"), "ETag", "Shardraft-Revision"),
-    "Deleted": _answer("The key is gone; `deleted` says whether it was there.", _named("Deleted")),
+    "Value": _answer("The value, byte for byte.", _BINARY, *_REVISION, *_PROVENANCE, media_type=OCTETS),
+    "Written": _answer("A majority has it on disk.", _named("Written"), *_REVISION, "Shardraft-Token"),
+    "Deleted": _answer("The key is gone; `deleted` says whether it was there.", _named("Deleted"), "Shardraft-Token"),
+    "Page": _answer("Keys in order; `cursor` is null on the last page.", _named("Page")),
+    "Kept": _answer("The key lives so long from now.", _object({"ttl_seconds": _NUMBER})),
+    "Total": _answer(
+        "The number right after the addition.", _object({"value": {"type": "integer"}}), "Shardraft-Token"
+    ),
+    "Events": _answer(
+        "`ready`, then `put` and `delete` with an Item, or `error` with a Problem.", {}, media_type=EVENTS
+    ),
+    "Lease": _answer("The lock is held, for so long from when the request was sent.", _named("Lease")),
+    "Holder": _answer("Who holds the lock, and how many wait.", _named("Holder")),
+    "Tree": _answer("Every host and learner that answers.", _named("Tree")),
     "Status": _answer("Leaders, and what each process says.", _named("Status")),
     "Text": _answer("Lines of text.", _TEXT, media_type="text/plain"),
     "Document": _answer("A description of this interface.", {"type": "object"}),
@@ -92,9 +122,11 @@ _PROBLEMS: Final = {
     403: "The request comes from a foreign web page, or names a host that is not allowed.",
     404: "There is no such key.",
     408: "The request did not arrive in time.",
+    409: "Somebody else holds the lock, or the lease is lost.",
+    410: "The changes after this token are no longer kept.",
     412: "The condition does not hold.",
     413: "The value is too large.",
-    415: "The body is a form, or is encoded.",
+    415: "The body is a form, is encoded, or is not expected.",
     431: "The request line and headers are too large.",
     501: "Some hosts run a program that cannot do this.",
     503: "Nothing was done; try again.",
@@ -154,6 +186,8 @@ def _refusals(route: HttpRoute) -> list[int]:
     is_write = route.method != "GET"
     possible = {
         404: "{" in route.path,
+        409: bool(names & {"wait", "fencing"}),
+        410: "token" in names,
         412: "If-Match" in names,
         413: is_write,
         415: is_write,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import difflib
 import re
 from collections.abc import Callable, Mapping
@@ -13,6 +12,7 @@ import attrs
 
 from shardraft.config import CLIENT_TIMEOUT_MS_MAX
 from shardraft.errors import InvalidArgument
+from shardraft.kv.commands import TTL_MS_MAX
 
 INTEGER_MAX: Final = 2**63 - 1
 _STRAY_PERCENT: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
@@ -68,16 +68,14 @@ def _one_of(*words: str) -> Syntax:
 
 _BYTES: Final = Syntax("any bytes", rb".*", bytes, {"type": "string"})
 _FLAG: Final = Syntax("true or false", rb"(?i)true|false|1|0", lambda text: text[:1] in b"tT1", {"type": "boolean"})
-_OPAQUE: Final = _text(
-    "what an earlier answer gave",
-    "([A-Za-z0-9_-]{4})*[A-Za-z0-9_-]{2,4}",
-    lambda text: base64.urlsafe_b64decode(text + b"=" * (-len(text) % 4)),
-)
+_NAME: Final = Syntax("at least one byte", rb".+", bytes, {"type": "string", "minLength": 1})
+_OPAQUE: Final = _text("what an earlier answer gave", "[A-Za-z0-9_.=-]+", bytes.decode)
+_TTL: Final = _seconds(0.001, TTL_MS_MAX // 1000)
 _ETAG: Final = _text('one revision, as in "7"', '"[0-9]{1,18}"|[0-9]{1,18}', lambda text: int(text.strip(b'"')))
 
 KEY: Final = Parameter(
     "key",
-    Syntax("at least one byte", rb".+", bytes, {"type": "string", "minLength": 1}),
+    _NAME,
     "Counts instead of the key in the path: for keys such as `.` and `..`, which clients rewrite there.",
 )
 PREFIX: Final = Parameter("prefix", _BYTES, "Only keys that begin with this.")
@@ -87,6 +85,21 @@ TIMEOUT: Final = Parameter(
 POLICY: Final = Parameter(
     "policy", _one_of("linearizable", "stale"), "`stale` takes whatever a replica has, and needs no majority."
 )
+MAX_AGE: Final = Parameter("max_age", _seconds(0, 10**9), "Proved to be at most so many seconds old.")
+AT_LEAST: Final = Parameter("at_least", _OPAQUE, "Not older than the write whose answer had this `Shardraft-Token`.")
+LIMIT: Final = Parameter("limit", _whole(1, 10_000), "Keys of one page, 1,000 by default; large values make it fewer.")
+CURSOR: Final = Parameter("cursor", _OPAQUE, "Go on after the page that had this cursor.")
+KEYS_ONLY: Final = Parameter("keys_only", _FLAG, "Leave the values out.")
+TOKEN: Final = Parameter("token", _OPAQUE, "Resume after the event with this id.")
+LAST_EVENT: Final = Parameter("Last-Event-ID", _OPAQUE, "As `token`, and counts before it.", is_header=True)
+TTL: Final = Parameter("ttl", _TTL, "Seconds until it expires.")
+NEW_TTL: Final = attrs.evolve(TTL, is_required=True)
+BY: Final = Parameter("by", _whole(-INTEGER_MAX, INTEGER_MAX), "What to add, 1 by default.")
+WAIT: Final = Parameter("wait", _seconds(0, 86_400), "Seconds to wait in line; by default not at all.")
+HOLDER: Final = Parameter("holder", _BYTES, "What others are told of who holds the lock.")
+LOCK: Final = Parameter("lock", _NAME, "Only while this lock is held under `fencing`; the key needs the lock's tag.")
+FENCING: Final = Parameter("fencing", _whole(1, INTEGER_MAX), "The number under which the lock was taken.")
+OWN_FENCING: Final = attrs.evolve(FENCING, is_required=True)
 IF_REVISION: Final = Parameter("if_revision", _whole(0, INTEGER_MAX), "Only if the key is at this revision; 0: absent.")
 IF_ABSENT: Final = Parameter("if_absent", _FLAG, "Only if the key does not exist.")
 IF_MATCH: Final = Parameter("If-Match", _ETAG, "Only if the key is at this revision.", is_header=True)

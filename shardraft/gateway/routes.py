@@ -10,7 +10,7 @@ from typing import Final
 import attrs
 
 from shardraft.errors import InvalidArgument
-from shardraft.gateway import keys, monitoring
+from shardraft.gateway import keys, locks, monitoring, watches
 from shardraft.gateway import parameters as p
 from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_response
 from shardraft.gateway.openapi import document_of
@@ -70,6 +70,9 @@ class HttpRoute:
         for name, parameter in self._in_headers.items():
             if name in request.headers:
                 arguments[parameter.name] = parameter.read(request.headers[name])
+        if not self.takes_value and request.headers.get(b"content-length", b"0") != b"0":
+            # Parameters that were sent as a form or as JSON must not be ignored in silence.
+            raise Problem(415, "unexpected_body", "this takes no body: put the parameters into the query")
         for parameter in self.parameters:
             if parameter.is_required and parameter.name not in arguments:
                 raise InvalidArgument(f"{parameter.name} is missing: {parameter.syntax.expected}")
@@ -89,17 +92,37 @@ async def index(request: HttpRequest) -> HttpResponse:
     return json_response({f"{route.method} {request.root}{route.path}": route.summary for route in ROUTES})
 
 
-_FRESHNESS: Final = (p.POLICY, p.TIMEOUT)
-_CONDITIONS: Final = (p.IF_REVISION, p.IF_ABSENT, p.IF_MATCH, p.IF_NONE_MATCH, p.TIMEOUT)
+_FRESHNESS: Final = (p.POLICY, p.MAX_AGE, p.AT_LEAST, p.TIMEOUT)
+_CONDITIONS: Final = (p.IF_REVISION, p.IF_ABSENT, p.IF_MATCH, p.IF_NONE_MATCH, p.LOCK, p.FENCING, p.TIMEOUT)
 
 # fmt: off
 ROUTES: Final = (
     HttpRoute("GET", "/v1/kv/{key}", Access.READ, Touches.KEY, keys.get_key,
               "Read a key", "Value", (p.KEY, *_FRESHNESS, p.IF_MATCH, p.IF_CHANGED)),
     HttpRoute("PUT", "/v1/kv/{key}", Access.WRITE, Touches.KEY, keys.put_key,
-              "Store the body under a key", "Written", (p.KEY, *_CONDITIONS), takes_value=True),
+              "Store the body under a key", "Written", (p.KEY, p.TTL, *_CONDITIONS), takes_value=True),
     HttpRoute("DELETE", "/v1/kv/{key}", Access.WRITE, Touches.KEY, keys.delete_key,
               "Delete a key", "Deleted", (p.KEY, *_CONDITIONS)),
+    HttpRoute("GET", "/v1/kv", Access.READ, Touches.PREFIX, keys.list_keys,
+              "List keys in order, a page at a time", "Page", (p.PREFIX, p.LIMIT, p.CURSOR, p.KEYS_ONLY, *_FRESHNESS)),
+    HttpRoute("POST", "/v1/keep/{key}", Access.WRITE, Touches.KEY, keys.keep_key,
+              "Give a key a new time to live", "Kept", (p.KEY, p.NEW_TTL, p.IF_REVISION, p.IF_MATCH, p.TIMEOUT)),
+    HttpRoute("POST", "/v1/add/{key}", Access.WRITE, Touches.KEY, keys.add_to_counter,
+              "Add to the number under a key", "Total", (p.KEY, p.BY, p.TTL, p.TIMEOUT)),
+    HttpRoute("GET", "/v1/watch/{key}", Access.READ, Touches.KEY, watches.watch_key,
+              "Watch a key", "Events", (p.KEY, p.TOKEN, p.LAST_EVENT, p.TIMEOUT), is_stream=True),
+    HttpRoute("GET", "/v1/watch", Access.READ, Touches.PREFIX, watches.watch_prefix,
+              "Watch a prefix", "Events", (p.PREFIX, p.TOKEN, p.LAST_EVENT, p.TIMEOUT), is_stream=True),
+    HttpRoute("POST", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.acquire_lock,
+              "Take a lock", "Lease", (p.TTL, p.WAIT, p.HOLDER, p.TIMEOUT), is_stream=True),
+    HttpRoute("PUT", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.renew_lock,
+              "Renew a lock", "Lease", (p.OWN_FENCING, p.NEW_TTL, p.TIMEOUT)),
+    HttpRoute("DELETE", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.release_lock,
+              "Release a lock", "Deleted", (p.OWN_FENCING, p.TIMEOUT)),
+    HttpRoute("GET", "/v1/locks/{name}", Access.READ, Touches.LOCK, locks.get_lock,
+              "Who holds a lock", "Holder", (p.TIMEOUT,)),
+    HttpRoute("GET", "/v1/tree", Access.READ, Touches.NOTHING, monitoring.tree,
+              "The read tree: who feeds whom, and how far behind each is", "Tree", (p.TIMEOUT,)),
     HttpRoute("GET", "/v1/status", Access.READ, Touches.NOTHING, monitoring.status,
               "What every host and learner says of itself", "Status", (p.TIMEOUT,)),
     HttpRoute("GET", "/healthz", Access.PROBE, Touches.NOTHING, monitoring.health,

@@ -174,10 +174,10 @@ def test_an_import_from_a_pipe_tells_written_from_not_written(cluster: DevCluste
     assert out(cluster.shardraft("scan", "part/")) == "part/a\t1\npart/b\t2\n"
 
 
-def test_an_import_stops_at_a_line_that_is_no_record(cluster: DevCluster) -> None:
+def test_an_import_names_a_line_that_is_no_record(cluster: DevCluster) -> None:
     ran = cluster.shardraft("import", "-", stdin=b'{"key": "bad/a", "value": "1"}\nnonsense\n')
     assert ran.returncode == 2
-    assert "nothing sent after record 1: line 2: not JSON" in ran.stderr.decode()
+    assert "not written: line 2: not JSON" in ran.stderr.decode()
 
 
 def test_the_status_names_every_leader_and_every_learner(cluster: DevCluster) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 from collections.abc import Callable, Iterator, Mapping
@@ -14,18 +13,10 @@ import trio
 import trio.testing
 
 from shardraft.cli import importing
-from shardraft.cli.importing import (
-    BYTES_IN_FLIGHT_MAX,
-    CHUNKS_IN_FLIGHT_MAX,
-    NOT_WRITTEN,
-    UNKNOWN,
-    BadRecord,
-    Import,
-    Record,
-    files_below,
-    records_of_directory,
-    records_of_lines,
-)
+from shardraft.cli.files import directories
+from shardraft.cli.files.directories import files_below, records_of_directory
+from shardraft.cli.importing import BYTES_IN_FLIGHT_MAX, CHUNKS_IN_FLIGHT_MAX, NOT_WRITTEN, UNKNOWN, Import
+from shardraft.cli.records import BadRecord, Record, Remarks
 from shardraft.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -49,7 +40,7 @@ class Keys:
         self.most_under_way = 0
         self._refuse = refuse
 
-    async def put_many(self, items: Mapping[bytes, bytes]) -> dict[bytes, int]:
+    async def put_many(self, items: Mapping[bytes, bytes], ttl_seconds: float | None) -> dict[bytes, int]:
         for key in items:
             if isinstance(self._refuse(key), InvalidArgument | TooLarge):
                 raise self._refuse(key) or AssertionError
@@ -69,14 +60,14 @@ class Keys:
         return dict.fromkeys(items, 1)
 
 
-async def import_into(router: Any, records: Iterator[Record]) -> Import:
-    task = Import(records, lambda _bytes: None)
+async def import_into(router: Any, records: Iterator[Any]) -> Import:
+    task = Import(each if isinstance(each, BadRecord) else Record(*each) for each in records)
     with trio.fail_after(30):
         await task.run(router)
     return task
 
 
-def numbered(count: int) -> Iterator[Record]:
+def numbered(count: int) -> Iterator[Any]:
     return iter([(b"key-%d" % number, b"value-%d" % number) for number in range(count)])
 
 
@@ -152,20 +143,25 @@ async def test_written_not_written_and_unknown_are_told_apart() -> None:
     assert {"key": "key-1", "outcome": "not written", "reason": "late"} in outcomes
 
 
-async def test_a_bad_line_ends_the_import_after_the_records_before_it() -> None:
+async def test_a_bad_record_does_not_stop_the_others() -> None:
     router = Keys()
-    good = b'{"key": "a", "value": "1"}\n\n{"key": "b", "value": "2"}\n'
-    lines = io.BytesIO(good + b'nonsense\n{"key": "c", "value": "3"}\n')
-    task = await import_into(router, records_of_lines(lines, b"p/"))
-    assert router.values == {b"p/a": b"1", b"p/b": b"2"}
-    assert isinstance(task.stopped, BadRecord)
-    assert str(task.stopped) == "line 4: not JSON"
+    task = await import_into(router, iter([(b"a", b"1"), BadRecord(4, "not JSON"), (b"c", b"3")]))
+    assert router.values == {b"a": b"1", b"c": b"3"}
+    assert (task.exit_code, task.stopped) == (2, None)
+    assert list(map(json.loads, task.failure_lines())) == [{"line": 4, "outcome": NOT_WRITTEN, "reason": "not JSON"}]
 
 
-async def test_a_line_without_end_is_refused_before_it_fills_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(importing, "LINE_BYTES_MAX", 100)
-    with pytest.raises(BadRecord, match="line 1: longer than 100 bytes"):
-        list(records_of_lines(io.BytesIO(b'"' + b"x" * 200), b""))
+async def test_failures_do_not_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(importing, "FAILURES_MAX", 5)
+    task = await import_into(Keys(), iter([BadRecord(1, "not JSON")] * 50))
+    assert (task.taken, str(task.stopped)) == (5, "5 records have failed")
+
+
+async def test_only_so_many_keys_are_remembered_to_report_repeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(importing, "KEYS_REMEMBERED_MAX", 1)
+    remarks = Remarks()
+    assert len(list(importing.prepared([Record(b"a", b""), Record(b"b", b"")] * 2, b"", (), None, remarks))) == 4
+    assert list(remarks.lines()) == ["left out: values that a later record of the same key replaces (1): a"]
 
 
 async def test_a_file_is_stored_under_its_path_in_the_directory(tmp_path: Path) -> None:
@@ -173,18 +169,18 @@ async def test_a_file_is_stored_under_its_path_in_the_directory(tmp_path: Path) 
     (tmp_path / "deep" / "a.bin").write_bytes(b"\xff\x00")
     (tmp_path / "b").write_bytes(b"")
     paths = [tmp_path / "b", tmp_path / "deep" / "a.bin"]
-    assert list(records_of_directory(tmp_path, paths, b"p:")) == [(b"p:b", b""), (b"p:deep/a.bin", b"\xff\x00")]
+    assert list(records_of_directory(tmp_path, paths)) == [Record(b"b", b""), Record(b"deep/a.bin", b"\xff\x00")]
 
 
 async def test_a_file_that_is_gone_or_far_too_large_is_one_failed_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(importing, "FILE_BYTES_MAX", 3)
+    monkeypatch.setattr(directories, "FILE_BYTES_MAX", 3)
     (tmp_path / "large").write_bytes(b"1234")
     (tmp_path / "small").write_bytes(b"123")
     paths = [tmp_path / "gone", tmp_path / "large", tmp_path / "small"]
     router = Keys()
-    task = await import_into(router, records_of_directory(tmp_path, paths, b""))
+    task = await import_into(router, records_of_directory(tmp_path, paths))
     assert router.values == {b"small": b"123"}
     assert task.failures == {
         b"gone": (NOT_WRITTEN, "the file cannot be read: No such file or directory"),
@@ -199,7 +195,7 @@ async def test_a_directory_that_cannot_be_listed_is_an_error_and_not_left_out(
     (tmp_path / "open").mkdir()
     (tmp_path / "open" / "file").write_bytes(b"1")
     (tmp_path / "link").symlink_to("open/file")
-    assert list(files_below(tmp_path)) == [tmp_path / "open" / "file"]
+    assert list(files_below(tmp_path, (), Remarks())) == [tmp_path / "open" / "file"]
     # Permissions do not stop root, as which tests may run.
     scandir = os.scandir
 
@@ -210,4 +206,4 @@ async def test_a_directory_that_cannot_be_listed_is_an_error_and_not_left_out(
 
     monkeypatch.setattr(os, "scandir", refusing)
     with pytest.raises(PermissionError):
-        list(files_below(tmp_path))
+        list(files_below(tmp_path, (), Remarks()))

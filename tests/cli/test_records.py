@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 
 import pytest
@@ -9,12 +10,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardraft.cli.common import shown
-from shardraft.cli.records import parse_record, record_line
+from shardraft.cli.files.formats import records_of_file
+from shardraft.cli.records import BadRecord, FileReading, Record, record_line
+
+
+def read(data: bytes) -> list[Record | BadRecord]:
+    return list(records_of_file(io.BytesIO(data), FileReading()))
 
 
 @given(st.binary(), st.binary())
 def test_any_record_comes_back_byte_for_byte(key: bytes, value: bytes) -> None:
-    assert parse_record(record_line(key, value)) == (key, value)
+    assert read(record_line(key, value) + record_line(key, value, 1.5)) == [(key, value, None), (key, value, 1.5)]
 
 
 @given(st.text(alphabet=st.characters(exclude_categories=["Cs"])))
@@ -34,21 +40,26 @@ def test_what_is_not_utf8_is_base64() -> None:
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        (b"", "not JSON"),
         (b"\xff", "not JSON"),
-        (b"[" * 100_000, "not JSON"),
+        pytest.param(b"[" * 100_000, "not JSON", id="deep"),
         (b"7", "not a JSON object"),
         (b"{}", "either key or key_base64"),
         (b'{"key": "a", "key_base64": "YQ==", "value": ""}', "either key or key_base64"),
+        (b'{"key": "a", "value": null}', "is null"),
+        (b'{"key": "a", "value": "1", "value": "2"}', "value occurs twice"),
+        (b'{"key": "a", "value": "1", "ttl_seconds": 0}', "above 0"),
+        (b'{"key": "a", "flags": 0, "value": "YQ=="}', "Consul"),
         (b'{"key": "a"}', "either value or value_base64"),
-        (b'{"key": 1, "value": ""}', "key is not a string"),
+        (b'{"key": [], "value": ""}', "key is not a string"),
         (b'{"key": "a", "value_base64": "?"}', "value is not base64"),
         (b'{"key": "\\ud800", "value": ""}', "key is not text"),
     ],
 )
 def test_what_is_no_record_is_refused_with_a_reason(line: bytes, said: str) -> None:
-    with pytest.raises(ValueError, match=said):
-        parse_record(line)
+    before, bad, after = read(record_line(b"k", b"v") + line + b"\n" + record_line(b"k", b"v"))
+    assert before == after == Record(b"k", b"v")
+    assert isinstance(bad, BadRecord)
+    assert (bad.line, said in bad.reason) == (2, True)
 
 
 @given(st.binary())

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import base64
+
 import pytest
 
+from shardraft.gateway import Gateway, GatewayLimits
 from shardraft.gateway.routes import ROUTES, Access
-from tests.gateway.calling import Caller
+from shardraft.testing import BlockingCluster
+from tests.eventually import eventually
+from tests.gateway.calling import Caller, answer_on, head, served
 
 
 def test_a_key_is_put_read_and_deleted(call: Caller) -> None:
@@ -26,6 +31,53 @@ def test_each_of_the_256_bytes_in_a_key_comes_back_as_it_was_sent(call: Caller) 
         assert call("PUT", f"/v1/kv/byte%{byte:02X}", bytes([byte])).status == 200
     for byte in range(256):
         assert call("GET", f"/v1/kv?key=byte%{byte:02x}").body == bytes([byte])
+    pages = [call("GET", "/v1/kv?prefix=byte&limit=100").json]
+    while pages[-1]["cursor"]:
+        pages.append(call("GET", f"/v1/kv/?prefix=byte&limit=100&keys_only&cursor={pages[-1]['cursor']}").json)
+    items = [item for page in pages for item in page["items"]]
+    keys = [item["key"].encode() if "key" in item else base64.b64decode(item["key_base64"]) for item in items]
+    assert keys == [b"byte%c" % byte for byte in range(256)]
+    assert (len(pages), items[65]["value"], "value" in items[100]) == (3, "A", False)
+
+
+def test_listings_wait_for_their_turn(cluster: BlockingCluster) -> None:
+    with served(Gateway(cluster.endpoints, limits=GatewayLimits(listings_max=1))) as call:
+        assert call("GET", "/v1/kv?cursor=x").status == 400
+        for connection in [call.connect(head("GET", "/v1/kv?prefix=none")) for _ in range(5)]:
+            with connection:
+                assert answer_on(connection).json == {"items": [], "cursor": None}
+
+
+def test_a_learner_answers_every_policy_at_its_own_tier(cluster: BlockingCluster, call: Caller) -> None:
+    for node in call("GET", "/v1/tree").json["nodes"]:
+        value = b"%d" % node["id"]
+        with served(Gateway(cluster.endpoints, near=cluster.endpoint_of(node["id"]))) as near:
+            token = near("PUT", "/v1/kv/tiers", value).headers["shardraft-token"]
+            for query in ("", f"at_least={token}", "max_age=30", "policy=stale"):
+                # A learner that is slow to answer is passed over, as it may be on a busy machine.
+                def is_own(query: str = query, tier: int = node["tier"], value: bytes = value) -> bool:
+                    read = near("GET", f"/v1/kv/tiers?{query}")
+                    assert read.body == value
+                    return read.headers["shardraft-tier"] == str(tier) and "shardraft-age" in read.headers
+
+                eventually(is_own)
+
+
+def test_a_key_expires_unless_it_is_kept(call: Caller) -> None:
+    call("PUT", "/v1/kv/brief?ttl=1000", b"v")
+    assert 900 < call("GET", "/v1/kv?prefix=brief").json["items"][0]["ttl_seconds"] < 1001
+    assert call("POST", "/v1/keep/brief?ttl=1&if_revision=999999").status == 412
+    assert call("POST", "/v1/keep/brief?ttl=0.01").status == 200
+    eventually(lambda: call("GET", "/v1/kv/brief").status == 404)
+    assert call("POST", "/v1/keep/brief?ttl=5").status == 404
+
+
+def test_a_counter_counts_and_no_form_does(call: Caller) -> None:
+    assert call("POST", "/v1/add/hits").json == {"value": 1}
+    for kind in ("application/x-www-form-urlencoded", "multipart/form-data; boundary=x", "Text/Plain"):
+        assert call("POST", "/v1/add/hits", content_type=kind).problem(415)["code"] == "form"
+    assert call("POST", "/v1/add/hits", b'{"by": 5}', content_type="application/json").status == 415
+    assert call("POST", "/v1/add/hits?by=-3").json == {"value": -2}
 
 
 @pytest.mark.parametrize("value", [b"", bytes(range(256)) * 4096], ids=["empty", "largest"])

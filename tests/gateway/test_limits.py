@@ -107,6 +107,7 @@ def test_slow_readers_hold_only_so_much_and_small_values_pass(cluster: BlockingC
     gateway = limited(cluster, held_bytes_max=MIB)
     with served(gateway) as call:
         assert call("PUT", "/v1/kv/large", bytes(MIB)).status == 200
+        eventually(lambda: gateway.usage.requests == 0)
         with call.connect(head("GET", "/v1/kv/large")) as slow:
             eventually(lambda: gateway.usage.held_bytes == MIB)
             assert call("GET", "/v1/kv/large").status == 503

@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,10 +15,12 @@ import pytest
 
 from shardraft.cli.layout import free_ports
 from shardraft.server.gateway_process import EARLY_DEATHS_MAX, GatewayProcess, listen_for_http
+from shardraft.testing import BlockingCluster
 from shardraft.types import Endpoint
 from tests.dev_cluster import SHARDRAFT
 from tests.eventually import eventually
 from tests.gateway.calling import Caller
+from tests.rules import ROOT
 
 
 @contextmanager
@@ -81,3 +84,18 @@ async def test_the_port_of_a_gateway_that_keeps_dying_is_closed() -> None:
     await gateway.run()
     assert len(warnings) == EARLY_DEATHS_MAX + 1
     assert listener.fileno() == -1
+
+
+def test_the_example_mounts_the_app_in_fastapi(cluster: BlockingCluster) -> None:
+    call = Caller(next(free_ports(())))
+    command = [sys.executable, "-m", "uvicorn", "--app-dir", "examples", "mounted_gateway:app", f"--port={call.port}"]
+    with subprocess.Popen(command, cwd=ROOT, env=os.environ | {"SHARDRAFT_ENDPOINT": cluster.endpoint}) as program:
+        try:
+            eventually(lambda: status_of(call, "/store/healthz") == 200)
+            for key, value in (("greeting", b"Ahoy"), ("%FE", b"e"), ("%FF", b"f")):
+                assert call("PUT", f"/store/v1/kv/{key}", value).status == 200
+            assert call("GET", "/store/v1/kv/%FE").body == b"e"
+            assert call("GET", "/greet/Ada").json == {"text": "Ahoy, Ada", "visits": 1}
+            assert call("GET", "/store/openapi.json").json["servers"] == [{"url": "/store"}]
+        finally:
+            program.kill()

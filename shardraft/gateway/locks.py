@@ -1,0 +1,80 @@
+"""Locks for callers that hold no connection: taken, renewed and released by separate requests, at any gateway.
+
+They are the locks of ``Router.lock``. A holder is known by its fencing number, and nobody renews for it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.errors import Conflict, InvalidArgument, LockHeld
+from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_response, text_field
+from shardraft.shards.keyspace import slot_of
+from shardraft_router import Delete, Keep, Put
+
+_SLOTS_MAX: Final = 1 << 16
+_NOT_HELD: Final = "the lock is not held under this fencing number: it has expired, or was released"
+
+
+async def acquire_lock(request: HttpRequest) -> HttpResponse:
+    """A caller that leaves while it waits gives up its place in the line."""
+    arguments, router, timeout = request.arguments, request.router, request.timeout_seconds
+    ttl, wait = arguments.get("ttl", 10), arguments.get("wait", 0)
+    lease = router.lock(
+        request.key, name=arguments.get("holder", b""), ttl_seconds=ttl, wait_seconds=wait, timeout_seconds=timeout
+    )
+    try:
+        key, fencing = await lease.acquire_detached()
+    except LockHeld as error:
+        raise Problem(409, "lock_held", str(error)) from None
+    # Whoever waited was renewed last up to a third of its time ago.
+    return await _renew(request, key, fencing, ttl) if wait else json_response({"fencing": fencing, "ttl_seconds": ttl})
+
+
+async def renew_lock(request: HttpRequest) -> HttpResponse:
+    key = await _key_of_holder(request, request.key)
+    return await _renew(request, key, request.arguments["fencing"], request.arguments["ttl"])
+
+
+async def _renew(request: HttpRequest, key: bytes, fencing: int, ttl: float) -> HttpResponse:
+    try:
+        await request.router.keep(key, ttl, if_revision=fencing, timeout_seconds=request.timeout_seconds)
+    except Conflict:
+        raise Problem(409, "lease_lost", _NOT_HELD) from None
+    return json_response({"fencing": fencing, "ttl_seconds": ttl})
+
+
+async def release_lock(request: HttpRequest) -> HttpResponse:
+    key = await _key_of_holder(request, request.key)
+    revision = await request.router.delete(key, timeout_seconds=request.timeout_seconds)
+    return json_response({"deleted": revision is not None, "revision": revision})
+
+
+async def get_lock(request: HttpRequest) -> HttpResponse:
+    line = await request.router.contenders(request.key, timeout_seconds=request.timeout_seconds)
+    if not line:
+        raise Problem(404, "not_found", "nobody holds this lock")
+    return json_response({**text_field("holder", line[0].name), "fencing": line[0].fencing, "waiting": len(line) - 1})
+
+
+async def write_guarded(request: HttpRequest, write: Put | Delete) -> int:
+    """Apply ``write`` only while the lock that the request names is held under its fencing number."""
+    lock, fencing = request.arguments.get("lock"), request.arguments.get("fencing")
+    if lock is None or fencing is None:
+        raise InvalidArgument("lock and fencing go together")
+    key = await _key_of_holder(request, lock)
+    if slot_of(key, _SLOTS_MAX) != slot_of(write.key, _SLOTS_MAX):
+        raise InvalidArgument("a lock guards only keys with its tag: the lock reports guards {reports}/last")
+    try:
+        guard = Keep(key, if_revision=fencing)
+        return (await request.router.batch([guard, write], timeout_seconds=request.timeout_seconds))[1]
+    except Conflict:
+        await _key_of_holder(request, lock)  # Which of the two conditions it was.
+        raise
+
+
+async def _key_of_holder(request: HttpRequest, lock: bytes) -> bytes:
+    line = await request.router.contenders(lock, timeout_seconds=request.timeout_seconds)
+    if not line or line[0].fencing != request.arguments["fencing"]:
+        raise Problem(409, "lease_lost", _NOT_HELD)
+    return line[0].key

@@ -1,0 +1,103 @@
+"""A watch as server-sent events. The id of each event is a token that resumes after it, at any gateway."""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+import anyio
+
+from shardraft.errors import Overloaded, ShardraftError
+from shardraft.gateway.exchange import EVENTS, HttpRequest, Problem, text_field
+from shardraft.gateway.limits import PIECE_BYTES
+from shardraft_router import Change, Watch
+
+_UNBUFFERED: Final = ((b"x-accel-buffering", b"no"),)
+_ROOM_POLL_SECONDS: Final = 0.25
+
+
+async def watch_key(request: HttpRequest) -> None:
+    await _EventStream(request).run(request.key, b"")
+
+
+async def watch_prefix(request: HttpRequest) -> None:
+    await _EventStream(request).run(None, request.key)
+
+
+class _EventStream:
+    """A reader that lags has its watch closed and opened again at its token, so no changes pile up for it."""
+
+    def __init__(self, request: HttpRequest) -> None:
+        self._request = request
+        self._limits = request.backend.limits
+        # A browser that reconnects repeats the URL, so the header is the later of the two.
+        self._token: str | None = request.arguments.get("Last-Event-ID") or request.arguments.get("token")
+        self._lags = False
+
+    async def run(self, key: bytes | None, prefix: bytes) -> None:
+        request = self._request
+        try:
+            while True:
+                async with request.router.watch(
+                    key=key, prefix=prefix, token=self._token, timeout_seconds=request.timeout_seconds
+                ) as watch:
+                    if not request.is_answering:
+                        await request.begin(200, EVENTS, _UNBUFFERED)
+                        if request.method == "HEAD":
+                            return
+                        await request.write(_event("ready", watch.token, {}))
+                    await self._relay(watch)
+        except ShardraftError as error:
+            if not request.is_answering:
+                raise
+            await request.write(_event("error", None, Problem.of(error).document))
+
+    async def _relay(self, watch: Watch) -> None:
+        self._lags = False
+        while not self._lags:
+            change = await watch.next(self._limits.heartbeat_ms / 1000)
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self._close_when_lagging, watch)
+                if change is None:
+                    self._token = watch.token
+                    await self._request.write(f"id: {self._token}\n\n".encode())
+                else:
+                    await self._send(change, watch)
+                tasks.cancel_scope.cancel()
+
+    async def _close_when_lagging(self, watch: Watch) -> None:
+        await anyio.sleep(self._limits.lag_ms_max / 1000)
+        self._lags = True
+        await watch.aclose()
+
+    async def _send(self, first: Change, watch: Watch) -> None:
+        """Send ``first`` and, up to the size of a piece, what else is ready."""
+        change: Change | None = first
+        events = b""
+        while change is not None:
+            await self._wait_for_room(len(change.value or b""))
+            self._token = change.token
+            events += _event("delete" if change.value is None else "put", self._token, _fields(change))
+            try:
+                change = await watch.next(0) if len(events) < PIECE_BYTES else None
+            except ShardraftError:
+                change = None  # The watch raises it again, after these changes are sent.
+        await self._request.write(events)
+        self._request.hold(0)
+
+    async def _wait_for_room(self, size: int) -> None:
+        while True:
+            try:
+                return self._request.hold(size)
+            except Overloaded:
+                await anyio.sleep(_ROOM_POLL_SECONDS)
+
+
+def _fields(change: Change) -> dict[str, object]:
+    value = {} if change.value is None else text_field("value", change.value)
+    return {**text_field("key", change.key), **value, "revision": change.revision}
+
+
+def _event(kind: str, token: str | None, data: object) -> bytes:
+    identity = "" if token is None else f"id: {token}\n"
+    return f"event: {kind}\n{identity}data: {json.dumps(data)}\n\n".encode()

@@ -1,0 +1,192 @@
+"""Files as people have them: none is misread in silence, and no ordinary one is refused."""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import io
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from shardraft.cli import records
+from shardraft.cli.files.formats import TITLE_LINES_MAX, records_of_file
+from shardraft.cli.main import run
+from shardraft.cli.records import BadRecord, FileReading, Record, UnreadableSource, field_roles
+from tests.dev_cluster import DevCluster
+from tests.gateway.calling import Caller
+
+PAIRS = {"007": "1.10", "größe": 'a "b", c; d\te', "café": "5 €", "empty": "", "path": "C:\\new\\", "it's": "[{"}
+OBJECTS = [{"key": key, "value": value} for key, value in PAIRS.items()]
+
+
+def table(**dialect: Any) -> str:
+    text = io.StringIO()
+    csv.writer(text, lineterminator="\n", **dialect).writerows([("Key", "Value"), *PAIRS.items()])
+    return text.getvalue()
+
+
+def dumped(value: object, indent: int | None = None) -> str:
+    return json.dumps(value, ensure_ascii=False, indent=indent) + "\n"
+
+
+SAMPLES = [
+    ("JSON lines", "".join(map(dumped, OBJECTS))),
+    ("a JSON array", dumped(OBJECTS)),
+    ("a JSON array", dumped(OBJECTS, 2)),
+    ("JSON", "".join(dumped(each, 2) for each in OBJECTS)),
+    ("a JSON object of keys and values", dumped(PAIRS, 2)),
+    ("JSON with records in rows", dumped({"count": 6, "rows": OBJECTS}, 2)),
+    ("CSV", table()),
+    ("CSV", "Settings, as of May\n,\n\n" + table(quoting=csv.QUOTE_ALL) + ",\n"),
+    ("CSV", table(quoting=csv.QUOTE_ALL, quotechar="'")),
+    ("CSV with semicolons", "sep=;\n" + table(delimiter=";")),
+    ("TSV", table(delimiter="\t")),
+]
+
+
+def read(data: bytes, reading: FileReading | None = None) -> list[Any]:
+    return list(records_of_file(io.BytesIO(data), reading or FileReading()))
+
+
+@pytest.mark.parametrize(("kind", "text"), SAMPLES, ids=[kind for kind, _ in SAMPLES])
+def test_each_format_is_read_however_it_was_saved(kind: str, text: str) -> None:
+    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"):
+        for saved in (text, text.replace("\n", "\r\n"), text.replace("\n", "\r"), f"\n{text}"[:-1]):
+            for data in (saved.encode(encoding), gzip.compress(saved.encode(encoding))):
+                reading = FileReading()
+                assert {key.decode(): value.decode() for key, value, _ in read(data, reading)} == PAIRS
+                assert reading.taken_for == kind
+
+
+@pytest.mark.parametrize("text", ["crème brûlée", "São Paulo", "España", "£5", "“Zürich”"])
+def test_western_text_from_windows_is_recognized(text: str) -> None:
+    assert read(f"key,value\nk,{text}".encode("cp1252")) == [Record(b"k", text.encode())]
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding"),
+    [
+        ("Москва", "cp1251"),
+        ("он", "cp1251"),
+        ("Łódź", "cp1250"),
+        ("čaj", "cp1250"),
+        ("dağ", "cp1254"),
+        ("東京", "cp932"),
+        ("Köln", "cp850"),
+        ("Köln", "mac_roman"),
+    ],
+)
+def test_an_uncertain_encoding_is_asked_for(text: str, encoding: str) -> None:
+    data = f"key,value\nk,{text}".encode(encoding)
+    (bad,) = read(data)
+    assert (bad.line, "--encoding" in bad.reason) == (2, True)
+    assert read(data, FileReading(encoding=encoding)) == [Record(b"k", text.encode())]
+
+
+@pytest.mark.parametrize(
+    ("data", "line", "said"),
+    [
+        (b"key,value\na,1,5\nk,v", 2, "3 cells under 2 columns"),
+        (b"key,value,\na,1,5\nk,v", 2, "3 cells under 2 columns"),
+        (b'key,value\na,"two\nlines"\nb\nk,v', 4, "only 1 of"),
+        (b'key,value\na,"b \\"c\\""\nk,v', 2, "--quoting"),
+        (b"key,value\n'a','b'\nk,v", 2, "--quoting"),
+        (b'key\tvalue\na\t"b"\nk\tv', 2, "--quoting"),
+        (b"key;value;ttl_seconds\na;b;1,500\nk;v;", 2, "1,500"),
+        (b"key;value;ttl_seconds\na;b;3.600\nk;v;", 2, "thousands"),
+        (b'{"key": "a", "val\n{"key": "k", "value": "v"}', 1, "not JSON"),
+        (b'[\n{"key": "a",\n"value": b},\n{"key": "k", "value": "v"}]', 3, "not JSON"),
+    ],
+)
+def test_a_bad_record_is_named_by_its_line_and_the_next_is_read(data: bytes, line: int, said: str) -> None:
+    *_, bad, good = read(data)
+    assert (bad.line, said in bad.reason, good) == (line, True, Record(b"k", b"v"))
+
+
+@pytest.mark.parametrize(
+    ("data", "said"),
+    [
+        (b"a,1\nb,2\n", "line 1: .*--key-field"),
+        (b"x\n" * TITLE_LINES_MAX + b"key,value\n", "line 1: .*no header"),
+        (b"key,value,Value\n", "line 1: .*two columns"),
+        (b'key,value\na,"b\nc,d\n', "line 2: a quote is not closed"),
+        (b'[{"key": "a", "value": "b"},\n', "line 1: the file ends inside its array"),
+        (b"PK\x03\x04", "save the sheet as CSV"),
+        (gzip.compress(b"key,value\na,b\n", mtime=0)[:-9], "cut short"),
+    ],
+)
+def test_a_file_that_cannot_be_read_is_refused_with_the_cause(data: bytes, said: str) -> None:
+    with pytest.raises(UnreadableSource, match=said):
+        read(data)
+
+
+def test_a_record_has_a_limit_and_an_array_has_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(records, "RECORD_CHARACTERS_MAX", 100)
+    long = {"key": "k", "value": "x" * 200_000}
+    assert read((dumped(long) + dumped(OBJECTS[0])).encode()) == [
+        BadRecord(1, "longer than 100 characters"),
+        Record(b"007", b"1.10"),
+    ]
+    with pytest.raises(UnreadableSource, match="longer than"):
+        read(dumped([long]).encode())
+    assert read(dumped(OBJECTS * 1000).encode()) == read(dumped(OBJECTS).encode()) * 1000
+
+
+def test_numbers_keep_their_digits_and_unknown_fields_are_named() -> None:
+    reading = FileReading(field_roles("ID", "data"))
+    assert read(b'{"id": 7, "data": {"a": [1.10, true]}, "note": 1}', reading) == [Record(b"7", b'{"a":[1.10,true]}')]
+    assert "left out: unknown fields (1): note" in reading.remarks.lines()
+
+
+def test_a_dry_run_names_all_that_is_left_out(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for name in (".git", "empty", "src"):
+        (tmp_path / name).mkdir()
+    for name in (".git/HEAD", "src/a.py", "src/a.pyc"):
+        (tmp_path / name).write_text("text")
+    (tmp_path / "link").symlink_to("src")
+    os.mkfifo(tmp_path / "pipe")
+    assert run(["import", str(tmp_path), "--dry-run", "--exclude", ".git/", "--exclude", "*.pyc"]) == 0
+    said = capsys.readouterr()
+    assert said.out == f"src/a.py\ttext\nwould write 1 keys, 0.0 MB\nread {tmp_path} as a directory\n"
+    assert said.err.splitlines() == [
+        "left out: by --exclude (2): .git, src/a.pyc",
+        "left out: symlinks (1): link",
+        "left out: pipes, sockets and devices (1): pipe",
+        "left out: empty directories (1): empty/",
+    ]
+
+
+def test_times_to_live_go_in_and_out(cluster: DevCluster, tmp_path: Path) -> None:
+    source, exported, target = tmp_path / "in.csv", tmp_path / "out.gz", ["--endpoint", cluster.endpoints[0]]
+    source.write_text("key,value,ttl_seconds\nshort,1,1000\nplain,2,\n")
+    assert run(["import", str(source), "--prefix", "ttl-file/", *target]) == 0
+    assert run(["import", str(source), "--prefix", "ttl-file/all/", "--ttl", "9000", *target]) == 0
+    assert run(["export", str(exported), "--prefix", "ttl-file/", *target]) == 0
+    left = {key[9:]: ttl and round(ttl, -3) for key, _, ttl in read(exported.read_bytes())}
+    assert left == {b"short": 1000, b"plain": None, b"all/short": 1000, b"all/plain": 9000}
+
+
+def test_an_export_leaves_locks_out(cluster: DevCluster, capsys: pytest.CaptureFixture[str]) -> None:
+    call = Caller(int(cluster.places["http"].rpartition(":")[2]))
+    fencing = call("POST", "/v1/locks/exported?ttl=600").json["fencing"]
+    assert run(["export", "--prefix", ".locks/", "--endpoint", cluster.endpoints[0]]) == 0
+    call("DELETE", f"/v1/locks/exported?fencing={fencing}")
+    said = capsys.readouterr()
+    assert (said.out, said.err.startswith("left out: the keys of locks")) == ("", True)
+
+
+def test_an_export_to_a_directory_stays_inside_it(
+    cluster: DevCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    source, target = tmp_path / "in.json", ["--prefix", "as-files/", "--endpoint", cluster.endpoints[0]]
+    source.write_text(dumped({"deep/ä": "1", "../outside": "2", f"{tmp_path}/absolute": "3", "x" * 300: "4"}))
+    assert run(["import", str(source), *target]) == 0
+    assert run(["export", f"{tmp_path}/out/", *target]) == 1
+    assert "as-files/../outside" in capsys.readouterr().err
+    assert {path for path in tmp_path.rglob("*") if path.is_file()} == {source, tmp_path / "out/deep/ä"}
+    assert (tmp_path / "out/deep/ä").read_text() == "1"
+    assert run(["export", f"{tmp_path}/out", *target]) == 2

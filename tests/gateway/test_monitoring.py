@@ -1,0 +1,91 @@
+"""Status, tree, probes, metrics, and the documents that describe them."""
+
+from __future__ import annotations
+
+import re
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from shardraft import testing
+from shardraft.gateway import Gateway
+from shardraft.gateway.metrics import COUNTERS
+from shardraft.gateway.routes import ROUTES
+from shardraft.host.counters import Counters
+from tests.eventually import eventually
+from tests.gateway.calling import Caller, served
+from tests.rules import ROOT
+
+
+def scraped(call: Caller) -> dict[str, float]:
+    """Each metric, summed over its labels."""
+    sums: dict[str, float] = {}
+    for family in text_string_to_metric_families(call("GET", "/metrics").body.decode()):
+        for sample in family.samples:
+            assert set(sample.labels) <= {"host", "shard", "le"}
+            sums[sample.name] = sums.get(sample.name, 0) + sample.value
+    return sums
+
+
+def test_status_and_tree_show_every_process(call: Caller) -> None:
+    nodes = eventually(lambda: len(found := call("GET", "/v1/tree").json["nodes"]) == 3 and found)
+    assert [node["tier"] for node in nodes][:2] == [0, 1]
+    assert (nodes[0]["parents"], nodes[1]["parents"]) == ([], [1])
+    status = call("GET", "/v1/status").json
+    assert {"shard": 2, "leader": 1} in status["shards"]
+    named = {name for name in status["hosts"][0]["counters"] if not name.startswith("log_sync_us")}
+    assert named == set(COUNTERS), "each counter of a host has its text for /metrics"
+
+
+def test_metrics_count_what_happens(call: Caller) -> None:
+    def complete() -> dict[str, float]:
+        return eventually(lambda: not (found := scraped(call))["shardraft_processes_unreachable"] and found)
+
+    before = complete()
+    call("PUT", "/v1/kv/counted", b"v")
+    call("GET", "/v1/kv/not-counted")
+    grown = {name.removeprefix("shardraft_") for name, value in complete().items() if value > before.get(name, 0)}
+    assert grown >= {"write_requests_total", "read_requests_total", "log_sync_duration_seconds_count"}
+    assert grown >= {"state_revision", "http_client_errors_total", "http_request_duration_seconds_count"}
+    assert before["shardraft_raft_elections_won_total"] >= 2
+
+
+def test_a_sync_counts_in_every_bucket_that_it_fits() -> None:
+    counters = Counters()
+    for took_us in (125, 126, 10**9):
+        counters.synced(took_us)
+    named = dict(counters.named({}))
+    assert [named[f"log_sync_us_{end}"] for end in ("le_125", "le_250", "le_16384000", "count")] == [1, 2, 2, 3]
+
+
+def test_without_a_majority_a_gateway_stays_ready_and_says_so() -> None:
+    with (
+        testing.cluster(hosts=3, shards=1) as cluster,
+        served(Gateway(cluster.endpoints, near=cluster.endpoint_of(1))) as call,
+    ):
+        call("PUT", "/v1/kv/k", b"v")
+        eventually(lambda: call("GET", "/v1/kv/k?policy=stale").body == b"v")
+        cluster.kill(2)
+        cluster.kill(3)
+        eventually(lambda: call("GET", "/readyz").body.startswith(b"ready\nshards without a majority: "))
+        eventually(lambda: scraped(call).get("shardraft_shards_without_majority"))
+        assert call("GET", "/v1/kv/k?policy=stale").body == b"v"
+        assert call("GET", "/v1/kv/k?timeout=0.1").problem(503)["applied"] == "no"
+        cluster.kill(1)
+        assert (call("GET", "/healthz").status, call("GET", "/readyz").status) == (200, 503)
+        assert scraped(call)["shardraft_processes_unreachable"] == 1
+
+
+def test_the_dashboard_and_the_manual_name_only_metrics_that_exist(call: Caller) -> None:
+    text = (ROOT / "examples/grafana-dashboard.json").read_text() + (ROOT / "docs/http.md").read_text()
+    named = {re.sub("_(bucket|count)$", "", name) for name in re.findall(r"shardraft_\w+", text)}
+    assert len(named) > 20
+    assert named <= set(re.findall(r"# TYPE (\w+)", call("GET", "/metrics").body.decode()))
+
+
+def test_every_route_is_in_the_openapi_document_and_in_the_manual(call: Caller) -> None:
+    answer, manual = call("GET", "/openapi.json"), (ROOT / "docs/http.md").read_text()
+    for route in ROUTES:
+        assert answer.json["paths"][route.path][route.method.lower()]["summary"] == route.summary
+        assert f"`{route.method} {route.path}`" in manual
+    for kind, name in re.findall(r"#/components/(\w+)/(\w+)", answer.body.decode()):
+        assert name in answer.json["components"][kind]
