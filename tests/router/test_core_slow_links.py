@@ -128,10 +128,10 @@ def test_a_silent_link_is_dropped_where_requests_are_given_up_sooner_than_hosts(
     cluster.lead(1)
     seen = World(cluster, limits=RouterLimits(silence_ms_max=2_500, unanswered_ms_max=500)).ready()
     seen.pass_time(5)
+    seen.put(b"answered")  # Its timer wakes the router while the next request waits.
+    seen.pass_time(1.5)
     seen.holding = True
     seen.put(b"key", seconds=60)
-    seen.pass_time(0.6)
-    seen.core.tick(seen.now_us)  # Something else wakes the router.
-    seen.pass_time(1.8)
+    seen.pass_time(2.4)
     seen.core.tick(seen.now_us + 200_000)
     assert list(seen.core.take().drops) == [at(1)]
