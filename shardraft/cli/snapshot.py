@@ -39,7 +39,7 @@ def snapshot_command(shard: ShardId | None, as_json: bool, endpoints: tuple[str,
     Hosts do that by themselves; asked to, they do it now, so that disks are small and restarts short. Of each
     log remains what a follower or learner that is connected has not yet got. Each result names the
     index up to which the state is on disk, what the log shrank from and to, and how long it took.
-    A host that cannot be reached makes the exit code 3; the others are done. No backup is made.
+    A host that cannot be reached makes the exit code 3; the others are done. For a backup see shardraft backup.
     """
     report = Report(as_json=as_json)
 

@@ -9,11 +9,12 @@ nonce, is refused by everybody who met the former one.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
 
 import attrs
 
 from shardraft.errors import ErrorCode, ProtocolError
-from shardraft.types import HostId
+from shardraft.types import TERM_MAX, HostId
 
 
 @attrs.frozen(slots=True)
@@ -22,6 +23,10 @@ class Start:
 
     incarnation: int
     boot_nonce: int
+
+
+BARRED: Final = Start(TERM_MAX, 0)
+"""Later than any start: so also programs that know nothing of recovery take every disk of such a host for stale."""
 
 
 class MetStarts:
@@ -35,6 +40,7 @@ class MetStarts:
 
         Raises ``ProtocolError`` (STALE_DISK) when it runs from another disk than it did before.
         """
+        self.check_not_barred(host)
         known = self._starts.get(host)
         if known == start:
             return False
@@ -43,10 +49,24 @@ class MetStarts:
                 ErrorCode.STALE_DISK,
                 f"host {host} shows start {start.incarnation} of its disk and was met in start {known.incarnation}: "
                 "the disk was wiped or is an old copy, and votes it gave may be forgotten; bring back its newest data "
-                "directory, or put a host under a new id in its place",
+                "directory, or put a host under a new id in its place (copies of directories are no backup: see "
+                "shardraft backup and shardraft restore, and shardraft recover for a majority that is lost)",
             )
         self._starts[host] = start
         return True
+
+    def bar(self, host: HostId) -> None:
+        """An operator gave ``host`` up: what it voted for and acknowledged does not count any more."""
+        self._starts[host] = BARRED
+
+    def check_not_barred(self, host: HostId) -> None:
+        """Raises ``ProtocolError`` (STALE_DISK) for a host that was given up."""
+        if self._starts.get(host) == BARRED:
+            raise ProtocolError(
+                ErrorCode.STALE_DISK,
+                f"host {host} was given up as lost by shardraft recover, and the cluster has gone on without it: "
+                "start a host under a new id, on an empty directory, with --join",
+            )
 
     def incarnation_of(self, host: HostId) -> int:
         """The highest incarnation in which ``host`` was met; 0 when it never was."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Final
 
 import attrs
 
@@ -14,25 +15,33 @@ from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.storage.directory import DataDirectory
-from shardraft.storage.identity import create_data_directory, has_identity, read_identity_file
+from shardraft.storage.identity import check_directory, create_data_directory, has_identity
 from shardraft.storage.store import DiskStore, open_store
 from shardraft.types import HostId
 
+VOTERS: Final = 3
+"""Of each shard of a new cluster, however many hosts it has."""
+VOTERS_BEFORE: Final = 5
+"""The same where an earlier program made the cluster. Five hosts then begin with another map, so the id differs."""
 
-def cluster_id_of(options: ServerOptions) -> bytes:
+
+def cluster_id_of(options: ServerOptions, voters_max: int = VOTERS) -> bytes:
     """The 16-byte id of the cluster that these options describe; the same on every one of its hosts.
 
     Endpoints are left out: a host may move. Two clusters on one network differ by their token.
     """
     hosts = ",".join(str(host) for host, _ in sorted(options.peers))
     text = f"{options.cluster_token}|{hosts}|{options.shards}|{options.partitioning.name}"
+    if len(options.peers) > voters_max:
+        text += f"|{voters_max}"
     return hashlib.blake2b(text.encode(), digest_size=16).digest()
 
 
 def shard_map_of(options: ServerOptions, cluster_id: bytes) -> ShardMap:
     """The map with which a cluster begins; each host makes the same one from the same options."""
     hosts = tuple(HostPlace(host, str(endpoint)) for host, endpoint in sorted(options.peers))
-    return ShardMap.bootstrap(cluster_id, hosts, options.shards, options.partitioning)
+    voters_max = VOTERS if cluster_id == cluster_id_of(options) else VOTERS_BEFORE
+    return ShardMap.bootstrap(cluster_id, hosts, options.shards, options.partitioning, voters_max=voters_max)
 
 
 def open_voter_store(options: ServerOptions) -> tuple[DiskStore, Recovered]:
@@ -40,10 +49,9 @@ def open_voter_store(options: ServerOptions) -> tuple[DiskStore, Recovered]:
 
     Raises ``StorageError`` with what to do when the directory is blank under a known id, foreign or damaged.
     """
-    cluster_id = cluster_id_of(options)
     if is_first_start(options.data_dir):
-        create_data_directory(options.data_dir, cluster_id, options.host)
-    _check_same_cluster(options.data_dir, cluster_id)
+        create_data_directory(options.data_dir, cluster_id_of(options), options.host)
+    cluster_id = _kept_cluster_id(options)
     store = open_store(options.data_dir, cluster_id=cluster_id, host=options.host, limits=options.config.limits)
     recovered = store.recover()
     book = PeerBook(options.data_dir)
@@ -68,6 +76,8 @@ def _moved_peers(options: ServerOptions, shard_map: ShardMap, last: dict[HostId,
     given = {host: str(endpoint) for host, endpoint in options.peers}
     if last is not None:
         return {host: endpoint for host, endpoint in given.items() if endpoint != last.get(host)}
+    if DataDirectory(options.data_dir).restored.exists():
+        return given  # The map has the addresses of the cluster that was saved.
     own = shard_map.host_by_id(options.host)
     has_moved = own is not None and own.endpoint not in (str(options.place), given.get(options.host))
     return given if has_moved else {}
@@ -128,14 +138,16 @@ def _check_newcomer(options: ServerOptions, shard_map: ShardMap) -> None:
             )
 
 
-def _check_same_cluster(data_dir: Path, cluster_id: bytes) -> None:
-    """Say more than the store could, which knows nothing of the options that the id comes from."""
-    identity = read_identity_file(DataDirectory(data_dir).identity)
-    if identity is not None and identity.cluster_id != cluster_id:
-        raise StorageError(
-            f"{data_dir} belongs to another cluster than these options describe: it was made with other --peer ids, "
-            "--shards, --partitioning or --cluster; give those again (addresses may change), or another --data-dir"
-        )
+def _kept_cluster_id(options: ServerOptions) -> bytes:
+    """The id in the directory, which must follow from the options unless a restore drew it."""
+    directory = DataDirectory(options.data_dir)
+    cluster_id = check_directory(directory, None, None).cluster_id
+    if directory.restored.exists() or cluster_id in (cluster_id_of(options), cluster_id_of(options, VOTERS_BEFORE)):
+        return cluster_id
+    raise StorageError(
+        f"{directory.path} belongs to another cluster than these options describe: it was made with other --peer ids, "
+        "--shards, --partitioning or --cluster; give those again (addresses may change), or another --data-dir"
+    )
 
 
 def open_learner_store(options: ServerOptions, cluster_id: bytes | None) -> tuple[DiskStore, Recovered]:
@@ -147,5 +159,10 @@ def open_learner_store(options: ServerOptions, cluster_id: bytes | None) -> tupl
 
 
 def is_first_start(data_dir: Path) -> bool:
-    """Whether the directory was never used: then it is made, and a learner hears first which cluster it joins."""
+    """Whether the directory was never used: then it is made, and a learner hears first which cluster it joins.
+
+    Raises ``StorageError`` for one that holds part of a backup.
+    """
+    if DataDirectory(data_dir).restoring.exists():
+        raise StorageError(f"the restore into {data_dir} was not finished: run shardraft restore again")
     return not has_identity(data_dir)

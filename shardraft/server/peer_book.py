@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from shardraft.errors import StorageError
+from shardraft.errors import ErrorCode, ProtocolError, StorageError
 from shardraft.host.met_starts import MetStarts, Start
-from shardraft.storage.directory import replace_file
+from shardraft.storage.directory import DataDirectory, replace_file
 from shardraft.types import HostId
+from shardraft.wire.hello import Hello, Role
 
 _FORMAT_VERSION: Final = 1
 _FILE_NAME: Final = "peers.json"
+_AFTER_RESTORE: Final = {
+    Role.CLIENT: "open a new client (restart the program), and read afresh what it remembers",
+    Role.PEER: "stop the host, and start it on a directory that shardraft restore made with this cluster's --ticket",
+    Role.LEARNER: "stop the learner, and start it on an empty data directory",
+}
 
 
 class PeerBook:
@@ -27,6 +33,7 @@ class PeerBook:
         self._path = data_dir / _FILE_NAME
         self.given: dict[HostId, str] | None = None
         self._met = MetStarts(self._read())
+        self._is_restored = DataDirectory(data_dir).restored.exists()
 
     def _read(self) -> dict[HostId, Start]:
         if not self._path.exists():
@@ -55,6 +62,24 @@ class PeerBook:
         """
         if self._met.meet(host, start):
             self._write()
+
+    def check_newest(self, hello: Hello, cluster_id: bytes) -> None:
+        """Raises ``ProtocolError`` with what to do for one who is left over from before a restore or a recovery."""
+        if hello.cluster_id in (b"", cluster_id):
+            if hello.role is Role.PEER:
+                self._met.check_not_barred(hello.host)
+        elif self._is_restored:
+            raise ProtocolError(
+                ErrorCode.PERMISSION_DENIED,
+                f"this is cluster {cluster_id.hex()}, restored from a backup, and not {hello.cluster_id.hex()}: "
+                f"unless the address is wrong, {_AFTER_RESTORE[hello.role]}",
+            )
+
+    def bar(self, hosts: Iterable[HostId]) -> None:
+        """Never let these hosts in again. Raises ``StorageError`` when that cannot be remembered."""
+        for host in hosts:
+            self._met.bar(host)
+        self._write()
 
     def give(self, peers: Mapping[HostId, str]) -> None:
         """Remember the --peer list of this start. Raises ``StorageError`` when it cannot be."""

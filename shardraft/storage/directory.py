@@ -19,6 +19,8 @@ LOG_NAME: Final = "log"
 STATE_NAME: Final = "state"
 COPIES_NAME: Final = "copies"
 SUPERSEDED_NAME: Final = "superseded"
+RESTORING_NAME: Final = "restoring"
+RESTORED_NAME: Final = "restored"
 
 
 @attrs.frozen(slots=True)
@@ -57,6 +59,16 @@ class DataDirectory:
     def superseded(self) -> Path:
         """Why this directory must never be used again; there is no such file in one that may (``condemn``)."""
         return self.path / SUPERSEDED_NAME
+
+    @property
+    def restoring(self) -> Path:
+        """Stands while the directory is filled from a backup, and then becomes ``restored``."""
+        return self.path / RESTORING_NAME
+
+    @property
+    def restored(self) -> Path:
+        """Says that the cluster's id was drawn by a restore, and does not follow from the command line."""
+        return self.path / RESTORED_NAME
 
     def free_bytes(self) -> int:
         """What an ordinary process may still write to this file system, bytes."""

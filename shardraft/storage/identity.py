@@ -23,6 +23,7 @@ from shardraft.errors import StorageError
 from shardraft.storage.directory import (
     CREATING_NAME,
     LOCK_NAME,
+    RESTORING_NAME,
     DataDirectory,
     DirectoryLock,
     rename_file,
@@ -36,7 +37,7 @@ from shardraft.storage.state import StateEnvironment
 from shardraft.types import HostId, Identity
 from shardraft.wire.stored import decode_identity, encode_identity
 
-_NAMES_IN_BLANK: Final = frozenset({LOCK_NAME, CREATING_NAME, f"{CREATING_NAME}.tmp", "lost+found"})
+_NAMES_IN_BLANK: Final = frozenset({LOCK_NAME, CREATING_NAME, f"{CREATING_NAME}.tmp", RESTORING_NAME, "lost+found"})
 
 
 class IdentityBearer(Protocol):

@@ -116,8 +116,8 @@ class CheckedCopy:
         self._keys += len(records)
         return records
 
-    def finish(self, index: Index, term: Term) -> MachineState:
-        """The machine state, if everything came and is the shard's state at that entry."""
+    def whole_state(self) -> MachineState:
+        """The machine state, if everything came."""
         manifest, state = self._manifest, self._state
         if state is None or self.next_number != manifest.chunks or self._digest != manifest.digest:
             raise CopyRefused(
@@ -126,6 +126,11 @@ class CheckedCopy:
             )
         if self._keys != manifest.keys:
             raise CopyRefused(f"a copy of shard {manifest.shard} has {self._keys} keys, announced were {manifest.keys}")
+        return state
+
+    def finish(self, index: Index, term: Term) -> MachineState:
+        """The same, if it is the shard's state at that entry."""
+        state = self.whole_state()
         if (state.last_applied, state.last_applied_term) != (index, term):
             raise CopyRefused(
                 f"the copy of shard {state.shard} is of index {state.last_applied} in term {state.last_applied_term}, "

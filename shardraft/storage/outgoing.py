@@ -10,7 +10,7 @@ from itertools import chain, repeat
 from pathlib import Path
 from typing import Final
 
-from shardraft.errors import CopyFailed, CopyRefused, StorageError
+from shardraft.errors import CopyFailed, CopyRefused
 from shardraft.kv.records import check_record
 from shardraft.storage.copies import (
     ChunkFile,
@@ -79,7 +79,7 @@ class OutgoingCopies:
         with self._state.reading(KEYS) as transaction:
             found = self._state.read_machine(transaction, shard)
             if found is None:
-                raise StorageError(f"{self._state.path} holds no shard {shard}, so it cannot be copied")
+                raise CopyFailed(f"{self._state.path} holds no shard {shard}, so it cannot be copied")
             state, home = found
             self._check_room(transaction, shard, home)
             machine = encode_machine_state(state)

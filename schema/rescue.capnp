@@ -1,0 +1,98 @@
+@0xc5b1e0a47d3f9268;
+# What `shardraft backup` and `shardraft recover` ask of a host about whole shards.
+#
+# Each request is answered when it is done, however long that takes. The rules of evolution in
+# common.capnp hold here too.
+
+using Common = import "common.capnp";
+
+struct RescueRequest {
+  # One request.
+
+  shard @0 :UInt32;
+  # The shard that is meant; not used by `survey` and `bar`.
+  number @1 :UInt32;
+  # The chunk of a snapshot that `fetch` and `stage` mean.
+  union {
+    survey @2 :Void;
+    # What this host holds.
+    fetch @3 :UInt64;
+    # Send the chunk. Chunk 0 makes a snapshot, at this index or later.
+    stage @4 :Data;
+    # Keep this chunk for the `revive` that follows.
+    bar @5 :Bar;
+    # Never let hosts in again.
+    revive @6 :Revive;
+    # Begin a new life of the shard, with this host as its only voter.
+  }
+}
+
+struct Bar {
+  # Refused as a conflict while one of the hosts is connected.
+
+  hosts @0 :List(UInt32);
+  # The voter hosts that are lost.
+  trial @1 :Bool;
+  # Only say whether it would be refused.
+}
+
+struct Revive {
+  # How a new life begins.
+
+  lineage @0 :UInt64;
+  # The life that ends; a conflict where a later one has begun.
+  start @1 :UInt64;
+  # Its first index and revision.
+  term @2 :UInt64;
+  # Its first term.
+  lastReplica @3 :UInt32;
+  # Replica numbers go on above this.
+  others @4 :Common.Membership;
+  # Its members are the other replicas that survive.
+  stagedIndex @5 :UInt64;
+  # The index of the snapshot that was staged; 0: go on from the log of this host.
+  stagedTerm @6 :UInt64;
+  # Its term.
+}
+
+struct Holding {
+  # What a host holds of a shard.
+
+  host @0 :UInt32;
+  # The host or learner.
+  shard @1 :UInt32;
+  # The shard.
+  lineage @2 :UInt64;
+  # The index at which its present life began, 0 in the first.
+  lastTerm @3 :UInt64;
+  # The term of the last entry.
+  lastIndex @4 :UInt64;
+  # Its index.
+  commitIndex @5 :UInt64;
+  # What is known here to be committed.
+  revision @6 :UInt64;
+  # The count of applied operations.
+  lastReplica @7 :UInt32;
+  # The highest replica number in any configuration that was applied.
+  replica @8 :UInt32;
+  # The number of this replica; 0 on a learner.
+  membership @9 :Common.Membership;
+  # The configuration in effect.
+  mayStand @10 :Bool;
+  # Whether this replica may stand for election.
+}
+
+struct RescueReply {
+  # It is done.
+
+  holdings @0 :List(Holding);
+  # To a survey.
+  index @1 :UInt64;
+  # To a fetch: the index of the snapshot.
+  term @2 :UInt64;
+  # Its term.
+  chunks @3 :UInt32;
+  # How many chunks it has.
+  data @4 :Data;
+  # The chunk.
+}

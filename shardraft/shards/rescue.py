@@ -1,0 +1,108 @@
+"""What ``backup`` and ``recover`` ask of a host about whole shards, and what they are answered (docs/backup.md)."""
+
+from __future__ import annotations
+
+import attrs
+
+from shardraft.types import NO_REPLICA, HostId, Index, Member, Membership, ReplicaId, Revision, ShardId, Term
+
+
+@attrs.frozen(slots=True)
+class Holding:
+    """What ``host`` holds of a shard. A learner has no ``replica`` number; a backup has no host either.
+
+    ``lineage`` is the index at which the present life of the shard began, 0 in its first. ``membership`` is the
+    configuration in effect there; the replica ``may_stand`` for election by it, or by one that may still count.
+    """
+
+    host: HostId
+    shard: ShardId
+    lineage: Index
+    last_term: Term
+    last_index: Index
+    commit_index: Index
+    revision: Revision
+    last_replica: ReplicaId
+    replica: ReplicaId = NO_REPLICA
+    membership: Membership = Membership((), ())
+    may_stand: bool = False
+
+    @property
+    def rank(self) -> tuple[Index, Term, Index]:
+        """Of two replicas, the one of the higher rank holds more (section 5.4.1)."""
+        return self.lineage, self.last_term, self.last_index
+
+
+@attrs.frozen(slots=True)
+class RescueRequest:
+    """Each is answered when it is done, however long that takes."""
+
+    request_id: int
+
+
+@attrs.frozen(slots=True)
+class SurveyRequest(RescueRequest):
+    """What this host holds; replicas that differ from the others are left out."""
+
+
+@attrs.frozen(slots=True)
+class FetchRequest(RescueRequest):
+    """Chunk ``number`` of a snapshot of the shard. Number 0 makes one, at ``index_min`` or later.
+
+    A connection has one snapshot at a time, which goes with its last chunk.
+    """
+
+    shard: ShardId
+    number: int
+    index_min: Index = 0
+
+
+@attrs.frozen(slots=True)
+class BarRequest(RescueRequest):
+    """Never let these voter hosts in again; ``Conflict`` while one of them is connected, and then none is barred.
+
+    With ``is_trial`` that is only looked at.
+    """
+
+    hosts: tuple[HostId, ...]
+    is_trial: bool = False
+
+
+@attrs.frozen(slots=True)
+class StageRequest(RescueRequest):
+    """Keep chunk ``number`` of a snapshot for the ``ReviveRequest`` that follows."""
+
+    shard: ShardId
+    number: int
+    data: bytes
+
+
+@attrs.frozen(slots=True)
+class ReviveRequest(RescueRequest):
+    """Begin a new life of the shard at index and revision ``start``, with this host as its only voter.
+
+    It goes on from the snapshot that was staged, if ``staged_index`` is not 0, else from all that is in the log here.
+    ``others`` are staging; replica numbers go on above ``last_replica``. ``Conflict`` where a later life than
+    ``lineage`` has begun.
+    """
+
+    shard: ShardId
+    lineage: Index
+    start: Index
+    term: Term
+    last_replica: ReplicaId
+    others: tuple[Member, ...] = ()
+    staged_index: Index = 0
+    staged_term: Term = 0
+
+
+@attrs.frozen(slots=True)
+class RescueReply:
+    """It is done. A survey is answered with ``holdings``, a fetch with the other fields."""
+
+    request_id: int
+    holdings: tuple[Holding, ...] = ()
+    index: Index = 0
+    term: Term = 0
+    chunks: int = 0
+    data: bytes = b""

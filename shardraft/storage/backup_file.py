@@ -1,0 +1,198 @@
+"""A backup: the shard map and one snapshot of each shard, in one file.
+
+After ``MAGIC`` and a version (u32) it consists of *parts*, little-endian::
+
+    checksum u32 | kind u8 | bytes u32 | payload
+
+    kind 1, the first:  the time of day at which it was begun, microseconds u64 | shard map (``wire.stored``)
+    kind 2:             a chunk of a snapshot (``copies``); the snapshots follow each other in the order of the map
+    kind 3, the last:   SHA-256 of all that precedes this part
+
+The checksum is CRC-32 of the payload: it says where a file is damaged, and the hash that nothing else is.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import BinaryIO, Final
+
+import attrs
+
+from shardraft.errors import StorageError
+from shardraft.kv.machine import MachineState
+from shardraft.kv.records import check_record
+from shardraft.octets.functions import crc32
+from shardraft.shards.shard_map import Shard, ShardMap
+from shardraft.storage.directory import rename_file
+from shardraft.storage.incoming import CheckedCopy
+from shardraft.wire.stored import decode_shard_map, encode_shard_map
+
+MAGIC: Final = b"shardraft backup"
+FORMAT_VERSION: Final = 1
+PART_BYTES_MAX: Final = 1 << 30
+"""A part that claims more is damaged, and is not read into memory."""
+
+_HEAD, _CHUNK, _END = 1, 2, 3
+_VERSION: Final = struct.Struct("<I")
+_PART: Final = struct.Struct("<IBI")
+_TIME: Final = struct.Struct("<Q")
+
+Advance = Callable[[int], None]
+"""Hears how many more bytes are done."""
+
+
+@attrs.frozen(slots=True)
+class SavedShard:
+    """A snapshot in a backup: its ``chunks`` begin at ``offset``. The state is without its sessions."""
+
+    state: MachineState
+    keys: int
+    chunks: int
+    offset: int
+    size_bytes: int
+
+
+@attrs.frozen(slots=True)
+class Backup:
+    """A file that was found whole."""
+
+    path: Path
+    taken_us: int
+    shard_map: ShardMap
+    shards: tuple[SavedShard, ...]
+    size_bytes: int
+    digest: bytes
+
+    def chunks_of(self, saved: SavedShard) -> Iterator[bytes]:
+        """Read one snapshot again. Raises ``StorageError`` and ``OSError``."""
+        with self.path.open("rb") as file:
+            file.seek(saved.offset)
+            reader = _Reader(file, lambda count: None)
+            for _ in range(saved.chunks):
+                yield reader.part(_CHUNK)
+
+
+class BackupWriter:
+    """Takes the snapshots in the order of the map; made by ``writing_backup``."""
+
+    def __init__(self, file: BinaryIO, partial: Path, path: Path, shard_map: ShardMap, taken_us: int) -> None:
+        self._file = file
+        self._partial = partial
+        self._path = path
+        self._hash = hashlib.sha256()
+        self._write(MAGIC + _VERSION.pack(FORMAT_VERSION))
+        self._part(_HEAD, _TIME.pack(taken_us) + encode_shard_map(shard_map))
+
+    @property
+    def size_bytes(self) -> int:
+        return self._file.tell()
+
+    def add(self, chunks: Iterable[bytes], advance: Advance) -> None:
+        """Write one snapshot; if ``chunks`` raises, nothing of it stays and another can take its place."""
+        offset, before = self._file.tell(), self._hash.copy()
+        try:
+            for chunk in chunks:
+                self._part(_CHUNK, chunk)
+                advance(len(chunk))
+        except BaseException:
+            self._hash = before
+            self._file.seek(offset)
+            self._file.truncate()
+            raise
+
+    def finish(self, advance: Advance) -> Backup:
+        """Sync the file, read it back from the disk, and only then give it its name. Raises ``StorageError``."""
+        self._part(_END, self._hash.digest())
+        self._file.flush()
+        os.fsync(self._file.fileno())
+        if hasattr(os, "posix_fadvise"):
+            os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        backup = read_backup(self._partial, advance)
+        rename_file(self._partial, self._path)
+        return attrs.evolve(backup, path=self._path)
+
+    def _part(self, kind: int, payload: bytes) -> None:
+        self._write(_PART.pack(crc32(payload), kind, len(payload)))
+        self._write(payload)
+
+    def _write(self, data: bytes) -> None:
+        self._hash.update(data)
+        self._file.write(data)
+
+
+@contextmanager
+def writing_backup(path: Path, shard_map: ShardMap, taken_us: int) -> Iterator[BackupWriter]:
+    """A writer, before whose ``finish`` nothing at ``path`` changes. Only its owner may read the file."""
+    partial = path.with_name(f"{path.name}.{os.getpid()}.partial")
+    try:
+        with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+            yield BackupWriter(file, partial, path, shard_map, taken_us)
+    finally:
+        with suppress(OSError):
+            partial.unlink()
+
+
+class _Reader:
+    """The parts of a file, one after the other."""
+
+    def __init__(self, file: BinaryIO, advance: Advance) -> None:
+        self.file = file
+        self.hash = hashlib.sha256()
+        self._advance = advance
+
+    def read(self, count: int) -> bytes:
+        data = self.file.read(count)
+        if len(data) < count:
+            raise StorageError(f"it is cut off after {self.file.tell():,} bytes")
+        self.hash.update(data)
+        self._advance(count)
+        return data
+
+    def part(self, kind: int) -> bytes:
+        offset = self.file.tell()
+        checksum, its_kind, size = _PART.unpack(self.read(_PART.size))
+        if its_kind != kind or size > PART_BYTES_MAX or crc32(payload := self.read(size)) != checksum:
+            raise StorageError(f"the part at byte {offset:,} does not match its checksum")
+        return payload
+
+
+def read_backup(path: Path, advance: Advance = lambda count: None) -> Backup:
+    """Read a whole file and check every key in it. Raises ``StorageError`` with what is wrong, and ``OSError``."""
+    with path.open("rb") as file:
+        lead = file.read(len(MAGIC) + _VERSION.size)
+        if lead[: -_VERSION.size] != MAGIC:
+            raise StorageError(f"{path} is no backup; a file of shardraft export is read by shardraft import")
+        if lead[len(MAGIC) :] != _VERSION.pack(FORMAT_VERSION):
+            raise StorageError(f"{path} has a later format than this program knows: use the program that made it")
+        reader = _Reader(file, advance)
+        reader.hash.update(lead)
+        try:
+            head = reader.part(_HEAD)
+            shard_map = decode_shard_map(head[_TIME.size :])
+            shards = tuple(_read_snapshot(reader, shard) for shard in shard_map.shards)
+            digest = reader.hash.digest()
+            if reader.part(_END) != digest or file.read(1):
+                raise StorageError("it is not what its last part says")
+        except StorageError as error:
+            raise StorageError(f"{path} is damaged ({error}): use another backup") from error
+        return Backup(path, _TIME.unpack_from(head)[0], shard_map, shards, file.tell(), digest)
+
+
+def _read_snapshot(reader: _Reader, shard: Shard) -> SavedShard:
+    offset = reader.file.tell()
+    copy = CheckedCopy(shard.shard, reader.part(_CHUNK))
+    keys = 0
+    for number in range(1, copy.chunks):
+        records, _ = copy.take(number, reader.part(_CHUNK))
+        keys += len(records)
+        for key, record in records:
+            check_record(key, record)
+    state = copy.whole_state()
+    if state.key_range != shard.key_range:
+        raise StorageError(f"shard {shard.shard} has another range than the map says")
+    return SavedShard(attrs.evolve(state, sessions=()), keys, copy.chunks, offset, reader.file.tell() - offset)

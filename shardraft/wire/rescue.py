@@ -1,0 +1,113 @@
+"""What ``backup`` and ``recover`` say to hosts, as Cap'n Proto (``schema/rescue.capnp``)."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from shardraft.errors import UnknownRequest
+from shardraft.requests import ClientReply, ClientRequest
+from shardraft.shards.rescue import (
+    BarRequest,
+    FetchRequest,
+    Holding,
+    RescueReply,
+    RescueRequest,
+    ReviveRequest,
+    StageRequest,
+    SurveyRequest,
+)
+from shardraft.types import Membership
+from shardraft.wire.maps import read_membership, write_membership
+from shardraft.wire.schema import MALFORMED, load
+
+_FIXED_WORDS: Final = 64
+
+
+def encode_rescue_request(request: RescueRequest) -> bytes:
+    """One framed message."""
+    words = len(request.data) // 8 if isinstance(request, StageRequest) else 0
+    message = load("client").Request.new_message(_FIXED_WORDS + words)
+    message.requestId = request.request_id
+    rescue = message.init("rescue")
+    if isinstance(request, FetchRequest):
+        rescue.shard, rescue.number, rescue.fetch = request.shard, request.number, request.index_min
+    elif isinstance(request, StageRequest):
+        rescue.shard, rescue.number, rescue.stage = request.shard, request.number, request.data
+    elif isinstance(request, BarRequest):
+        bar = rescue.init("bar")
+        bar.hosts, bar.trial = request.hosts, request.is_trial
+    elif isinstance(request, ReviveRequest):
+        rescue.shard = request.shard
+        revive = rescue.init("revive")
+        revive.lineage, revive.start, revive.term = request.lineage, request.start, request.term
+        revive.lastReplica = request.last_replica
+        write_membership(revive.init("others"), Membership(request.others, ()))
+        revive.stagedIndex, revive.stagedTerm = request.staged_index, request.staged_term
+    framed: bytes = message.to_bytes()
+    return framed
+
+
+def decode_rescue_request(request_id: int, message: Any) -> ClientRequest:
+    """The value of a ``Request`` that holds one. Raises ``UnknownRequest``, or one of ``schema.MALFORMED``."""
+    rescue = message.rescue
+    try:
+        which = str(rescue.which())
+    except MALFORMED:
+        raise UnknownRequest(request_id, "this host does not know the request") from None
+    if which == "survey":
+        return SurveyRequest(request_id)
+    if which == "fetch":
+        return FetchRequest(request_id, rescue.shard, rescue.number, rescue.fetch)
+    if which == "stage":
+        return StageRequest(request_id, rescue.shard, rescue.number, rescue.stage)
+    if which == "bar":
+        return BarRequest(request_id, tuple(rescue.bar.hosts), rescue.bar.trial)
+    revive = rescue.revive
+    return ReviveRequest(
+        request_id,
+        rescue.shard,
+        revive.lineage,
+        revive.start,
+        revive.term,
+        revive.lastReplica,
+        read_membership(revive.others).members,
+        revive.stagedIndex,
+        revive.stagedTerm,
+    )
+
+
+def encode_rescue_reply(reply: RescueReply) -> bytes:
+    """One framed message."""
+    message = load("client").Reply.new_message(_FIXED_WORDS * (1 + len(reply.holdings)) + len(reply.data) // 8)
+    message.requestId = reply.request_id
+    rescue = message.init("rescue")
+    rescue.index, rescue.term, rescue.chunks, rescue.data = reply.index, reply.term, reply.chunks, reply.data
+    for place, held in zip(rescue.init("holdings", len(reply.holdings)), reply.holdings, strict=True):
+        place.host, place.shard, place.lineage = held.host, held.shard, held.lineage
+        place.lastTerm, place.lastIndex, place.commitIndex = held.last_term, held.last_index, held.commit_index
+        place.revision, place.lastReplica, place.replica = held.revision, held.last_replica, held.replica
+        write_membership(place.init("membership"), held.membership)
+        place.mayStand = held.may_stand
+    framed: bytes = message.to_bytes()
+    return framed
+
+
+def decode_rescue_reply(request_id: int, rescue: Any) -> ClientReply:
+    """The value of a ``RescueReply`` struct; raises one of ``schema.MALFORMED``."""
+    holdings = [
+        Holding(
+            held.host,
+            held.shard,
+            held.lineage,
+            held.lastTerm,
+            held.lastIndex,
+            held.commitIndex,
+            held.revision,
+            held.lastReplica,
+            held.replica,
+            read_membership(held.membership),
+            held.mayStand,
+        )
+        for held in rescue.holdings
+    ]
+    return RescueReply(request_id, tuple(holdings), rescue.index, rescue.term, rescue.chunks, rescue.data)

@@ -1,0 +1,154 @@
+"""``backup``, ``restore`` and ``recover`` with real hosts, as an operator types them."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from shardraft.cli.backup import backup_command, restore_command
+from shardraft.cli.common import Target
+from shardraft.cli.recover import recover_command
+from shardraft.cli.survey import survey
+from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
+from shardraft.shards.lineage import NUMBERS_GAP
+from shardraft.testing import BlockingCluster, cluster
+from shardraft_router.blocking import open_router
+from tests.eventually import eventually
+
+pytestmark = pytest.mark.slow
+
+ITEMS = {b"key-%d" % number: b"%d" % number * 50 for number in range(200)}
+SMALL_CHUNKS = {"limits": {"copy_chunk_bytes": 1024}}
+PATIENCE = 60.0
+
+
+def run(name: str, *arguments: object) -> Any:
+    """What the command prints with --json; raises what it would report."""
+    command = {"backup": backup_command, "restore": restore_command, "recover": recover_command}[name]
+    result = CliRunner().invoke(
+        command, [*map(str, arguments), "--json"], catch_exceptions=False, standalone_mode=False
+    )
+    assert result.return_value == 0, result.output
+    return json.loads(result.stdout)
+
+
+def fill(hosts: BlockingCluster, items: dict[bytes, bytes]) -> None:
+    with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+        router.put_many(items)
+
+
+def contents(hosts: BlockingCluster) -> dict[bytes, bytes]:
+    with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+        return dict(router.scan())
+
+
+def wait_until_equal(hosts: BlockingCluster) -> None:
+    """All processes that run hold the same of each shard."""
+
+    def are_equal() -> bool:
+        found = survey(Target(tuple(map(hosts.endpoint_of, hosts.pids)), PATIENCE))
+        places = {(each.shard, index) for each in found.holdings for index in (each.last_index, each.commit_index)}
+        return len(places) == len(found.shard_map.shards)
+
+    eventually(are_equal, within_seconds=PATIENCE)
+
+
+def wait_for_line(hosts: BlockingCluster, host: int, text: str) -> None:
+    eventually(lambda: text in hosts.log_of(host), within_seconds=PATIENCE)
+
+
+def test_a_backup_is_restored_host_by_host_and_what_is_left_of_the_old_cluster_is_told(tmp_path: Path) -> None:
+    file = tmp_path / "monday.backup"
+    with (
+        cluster(learners=1, config=SMALL_CHUNKS) as hosts,
+        open_router(hosts.endpoints, timeout_seconds=PATIENCE) as old,
+    ):
+        old.put_many(ITEMS)
+        revision = old.put(b"lease", b"held", ttl_seconds=3600)
+        saved = run("backup", file, "--endpoint", hosts.endpoint, "--timeout", PATIENCE)
+        assert saved["keys"] == len(ITEMS) + 1
+        assert run("backup", "--check", file) == saved
+        old.put(b"later", b"not saved")
+
+        ticket: list[str] = []
+        for host in (1, 2):
+            hosts.kill(host)
+            shutil.rmtree(hosts.data_dir / f"host-{host}")
+            restored = run("restore", file, "--id", host, "--data-dir", hosts.data_dir / f"host-{host}", *ticket)
+            ticket = ["--ticket", restored["ticket"]]
+            hosts._launch(host)  # With the command line that it had.
+        assert restored["cluster"] != saved["cluster"]
+        wait_for_line(hosts, 3, "start it on a directory that shardraft restore made")
+        hosts.kill(3)
+        wait_for_line(hosts, 101, "start it on an empty data directory")
+
+        assert contents(hosts) == {**ITEMS, b"lease": b"held"}
+        with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+            assert 3000 < (router.read(b"lease").ttl_seconds or 0) <= 3601
+            assert router.put(b"lease", b"again", if_revision=revision) > NUMBERS_GAP
+
+        def refusal() -> str:
+            with pytest.raises(ShardraftError) as refused:
+                old.get(b"lease", timeout_seconds=0.5)
+            return str(refused.value)
+
+        eventually(lambda: "open a new client" in refusal(), within_seconds=PATIENCE)
+
+
+def test_the_last_host_goes_on_with_what_a_learner_holds_and_lost_hosts_stay_out(tmp_path: Path) -> None:
+    with cluster(learners=1, config=SMALL_CHUNKS) as hosts:
+        there = ("--endpoint", f"{hosts.endpoint},{hosts.endpoint_of(101)}")
+        hosts.kill(3)
+        fill(hosts, ITEMS)
+        assert run("recover", "--lost", 3, *there)["done"] == []
+        wait_until_equal(hosts)
+        hosts.kill(1)
+        hosts.kill(2)
+        hosts.restart(3)
+
+        with pytest.raises(Unavailable):
+            run("backup", tmp_path / "last", *there, "--timeout", 0.5)
+        assert list(tmp_path.iterdir()) == []
+        assert run("backup", tmp_path / "last", "--stale", *there)["keys"] == len(ITEMS)
+        assert [each["recovered"] for each in run("recover", *there)["done"]] == [False, False]
+        with pytest.raises(Conflict, match="host 2 does not answer"):
+            run("recover", "--lost", 1, *there)
+        with pytest.raises(Conflict, match="host 3 answers"):
+            run("recover", "--lost", "1,2,3", *there)
+        with pytest.raises(InvalidArgument, match="no host 7"):
+            run("recover", "--lost", "1,2,7", *there)
+
+        assert [each["source"] for each in run("recover", "--lost", "1,2", *there)["done"]] == ["learner 101"] * 2
+        assert run("recover", "--lost", "1,2", *there)["done"] == []
+        wait_until_equal(hosts)
+        hosts.restart(3)
+        hosts._launch(1)
+        wait_for_line(hosts, 1, "was given up as lost by shardraft recover")
+        eventually(lambda: 1 not in hosts.pids, within_seconds=PATIENCE)
+        assert contents(hosts) == ITEMS
+
+
+def test_each_shard_is_left_alone_or_goes_on_from_a_survivor_or_from_a_backup(tmp_path: Path) -> None:
+    # Shard 1 lies on hosts 1 to 3, shard 2 on 2 to 4, shard 3 on 3 to 5.
+    with cluster(hosts=5, shards=3) as hosts, open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+        there = ("--endpoint", hosts.endpoint, "--timeout", PATIENCE)
+        router.put_many(ITEMS)
+        run("backup", tmp_path / "saved", *there)
+        router.put_many(dict.fromkeys(ITEMS, b"newer"))
+        shard_of = {key: router.admin.shard_of(key) for key in ITEMS}
+        wait_until_equal(hosts)
+        for host in (1, 2, 3):
+            hosts.kill(host)
+
+        with pytest.raises(Conflict, match="nothing is left of shards 1"):
+            run("recover", "--lost", "1,2,3", *there)
+        done = run("recover", "--lost", "1,2,3", "--backup", tmp_path / "saved", *there)["done"]
+        assert [(each["shard"], each["source"]) for each in done] == [(1, "the backup"), (2, "host 4")]
+        assert contents(hosts) == {key: value if shard_of[key] == 1 else b"newer" for key, value in ITEMS.items()}
+        for shard, key in {shard: key for key, shard in shard_of.items()}.items():
+            assert (router.put(key, b"by the client of before") > NUMBERS_GAP) == (shard != 3)
