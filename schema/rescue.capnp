@@ -10,11 +10,11 @@ struct RescueRequest {
   # One request.
 
   shard @0 :UInt32;
-  # The shard that is meant; not used by `survey` and `bar`.
+  # The shard that is meant; not used by `inventory` and `bar`.
   number @1 :UInt32;
   # The chunk of a snapshot that `fetch` and `stage` mean.
   union {
-    survey @2 :Void;
+    inventory @2 :Void;
     # What this host holds.
     fetch @3 :UInt64;
     # Send the chunk. Chunk 0 makes a snapshot, at this index or later.
@@ -86,7 +86,7 @@ struct RescueReply {
   # It is done.
 
   holdings @0 :List(Holding);
-  # To a survey.
+  # To an inventory.
   index @1 :UInt64;
   # To a fetch: the index of the snapshot.
   term @2 :UInt64;

@@ -14,8 +14,8 @@ import click
 
 from shardraft.cli.common import Target, host_count, json_of, peer, print_done, target_of, target_options
 from shardraft.cli.failures import line_of
+from shardraft.cli.inventory import Inventory, take_inventory
 from shardraft.cli.layout import Wish, settle
-from shardraft.cli.survey import Survey, survey
 from shardraft.cli.terminal import progress
 from shardraft.config import Limits
 from shardraft.errors import ShardraftError, StorageError, Unavailable, Unimplemented
@@ -96,7 +96,7 @@ def backup_command(
 
 
 def _back_up(path: Path, target: Target, *, stale: bool) -> Backup:
-    found = survey(target)
+    found = take_inventory(target)
     if found.outdated and not found.holdings:
         raise Unimplemented("the hosts run a program from before backups: upgrade one, or use shardraft export")
     try:
@@ -111,8 +111,8 @@ def _back_up(path: Path, target: Target, *, stale: bool) -> Backup:
         raise StorageError(f"{path} cannot be written ({error.strerror}); no backup was made") from error
 
 
-def _save_patiently(writer: BackupWriter, shard: Shard, found: Survey, target: Target, *, stale: bool) -> Survey:
-    """Save one shard, through an election or a move to other hosts; the survey by which that went well."""
+def _save_patiently(writer: BackupWriter, shard: Shard, found: Inventory, target: Target, *, stale: bool) -> Inventory:
+    """Save one shard, through an election or a move to other hosts; the inventory by which that went well."""
     deadline = None
     while True:
         try:
@@ -124,11 +124,13 @@ def _save_patiently(writer: BackupWriter, shard: Shard, found: Survey, target: T
         else:
             return found
         time.sleep(_PAUSE_SECONDS)
-        again = survey(Target(tuple(each.endpoint for each in found.processes.values()), target.timeout_seconds))
+        again = take_inventory(
+            Target(tuple(each.endpoint for each in found.processes.values()), target.timeout_seconds)
+        )
         found = again if again.shard_map.cluster_id == found.shard_map.cluster_id else found
 
 
-def _save(writer: BackupWriter, shard: Shard, found: Survey, *, stale: bool) -> None:
+def _save(writer: BackupWriter, shard: Shard, found: Inventory, *, stale: bool) -> None:
     held = [each for each in found.holdings if each.shard == shard.shard]
     newest = max((each.commit_index for each in held), default=0)
     leader, index = (NO_HOST, newest) if stale else _read_index(shard, found)
@@ -150,7 +152,7 @@ def _save(writer: BackupWriter, shard: Shard, found: Survey, *, stale: bool) -> 
     raise Unavailable(f"shard {shard.shard} cannot be saved ({'; '.join(failures) or 'no replica answers'})")
 
 
-def _read_index(shard: Shard, found: Survey) -> tuple[HostId, Index]:
+def _read_index(shard: Shard, found: Inventory) -> tuple[HostId, Index]:
     """The leader, and an index that is behind every acknowledged write: that of a linearizable read."""
     key = shard.key_range.start or b"\0"
     read = ReadRequest(1, shard.shard, found.shard_map.epoch, _READ_MS, Consistency.LINEARIZABLE, [key])

@@ -11,8 +11,8 @@ import click
 
 from shardraft.cli.backup import checked_backup, taken_at, wall_us
 from shardraft.cli.common import Target, target_of, target_options
+from shardraft.cli.inventory import Inventory, take_inventory
 from shardraft.cli.operating import Done, Report
-from shardraft.cli.survey import Survey, survey
 from shardraft.cli.terminal import progress
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable, Unimplemented
 from shardraft.requests import PlaceReply, PlaceRequest
@@ -69,7 +69,7 @@ def recover_command(
     target, report = target_of(endpoints, timeout_seconds), Report(as_json=as_json)
     named = sorted({host for hosts in lost for host in hosts})
     backup = None if path is None else checked_backup(path)
-    found = survey(target)
+    found = take_inventory(target)
     revivals = _plan(found, backup)
     if not revivals:
         advice = "; shardraft member replaces a host that is gone" if found.silent else ""
@@ -95,7 +95,7 @@ def _listed(numbers: Sequence[int]) -> str:
     return ",".join(map(str, numbers))
 
 
-def _plan(found: Survey, backup: Backup | None) -> list[Revival]:
+def _plan(found: Inventory, backup: Backup | None) -> list[Revival]:
     if not found.hosts:
         raise Unavailable("only learners answer: save what they hold with shardraft backup --stale, and restore that")
     if found.outdated:
@@ -108,7 +108,7 @@ def _plan(found: Survey, backup: Backup | None) -> list[Revival]:
     return plan_revivals([shard.shard for shard in found.shard_map.shards], holdings, found.hosts, wall_us())
 
 
-def _holdings_of(backup: Backup, found: Survey) -> Iterator[Holding]:
+def _holdings_of(backup: Backup, found: Inventory) -> Iterator[Holding]:
     for saved in backup.shards:
         state, shard = saved.state, found.shard_map.shard_by_id(saved.state.shard)
         if shard is not None and shard.key_range == state.key_range:
@@ -116,7 +116,7 @@ def _holdings_of(backup: Backup, found: Survey) -> Iterator[Holding]:
             yield Holding(NO_HOST, state.shard, lineage, term, index, index, state.revision, state.last_replica)
 
 
-def _check(found: Survey, revivals: list[Revival], lost: list[HostId], *, allow_empty: bool) -> None:
+def _check(found: Inventory, revivals: list[Revival], lost: list[HostId], *, allow_empty: bool) -> None:
     """The operator has said of every host that it is lost, unless it answers."""
     for host in lost:
         if host in found.processes:
@@ -134,7 +134,7 @@ def _check(found: Survey, revivals: list[Revival], lost: list[HostId], *, allow_
         )
 
 
-def _bar(found: Survey, lost: list[HostId]) -> None:
+def _bar(found: Inventory, lost: list[HostId]) -> None:
     """Nobody bars a host that one of them can still reach."""
     for is_trial in (True, False):
         for host in found.hosts:
@@ -142,9 +142,11 @@ def _bar(found: Survey, lost: list[HostId]) -> None:
                 line.ask(BarRequest(1, tuple(lost), is_trial), RescueReply)
 
 
-def _recover(before: Survey, backup: Backup | None, lost: list[HostId], report: Report, *, allow_empty: bool) -> None:
+def _recover(
+    before: Inventory, backup: Backup | None, lost: list[HostId], report: Report, *, allow_empty: bool
+) -> None:
     # Only now can nothing more arrive from the lost hosts.
-    found = survey(Target(tuple(each.endpoint for each in before.processes.values()), before.timeout_seconds))
+    found = take_inventory(Target(tuple(each.endpoint for each in before.processes.values()), before.timeout_seconds))
     revivals = _plan(found, backup)
     _check(found, revivals, lost, allow_empty=allow_empty)
     for revival in revivals:
@@ -163,7 +165,7 @@ def _recover(before: Survey, backup: Backup | None, lost: list[HostId], report: 
     report.say("these shards have fewer replicas than before: start new hosts, under new ids, with --join")
 
 
-def _revive(revival: Revival, found: Survey, backup: Backup | None) -> None:
+def _revive(revival: Revival, found: Inventory, backup: Backup | None) -> None:
     request, source = revival.request, revival.source
     with found.line_to(revival.host) as line:
         if source is not None and source.host != revival.host:
@@ -175,7 +177,7 @@ def _revive(revival: Revival, found: Survey, backup: Backup | None) -> None:
         line.ask(request, RescueReply)
 
 
-def _snapshot(source: Holding, found: Survey, backup: Backup | None) -> Iterator[RescueReply]:
+def _snapshot(source: Holding, found: Inventory, backup: Backup | None) -> Iterator[RescueReply]:
     if source.host != NO_HOST:
         with found.line_to(source.host) as line:
             yield from line.fetch(source.shard, source.last_index)
@@ -186,7 +188,7 @@ def _snapshot(source: Holding, found: Survey, backup: Backup | None) -> Iterator
         yield RescueReply(0, (), source.last_index, source.last_term, saved.chunks, data)
 
 
-def _forget(found: Survey, lost: list[HostId]) -> None:
+def _forget(found: Inventory, lost: list[HostId]) -> None:
     """Take hosts out of the map that have no part in any shard, so that nobody looks for them."""
     for host in found.hosts:
         for gone in lost:
@@ -195,14 +197,14 @@ def _forget(found: Survey, lost: list[HostId]) -> None:
                 line.ask(PlaceRequest(1, gone, ""), PlaceReply)
 
 
-def _say_left_alone(found: Survey, revivals: list[Revival], report: Report) -> None:
+def _say_left_alone(found: Inventory, revivals: list[Revival], report: Report) -> None:
     revived = {revival.request.shard for revival in revivals}
     alone = [shard.shard for shard in found.shard_map.shards if shard.shard not in revived]
     if alone:
         report.say(f"left alone, since their majority can be reached: shards {_listed(alone)}")
 
 
-def _told(revival: Revival, found: Survey, backup: Backup | None, *, is_done: bool) -> Done:
+def _told(revival: Revival, found: Inventory, backup: Backup | None, *, is_done: bool) -> Done:
     """What becomes of a shard, and what may be lost of it."""
     source, shard = revival.source, revival.request.shard
     if source is None:

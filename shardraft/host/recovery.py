@@ -23,7 +23,7 @@ from shardraft.kv.machine import MachineImage
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.requests import ErrorReply
-from shardraft.shards.rescue import Holding, RescueReply, RescueRequest, ReviveRequest, StageRequest, SurveyRequest
+from shardraft.shards.rescue import Holding, InventoryRequest, RescueReply, RescueRequest, ReviveRequest, StageRequest
 from shardraft.types import NO_REPLICA, TERM_MAX, HostId, Member, Membership, ReplicaId, ShardId
 
 _OURS: Final = -1
@@ -46,7 +46,7 @@ class _Withdrawn:
 
 
 class Recovery:
-    """Answers ``SurveyRequest``, ``StageRequest`` and ``ReviveRequest``.
+    """Answers ``InventoryRequest``, ``StageRequest`` and ``ReviveRequest``.
 
     A shard whose snapshot proves bad stays withdrawn, with all that it held, until the next request or the next start.
     """
@@ -66,7 +66,7 @@ class Recovery:
 
     # What is asked.
 
-    def survey(self, connection: int, request: SurveyRequest, now_us: int) -> None:
+    def inventory(self, connection: int, request: InventoryRequest, now_us: int) -> None:
         """Say what is held here."""
         sound = [each for each in self._replicas.values() if each.serving or each.installing]
         sound += [each.voter for each in self.withdrawn.values() if each.voter is not None]

@@ -57,7 +57,7 @@ def _wins(candidate: Holding, holdings: Sequence[Holding]) -> bool:
         if each.replica and membership.host_of(each.replica) == each.host and each.rank <= candidate.rank
     ]
     halves = [membership.voters, membership.voters_outgoing or membership.voters]
-    return all([2 * len(set(half) & set(backers)) > len(half) for half in halves])
+    return all(2 * len(set(half) & set(backers)) > len(half) for half in halves)
 
 
 def plan_revivals(

@@ -6,6 +6,8 @@ import attrs
 
 from shardraft.types import NO_REPLICA, HostId, Index, Member, Membership, ReplicaId, Revision, ShardId, Term
 
+_UNKNOWN = Membership((), ())
+
 
 @attrs.frozen(slots=True)
 class Holding:
@@ -24,7 +26,7 @@ class Holding:
     revision: Revision
     last_replica: ReplicaId
     replica: ReplicaId = NO_REPLICA
-    membership: Membership = Membership((), ())
+    membership: Membership = _UNKNOWN
     may_stand: bool = False
 
     @property
@@ -41,7 +43,7 @@ class RescueRequest:
 
 
 @attrs.frozen(slots=True)
-class SurveyRequest(RescueRequest):
+class InventoryRequest(RescueRequest):
     """What this host holds; replicas that differ from the others are left out."""
 
 
@@ -98,7 +100,7 @@ class ReviveRequest(RescueRequest):
 
 @attrs.frozen(slots=True)
 class RescueReply:
-    """It is done. A survey is answered with ``holdings``, a fetch with the other fields."""
+    """It is done. An inventory is answered with ``holdings``, a fetch with the other fields."""
 
     request_id: int
     holdings: tuple[Holding, ...] = ()

@@ -10,11 +10,11 @@ from shardraft.shards.rescue import (
     BarRequest,
     FetchRequest,
     Holding,
+    InventoryRequest,
     RescueReply,
     RescueRequest,
     ReviveRequest,
     StageRequest,
-    SurveyRequest,
 )
 from shardraft.types import Membership
 from shardraft.wire.maps import read_membership, write_membership
@@ -54,8 +54,8 @@ def decode_rescue_request(request_id: int, message: Any) -> ClientRequest:
         which = str(rescue.which())
     except MALFORMED:
         raise UnknownRequest(request_id, "this host does not know the request") from None
-    if which == "survey":
-        return SurveyRequest(request_id)
+    if which == "inventory":
+        return InventoryRequest(request_id)
     if which == "fetch":
         return FetchRequest(request_id, rescue.shard, rescue.number, rescue.fetch)
     if which == "stage":

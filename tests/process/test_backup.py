@@ -12,8 +12,8 @@ from click.testing import CliRunner
 
 from shardraft.cli.backup import backup_command, restore_command
 from shardraft.cli.common import Target
+from shardraft.cli.inventory import take_inventory
 from shardraft.cli.recover import recover_command
-from shardraft.cli.survey import survey
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
 from shardraft.shards.lineage import NUMBERS_GAP
 from shardraft.testing import BlockingCluster, cluster
@@ -44,14 +44,14 @@ def fill(hosts: BlockingCluster, items: dict[bytes, bytes]) -> None:
 
 def contents(hosts: BlockingCluster) -> dict[bytes, bytes]:
     with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
-        return dict(router.scan())
+        return router.get_many([*ITEMS, b"lease", b"later"])
 
 
 def wait_until_equal(hosts: BlockingCluster) -> None:
     """All processes that run hold the same of each shard."""
 
     def are_equal() -> bool:
-        found = survey(Target(tuple(map(hosts.endpoint_of, hosts.pids)), PATIENCE))
+        found = take_inventory(Target(tuple(map(hosts.endpoint_of, hosts.pids)), PATIENCE))
         places = {(each.shard, index) for each in found.holdings for index in (each.last_index, each.commit_index)}
         return len(places) == len(found.shard_map.shards)
 
@@ -134,7 +134,7 @@ def test_the_last_host_goes_on_with_what_a_learner_holds_and_lost_hosts_stay_out
 
 
 def test_each_shard_is_left_alone_or_goes_on_from_a_survivor_or_from_a_backup(tmp_path: Path) -> None:
-    # Shard 1 lies on hosts 1 to 3, shard 2 on 2 to 4, shard 3 on 3 to 5.
+    # Shard 1 lies on hosts 1 to 3, shard 2 on 4, 5 and 1, shard 3 on 2 to 4.
     with cluster(hosts=5, shards=3) as hosts, open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
         there = ("--endpoint", hosts.endpoint, "--timeout", PATIENCE)
         router.put_many(ITEMS)
@@ -148,7 +148,7 @@ def test_each_shard_is_left_alone_or_goes_on_from_a_survivor_or_from_a_backup(tm
         with pytest.raises(Conflict, match="nothing is left of shards 1"):
             run("recover", "--lost", "1,2,3", *there)
         done = run("recover", "--lost", "1,2,3", "--backup", tmp_path / "saved", *there)["done"]
-        assert [(each["shard"], each["source"]) for each in done] == [(1, "the backup"), (2, "host 4")]
+        assert [(each["shard"], each["source"]) for each in done] == [(1, "the backup"), (3, "host 4")]
         assert contents(hosts) == {key: value if shard_of[key] == 1 else b"newer" for key, value in ITEMS.items()}
         for shard, key in {shard: key for key, shard in shard_of.items()}.items():
-            assert (router.put(key, b"by the client of before") > NUMBERS_GAP) == (shard != 3)
+            assert (router.put(key, b"by the client of before") > NUMBERS_GAP) == (shard != 2)

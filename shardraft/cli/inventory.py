@@ -14,7 +14,7 @@ import attrs
 from shardraft.cli.common import Target
 from shardraft.errors import Conflict, ProtocolError, Unavailable, Unimplemented
 from shardraft.requests import ClientRequest, ErrorReply, MapReply, MapRequest
-from shardraft.shards.rescue import FetchRequest, Holding, RescueReply, SurveyRequest
+from shardraft.shards.rescue import FetchRequest, Holding, InventoryRequest, RescueReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import Endpoint, HostId, Index, ShardId, is_endpoint
 from shardraft.wire.client import decode_reply, encode_request
@@ -24,7 +24,7 @@ from shardraft.wire.hello import Hello, Role, decode_hello_reply, encode_hello
 Answer = TypeVar("Answer")
 
 ASKED_AT_ONCE_MAX: Final = 32
-"""Processes that are surveyed at the same time; the others wait."""
+"""Processes that are asked at the same time; the others wait."""
 CHUNKS_ASKED_MAX: Final = 4
 """Chunks that are asked for before the first of them has come."""
 _FRAME_BYTES_MAX: Final = 256 << 20
@@ -111,7 +111,7 @@ class HostLine:
 
 
 @attrs.frozen(slots=True)
-class Surveyed:
+class Holder:
     """A process that answered. ``holdings`` is None where its program is too old to tell."""
 
     host: HostId
@@ -122,11 +122,11 @@ class Surveyed:
 
 
 @attrs.frozen(slots=True)
-class Survey:
+class Inventory:
     """All processes of a cluster that answer, and the map as they know it together."""
 
     shard_map: ShardMap
-    processes: dict[HostId, Surveyed]
+    processes: dict[HostId, Holder]
     timeout_seconds: float
 
     @property
@@ -155,9 +155,9 @@ class Survey:
         return closing(HostLine(self.processes[host].endpoint, self.timeout_seconds, self.shard_map.cluster_id))
 
 
-def survey(target: Target) -> Survey:
+def take_inventory(target: Target) -> Inventory:
     """Ask the endpoints, and all hosts and learners that anybody names. Raises ``Unavailable`` when none answers."""
-    processes: dict[HostId, Surveyed] = {}
+    processes: dict[HostId, Holder] = {}
     shard_map: ShardMap | None = None
     asked: set[str] = set()
     waiting = list(dict.fromkeys(target.endpoints))
@@ -182,15 +182,15 @@ def survey(target: Target) -> Survey:
             waiting = sorted(filter(is_endpoint, named - asked))
     if shard_map is None:
         raise Unavailable(f"no host answers ({'; '.join(failures)})")
-    return Survey(shard_map, processes, target.timeout_seconds)
+    return Inventory(shard_map, processes, target.timeout_seconds)
 
 
-def _ask(endpoint: str, timeout_seconds: float, cluster_id: bytes) -> Surveyed:
+def _ask(endpoint: str, timeout_seconds: float, cluster_id: bytes) -> Holder:
     with closing(HostLine(endpoint, timeout_seconds, cluster_id)) as line:
         told = line.ask(MapRequest(1), MapReply)
         try:
-            holdings = line.ask(SurveyRequest(2), RescueReply).holdings
+            holdings = line.ask(InventoryRequest(2), RescueReply).holdings
         except Unimplemented:
             holdings = None
         host = line.hello.host
-        return Surveyed(host, endpoint, told.shard_map.host_by_id(host) is None, told, holdings)
+        return Holder(host, endpoint, told.shard_map.host_by_id(host) is None, told, holdings)
