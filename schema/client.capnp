@@ -6,6 +6,7 @@
 # of evolution in common.capnp hold here too.
 
 using Common = import "common.capnp";
+using Rescue = import "rescue.capnp";
 
 struct Batch {
   # Writes of one session to one shard: one column per property, an operation is a position across
@@ -199,6 +200,8 @@ struct Request {
     # Keep what is news in this map: hosts, committed configurations, marks. Answered like `place`.
     move @18 :MoveRequest;
     # One step of a plan. Answered like `transfer`, or like `changeMembers`.
+    rescue @19 :Rescue.RescueRequest;
+    # What backup and recovery ask.
   }
 }
 
@@ -631,5 +634,7 @@ struct Reply {
     # To a poll for changes.
     survey @14 :SurveyReply;
     # To a survey.
+    rescue @15 :Rescue.RescueReply;
+    # To what backup and recovery ask.
   }
 }

@@ -15,6 +15,7 @@ import attrs
 from shardraft.errors import ShardraftError
 from shardraft.kv.commands import BatchResult
 from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.rescue import RescueReply, RescueRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.survey import MoveRequest, SurveyReply, SurveyRequest, TellMapRequest
 from shardraft.types import LEVEL_NOT_HELD, HostId, Index, Membership, ReplicaId, Revision, ShardId, Term
@@ -201,6 +202,7 @@ ClientRequest: TypeAlias = (
     | StatusRequest
     | TransferRequest
     | SnapshotRequest
+    | RescueRequest
     | ChangeMembersRequest
     | PlaceRequest
     | HoldLevelRequest
@@ -471,6 +473,7 @@ ClientReply: TypeAlias = (
     | StatusReply
     | TransferReply
     | SnapshotReply
+    | RescueReply
     | ChangeMembersReply
     | PlaceReply
     | HoldLevelReply

@@ -49,6 +49,11 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "member": ("member", "Add, remove or replace hosts."),
         "level": ("level", "Hold the feature level during an upgrade."),
     },
+    "Save and rescue": {
+        "backup": ("backup", "Save a running cluster in one file."),
+        "restore": ("backup", "Make a new cluster from a backup."),
+        "recover": ("recover", "Bring back shards whose majority is lost for good."),
+    },
     "Examine": {
         "hosts": ("planning", "Show what each host holds, with size and load."),
         "shards": ("planning", "Show where each shard lies, with size and load."),

@@ -107,6 +107,10 @@ class Clients:
             HoldLevelRequest: levels.asked,
         }
 
+    def route(self, kind: type, take: Callable[..., None]) -> None:
+        """Give requests of that class to ``take``, with their connection and the time."""
+        self._dispatch[kind] = take
+
     def requested(self, event: RequestReceived) -> None:
         self._dispatch[type(event.request)](event.connection, event.request, event.now_us)
 

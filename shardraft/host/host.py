@@ -8,6 +8,7 @@ from random import Random
 from shardraft.config import HostConfig
 from shardraft.host import events
 from shardraft.host.administration import Administration, CompactionOnRequest, Departure
+from shardraft.host.backups import Backups
 from shardraft.host.clients import Clients
 from shardraft.host.commits import Commits
 from shardraft.host.compaction import Compaction
@@ -37,6 +38,7 @@ from shardraft.host.polls import Polls
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store
 from shardraft.host.proofs import Proofs
 from shardraft.host.reads import AnswerableReads
+from shardraft.host.recovery import Recovery
 from shardraft.host.replica import Replica
 from shardraft.host.room import RoomWatch
 from shardraft.host.rounds import Rounds
@@ -49,6 +51,7 @@ from shardraft.kv.expiries import NEVER_MS
 from shardraft.learner.learner import Learner
 from shardraft.raft.messages import RequestPreVote, ShardMessage
 from shardraft.raft.ready import HardState, LogSummary, Role
+from shardraft.shards.rescue import FetchRequest, InventoryRequest, ReviveRequest, StageRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, NO_HOST, HostId, Index, ShardId
 
@@ -134,6 +137,7 @@ class Host:
         self.surveys = self._make_surveys(store, now_us)
         self.clients = self._open_door(recovered.shard_map, now_us)
         self.departure = Departure(self.voters, self.touch)
+        self.backups, self.recovery = self._make_rescue(store, first_number)
         self._steps = self._step_table()
 
     def _make_tree(self, known: ShardMap | None, endpoint: str, parents: tuple[str, ...] | None, level: int) -> Tree:
@@ -147,6 +151,15 @@ class Host:
             self.host, self.config, store, self.voters, self.outbox, self.places, self.lifecycle, self.levels,
             self.room, self.copying, self.administration, now_us,
         )  # fmt: skip
+
+    def _make_rescue(self, store: Store, first_number: int) -> tuple[Backups, Recovery]:
+        backups = Backups(first_number + (1 << 31), self.replicas, self.flushing, self.outbox, store.read_chunk)
+        recovery = Recovery(self.host, self.replicas, self.lifecycle, self.outbox)
+        self.clients.route(FetchRequest, backups.fetch)
+        self.clients.route(InventoryRequest, recovery.inventory)
+        self.clients.route(StageRequest, recovery.stage)
+        self.clients.route(ReviveRequest, recovery.revive)
+        return backups, recovery
 
     def _make_levels(self, recovered: Recovered, known: int, hold: int) -> Levels:
         hold = min(hold, recovered.level_hold)
@@ -221,12 +234,12 @@ class Host:
             events.LinkIsSending: lambda event: self.tree.link_is_sending(event.connection, event.now_us),
             events.LinkIsReceiving: lambda event: self.copying.link_is_receiving(event.connection, event.now_us),
             events.StateFlushed: self._state_flushed,
-            events.CopySpooled: self.copying.spooled,
-            events.CopyNotSpooled: self.copying.not_spooled,
-            events.CopyNotStaged: self.copying.not_staged,
-            events.ChunkStaged: self.copying.staged,
-            events.CopyInstalled: self.copying.installed,
-            events.CopyRejected: self.copying.rejected,
+            events.CopySpooled: _either(self.backups.takes, self.copying.spooled),
+            events.CopyNotSpooled: _either(self.backups.takes, self.copying.not_spooled),
+            events.CopyNotStaged: _either(self.recovery.takes_staged, self.copying.not_staged),
+            events.ChunkStaged: _either(self.recovery.takes_staged, self.copying.staged),
+            events.CopyInstalled: self._copy_installed,
+            events.CopyRejected: _either(self.recovery.takes_installed, self.copying.rejected),
             events.ReplicaCreated: self._replica_created,
             events.ReplicaRemoved: self._replica_removed,
             events.ShardMapKept: self._shard_map_kept,
@@ -316,6 +329,7 @@ class Host:
         self.levels.link_closed(event.connection)
         self.tree.connection_closed(event.connection, event.now_us)
         self.copying.connection_closed(event.connection, event.now_us)
+        self.backups.drop(event.connection)
         self.reads.connection_closed(event.connection)
         self.proofs.connection_closed(event.connection)
         self.polls.connection_closed(event.connection)
@@ -380,6 +394,12 @@ class Host:
         self.proofs.forget(event.shard)
         self.lifecycle.removed(event)
 
+    def _copy_installed(self, event: events.CopyInstalled) -> None:
+        if self.recovery.takes_installed(event):
+            self.room.tell(self.voters[event.shard], event.now_us)
+        else:
+            self.copying.installed(event)
+
     def _disk_space(self, event: events.DiskSpace) -> None:
         self.room.measured(event.room, event.now_us)
         if self.compaction.room_measured(event.room):
@@ -390,6 +410,8 @@ class Host:
     @property
     def next_deadline_us(self) -> int:
         """When ``begin_turn`` must be called even if nothing happens; in the past when work is left over."""
+        if self.recovery.is_busy:
+            return 0
         if self._touched or self.tree.busy or self.reads.waiting or self.places.has_changed:
             return 0
         return min(self._timing.next_deadline_us(), self.proofs.deadline_us, self.polls.deadline_us)
@@ -414,11 +436,15 @@ class Host:
         self.reads.turn()
         self.polls.turn(now_us)
         self.administration.turn(now_us)
+        if self.backups.fetches:
+            self.backups.turn(now_us)
         outbox = self.outbox
         state_batch = self.flushing.take(now_us)
         log_batch = self.commits.submit(self._turn, now_us)
         self.copying.begin_installs(self.commits.has_unsubmitted)
         self.lifecycle.turn(self.copying, self.commits.has_unsubmitted, now_us)
+        if self.recovery.withdrawn:
+            self.recovery.turn()
         return Turn(
             number=self._turn,
             messages=outbox.take_peer_messages(),
@@ -508,3 +534,13 @@ class Host:
     def leads(self) -> tuple[ShardId, ...]:
         """The shards that this host leads."""
         return tuple(shard for shard, voter in self.voters.items() if voter.raft.role is Role.LEADER)
+
+
+def _either(takes: Callable[..., bool], otherwise: Callable[..., None]) -> Callable[..., None]:
+    """The step for what the store says of a copy, which an operator may have asked for, or a replica."""
+
+    def step(event: events.Event) -> None:
+        if not takes(event):
+            otherwise(event)
+
+    return step

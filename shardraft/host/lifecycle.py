@@ -63,6 +63,7 @@ class ReplicaLifecycle:
         self._touch = touch
         self._tombstones: dict[ShardId, ReplicaId] = {}
         self._leaving: dict[ShardId, Voter] = {}
+        self._withdrawn: set[ShardId] = set()
         self._creating: dict[ShardId, CreateReplica] = {}
         self._removing: dict[ShardId, ReplicaId] = {}
         self._commands: list[CreateReplica | RemoveReplica] = []
@@ -100,6 +101,8 @@ class ReplicaLifecycle:
             if not voter.stopped:
                 self.asked_for_vote(voter, host, message.from_replica)
             return
+        if shard in self._withdrawn:
+            return
         if shard in self._creating or shard in self._removing or replica <= self._tombstones.get(shard, NO_REPLICA):
             return
         place = self._shard_of(shard)
@@ -130,6 +133,36 @@ class ReplicaLifecycle:
         stored = RecoveredShard(event.shard, HardState(), LogSummary(), command.state, command.replica)
         self._settle(self._maker.voter(shard, stored, event.now_us, self._slot_bytes))
         self._outbox.notes.append(ReplicaJoined(event.shard, command.replica))
+
+    # Shards begin a new life (``host.recovery``).
+
+    def empty_state(self, shard: ShardId) -> MachineState | None:
+        """What a new replica of ``shard`` begins with; None if there can be none here."""
+        place, shard_map = self._shard_of(shard), self.shard_map
+        if place is None or shard_map is None or shard_map.host_by_id(self._host) is None:
+            return None
+        return MachineState(shard, place.key_range, shard_map.epoch)
+
+    def is_changing(self, shard: ShardId) -> bool:
+        """Whether a replica of ``shard`` is on its way in or out."""
+        return shard in self._creating or shard in self._leaving or shard in self._removing
+
+    def tombstone_of(self, shard: ShardId) -> ReplicaId:
+        return self._tombstones.get(shard, NO_REPLICA)
+
+    def withdraw(self, shard: ShardId, now_us: int) -> None:
+        """Let the replica leave the tables but stay on the disk, and make no other, until ``resume``."""
+        self._withdrawn.add(shard)
+        if shard in self._voters:
+            self._leave(self._voters[shard], now_us)
+
+    def resume(self, stored: RecoveredShard, now_us: int) -> None:
+        """Go on with what the store now holds of a shard that was withdrawn."""
+        shard = self._shard_of(stored.shard)
+        assert shard is not None, "a shard leaves no map"
+        self._withdrawn.remove(stored.shard)
+        self._tombstones.pop(stored.shard, None)
+        self._settle(self._maker.voter(shard, stored, now_us, self._slot_bytes))
 
     # Replicas go.
 
@@ -229,6 +262,8 @@ class ReplicaLifecycle:
             if copying.leave(shard, now_us):
                 del self._leaving[shard], self._voters[shard], self._replicas[shard]
                 self._flushing.left(voter)
+                if shard in self._withdrawn:
+                    continue
                 self._removing[shard] = voter.raft.replica
                 self._commands.append(RemoveReplica(shard, voter.raft.replica))
 

@@ -11,9 +11,9 @@ from typing import Protocol
 
 import attrs
 
-from shardraft.host.turn import LogBatch, StateBatch
+from shardraft.host.turn import InstallCopy, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, BatchCodec, Expiry, Stored
-from shardraft.kv.machine import MachineState
+from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.scan import Scan
 from shardraft.raft.ready import HardState, LogReader, LogSummary
 from shardraft.shards.shard_map import ShardMap
@@ -193,6 +193,36 @@ class Store(LogReader, Protocol):
         ...
 
     def close(self) -> None: ...
+
+
+def install(store: Store, command: InstallCopy) -> MachineState:
+    """The first half of an install, on the thread of the state. Raises like ``Store.install_copy``."""
+    life = command.life
+    if life is None:
+        return store.install_copy(command.shard, command.index, command.term)
+    image = life.image
+    if life.created:
+        store.create_replica(life.created, image.state)
+    if life.staged_index:
+        image = MachineImage(store.install_copy(command.shard, life.staged_index, life.staged_term), {})
+    return begin_life(store, image, command.index, command.term, life.membership, life.last_replica)
+
+
+def begin_life(
+    store: Store, image: MachineImage, start: Index, term: Term, membership: bytes, last_replica: ReplicaId
+) -> MachineState:
+    """Flush ``image`` as the first state of a new life (docs/protocol.md, "Lineage"); the log is to be reset there."""
+    state = attrs.evolve(
+        image.state,
+        last_applied=start,
+        last_applied_term=term,
+        revision=start,
+        membership=membership,
+        last_replica=last_replica,
+        lineage=start.to_bytes(8, "big"),
+    )
+    store.commit_state(StateBatch(0, (attrs.evolve(image, state=state),)))
+    return state
 
 
 class Codec(BatchCodec, Protocol):

@@ -88,17 +88,34 @@ class StageChunk:
 
 
 @attrs.frozen(slots=True)
+class NewLife:
+    """A shard goes on under another configuration: from ``image``, or from the staged chunks if ``staged_index``.
+
+    ``created`` is the number of a replica that has to be made for it first.
+    """
+
+    image: MachineImage
+    membership: bytes
+    last_replica: ReplicaId
+    created: ReplicaId
+    staged_index: Index
+    staged_term: Term
+
+
+@attrs.frozen(slots=True)
 class InstallCopy:
     """Replace the state of ``shard`` by the staged chunks, then reset its log to (``index``, ``term``).
 
     State first, then the log, hard state kept (docs/protocol.md, "Full copies"); answered with ``CopyInstalled(shard,
-    number)``. The store refuses (StorageError) chunks that do not make up the state at ``index``.
+    number)``. The store refuses (StorageError) chunks that do not make up the state at ``index``. With a ``life``,
+    that begins at ``index``. ``host.ports.install`` does the first half.
     """
 
     shard: ShardId
     number: int
     index: Index
     term: Term
+    life: NewLife | None = None
 
 
 CopyCommand: TypeAlias = SpoolCopy | DropCopy | StageChunk | InstallCopy

@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 
 import attrs
 
-from shardraft.errors import ErrorCode, ProtocolError, ShardraftError
+from shardraft.errors import Conflict, ErrorCode, ProtocolError, ShardraftError
 from shardraft.host.events import (
     ConnectionClosed,
     HostMet,
@@ -24,6 +24,7 @@ from shardraft.server.intake import ClientIntake, Gate, LinkIntake, PeerIntake
 from shardraft.server.joining import PlaceChecks
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.turns import Network
+from shardraft.shards.rescue import BarRequest, RescueReply
 from shardraft.storage.log.clock import now_us
 from shardraft.transport.connection import Connection
 from shardraft.transport.flow import nothing
@@ -75,6 +76,7 @@ class Connections:
 
     def admit(self, hello: Hello) -> HelloReply:
         """Judge a hello (its version is fine); raises ``ProtocolError`` with what the other side is told."""
+        self._book.check_newest(hello, self._identity.cluster_id)
         check_cluster(hello.cluster_id, self._identity.cluster_id)
         self._check_endpoint(hello)
         if hello.role is not Role.CLIENT:
@@ -159,11 +161,26 @@ class Connections:
             if not connection.send(encode_reply(ErrorReply(request_id, error))):
                 connection.close()  # It does not read its replies.
 
-        def check(request: PlaceRequest) -> None:
-            self._place_checks.begin(request, number, refuse)
+        def check(request: PlaceRequest | BarRequest) -> None:
+            if isinstance(request, PlaceRequest):
+                self._place_checks.begin(request, number, refuse)
+            elif not connection.send(encode_reply(self._bar(request))):
+                connection.close()
 
         intake = ClientIntake(self._inbox.put, number, self.gate, refuse, check)
         await connection.serve_frames(intake.take, self._inbox)
+
+    def _bar(self, request: BarRequest) -> RescueReply | ErrorReply:
+        here = self._identity.host
+        for host in request.hosts:
+            if host == here or host in self._network.peers:
+                text = f"host {here} is still connected to host {host}: stop that for good, then try again"
+                return ErrorReply(request.request_id, Conflict(text))
+        if not request.is_trial:
+            self._book.bar(request.hosts)
+            for host in self._peer_links.keys() & set(request.hosts):
+                self._peer_links[host].close()
+        return RescueReply(request.request_id)
 
     async def _serve_child(self, connection: Connection, number: int, hello: Hello) -> None:
         heartbeat_ms = self._host.config.raft.heartbeat_ms

@@ -24,7 +24,7 @@ from shardraft.host.events import (
     StateFlushed,
 )
 from shardraft.host.host import Host
-from shardraft.host.ports import Store
+from shardraft.host.ports import Store, install
 from shardraft.host.turn import (
     CopyCommand,
     DropCopy,
@@ -250,7 +250,7 @@ class Driver:
 
         def job() -> Callable[[], None]:
             try:
-                state = self._store.install_copy(command.shard, command.index, command.term)
+                state = install(self._store, command)
             except CopyFailed as failed:
                 rejected = CopyRejected(now_us(), command.shard, command.number, str(failed))
                 return lambda: self._inbox.put(rejected)

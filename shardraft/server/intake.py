@@ -20,6 +20,7 @@ from shardraft.host.events import (
 )
 from shardraft.host.silence import ANSWER_US
 from shardraft.requests import PlaceRequest
+from shardraft.shards.rescue import BarRequest
 from shardraft.storage.log.clock import now_us
 from shardraft.types import HostId
 from shardraft.wire.client import decode_request, refusal_of
@@ -127,7 +128,8 @@ class LinkIntake:
 class ClientIntake:
     """The requests of one client; ``refuse`` answers those that go no further. ``take`` raises ``ProtocolError``.
 
-    ``check`` gets what says where a host listens: it goes on only once that host was found there.
+    ``check`` gets what says where a host listens: it goes on only once that host was found there. It also gets who
+    is barred, which concerns connections alone.
     """
 
     def __init__(
@@ -136,7 +138,7 @@ class ClientIntake:
         number: int,
         gate: Gate,
         refuse: Callable[[int, ShardraftError], None],
-        check: Callable[[PlaceRequest], None],
+        check: Callable[[PlaceRequest | BarRequest], None],
     ) -> None:
         self._put = put
         self._number = number
@@ -154,7 +156,7 @@ class ClientIntake:
                 continue
             if self._gate.is_closed:
                 self._refuse(request.request_id, Unavailable("this host is stopping"))
-            elif type(request) is PlaceRequest and request.endpoint:
+            elif isinstance(request, BarRequest) or (type(request) is PlaceRequest and request.endpoint):
                 self._check(request)
             else:
                 self._put(RequestReceived(time_us, self._number, request))

@@ -37,6 +37,7 @@ from shardraft.host.events import (
     ShardMapKept,
     StateFlushed,
 )
+from shardraft.host.ports import install
 from shardraft.host.turn import (
     CopyCommand,
     CreateReplica,
@@ -291,7 +292,7 @@ class SimDisk:
     def _install(self, job: InstallCopy) -> None:
         """State first; then the log is reset on its own thread, after every batch submitted so far."""
         try:
-            state = self.store.install_copy(job.shard, job.index, job.term)
+            state = install(self.store, job)
         except CopyFailed as failed:
             self._tell(Point.STAGED, CopyRejected, job.shard, job.number, str(failed))
             return

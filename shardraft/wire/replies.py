@@ -29,12 +29,14 @@ from shardraft.requests import (
     TransferReply,
     WriteReply,
 )
+from shardraft.shards.rescue import RescueReply
 from shardraft.shards.survey import SurveyReply
 from shardraft.types import INTEGER_MAX
 from shardraft.wire.changes import decode_changes_reply, encode_changes_reply
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
 from shardraft.wire.reads import decode_read_reply, encode_read_reply
 from shardraft.wire.refusals import read_error, write_error
+from shardraft.wire.rescue import decode_rescue_reply, encode_rescue_reply
 from shardraft.wire.schema import MALFORMED, data_list, items_bytes, load, open_message, pack_numbers, unpack_numbers
 from shardraft.wire.surveys import (
     decode_survey,
@@ -355,6 +357,7 @@ _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     StatusReply: _encode_status,
     TransferReply: _encode_transfer,
     SnapshotReply: _encode_snapshot,
+    RescueReply: encode_rescue_reply,
     ChangeMembersReply: _encode_change_members,
     PlaceReply: _encode_place,
     HoldLevelReply: _encode_hold_level,
@@ -370,6 +373,7 @@ _DECODERS: Final[dict[str, Callable[[int, Any], ClientReply]]] = {
     "status": _decode_status,
     "transfer": _decode_transfer,
     "snapshot": _decode_snapshot,
+    "rescue": decode_rescue_reply,
     "changeMembers": _decode_change_members,
     "place": _decode_place,
     "holdLevel": _decode_hold_level,

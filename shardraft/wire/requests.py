@@ -22,9 +22,11 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.rescue import RescueRequest
 from shardraft.shards.survey import MoveRequest, SurveyRequest, TellMapRequest
 from shardraft.wire.changes import decode_changes_request, encode_changes_request
 from shardraft.wire.reads import decode_read_request, encode_read_request
+from shardraft.wire.rescue import decode_rescue_request, encode_rescue_request
 from shardraft.wire.schema import MALFORMED, data_list, load, open_message
 from shardraft.wire.surveys import (
     decode_move,
@@ -60,6 +62,8 @@ def encode_request(request: ClientRequest) -> bytes:
         return _encode_administration(request)
     if isinstance(request, SurveyRequest | TellMapRequest | MoveRequest):
         return encode_planning_request(request)
+    if isinstance(request, RescueRequest):
+        return encode_rescue_request(request)
     message = load("client").Request.new_message(_FIXED_WORDS)
     message.requestId = request.request_id
     if isinstance(request, MapRequest):
@@ -224,6 +228,7 @@ _DECODERS: Final[dict[str, Callable[[int, Any], ClientRequest]]] = {
     "status": _decode_status,
     "transfer": _decode_transfer,
     "snapshot": _decode_snapshot,
+    "rescue": decode_rescue_request,
     "changeMembers": _decode_change_members,
     "place": _decode_place,
     "holdLevel": _decode_hold_level,
