@@ -25,6 +25,10 @@ _REPEATED: Final = 0
 """In place of an outcome: the operation was applied by an earlier entry, and took no revision in this one."""
 _NOTE_BYTES: Final = 128
 """What a note costs in memory besides its own bytes, about."""
+SAVED_BYTES_MAX: Final = 128 << 10
+"""The newest history that each flush keeps for a restart: 8,192 entries of plain puts. Older positions are too old."""
+_SAVED: Final = struct.Struct("<QI")
+_SAVED_ENTRY_BYTES: Final = 16
 _KEY_LENGTH: Final = struct.Struct("<H")
 
 
@@ -136,6 +140,42 @@ class ChangeHistory:
         """The replica leaves this host with its log: shards that were split from it must not read there."""
         self._forget(len(self._indexes))
         self._parent = None
+
+    # Across a restart. Entries after the flushed one are applied again, and so noted again.
+
+    def save(self) -> bytes:
+        """The newest part, as ``MachineState.history`` of ``schema/stored.capnp``."""
+        self.trim()
+        indexes, room = self._indexes, SAVED_BYTES_MAX
+        first = 0
+        notes: list[bytes] = []
+        for index in reversed(self._notes):
+            note, number = self._notes[index], bisect_left(indexes, index)
+            if _SAVED.size + len(note) + _SAVED_ENTRY_BYTES * (len(indexes) - number) > room:
+                first = number + 1
+                break
+            notes.append(_SAVED.pack(index, len(note)) + note)
+            room -= len(notes[-1])
+        first = max(first, len(indexes) - room // _SAVED_ENTRY_BYTES)
+        count = len(indexes) - first
+        columns = struct.pack(f"<{2 * count}Q", *indexes[first:], *self._revisions[first:])
+        return _SAVED.pack(self._machine.revision, count) + columns + b"".join(notes[::-1])
+
+    def load(self, saved: bytes) -> None:
+        """Begin with what ``save`` gave, unless the state has been moved on since without it, as by a recovery."""
+        if not saved:
+            return
+        revision, count = _SAVED.unpack_from(saved)
+        if revision != self._machine.revision:
+            return
+        columns = struct.unpack_from(f"<{2 * count}Q", saved, _SAVED.size)
+        self._indexes, self._revisions = array("Q", columns[:count]), array("Q", columns[count:])
+        end = _SAVED.size + _SAVED_ENTRY_BYTES * count
+        while end < len(saved):
+            index, length = _SAVED.unpack_from(saved, end)
+            end += _SAVED.size + length
+            if self._indexes and index >= self._indexes[0]:  # A lower limit than before may have pushed it out.
+                self._note(index, saved[end - length : end])
 
     # Reading.
 

@@ -94,7 +94,6 @@ class Watcher:
         self.cohort: Cohort | None = None
         self.error: ShardraftError | None = None
         self.is_started = False
-        self.started_us = 0
         self.is_paused = False
         self.is_ended = False
         self.backlog: deque[Change] = deque()
@@ -160,6 +159,9 @@ class CohortCursor:
         self.lacking: set[str] = set()
         self.first = UNWATCHED
         self.give_up_us = 0
+        self.silent_holds = 0
+        """Since any replica answered with a proof. Counted, since a program that stood still has seen no outage."""
+        self.cause = "no replica is connected"
 
 
 class Cohort:

@@ -73,9 +73,6 @@ class ChangeSource:
         self.resume_us = 0
         self.trusted_us = 0
         """When the replica was chosen, or last had a proof."""
-        self.silent_holds = 0
-        """Since any replica had one. Counted, since a program that stood still has seen no outage."""
-        self.cause = "no replica is connected"
 
 
 class Poller:
@@ -158,7 +155,7 @@ class Poller:
             self._follow_map(shard_map)
         if now_us >= self._review_us:
             self._review_us = now_us + self._hold_us
-            self._review(now_us)
+            self._review()
         if self._unsent and len(self._cohorts) > _FEW_COHORTS:
             self._merge(_MERGE_RATIO)
         if self._joining:
@@ -252,7 +249,7 @@ class Poller:
         for cursor, page in zip(attempt.cursors, reply.shards, strict=True):
             if not self._settle(attempt, cursor):
                 continue
-            cursor.is_current = page.status is ChangesStatus.CURRENT
+            cursor.is_current = page.status is ChangesStatus.CURRENT and page.is_proved
             if page.status <= ChangesStatus.BEHIND:
                 self._judge(cursor, page, link, now_us)
                 self._deliver(cohort, cursor, page)
@@ -288,12 +285,12 @@ class Poller:
         """A replica that is cut off has no news either. Only a proof tells the two apart."""
         source = self._source(cursor.shard)
         if page.is_proved:
-            source.silent_holds = 0
+            cursor.silent_holds = 0
         if cursor.lacking:
             if page.revision >= cursor.first:
                 cursor.lacking.clear()
                 cursor.first = UNWATCHED
-            elif cursor.is_current and not page.is_proved:
+            elif page.status is ChangesStatus.CURRENT and not page.is_proved:
                 cursor.lacking.add(link.endpoint)
         elif link is source.link and page.is_proved:
             source.trusted_us, source.failures = now_us, 0
@@ -303,10 +300,11 @@ class Poller:
 
     def _pass_over(self, cursor: CohortCursor, link: Link, cause: str) -> None:
         source = self._source(cursor.shard)
+        cursor.cause, cursor.is_current = cause, False
         if cursor.lacking:
             cursor.lacking.add(link.endpoint)
         elif link is source.link:
-            source.link, source.cause = None, cause
+            source.link = None
             source.tried.add(link.endpoint)
 
     def _deliver(self, cohort: Cohort, cursor: CohortCursor, page: ShardChanges) -> None:
@@ -328,16 +326,12 @@ class Poller:
 
     # --- once in each hold
 
-    def _review(self, now_us: int) -> None:
+    def _review(self) -> None:
         self._holds += 1
         shards = {cursor.shard: None for cohort in self._cohorts for cursor in cohort.cursors}
         self._sources = {shard: self._source(shard) for shard in shards}
-        for cohort in list(self._cohorts):
-            for cursor in cohort.cursors:
-                self._check_outage(cohort, cursor, now_us)
         best = None if self._holds % _RETURN_HOLDS else self._replicas.next_link(set())
         for source in self._sources.values():
-            source.silent_holds += 1
             if best is not None and source.link is not None and self._is_better(best, source.link):
                 source.link = None
         if not self._holds % _MERGE_HOLDS:
@@ -345,17 +339,19 @@ class Poller:
             # Hosts would go on sending what only former members watched.
             for cohort in [each for each in self._cohorts if each.size < each.first_size and each.is_current]:
                 self._form(self._dissolve(cohort))
+        for cohort in list(self._cohorts):
+            for cursor in cohort.cursors:
+                self._check_outage(cohort, cursor)
+                cursor.silent_holds += 1
 
     def _is_better(self, link: Link, than: Link) -> bool:
         return link is not than and (link.tier > than.tier or link in self._replicas.preferred)
 
-    def _check_outage(self, cohort: Cohort, cursor: CohortCursor, now_us: int) -> None:
-        source = self._sources[cursor.shard]
-        if source.silent_holds < PROOF_HOLDS:
+    def _check_outage(self, cohort: Cohort, cursor: CohortCursor) -> None:
+        if cursor.silent_holds < PROOF_HOLDS:
             return
-        outage_us = source.silent_holds * self._hold_us
-        message = f"the watch has had no news of shard {cursor.shard} for {outage_us / 1e6:g} s ({source.cause})"
+        outage_us = cursor.silent_holds * self._hold_us
+        message = f"the watch has had no news of shard {cursor.shard} for {outage_us / 1e6:g} s ({cursor.cause})"
         for watcher in cohort.watchers():
-            own_us = min(outage_us, now_us - watcher.started_us)
-            if own_us >= watcher.outage_us_max and watcher.floor.lowest(cursor.key_range) < UNWATCHED:
+            if outage_us >= watcher.outage_us_max and watcher.floor.lowest(cursor.key_range) < UNWATCHED:
                 watcher.fail(Unavailable(message, shard=cursor.shard))

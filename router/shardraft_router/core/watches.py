@@ -135,7 +135,7 @@ class Watches:
 
     def _start(self, watcher: Watcher, position: WatchPosition) -> None:
         watcher.floor = position
-        watcher.is_started, watcher.started_us = True, self._tasks.now_us
+        watcher.is_started = True
         self.join(watcher)
         if not watcher.is_ended:
             watcher.on_ready()

@@ -1,0 +1,62 @@
+"""A service that always has its present configuration in memory, and the command that changes it.
+
+    python examples/configuration.py serve
+    python examples/configuration.py set colour=green workers=8     # NAME= removes a setting
+
+Both use the cluster that SHARDRAFT_ENDPOINT names, or that of ``shardraft dev``. Start any number of services: each
+prints its settings whenever they change. Kill hosts or services at will. ``follow`` gives the state first and then
+each change, from whichever replica is up to date, so the service needs no code for failures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import sys
+
+from shardraft_router import Change, Delete, Put, Router, open_router
+
+PREFIX = b"{config}/"
+"""The tag keeps all settings in one shard: a batch can change several, and changes come in one order."""
+
+
+def apply(settings: dict[str, str], changes: list[Change]) -> None:
+    for change in changes:
+        name = change.key.removeprefix(PREFIX).decode()
+        if change.value is None:
+            del settings[name]
+        else:
+            settings[name] = change.value.decode()
+    print(json.dumps(settings, sort_keys=True), flush=True)
+
+
+async def serve(router: Router) -> None:
+    settings: dict[str, str] = {}
+    # While the cluster is down the last settings stay in force, however long that takes.
+    async with router.follow(prefix=PREFIX, outage_seconds_max=None) as changes:
+        apply(settings, changes.take())
+        async for change in changes:
+            apply(settings, [change, *changes.take()])
+
+
+async def change_settings(router: Router, assignments: list[str]) -> None:
+    pairs = [assignment.encode().split(b"=", 1) for assignment in assignments]
+    await router.batch([Put(PREFIX + name, value) if value else Delete(PREFIX + name) for name, value in pairs])
+
+
+async def main(arguments: list[str]) -> None:
+    match arguments:
+        case ["serve"]:
+            async with open_router(timeout_seconds=60) as router:
+                await serve(router)
+        case ["set", *assignments] if assignments and all("=" in each for each in assignments):
+            async with open_router(timeout_seconds=60) as router:
+                await change_settings(router, assignments)
+        case _:
+            sys.exit(__doc__)
+
+
+if __name__ == "__main__":
+    with contextlib.suppress(KeyboardInterrupt):
+        asyncio.run(main(sys.argv[1:]))

@@ -1,0 +1,63 @@
+"""A page of a scan at a replica: the same user keys of each slot, and a range that is longer than the shard."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from shardraft.config import Limits
+from shardraft.host.scans import SEEK_BYTES, scan_page
+from shardraft.kv.commands import PUT, Batch
+from shardraft.kv.machine import Machine, MachineState
+from shardraft.requests import NO_KEYS, STALE, ScanRequest
+from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.sim.store import SimStore
+
+
+def machine_with(keys: Iterable[bytes], end: bytes = b"") -> Machine:
+    store = SimStore(bytes(16), 1, ShardMap.bootstrap(bytes(16), (HostPlace(1, "h:1"),), 1))
+    machine, written = Machine(MachineState(1, KeyRange(b"", end), 1), store, Limits()), list(keys)
+    machine.apply_batch(
+        1, 1, 0, 0, Batch(bytes(16), 1, 1, True, False, 1, bytes([PUT]) * len(written), written, written)
+    )
+    return machine
+
+
+def request(start: bytes, within: KeyRange | None, limit: int = 100) -> ScanRequest:
+    return ScanRequest(1, 1, 1, 1000, STALE, start, b"", limit, within=within)
+
+
+words = st.lists(st.sampled_from(b"\0a\xff"), max_size=2).map(bytes)
+slots = st.sampled_from([b"\0\0", b"\0\1", b"\0\xff", b"\1\0", b"\xff\xff"])
+
+
+@settings(max_examples=150, deadline=None, derandomize=True)
+@given(
+    keys=st.sets(st.tuples(slots, words.filter(bool)).map(b"".join), min_size=1),
+    within=st.builds(KeyRange, words, words),
+    limit=st.integers(1, 5),
+    seeks=st.sampled_from([1, 3, 100]),
+)
+def test_pages_have_the_wanted_keys_of_every_slot(keys: set[bytes], within: KeyRange, limit: int, seeks: int) -> None:
+    machine, found = machine_with(keys), []
+    start: bytes | None = b""
+    while start is not None:
+        page = scan_page(machine, request(start, within, limit), 100, seeks * SEEK_BYTES)
+        assert page is not None
+        assert len(page.rows) <= limit
+        assert page.next_start is None or page.next_start > start
+        found += [key for key, _ in page.rows]
+        start = page.next_start
+    assert found == sorted(key for key in keys if within.holds(key[2:]))
+
+
+def test_a_shard_that_ends_sooner_than_the_client_believes_says_that_there_is_more() -> None:
+    machine = machine_with([b"\0\0a"], end=b"\1\0")
+    for within in (None, KeyRange(b"a", b"b"), NO_KEYS):
+        page = scan_page(machine, request(b"", within), 100, 1 << 20)
+        assert page is not None
+        assert page.next_start == b"\1\0"
+        assert scan_page(machine, request(b"\1\0", within), 100, 1 << 20) is None
