@@ -69,6 +69,7 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
     metavar="NAME,NAME,...",
     help='Only faults of these kinds, named as in the report: "crash leader,slow disk". Default: the seed chooses.',
 )
+@click.option("--watchers", type=click.IntRange(0, 64), default=0, help="Clients that watch and follow keys.")
 @click.option("--readers", type=click.IntRange(0, 64), default=0, help="Clients that read at replicas with bounds.")
 @click.option("--locks", is_flag=True, help="Clients also take locks and keep keys that expire.")
 @click.option("--crowded", is_flag=True, help="More tasks than may call at a time, slow lines, and low limits.")
@@ -88,6 +89,7 @@ def sim_command(
     kinds: tuple[str, ...] | None,
     readers: int,
     locks: bool,
+    watchers: int,
     crowded: bool,
     as_json: bool,
 ) -> int:
@@ -115,6 +117,7 @@ def sim_command(
             kinds=kinds,
             readers=readers,
             locks=locks,
+            watchers=watchers,
             crowded=crowded,
         )
         report = _shrink(options) if shrink else _run(options, print if trace else None)

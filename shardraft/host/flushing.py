@@ -100,7 +100,7 @@ class Flushing:
     def _begin(self) -> None:
         self._number += 1
         replicas = tuple(self._dirty[shard] for shard in sorted(self._dirty))
-        self._waiting = _Flush(self._number, replicas, tuple(r.machine.begin_flush() for r in replicas))
+        self._waiting = _Flush(self._number, replicas, tuple(r.begin_flush() for r in replicas))
         self._dirty = {}
         self._wanted = False
 

@@ -100,15 +100,19 @@ class ReplicaMaker:
             contact_of=self._rounds.contact_of,
         )
         machine = Machine(state, self._store, config.limits)
-        return Voter(
+        voter = Voter(
             raft, machine, self._codec, config, self._pending, self._outbox, self._commits, now_us, slot_bytes
         )
+        voter.history.load(state.history)
+        return voter
 
     def learner(self, stored: RecoveredShard) -> LearnerReplica:
         """A replica outside the group, which follows a parent."""
         limits = self._config.limits
         machine = Machine(stored.state, self._store, limits)
-        return LearnerReplica(stored.shard, self._log_of(stored), machine, self._codec, limits, self._pending)
+        replica = LearnerReplica(stored.shard, self._log_of(stored), machine, self._codec, limits, self._pending)
+        replica.history.load(stored.state.history)
+        return replica
 
     def _log_of(self, stored: RecoveredShard) -> RaftLog:
         cache_bytes_max = self._config.raft.log_cache_bytes_max

@@ -17,7 +17,7 @@ from shardraft.host.history import ChangeHistory
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.scans import scan_page
 from shardraft.kv.commands import ApplyResult, Batch, BatchCodec, Expiring, Stored
-from shardraft.kv.machine import HASH_CHECKS_MAX, Machine
+from shardraft.kv.machine import HASH_CHECKS_MAX, Machine, MachineImage
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
 from shardraft.raft.log import RaftLog
 from shardraft.raft.membership import decode_membership
@@ -73,6 +73,11 @@ class Replica:
     @property
     def commit_index(self) -> Index:
         raise NotImplementedError
+
+    def begin_flush(self) -> MachineImage:
+        """The machine's image, with what lets watches resume after a restart."""
+        image = self.machine.begin_flush()
+        return attrs.evolve(image, state=attrs.evolve(image.state, history=self.history.save()))
 
     def compact(self, index: Index) -> None:
         """Forget the entries up to and including ``index``, which are flushed."""

@@ -72,6 +72,8 @@ class MachineState:
     last_replica: ReplicaId = NO_REPLICA
     lineage: bytes = b""
     splits: bytes = b""
+    history: bytes = attrs.field(default=b"", eq=False, repr=False)
+    """What this host knows for watchers of the last entries (``host.history``); it differs between replicas."""
 
 
 @attrs.frozen(slots=True)

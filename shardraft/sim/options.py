@@ -17,6 +17,7 @@ class SimulationOptions:
 
     ``spares`` are further hosts, outside every shard at first: members change among the faults where there are any.
     ``readers`` are further clients that read at every replica under every policy, and have all ages checked.
+    ``watchers`` are further clients that watch and follow keys, and have every change checked.
     ``upgrades``: hosts and learners begin with older programs, are upgraded one by one, and may go back.
     ``faults`` off gives a world in which nothing breaks; ``only_faults`` names, by their numbers, those of the
     seed's faults that strike, where not all of them shall; ``kinds`` names the kinds of faults, as reports call
@@ -30,6 +31,7 @@ class SimulationOptions:
     hosts: int = 3
     spares: int = 0
     readers: int = 0
+    watchers: int = 0
     shards: int = 2
     learners: tuple[int, ...] = (1, 1)
     seconds: float = 20.0
@@ -53,6 +55,8 @@ class SimulationOptions:
             command += f" --shards {self.shards}"
         if self.learners != default.learners:
             command += f" --learners {','.join(str(count) for count in self.learners) or '0'}"
+        if self.watchers:
+            command += f" --watchers {self.watchers}"
         if self.readers:
             command += f" --readers {self.readers}"
         if self.locks:

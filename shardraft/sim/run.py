@@ -82,6 +82,8 @@ class Simulation:
         self._read_everything()
         if world.readers is not None:
             world.readers.demand_proofs()
+        if world.watchers is not None:
+            world.watchers.demand_changes()
         compared = self._judge()
         return self._report(recovery_ms, compared)
 
@@ -214,6 +216,8 @@ class Simulation:
             checked.update(world.readers.checked())
         if world.locks is not None:
             checked |= world.locks.counts
+        if world.watchers is not None:
+            checked.update(world.watchers.counts)
         checked["replicas_compared"] = compared
         checked["operations_linearized"] = len(world.workload.history.operations)
         return Report(

@@ -52,6 +52,7 @@ from shardraft.sim.readers import ReplicaReaders
 from shardraft.sim.report import FULL, REFUSED, SENT_BY_FOLLOWER, STOPPED, TORN
 from shardraft.sim.store import SimStore
 from shardraft.sim.trace import Listener, Standings, Trace, show
+from shardraft.sim.watchers import WatchingPrograms
 from shardraft.sim.workload import Workload
 from shardraft.types import FEATURE_LEVEL, HostId, ShardId
 from shardraft_router.core import Call, RouterCore, RouterLimits
@@ -100,6 +101,7 @@ class World:
             workload = crowd(workload, options.seed)
         self.judge = Judge(self.shard_map, self.invariants)
         self.workload = Workload(self.agenda, self.random, workload, self.judge, self.config.limits)
+        self.watchers = WatchingPrograms(self) if options.watchers else None
         self.readers = ReplicaReaders(self) if options.readers else None
         self.locks = LockWorkload(self) if options.locks else None
         self.clients: list[SimClient] = []
@@ -200,6 +202,8 @@ class World:
             self.workload.start(client)
         if self.readers is not None:
             self.readers.start()
+        if self.watchers is not None:
+            self.watchers.start()
         if self.programs is not None:
             self.programs.start()
         if self.locks is not None:

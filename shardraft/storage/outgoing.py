@@ -10,6 +10,8 @@ from itertools import chain, repeat
 from pathlib import Path
 from typing import Final
 
+import attrs
+
 from shardraft.errors import CopyFailed, CopyRefused
 from shardraft.kv.records import check_record
 from shardraft.storage.copies import (
@@ -82,7 +84,7 @@ class OutgoingCopies:
                 raise CopyFailed(f"{self._state.path} holds no shard {shard}, so it cannot be copied")
             state, home = found
             self._check_room(transaction, shard, home)
-            machine = encode_machine_state(state)
+            machine = encode_machine_state(attrs.evolve(state, history=b""))
             state_chunks = list(encode_state(machine, self._chunk_bytes)) if level else []
             records = _checked(self._state.records(transaction, home))
             record_chunks = encode_records(records, self._chunk_bytes, 1 + len(state_chunks))

@@ -118,7 +118,7 @@ def encode_machine_state(state: MachineState, home: int = 0) -> bytes:
     """
     columns = _session_columns(state.sessions)
     message = load("stored").MachineState.new_message(
-        256 + (len(state.membership) + sum(map(len, attrs.astuple(columns)))) // 8
+        256 + (len(state.membership) + len(state.history) + sum(map(len, attrs.astuple(columns)))) // 8
     )
     message.shard = state.shard
     message.start = state.key_range.start
@@ -140,6 +140,8 @@ def encode_machine_state(state: MachineState, home: int = 0) -> bytes:
     message.home = home
     message.lineage = state.lineage
     message.splits = state.splits
+    if state.history:
+        message.history = state.history
     return _enclose(_MACHINE_STATE, message.to_bytes())
 
 
@@ -176,6 +178,7 @@ def _read_machine_state(message: Any) -> MachineState:
         last_replica=message.lastReplica,
         lineage=message.lineage,
         splits=message.splits,
+        history=message.history,
     )
 
 

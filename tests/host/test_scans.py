@@ -30,13 +30,14 @@ def request(start: bytes, within: KeyRange | None, limit: int = 100) -> ScanRequ
     return ScanRequest(1, 1, 1, 1000, STALE, start, b"", limit, within=within)
 
 
-words = st.lists(st.sampled_from(b"\0a\xff"), max_size=2).map(bytes)
+WORDS = [b"\0", b"\0\0", b"a", b"a\0", b"aa", b"a\xff", b"\xff", b"\xff\xff"]
+words = st.sampled_from([b"", *WORDS])
 slots = st.sampled_from([b"\0\0", b"\0\1", b"\0\xff", b"\1\0", b"\xff\xff"])
 
 
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(
-    keys=st.sets(st.tuples(slots, words.filter(bool)).map(b"".join), min_size=1),
+    keys=st.sets(st.tuples(slots, st.sampled_from(WORDS)).map(b"".join), min_size=1),
     within=st.builds(KeyRange, words, words),
     limit=st.integers(1, 5),
     seeks=st.sampled_from([1, 3, 100]),

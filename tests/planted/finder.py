@@ -30,6 +30,7 @@ WORLD = (
     "hosts",
     "spares",
     "readers",
+    "watchers",
     "shards",
     "learners",
     "seconds",

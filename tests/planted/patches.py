@@ -71,7 +71,7 @@ class PlantedBug:
         given: dict[str, object] = {}
         for option, value in zip(words[::2], words[1::2], strict=True):
             name = option.removeprefix("--")
-            if name in ("hosts", "spares", "readers", "shards"):
+            if name in ("hosts", "spares", "readers", "watchers", "shards"):
                 given[name] = int(value)
             elif name in ("upgrades", "locks", "crowded"):
                 given[name] = value == "yes"

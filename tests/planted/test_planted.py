@@ -41,6 +41,12 @@ KNOWN = {
         "previous-term-unchecked",
         "heartbeat-commits-what-was-not-matched",
     ),
+    "watches": (
+        "resume-skips-inside-an-entry",
+        "watch-waits-across-a-copy",
+        "retried-batch-told-twice",
+        "watcher-ignores-its-floor",
+    ),
     "members": (
         "two-changes-at-once",
         "change-before-own-commit",

@@ -52,6 +52,7 @@ def world_of(seed: int) -> SimulationOptions:
     kinds = random.choice((None, stories))
     options = attrs.evolve(options, readers=random.choice((0, 0, 2)))
     options = attrs.evolve(options, locks=options.seed % 4 == 0)
+    options = attrs.evolve(options, watchers=2 if options.seed % 3 == 0 else 0)
     return attrs.evolve(options, spares=spares, kinds=kinds, crowded=random.random() < 0.2)
 
 

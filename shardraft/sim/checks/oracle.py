@@ -49,6 +49,7 @@ class ShardOracle:
         self.revision: Revision = 0
         self.operations = 0
         self.duplicates = 0
+        self.changes: list[tuple[bytes, Revision, bytes | None]] = []
         self.items: dict[bytes, tuple[Revision, bytes]] = {}
         self.expires_ms: dict[bytes, int] = {}
         """When each of the items that expire does."""
@@ -175,6 +176,7 @@ class ShardOracle:
         indexes.append(self.applied_index)
         versions.append((revision, value) if value is not None else _ABSENT)
         self._written[key, revision] = value
+        self.changes.append((key, revision, value))
 
     # What others compare with.
 
