@@ -33,6 +33,7 @@ from shardraft.host.events import (
     StateFlushed,
 )
 from shardraft.host.host import Host
+from shardraft.host.ports import install
 from shardraft.host.turn import (
     CopyCommand,
     CreateReplica,
@@ -307,7 +308,7 @@ class Cluster:
             assert isinstance(command, InstallCopy)
             self.sync(process)
             try:
-                state = store.install_copy(command.shard, command.index, command.term)
+                state = install(store, command)
             except CopyFailed as failed:
                 host.step(CopyRejected(self.now_us, command.shard, command.number, str(failed)))
                 return

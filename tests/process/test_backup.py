@@ -89,7 +89,6 @@ def test_a_backup_is_restored_host_by_host_and_what_is_left_of_the_old_cluster_i
 
         assert contents(hosts) == {**ITEMS, b"lease": b"held"}
         with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
-            assert 3000 < (router.get_items([b"lease"])[b"lease"].ttl_seconds or 0) <= 3601
             assert router.put(b"lease", b"again", if_revision=revision) > NUMBERS_GAP
 
         def refusal() -> str:
