@@ -6,7 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics check bench bench-deps bench-profile bench-puts sim-soak planted-bugs upgrade compiled test-compiled wheel clean
+.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics check bench bench-deps bench-profile bench-puts sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-install test-newest clean
 
 help:
 	@echo "make demo        the main job: a real cluster, an import, a kill -9 in the middle, every byte compared"
@@ -25,6 +25,10 @@ help:
 	@echo "make compiled    both packages with the core compiled, in build/compiled; what changed since the last time"
 	@echo "make test-compiled  what the compiled core must pass; a C compiler and five minutes"
 	@echo "make wheel       a wheel with the core compiled, in dist"
+	@echo "make client-wheel  a wheel with only the client, in dist"
+	@echo "make test-frameworks  the blocking client in Django, gunicorn, Celery and a notebook"
+	@echo "make test-install  the README's steps in fresh environments: from a git URL and from both wheels"
+	@echo "make test-newest  what may differ between versions of Python, on the newest of this machine"
 	@echo "make bench-deps  the peers' clients and servers, as far as pip and apt-get have them"
 	@echo "make bench-puts  puts per second on this machine"
 	@echo "make venv        .venv with shardraft and the tools for developing it"
@@ -77,7 +81,23 @@ test-compiled: $(VENV)/developing
 test-seeds: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m pytest -n 2 --dist worksteal $(if $(COMPILE),-o pythonpath=) -m seeds tests/sim
 
+client-wheel: $(VENV)/developing
+	$(BIN)/python -m compiling.client dist
+
+# The blocking client in Django, gunicorn, Celery and a notebook's kernel.
+test-frameworks: $(VENV)/developing
+	$(BIN)/python -m pip install --quiet --group frameworks
+	$(BIN)/python -m pytest tests/blocking/frameworks.py
+
+# The README's steps in fresh environments. The git URL is that of this checkout, so it takes what is committed.
+test-install: $(VENV)/developing
+	$(BIN)/python -m pytest tests/installing.py
+
+test-newest:
+	.ci/newest-python
+
 wheel: $(VENV)/developing
+	rm -f dist/shardraft-*+compiled*.whl
 	HATCH_BUILD_HOOKS_ENABLE=1 $(BIN)/python -m build --wheel --no-isolation
 
 # Fresh seeds on all cores; a failure becomes a file in tests/sim/regressions.

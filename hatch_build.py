@@ -5,11 +5,28 @@ See docs/architecture.md, "The compiled core".
 
 from __future__ import annotations
 
+import hashlib
+import os
+import runpy
 import sys
 from pathlib import Path
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+
+def wheel_version() -> str:
+    """pip takes a wheel of the version that it has for installed already, so a compiled one names its sources."""
+    root = Path(__file__).parent
+    version: str = runpy.run_path(str(root / "shardraft" / "__init__.py"))["__version__"]
+    if os.environ.get("HATCH_BUILD_HOOKS_ENABLE") not in ("1", "true"):
+        return version
+    digest = hashlib.sha256()
+    for folder in ("shardraft", "router", "schema", "compiling"):
+        for path in sorted((root / folder).rglob("*")):
+            if path.suffix in (".py", ".c", ".capnp"):
+                digest.update(path.read_bytes())
+    return f"{version}+compiled.s{digest.hexdigest()[:8]}"
 
 
 class CompilingHook(BuildHookInterface):  # type: ignore[type-arg]  # Hatchling's own examples leave the argument out.

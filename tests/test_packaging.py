@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import zipfile
@@ -9,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from compiling.client import make_wheel
+from hatch_build import wheel_version
 from shardraft import __version__
+from shardraft.testing import cluster
 from tests.rules import ROOT
-
-pytest.importorskip("hatchling", reason="the build backend is one of the tools that make venv installs")
 
 
 @pytest.fixture(scope="module")
@@ -53,3 +55,24 @@ def test_the_installed_packages_find_their_schemas(installed: Path) -> None:
 def test_the_console_script_is_the_commands_entry_point(installed: Path) -> None:
     entry_points = (installed / f"shardraft-{__version__}.dist-info" / "entry_points.txt").read_text()
     assert "shardraft = shardraft.cli.main:main" in entry_points
+
+
+def test_a_compiled_wheel_has_a_version_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HATCH_BUILD_HOOKS_ENABLE", "1")
+    assert wheel_version().startswith(f"{__version__}+compiled.")
+
+
+def test_the_clients_wheel_holds_what_a_router_needs_and_no_server(tmp_path: Path) -> None:
+    with zipfile.ZipFile(make_wheel(ROOT, tmp_path)) as archive:
+        archive.extractall(tmp_path)
+    metadata = (tmp_path / f"shardraft_client-{__version__}.dist-info" / "METADATA").read_text()
+    assert re.findall(r"Requires-Dist: (\w+)", metadata) == ["anyio", "attrs", "pycapnp"]
+    assert not any((tmp_path / "shardraft" / room).exists() for room in ("cli", "host", "raft", "storage", "testing"))
+    program = (
+        "import sys; sys.modules.update(dict.fromkeys(['lmdb', 'rich', 'click', 'trio'])); import shardraft; "
+        "from shardraft_router import *; from shardraft_router.blocking import *; "
+        "print(shardraft.__file__, open_router(sys.argv[1]).put(b'key', b''))"
+    )
+    with cluster(hosts=1) as running:
+        said = subprocess.check_output([sys.executable, "-Ec", program, running.endpoint], cwd=tmp_path, timeout=60)
+    assert said.decode() == f"{tmp_path}/shardraft/__init__.py 1\n"

@@ -41,12 +41,11 @@ def open_router(
 ) -> AbstractAsyncContextManager[Router]:
     """Open a router: ``async with open_router("shardraft://h1:7001,h2:7001") as router``.
 
-    ``endpoints``: any hosts or learners of the cluster, "HOST:PORT"; the others are learned from these. Without
-    them, those of ``SHARDRAFT_ENDPOINT``, else the cluster of ``shardraft dev``. Nothing is
-    connected here: connections are made in the background, and a call waits for them within its own
-    timeout. ``timeout_seconds`` (above 0, at most 60): for calls that name none of their own.
-    ``in_flight_max``: calls under way at a time; further ones wait for their turn. ``zone``: where
-    this program runs; kept for choosing near learners, which do not tell their zone yet.
+    ``endpoints``: any hosts or learners of the cluster, "HOST:PORT"; the others are learned from these. Without them,
+    those of ``SHARDRAFT_ENDPOINT``, else the cluster of ``shardraft dev``. Connections are made in the background, and
+    a call waits for them within its own timeout. ``timeout_seconds`` (above 0, at most 60): for calls that name none
+    of their own. ``in_flight_max``: calls under way at a time; further ones wait for their turn. ``zone``: where this
+    program runs; kept for choosing near learners, which do not tell their zone yet.
 
     Works under trio and under asyncio, in the task that opens it and any other of the same event loop. An
     error in the body leaves as itself, never inside an ExceptionGroup. Raises ``InvalidArgument`` for

@@ -84,13 +84,15 @@ class Scope(Protocol):
 class Driver(ABC):
     """The shell around one ``RouterCore``. ``flush`` asks the face to ``pump`` soon."""
 
+    stack_level = 2
+    """Where a warning of a method of ``Router`` finds the program's own line."""
+
     def __init__(self, settings: Settings, waiting: Waiting, flush: Callable[[], object]) -> None:
-        self.limits = settings.limits
         self._random = Random()
         self.core = RouterCore(
             session=os.urandom(16),
             random=Random(),
-            limits=self.limits,
+            limits=settings.limits,
             codec=CapnpBatchCodec(),
             endpoints=settings.endpoints,
         )
@@ -106,6 +108,10 @@ class Driver(ABC):
         self._tick_us = NEVER_US
         self._look_us = self.limits.silence_ms_max * 1000 // _LOOKS
         self._connections: dict[str, Connection] = {}
+
+    @property
+    def limits(self) -> RouterLimits:
+        return self.core.limits
 
     # --- calls
 

@@ -237,7 +237,7 @@ class Router:
                 "the keys of this batch lie in one shard only by luck; other keys, or these after a split, are "
                 "refused: give them one {tag}",
                 UntaggedBatchWarning,
-                stacklevel=2,
+                stacklevel=self._driver.stack_level,
             )
         if call.error is not None:
             raise call.error

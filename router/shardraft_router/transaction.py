@@ -102,6 +102,7 @@ async def transact(
 ) -> Result:
     """See ``Router.transact``."""
     deadline_us = driver.begin(timeout_seconds)
+    await driver.await_map(deadline_us)
     conflicts = 0
     while True:
         transaction = Transaction(driver, deadline_us)

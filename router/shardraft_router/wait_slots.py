@@ -1,9 +1,9 @@
-"""Where trio's tasks wait: places that are used again and again, so that a wait makes nothing but a generator.
+"""Reusable slots in which trio's tasks wait, so that a wait allocates nothing but a generator.
 
-What trio must be told for a task to wait (the trap) holds the function that ends the wait when the task is cancelled.
-A task alone has a new one of both for each wait, for more than the whole switch of tasks costs otherwise. Here a
-place has them for as long as it lives, and knows who waits in it. This module is compiled; it knows trio by the
-functions that it is given.
+To park a task, trio takes a trap that holds the function which ends the wait on cancellation. Its documented way makes
+both anew for each wait, and an outcome for each wake. A slot keeps them, which saves about 1.4 us of the 5 to 8 that a
+call costs. trio does not promise that a trap may be used twice; ``tests/router/test_waiting.py`` checks it. This module
+is compiled, and knows trio only by the functions that it is given.
 """
 
 from __future__ import annotations

@@ -5,16 +5,19 @@ from __future__ import annotations
 import os
 import threading
 import weakref
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import wraps
+from inspect import iscoroutinefunction
 from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar
 
 import shardraft_router as original
 from shardraft_router.blocking.driver import BlockingDriver
+from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.driver import Settings
 from shardraft_router.endpoints import find_endpoints
+from shardraft_router.waiting import Signal
 
-__all__ = ["open_router", "Router", "Admin", "Scan"]
+__all__ = ["open_router", "Router", "Admin", "Scan", "Watch", "Transaction", "Lease"]
 
 Inner = TypeVar("Inner")
 Result = TypeVar("Result")
@@ -47,7 +50,8 @@ class _Opened:
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self._closed = False
+        self.preferred: str | None = None
+        self.is_closed = False
         self._pid = os.getpid()
         self._lock = threading.RLock()
         self._current: tuple[BlockingDriver, original.Router] | None = None
@@ -56,18 +60,20 @@ class _Opened:
     def current(self) -> tuple[BlockingDriver, original.Router]:
         self.notice_fork()  # A server that forks in C may not tell Python.
         with self._lock:
-            if self._closed:
+            if self.is_closed:
                 raise RuntimeError("the Router is closed")
             if self._current is None or self._current[0].dispatcher.closed:
                 driver = BlockingDriver(self.settings)
                 self._current = driver, original.Router(driver)
+                if self.preferred is not None:
+                    self._current[1].prefer(self.preferred)
                 weakref.finalize(self, _close_if_unused, driver)
             return self._current
 
     def close(self) -> None:
         self.notice_fork()
         with self._lock:
-            self._closed = True
+            self.is_closed = True
         if self._current is not None:
             driver = self._current[0]
             driver.run(driver.close)
@@ -81,7 +87,10 @@ class _Opened:
 
 def _close_if_unused(driver: BlockingDriver) -> None:
     if driver.pid == os.getpid() and not driver.dispatcher.closed and not driver.is_in_use:
-        driver.run(driver.close)
+        if SIGNALS.are_mine:
+            driver.disown()  # It is collected in the middle of another router's call, where nothing may wait.
+        else:
+            driver.run(driver.close)
 
 
 def _after_fork() -> None:
@@ -119,11 +128,24 @@ def _blocking(
 
 def _drawn(argument: Any) -> Any:
     """A generator or a query is the program's code, and may use the router: it must not run inside a call."""
+    if isinstance(argument, _ForkingCausal):
+        argument.follow()
     if isinstance(argument, _PLAIN) or not isinstance(argument, Iterable) or isinstance(argument, Sequence):
         return argument
     if isinstance(argument, Mapping):
         return dict(argument)
     return list(argument)
+
+
+def _guarded(method: Callable[Concatenate[Any, Arguments], Result]) -> Callable[Concatenate[Any, Arguments], Result]:
+    """The twin of a plain method that touches what threads share."""
+
+    @wraps(method)
+    def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> Result:
+        driver, inner = self._find()
+        return driver.call(method, inner, *arguments, **named)
+
+    return twin
 
 
 def _making(
@@ -135,7 +157,7 @@ def _making(
     @wraps(method)
     def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> Result:
         driver, inner = self._find()
-        made = driver.call(method, inner, *arguments, **named)
+        made = driver.call(method, inner, *arguments, **{name: _drawn(named[name]) for name in named})
         return kind(self._opened, lambda: (driver, made))
 
     return twin
@@ -162,8 +184,6 @@ class _Stream(_Twin[Any], Generic[Result]):
             driver.run(inner.aclose)
 
     def __enter__(self) -> Self:
-        driver, inner = self._find()
-        driver.run(inner.__aenter__)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -174,8 +194,138 @@ class BlockingScan(_Stream[tuple[bytes, bytes]]):
     """Keys and values, page by page: ``for key, value in router.scan(...)``. See ``shardraft_router.Scan``."""
 
     def __next__(self) -> tuple[bytes, bytes]:
-        entry: tuple[bytes, bytes] | None = next(self._find()[1]._entries, None)  # What was read needs no driver.
-        return entry or super().__next__()
+        for row in self._find()[1]._rows:  # What was read needs no driver.
+            return row[0], row[1]
+        return super().__next__()
+
+    def items(self) -> Iterator[original.ScanItem]:
+        """The same keys as ``ScanItem``, with revision and time left."""
+        driver, scan = self._find()
+        items = scan.items()
+        return iter(_Stream[original.ScanItem](self._opened, lambda: (driver, items)).__next__, None)
+
+
+class BlockingWatch(_Stream[original.Change]):
+    """``with router.watch(...) as changes``, then ``for change in changes``. See ``shardraft_router.Watch``.
+
+    A thread keeps it up to date while the program does something else. Any thread may close it, which ends the loop.
+    """
+
+    _ended: Signal | None = None
+
+    next = _blocking(original.Watch.next)
+    take = _guarded(original.Watch.take)
+
+    @property
+    def token(self) -> str:
+        """Resumes after the last change that was yielded or taken."""
+        driver, watch = self._find()
+        return driver.call(lambda: str(watch.token))
+
+    def __enter__(self) -> Self:
+        driver, watch = self._find()
+
+        async def enter() -> None:
+            await watch.__aenter__()
+            self._ended = driver.signal()
+            driver.spawn(self._ended.wait)
+
+        _enter(driver, enter, self.close)
+        return self
+
+    def close(self) -> None:
+        super().close()
+        driver = self._find()[0]
+        if self._ended is not None and driver.pid == os.getpid():
+            driver.call(self._ended.set)
+
+
+def _enter(driver: BlockingDriver, enter: Callable[[], Coroutine[Any, Any, object]], undo: Callable[[], None]) -> None:
+    """A signal handler may raise on the way out of a call that succeeded, and then Python calls no ``__exit__``."""
+    entered = []
+
+    async def noting() -> None:
+        entered.append(await enter())
+
+    try:
+        driver.run(noting)
+    except BaseException:
+        if entered:
+            undo()
+        raise
+
+
+class BlockingTransaction(_Twin[original.Transaction]):
+    """One attempt of ``transact``. See ``shardraft_router.Transaction``."""
+
+    get = _blocking(original.Transaction.get)
+    get_many = _blocking(original.Transaction.get_many)
+    put = _guarded(original.Transaction.put)
+    delete = _guarded(original.Transaction.delete)
+    scan = original.Transaction.scan  # It only refuses.
+
+
+class BlockingLease(_Twin[original.Lease]):
+    """A lock while it is held: ``with router.lock(...) as lease``. See ``shardraft_router.Lease``.
+
+    A thread renews it. Nothing interrupts the body of a lease that is lost: ``check``, every call of the router and
+    leaving the body raise ``LeaseLost``. In a fork it is not held, and leaving the body releases nothing.
+    """
+
+    put = _blocking(original.Lease.put)
+    batch = _blocking(original.Lease.batch)
+    acquire_detached = _blocking(original.Lease.acquire_detached)
+
+    @property
+    def fencing(self) -> int:
+        """A number that grows with each holder of this lock."""
+        return self._find()[1].fencing
+
+    @property
+    def key(self) -> bytes:
+        """The key that stands for this holder."""
+        return self._find()[1].key
+
+    @property
+    def seconds_left(self) -> float:
+        """How long nobody else can get the lock, even if no renewal succeeds; 0 once it is lost."""
+        return self._find()[1].seconds_left
+
+    def check(self) -> None:
+        """Raise ``LeaseLost`` unless the lock is held now. It asks no host."""
+        self._find()[1].check()
+
+    def __enter__(self) -> Self:
+        driver, lease = self._find()
+        _enter(driver, lease.__aenter__, lambda: self.__exit__(None, None, None))
+        return self
+
+    def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
+        driver, lease = self._find()
+        if driver.pid == os.getpid():
+            driver.run(lease.__aexit__, kind, error, trace)
+
+
+class _ForkingCausal(original.Causal):
+    """Goes with its router when that begins anew, and takes along what it had seen."""
+
+    def __init__(self, opened: _Opened, token: str | bytes | None) -> None:
+        super().__init__(opened.current()[0].core, token)
+        self._opened = opened
+
+    def follow(self) -> None:
+        if not self._opened.is_closed and (core := self._opened.current()[0].core) is not self._core:
+            moved = original.Causal(core, super().token)
+            self._demand, self._core = moved._demand, core
+
+    @property
+    def token(self) -> str:
+        self.follow()
+        return super().token
+
+    def token_for(self, *keys: bytes) -> str:
+        self.follow()
+        return super().token_for(*keys)
 
 
 class BlockingAdmin(_Twin[original.Admin]):
@@ -188,6 +338,10 @@ class BlockingAdmin(_Twin[original.Admin]):
     places = _blocking(original.Admin.places)
     place = _blocking(original.Admin.place)
     hold_level = _blocking(original.Admin.hold_level)
+    survey = _blocking(original.Admin.survey)
+    drain = _blocking(original.Admin.drain)
+    away = _blocking(original.Admin.away)
+    switch_planner = _blocking(original.Admin.switch_planner)
 
 
 class BlockingRouter(_Twin[original.Router]):
@@ -202,12 +356,46 @@ class BlockingRouter(_Twin[original.Router]):
     delete = _blocking(original.Router.delete)
     keep = _blocking(original.Router.keep)
     get_many = _blocking(original.Router.get_many)
+    get_items = _blocking(original.Router.get_items)
     put_many = _blocking(original.Router.put_many)
     batch = _blocking(original.Router.batch)
     scan = _making(BlockingScan, original.Router.scan)
+    scan_page = _blocking(original.Router.scan_page)
+    delete_prefix = _blocking(original.Router.delete_prefix)
+    add = _blocking(original.Router.add)
+    watch = _making(BlockingWatch, original.Router.watch)
+    follow = _making(BlockingWatch, original.Router.follow)
+    lock = _making(BlockingLease, original.Router.lock)
+    election = _making(BlockingLease, original.Router.election)
+    contenders = _blocking(original.Router.contenders)
+    status_of = _blocking(original.Router.status_of)
     status = _blocking(original.Router.status)
     value_bytes_max = _blocking(original.Router.value_bytes_max)
     learners = _blocking(original.Router.learners)
+
+    def transact(
+        self, function: Callable[[BlockingTransaction], Result], *, timeout_seconds: float | None = None
+    ) -> Result:
+        """Run ``function(transaction)``, again on each conflict. See ``shardraft_router.Router.transact``."""
+        if iscoroutinefunction(function):
+            raise TypeError("a blocking router runs a plain function: write def, not async def")
+        driver, router = self._find()
+
+        async def attempt(transaction: original.Transaction) -> Result:
+            return driver.outside(function, BlockingTransaction(self._opened, lambda: (driver, transaction)))
+
+        result: Result = driver.run(router.transact, attempt, timeout_seconds=timeout_seconds)
+        return result
+
+    def causal(self, token: str | bytes | None = None) -> original.Causal:
+        """A read policy that sees this router's own writes. See ``shardraft_router.Router.causal``."""
+        return _ForkingCausal(self._opened, token)
+
+    def prefer(self, endpoint: str | None) -> None:
+        """Send reads that need no leader to the learner or host at "HOST:PORT", and to others only where it fails."""
+        driver, router = self._find()
+        driver.call(router.prefer, endpoint)
+        self._opened.preferred = endpoint
 
     @property
     def admin(self) -> BlockingAdmin:
@@ -241,3 +429,6 @@ class BlockingRouter(_Twin[original.Router]):
 Router = BlockingRouter
 Admin = BlockingAdmin
 Scan = BlockingScan
+Watch = BlockingWatch
+Transaction = BlockingTransaction
+Lease = BlockingLease

@@ -1,0 +1,71 @@
+"""``python -m compiling.client DIR``: the wheel ``shardraft-client``, with what a router imports and nothing else."""
+
+from __future__ import annotations
+
+import ast
+import shutil
+import sys
+import tempfile
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from hatchling.builders.wheel import WheelBuilder
+
+from compiling.rooms import PACKAGES, SCHEMA
+from shardraft import __version__
+
+NEEDED: Final = ("anyio", "attrs", "pycapnp")
+"""Of the project's dependencies. trio is imported only in a program that runs it."""
+_SHARED: Final = ("requires-python", "license", "license-files", "keywords")
+
+
+def make_wheel(root: Path, into: Path) -> Path:
+    """Build the wheel from the source tree at ``root``."""
+    whole = tomllib.loads((root / "pyproject.toml").read_text())["project"]
+    project: dict[str, Any] = {name: whole[name] for name in _SHARED} | {
+        "name": "shardraft-client",
+        "version": __version__,
+        "description": "The client of shardraft, a Raft-replicated, sharded key-value store. shardraft includes it.",
+        "dependencies": [line for line in whole["dependencies"] if line.startswith(NEEDED)],
+    }
+    config = {"project": project, "tool": {"hatch": {"build": {"packages": list(PACKAGES)}}}}
+    with tempfile.TemporaryDirectory() as scratch:
+        files = _imported_files(root)
+        for package, place in PACKAGES.items():
+            for path in [root / place / "py.typed", *files]:
+                if path.is_relative_to(root / place):
+                    target = Path(scratch, package, path.relative_to(root / place))
+                    target.parent.mkdir(parents=True, exist_ok=True)
+                    shutil.copy(path, target)
+        shutil.copytree(root / SCHEMA, Path(scratch, "shardraft", "schema"))
+        shutil.copy(root / "LICENSE", scratch)
+        (wheel,) = WheelBuilder(scratch, config=config).build(directory=str(into.absolute()), versions=["standard"])
+    return Path(wheel)
+
+
+def _imported_files(root: Path) -> set[Path]:
+    found = {root / "shardraft" / "__init__.py"}  # Not followed: it names ``testing`` for type checkers.
+    waiting = list((root / PACKAGES["shardraft_router"]).rglob("*.py"))
+    while waiting:
+        path = waiting.pop()
+        if path.exists() and path not in found:
+            found.add(path)
+            for package, *parts in (name.split(".") for name in _imports_of(path)):
+                for count in range(1, len(parts) + 1 if package in PACKAGES else 0):
+                    place = root.joinpath(PACKAGES[package], *parts[:count])
+                    waiting += [place / "__init__.py", place.with_suffix(".py"), place.with_suffix(".pyi")]
+    return found
+
+
+def _imports_of(path: Path) -> Iterator[str]:
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+if __name__ == "__main__":
+    print(make_wheel(Path(__file__).resolve().parent.parent, Path(sys.argv[1])))
