@@ -16,6 +16,7 @@ from shardraft.kv.commands import FIRST_EXPIRY, BatchCodec, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.scan import Scan
 from shardraft.raft.ready import HardState, LogReader, LogSummary
+from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_REPLICA, Identity, Index, ReplicaId, ShardId, Term
 
@@ -137,12 +138,12 @@ class Store(LogReader, Protocol):
         """
         ...
 
-    def scan(self, shard: ShardId, start: bytes, end: bytes) -> Scan:
+    def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
         """Flushed keys in [``start``, ``end``) in ascending order; an empty ``end`` means no end.
 
         They are from one moment, each is read when it is its turn, and its record is not checked yet. What the store
         has to pass over is told as well, so that the caller can stop when it has cost enough: deleted keys, without a
-        record, and the older records of a key behind its newest.
+        record, and the older records of a key behind its newest. With ``within``, only those user keys of each slot.
         """
         ...
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.kv.commands import Stored
 from shardraft.kv.machine import Machine
-from shardraft.kv.scan import ROW_BYTES, Page
+from shardraft.kv.scan import Page
 from shardraft.requests import NO_KEYS, ScanRequest
-from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, prefix_range
+from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange, slot_range
 
-SEEK_BYTES: Final = 3 << 10
-"""What a page is charged for finding the next key. With the default limits one page passes over 1,024 slots."""
+PAGE_SLOTS_MAX: Final = 1024
+"""A page that picks keys out of slots ends after so many, and says that there is more."""
+_SEEK_BYTES: Final = 16 << 10
+"""Looking into a slot, in every run and every part of the buffer, takes about as long as copying so many bytes."""
 
 
 def scan_page(machine: Machine, request: ScanRequest, entries_max: int, bytes_max: int) -> Page | None:
@@ -33,30 +34,15 @@ def scan_page(machine: Machine, request: ScanRequest, entries_max: int, bytes_ma
 
 
 def _scan_slots(machine: Machine, held: KeyRange, within: KeyRange, entries_max: int, bytes_max: int) -> Page:
-    """A skip scan: each seek finds a wanted key, or one that tells which slot to try next."""
-    rows: list[tuple[bytes, Stored]] = []
-    start, spent_bytes = held.start, 0
-    while len(rows) < entries_max and spent_bytes < bytes_max:
-        seek = machine.scan(start, held.end, 0, bytes_max)
-        key = seek.next_start
-        if key is None or seek.spent_bytes:  # The end, or the write buffer is not in order yet.
-            return Page(rows, key, spent_bytes + seek.spent_bytes)
-        spent_bytes += SEEK_BYTES
-        slot = key[:SLOT_BYTES]
-        next_slot = prefix_range(slot).end
-        wanted = KeyRange(slot + within.start, slot + within.end if within.end else next_slot).overlap(held)
-        if key < wanted.start:
-            start = wanted.start
-        else:
-            if wanted.holds(key):
-                page = machine.scan(key, wanted.end, entries_max - len(rows), max(ROW_BYTES, bytes_max - spent_bytes))
-                rows += page.rows
-                spent_bytes += page.spent_bytes
-                if page.next_start is not None:
-                    return Page(rows, page.next_start, spent_bytes)
-            if not next_slot:
-                return Page(rows, None, spent_bytes)
-            start = next_slot.ljust(SLOT_BYTES, b"\0") + within.start
-        if not held.holds(start):
-            return Page(rows, None, spent_bytes)
-    return Page(rows, start, spent_bytes)
+    first = _slot_at(held.start)
+    slots = min(PAGE_SLOTS_MAX, (_slot_at(held.end) if held.end else SLOTS_MAX) - first)
+    end = held.overlap(slot_range(first, min(first + PAGE_SLOTS_MAX, SLOTS_MAX))).end
+    page = machine.scan(held.start, end, entries_max, bytes_max, within)
+    next_start = page.next_start
+    if next_start is None and end != held.end:
+        next_start = machine.scan(end, held.end, 0, bytes_max).next_start  # The last shard's range has no end.
+    return Page(page.rows, next_start, page.spent_bytes + _SEEK_BYTES * slots)
+
+
+def _slot_at(routing_key: bytes) -> int:
+    return int.from_bytes(routing_key[:SLOT_BYTES].ljust(SLOT_BYTES, b"\0"), "big")

@@ -9,12 +9,14 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from enum import Enum
+from functools import partial
 from itertools import islice
 from typing import Final
 
 from shardraft.kv.records import Record
-from shardraft.kv.scan import Scan
+from shardraft.kv.scan import Scan, skip_scan
 from shardraft.octets.functions import put_records
+from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Revision
 
 ENTRY_BYTES: Final = 160
@@ -90,18 +92,19 @@ class Layer:
         run.sort()
         runs.append(run)
 
-    def scans(self, start: bytes, end: bytes) -> list[Scan]:
+    def scans(self, start: bytes, end: bytes, within: KeyRange | None = None) -> list[Scan]:
         """The ordered keys in [``start``, ``end``), each in one of several scans."""
         scans: list[Scan] = []
         for run in self._runs:
             low = bisect_left(run, start)
             high = bisect_left(run, end, low) if end else len(run)
             if low < high:
-                scans.append(self._read(run, low, high))
+                seek = partial(self._read, run, high)
+                scans.append(seek(start) if within is None else skip_scan(seek, start, within))
         return scans
 
-    def _read(self, run: list[bytes], low: int, high: int) -> Scan:
-        for place in range(low, high):
+    def _read(self, run: list[bytes], high: int, start: bytes) -> Scan:
+        for place in range(bisect_left(run, start), high):
             key = run[place]
             yield key, self.changes[key]
 

@@ -42,7 +42,7 @@ class StateReader(ExpiryReader, Protocol):
 
     def get_many(self, shard: ShardId, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]: ...
 
-    def scan(self, shard: ShardId, start: bytes, end: bytes) -> Scan: ...
+    def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan: ...
 
 
 @attrs.frozen(slots=True)
@@ -332,18 +332,19 @@ class Machine:
                     break  # At the latest where the store ended as well.
         return found
 
-    def scan(self, start: bytes, end: bytes, entries_max: int, bytes_max: int) -> Page:
+    def scan(self, start: bytes, end: bytes, entries_max: int, bytes_max: int, within: KeyRange | None = None) -> Page:
         """Keys in [``start``, ``end``) as of ``last_applied``, ascending. An empty ``end`` means no end.
 
         Keys and values are at most ``bytes_max`` bytes together, unless the first alone is larger, and what else the
         page costs is bounded by the same: so it may be short or empty although ``next_start`` says that there is more.
+        With ``within``, only those user keys of each slot; that costs a seek in each slot that has keys.
         """
         layers = self._buffer.layers()
         unordered = [layer.order(1 + bytes_max // ORDER_BYTES) for layer in layers]
         if any(unordered):
             return Page([], start, bytes_max)
-        buffered = [scan for layer in reversed(layers) for scan in layer.scans(start, end)]
-        with closing(self._reader.scan(self.shard, start, end)) as stored:
+        buffered = [scan for layer in reversed(layers) for scan in layer.scans(start, end, within)]
+        with closing(self._reader.scan(self.shard, start, end, within)) as stored:
             return read_page(buffered, stored, entries_max, bytes_max)
 
     # Flushing.

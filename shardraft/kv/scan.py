@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from operator import itemgetter
 from typing import Final, TypeAlias
 
@@ -11,6 +11,7 @@ import attrs
 
 from shardraft.kv.commands import Stored
 from shardraft.kv.records import HEADER_BYTES, Record, decode_record, stored_in
+from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange
 
 Scan: TypeAlias = Generator[tuple[bytes, Record | None], None, None]
 """Keys in ascending order with their records; none, or an empty one, says that the key is deleted."""
@@ -29,6 +30,23 @@ class Page:
     next_start: bytes | None
     """Where the rest of the range begins, in which there may be more; None when nothing is left."""
     spent_bytes: int
+
+
+def skip_scan(seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], start: bytes, within: KeyRange) -> Scan:
+    """Of each slot the user keys ``within``. ``seek`` gives the rows from a key on, and is called about once a slot."""
+    low, high = within.start, within.end
+    while True:
+        slot = SLOTS_MAX
+        for row in seek(start):
+            key = row[0][SLOT_BYTES:]
+            if key < low or (high and key >= high):
+                slot = int.from_bytes(row[0][:SLOT_BYTES], "big") + (key >= low)
+                break
+            yield row
+        if slot == SLOTS_MAX:
+            return
+        # Always forward, even where keys have no slots.
+        start = max(slot.to_bytes(SLOT_BYTES, "big") + low, row[0] + b"\0")
 
 
 def read_page(changes: Sequence[Scan], stored: Scan, entries_max: int, bytes_max: int) -> Page:

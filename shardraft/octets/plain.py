@@ -313,9 +313,15 @@ def pack_leaves(
 
 def find_row(leaf: bytes | memoryview, key: bytes, /) -> bytes | None:
     """The record of ``key`` in a leaf, None where it has none. Raises ``ValueError`` for what is no leaf."""
-    leaf = bytes(leaf)
+    row = first_row(bytes(leaf), key)
+    return row[1] if row is not None and row[0] == key else None
+
+
+def first_row(leaf: bytes, key: bytes, /) -> tuple[bytes, bytes] | None:
+    """The first row of a leaf from ``key`` on, if any. Raises as ``find_row``. There is none in C."""
     count, content = _measure_leaf(leaf)
     low, high = 0, count
+    row = None
     while low < high:
         middle = (low + high) // 2
         # A row begins where the one before it ended, and that end stands right before its own two.
@@ -325,13 +331,13 @@ def find_row(leaf: bytes | memoryview, key: bytes, /) -> bytes | None:
         if not begin <= key_end <= end <= len(leaf) - content:
             raise ValueError("these bytes are no leaf")
         found = leaf[content + begin : content + key_end]
-        if found == key:
-            return leaf[content + key_end : content + end]
         if found < key:
             low = middle + 1
-        else:
-            high = middle
-    return None
+            continue
+        high, row = middle, (found, leaf[content + key_end : content + end])
+        if found == key:
+            break
+    return row
 
 
 def merge_leaves(

@@ -23,6 +23,7 @@ from shardraft.kv.records import decode_record, encode_record
 from shardraft.kv.scan import Scan
 from shardraft.raft.entry import EntryError, decode_entry
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
+from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.sim.copies import StagedCopy, encode_copy
 from shardraft.types import INTEGER_MAX, LEVEL_NOT_HELD, NO_REPLICA, Identity, Index, ReplicaId, ShardId, Term
@@ -371,7 +372,7 @@ class SimStore:
         """The flushed values of the first of ``keys``, up to the one that passes ``bytes_max`` bytes in all."""
         return look_up(keys, lambda key: self.get(shard, key), bytes_max)
 
-    def scan(self, shard: ShardId, start: bytes, end: bytes) -> Scan:
+    def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
         """Flushed keys in [``start``, ``end``) in ascending order; an empty ``end`` means no end."""
         kept = self.states[shard]
         if kept.ordered is None:
@@ -381,6 +382,8 @@ class SimStore:
             key = ordered[place]
             if end and key >= end:
                 return
+            if within is not None and not within.holds(key[SLOT_BYTES:]):
+                continue
             stored = kept.items[key]
             record = encode_record(key, stored)
             yield key, _flip(record) if stored is self.flipped else record

@@ -27,6 +27,7 @@ import lmdb
 from shardraft.errors import StorageError
 from shardraft.kv.records import Record
 from shardraft.octets.functions import crc32, merge_leaves, pack_leaves, sort_places
+from shardraft.octets.plain import first_row
 from shardraft.storage.environment import PUT_RECORDS_MAX, Cursor, Database
 from shardraft.storage.layout import UNKNOWN_SUM, RunSum
 
@@ -89,6 +90,13 @@ def rows_of_run(run: Cursor, start: bytes) -> Iterator[Row]:
     """The rows of a run from the key ``start`` on, ascending, deletions included."""
     if not run.set_range(start):
         return
+    try:
+        first = first_row(run.value(), start)  # Most seeks of a skip scan want no more of the leaf than this.
+    except ValueError as error:
+        raise damaged_leaf(start) from error
+    if first is not None:
+        yield first
+        start = first[0] + b"\0"
     for key, leaf in run:
         for row in _merged(((leaf,),), b"", key, len(leaf), len(leaf)):
             if row[0] >= start:

@@ -7,7 +7,8 @@ shard's keys are always exactly those of its machine state's ``last_applied`` (`
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import chain, islice, takewhile
 from operator import itemgetter
 from pathlib import Path
@@ -21,12 +22,12 @@ from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.records import Record, decode_record
-from shardraft.kv.scan import Scan
+from shardraft.kv.scan import Scan, skip_scan
 from shardraft.octets.functions import find_row
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.storage.absence import check_absent, seek
-from shardraft.storage.environment import META, Database, Environment, Transaction
+from shardraft.storage.environment import META, Cursor, Database, Environment, Transaction
 from shardraft.storage.expiries import change_expiries, delete_expiries, expiries_of, put_expiries
 from shardraft.storage.former_runs import take_over_runs
 from shardraft.storage.homes import FIRST_HOME, Home, Homes, gaps
@@ -560,29 +561,33 @@ class StateEnvironment(Environment):
                 return transaction, databases
             transaction.abort()
 
-    def scan(self, shard: ShardId, start: bytes, end: bytes) -> Scan:
+    def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
         """The routing keys and records in [``start``, ``end``), unchecked; see ``host.ports``."""
         home = self.homes[shard]
         with self.reading(KEYS) as transaction:
-            yield from heapq.merge(*self._sources(transaction, home, start, end), key=_key_of)
+            sources = self._sources(transaction, home, end)
+            scans = [source(start) if within is None else skip_scan(source, start, within) for source in sources]
+            yield from heapq.merge(*scans, key=_key_of)
 
     def records(
         self, transaction: Transaction, home: Home, start: bytes = b"", end: bytes = b""
     ) -> Iterator[tuple[bytes, bytes]]:
         """The routing keys and records that a shard has at home in a read transaction, ascending, unchecked."""
-        return newest_rows(self._sources(transaction, home, start, end))
+        return newest_rows([source(start) for source in self._sources(transaction, home, end)])
 
-    def _sources(self, transaction: Transaction, home: Home, start: bytes, end: bytes) -> list[Iterator[Row]]:
-        """The same as it lies in each of the runs, the newest first, and then in the keys; runs have deletions too."""
+    def _sources(self, transaction: Transaction, home: Home, end: bytes) -> list[Callable[[bytes], Iterator[Row]]]:
+        """What reads the same from a key on: in each run, the newest first, then in the keys. Runs have deletions."""
         with self.naming("runs"):
             runs = decode_runs(transaction.get(RUNS_KEY, db=self.database(META)))
-        place = max(home.start, home.prefix + start)
         beyond = min(home.end, home.prefix + end) if end else home.end
-        cursor = transaction.cursor(self._keys)
-        keys = _records_in(cursor if seek(cursor, place) else (), beyond)
-        cursors = [transaction.cursor(self._run_databases[run]) for run in runs]
-        # Each source ends with the range: behind it may lie any number of deletions.
-        return [*(_records_in(rows_of_run(cursor, place), beyond) for cursor in cursors), keys]
+
+        def read(cursor: Cursor, is_run: bool, start: bytes) -> Iterator[Row]:
+            place = max(home.start, home.prefix + start)
+            # Each source ends with the range: behind it may lie any number of deletions.
+            return _records_in(rows_of_run(cursor, place) if is_run else cursor if seek(cursor, place) else (), beyond)
+
+        in_runs = [partial(read, transaction.cursor(self._run_databases[run]), True) for run in runs]
+        return [*in_runs, partial(read, transaction.cursor(self._keys), False)]
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         """Up to ``rows_max`` rows of keys that were to end by ``until_ms``, the earliest first."""

@@ -18,6 +18,7 @@ from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.kv.machine import MachineState
 from shardraft.kv.scan import Scan
 from shardraft.raft.ready import HardState, LogSummary
+from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.storage.directory import DataDirectory, DirectoryLock
 from shardraft.storage.identity import begin_incarnation, check_directory, condemn
@@ -223,8 +224,8 @@ class DiskStore:
             return False
         return self._state.merge_at_rest() or self._state.scrub()
 
-    def scan(self, shard: ShardId, start: bytes, end: bytes) -> Scan:
-        return self._state.scan(shard, start, end)
+    def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
+        return self._state.scan(shard, start, end, within)
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         return self._state.due(shard, until_ms, rows_max, after)

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardraft.config import Limits
-from shardraft.host.scans import SEEK_BYTES, scan_page
+from shardraft.host.scans import scan_page
 from shardraft.kv.commands import PUT, Batch
 from shardraft.kv.machine import Machine, MachineState
 from shardraft.requests import NO_KEYS, STALE, ScanRequest
@@ -40,19 +40,26 @@ slots = st.sampled_from([b"\0\0", b"\0\1", b"\0\xff", b"\1\0", b"\xff\xff"])
     keys=st.sets(st.tuples(slots, st.sampled_from(WORDS)).map(b"".join), min_size=1),
     within=st.builds(KeyRange, words, words),
     limit=st.integers(1, 5),
-    seeks=st.sampled_from([1, 3, 100]),
+    room=st.sampled_from([1, 1000]),
 )
-def test_pages_have_the_wanted_keys_of_every_slot(keys: set[bytes], within: KeyRange, limit: int, seeks: int) -> None:
+def test_pages_have_the_wanted_keys_of_every_slot(keys: set[bytes], within: KeyRange, limit: int, room: int) -> None:
     machine, found = machine_with(keys), []
     start: bytes | None = b""
     while start is not None:
-        page = scan_page(machine, request(start, within, limit), 100, seeks * SEEK_BYTES)
+        page = scan_page(machine, request(start, within, limit), 100, room)
         assert page is not None
         assert len(page.rows) <= limit
         assert page.next_start is None or page.next_start > start
         found += [key for key, _ in page.rows]
         start = page.next_start
     assert found == sorted(key for key in keys if within.holds(key[2:]))
+
+
+def test_a_page_ends_after_its_slots_only_if_a_later_slot_has_keys() -> None:
+    for last, rest in ((b"\3\xffa", None), (b"\4\0a", b"\4\0a")):
+        page = scan_page(machine_with([b"\0\0a", last]), request(b"", KeyRange(b"a", b"b")), 100, 1 << 20)
+        assert page is not None
+        assert page.next_start == rest
 
 
 def test_a_shard_that_ends_sooner_than_the_client_believes_says_that_there_is_more() -> None:

@@ -103,7 +103,7 @@ class MemoryStore:
         self.reads += 1
         return look_up(keys, self.rows.get, bytes_max)
 
-    def scan(self, shard: int, start: bytes, end: bytes) -> Scan:
+    def scan(self, shard: int, start: bytes, end: bytes, within: None = None) -> Scan:
         assert shard == self.state.shard
         for key in sorted(key for key in self.rows.keys() | self.deleted if start <= key and (not end or key < end)):
             self.reads += 1

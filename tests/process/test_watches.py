@@ -142,6 +142,20 @@ async def test_scans_and_reads_tell_revisions_page_by_page(router: Router) -> No
         await router.scan_page(prefix=b"q/", cursor=first.cursor)
 
 
+async def test_a_prefix_is_picked_out_of_several_flushes_and_the_buffer(router: Router) -> None:
+    expected = {}
+    for wave in range(3):
+        for host in (1, 2, 3):
+            for shard in (1, 2, 3, 4):
+                await router.admin.snapshot(shard, host)
+        written = {b"m%d/%d" % (number % 3, number): b"%d" % wave for number in range(wave * 300, wave * 300 + 600)}
+        await router.put_many(written)
+        expected |= {key: value for key, value in written.items() if key.startswith(b"m1/")}
+        await router.delete(min(expected))
+        del expected[min(expected)]
+    assert [entry async for entry in router.scan(prefix=b"m1/")] == sorted(expected.items())
+
+
 async def test_a_page_ends_early_at_its_bytes(router: Router) -> None:
     await router.put_many({b"{big}%d" % number: bytes(1 << 20) for number in range(5)})
     first = await router.scan_page(prefix=b"{big}")

@@ -76,7 +76,7 @@ class MemoryReader:
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         return []
 
-    def scan(self, shard: ShardId, start: bytes, end: bytes) -> Scan:
+    def scan(self, shard: ShardId, start: bytes, end: bytes, within: None = None) -> Scan:
         held = KeyRange(start, end)
         for key in sorted(self._entries):
             if held.holds(key):

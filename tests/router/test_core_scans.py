@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from shardraft.errors import DeadlineExceeded
 from shardraft.requests import Consistency, ScanRequest
 from shardraft.shards.keyspace import Partitioning
-from shardraft_router.core import RouterLimits
+from shardraft_router.core import ReadGroup, RouterLimits
 from tests.router.cluster import FakeCluster, World, learner_at
 
 
@@ -119,7 +119,8 @@ def test_an_ordered_scan_is_the_sorted_keys(
     keys: list[bytes], prefix: bytes, start: bytes | None, end: bytes | None, limit: int | None, page: int, slots: int
 ) -> None:
     world = World(
-        FakeCluster(shards=3, slots=slots), limits=RouterLimits(page_keys_max=page, pages_in_flight_max=3)
+        FakeCluster(shards=3, slots=slots),
+        limits=RouterLimits(page_keys_max=page, page_entries_max=page, pages_in_flight_max=3),
     ).ready()
     fill(world, keys)
     wanted = expected(keys, prefix, start, end)
@@ -129,7 +130,7 @@ def test_an_ordered_scan_is_the_sorted_keys(
 
 
 def test_an_ordered_scan_with_a_limit_makes_up_for_keys_that_vanish_on_the_way() -> None:
-    world = World(FakeCluster(shards=2), limits=RouterLimits(page_keys_max=8)).ready()
+    world = World(FakeCluster(shards=2), limits=RouterLimits(page_keys_max=8, page_entries_max=2)).ready()
     fill(world, KEYS)
     vanished = expected(KEYS)[:3]
 
@@ -159,6 +160,23 @@ def test_a_key_present_throughout_appears_exactly_once_though_shards_split_meanw
     found = scan(world, ordered=ordered, between=split)
     assert (found if ordered else sorted(found)) == expected(KEYS)
     assert len(cluster.shard_map.shards) == 5
+
+
+def test_a_merged_scan_tells_the_revision_of_the_value_that_it_gives() -> None:
+    world = World(FakeCluster(shards=2), limits=RouterLimits(page_entries_max=2)).ready()
+    fill(world, KEYS)
+    cursor = world.core.scan(
+        prefix=b"", start=None, end=None, limit=1, ordered=True, consistency=Consistency.LINEARIZABLE
+    )
+    while (call := cursor.step(world.deadline())) is not None:
+        if isinstance(call, ReadGroup):  # The keys are listed, the values not yet read.
+            written = world.put(KEYS[0], b"new")
+            world.holding = True
+            world.settle()
+            world.outbox.reverse()
+            world.holding = False
+        world.settle()
+    assert cursor.take_rows() == [(KEYS[0], b"new", written.revision, 0)]
 
 
 def test_a_page_without_keys_tells_where_to_go_on() -> None:
