@@ -1,0 +1,156 @@
+"""What the planner promises (docs/shards.md): of each decision, and of where everything lies once it is silent."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from shardraft.host.events import PeerConnected, PeerDisconnected, PeerFrameReceived
+from shardraft.meta.planner import Action, Step, describe
+from shardraft.meta.state import ClusterState, state_of
+from shardraft.meta.steward import Decision
+from shardraft.shards.marks import MarkKind, gist
+from shardraft.shards.survey import SurveyReply
+from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.process import Process
+from shardraft.types import HostId, ShardId
+
+if TYPE_CHECKING:
+    from shardraft.sim.world import World
+
+_SOONEST: Final = 800
+_LATEST: Final = 1_300
+"""True microseconds that a host may take for a millisecond: clocks drift, and a survey takes time."""
+_REPORT_AGE_US_MAX: Final = 100_000
+
+
+def _must(holds: bool, promise: str) -> None:
+    if not holds:
+        raise SimulationFailure(promise)
+
+
+class Placement:
+    """Every check raises ``SimulationFailure``."""
+
+    def __init__(self, world: World, domains: dict[HostId, str]) -> None:
+        self._world = world
+        self._config = world.config.planner
+        self._domains = domains
+        self._frames_us: dict[tuple[HostId, int, HostId], int] = {}
+        """When a host, in one of its starts, last got a frame of another."""
+        self._signs_us: dict[HostId, int] = {}
+        """When anybody last noticed anything of a host."""
+        self._unmoved_us: dict[tuple[HostId, int], dict[str, int]] = {}
+        self._given_up_us: dict[tuple[HostId, int, HostId], int] = {}
+
+    def stepped(self, process: Process, event: Any) -> None:
+        if type(event) in (PeerFrameReceived, PeerConnected, PeerDisconnected):
+            self._signs_us[event.host] = self._world.agenda.now_us
+        if type(event) is PeerFrameReceived:
+            self._frames_us[process.node, process.boot, event.host] = self._world.agenda.now_us
+
+    # Each decision.
+
+    def check_decision(self, steward: Process, replies: Sequence[SurveyReply], decision: Decision) -> None:
+        state = state_of(replies)
+        for host in state.hosts:
+            self._check_silence(state, replies, host)
+        if state.steward == steward.node:
+            self._check_patience(steward, state, decision)
+        for move in decision.moves:
+            self._check_step(steward, state, move.step)
+
+    def _check_silence(self, state: ClusterState, replies: Sequence[SurveyReply], host: HostId) -> None:
+        now_us, dead_ms = self._world.agenda.now_us, self._config.dead_after_ms
+        if state.is_dead(host):
+            for reply in replies:
+                heard_us = self._frames_us.get((reply.host, self._world.processes[reply.host].boot, host))
+                is_heard = heard_us is not None and _REPORT_AGE_US_MAX < now_us - heard_us < dead_ms * _SOONEST
+                _must(reply.host != host and not is_heard, f"living host {host} was taken for dead")
+        elif not state.hosts[host].answers and not state.hosts[host].away_ms:
+            is_gone = now_us - self._signs_us.get(host, 0) > dead_ms * _LATEST
+            could_know = any(reply.uptime_ms > dead_ms for reply in replies)
+            _must(not (is_gone and could_know), f"host {host}, which nobody hears, is not found dead in time")
+
+    def _check_patience(self, steward: Process, state: ClusterState, decision: Decision) -> None:
+        now_us = self._world.agenda.now_us
+        before = self._unmoved_us.get((steward.node, steward.boot), {})
+        unmoved: dict[str, int] = {}
+        self._unmoved_us[steward.node, steward.boot] = unmoved
+        ended = {move.step.shard for move in decision.moves}
+        for shard in state.shards:
+            if shard.staging and shard.leader and shard.is_committed and shard.shard not in ended:
+                what = f"shard {shard.shard} at {shard.membership_index}, {shard.staging}"
+                unmoved[what] = before.get(what, now_us)
+                is_overdue = now_us - unmoved[what] > self._config.patience_ms * _LATEST
+                _must(not is_overdue, f"a change without progress blocks its shard: {what}")
+
+    def _check_step(self, steward: Process, state: ClusterState, step: Step) -> None:
+        now_us, what = self._world.agenda.now_us, describe(step)
+        shard = next(each for each in state.shards if each.shard == step.shard)
+        if step.action is Action.GIVE_UP and len(step.remove) == 1 and not state.hosts[step.remove[0]].avoided_ms:
+            self._given_up_us[steward.node, steward.boot, step.remove[0]] = now_us
+        if step.action is not Action.CHANGE:
+            return
+        working = {*shard.voters} - {*shard.stopped}
+        after = ({*shard.voters} - {*step.remove}) | {*step.add}
+        _must(len(after) >= min(3, len(working)), f"a shard is left with too few voters: {what}")
+        _must(len(after) != 2 or len(shard.voters) > 1, f"a shard grows to two voters: {what}")
+        for host in step.remove:
+            is_spared = state.hosts[host].away_ms > 0 and not state.hosts[host].drain and bool(step.add)
+            _must(not is_spared or state.hosts[host].answers, f"a host that is away is replaced: {what}")
+        for host in step.add:
+            _must(state.hosts[host].free_bytes > shard.size_bytes, f"a host without room gets a replica: {what}")
+            failed_us = self._given_up_us.get((steward.node, steward.boot, host))
+            is_soon = failed_us is not None and now_us - failed_us < self._config.avoid_ms * _SOONEST
+            _must(not is_soon, f"a host that has just failed is chosen again: {what}")
+
+    # The end.
+
+    def check_end(self) -> None:
+        """All faults ended long ago, and the planner is silent."""
+        world = self._world
+        usable = self._usable()
+        voters: dict[ShardId, list[HostId]] = {}
+        leaders: dict[ShardId, HostId] = {}
+        for each in world.shard_map.shards:
+            membership, leader = world.invariants.members.committed(each.shard), world.leader_of(each.shard)
+            if leader is None or membership.staging:
+                raise SimulationFailure(f"the planner is silent, and shard {each.shard} is not led, or still changes")
+            voters[each.shard], leaders[each.shard] = [member.host for member in membership.members], leader.node
+        holds, leads = Counter(host for hosts in voters.values() for host in hosts), Counter(leaders.values())
+        for shard, hosts in voters.items():
+            free = [host for host in usable if host not in hosts]
+            _must(len(hosts) >= 3 or len(usable) < 3, f"shard {shard} has not grown to three voters")
+            for host in hosts:
+                if host in world.absent or shard in world.processes[host].stopped:
+                    _must(not free, f"the lost replica of shard {shard} on host {host} is not replaced")
+                    continue
+                _must(host in usable, f"drained host {host} still holds shard {shard}")
+                _must(leads[leaders[shard]] - leads[host] < 2, f"leaders are not even: {leaders}")
+                for other in free:
+                    gain = self._spread({*hosts, other} - {host}) - self._spread(hosts)
+                    _must(gain <= 0, f"replicas of shard {shard} share a domain, and need not")
+                    _must(gain < 0 or holds[host] - holds[other] < 2, f"replicas are not even: {voters}")
+
+    def _usable(self) -> list[HostId]:
+        """The living hosts, less those whose drain can be carried out. All must agree on the drains and the voters."""
+        world = self._world
+        living = [process for process in world.voters() if process.node not in world.absent]
+        maps = [process.host.places.as_of(process.clock.now_us()) for process in living if process.host is not None]
+        committed = [world.invariants.members.committed(shard.shard) for shard in world.shard_map.shards]
+        for process, known in zip(living, maps, strict=True):
+            _must(gist(known.marks) == gist(maps[0].marks), "hosts disagree on what operators said")
+            for shard, membership in zip(known.shards, committed, strict=True):
+                is_told = shard.membership == membership or shard.shard in process.stopped
+                _must(is_told, f"host {process.node} tells clients old voters of shard {shard.shard}")
+        usable = [process.node for process in living]
+        needed = min(3, max(len(membership.voters) for membership in committed))
+        for mark in maps[0].marks:
+            if mark.kind is MarkKind.DRAIN and mark.value and mark.host in usable and len(usable) > needed:
+                usable.remove(mark.host)
+        return usable
+
+    def _spread(self, hosts: Iterable[HostId]) -> int:
+        return len({self._domains[host] for host in hosts})

@@ -1,0 +1,106 @@
+"""What the planner has to answer: hosts join, are drained, serviced and lost for good, and replicas stop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from shardraft.shards.marks import MarkKind
+from shardraft.shards.survey import SurveyReply, SurveyRequest, TellMapRequest, map_to_tell
+from shardraft.sim.faults.disks import Schedule
+from shardraft.sim.faults.moves import MoveFaults
+from shardraft.sim.process import Process
+from shardraft.sim.stewards import Stewards
+from shardraft.types import HostId
+
+
+class HostFaults:
+    """Each kind returns False when it cannot strike now."""
+
+    def __init__(self, schedule: Schedule, stewards: Stewards, moves: MoveFaults) -> None:
+        self._schedule = schedule
+        self._world = schedule.world
+        self._stewards = stewards
+        self._moves = moves
+        self.kinds: tuple[Callable[[], bool | None], ...] = (
+            self._join_host,
+            self._join_hanging_host,
+            self._drain_host,
+            self._service_host,
+            self._lose_host,
+            self._lose_replica,
+        )
+
+    def _present(self) -> list[Process]:
+        return [process for process in self._world.voters() if process.node not in self._world.absent]
+
+    def _join(self) -> Process | None:
+        running = self._stewards.running()
+        return self._stewards.join(self._schedule.random.choice(running)) if running and self._stewards.spares else None
+
+    def _join_host(self) -> bool:
+        return self._join() is not None
+
+    def _join_hanging_host(self) -> bool:
+        """It answers the steward, and nothing that it is given reaches its disk."""
+        process = self._join()
+        if process is not None:
+            process.disk.hang(log=True, state=self._schedule.random.random() < 0.5)
+            self._schedule.later((3_000_000, 9_000_000), process.disk.release)
+        return process is not None
+
+    def _drain_host(self) -> bool:
+        """Whether enough hosts remain or not; half the time the operator thinks again."""
+        host = self._schedule.random.choice(self._present()).node
+        if self._schedule.random.random() < 0.5:
+            self._schedule.later((100_000, 5_000_000), lambda: self._say(MarkKind.DRAIN, host, 0))
+        return self._say(MarkKind.DRAIN, host, 1)
+
+    def _service_host(self) -> bool:
+        process = self._schedule.random.choice(self._present())
+        self._schedule.later((100_000, 500_000), lambda: self._schedule.crash(process, (1_000_000, 6_000_000)))
+        return self._say(MarkKind.AWAY, process.node, 4_500)
+
+    def _say(self, kind: MarkKind, host: HostId, value: int) -> bool:
+        """An operator beside one of the hosts tells those that answer there."""
+        running = self._stewards.running()
+        if running:
+            beside = self._schedule.random.choice(running)
+            self._world.note(f"an operator at {beside.node} says {kind.name.lower()} {value} of host {host}")
+            self._stewards.survey(beside, SurveyRequest(0), partial(self._tell, beside.node, (kind, host, value)))
+        return bool(running)
+
+    def _tell(self, source: HostId, word: tuple[MarkKind, HostId, int], replies: list[SurveyReply]) -> None:
+        request = TellMapRequest(0, map_to_tell(replies, word))
+        for reply in replies:
+            self._stewards.tell(source, reply.host, request)
+
+    def _is_whole(self) -> bool:
+        """Whether every shard survives one more loss: the planner has made up for all before."""
+        world = self._world
+        for shard in world.shard_map.shards:
+            membership = world.invariants.members.committed(shard.shard)
+            if len(membership.voters) < 3 or 0 < len(membership.voters_outgoing) < 3:
+                return False
+            for member in membership.members:
+                if member.host in world.absent or shard.shard in world.processes[member.host].stopped:
+                    return False
+        return True
+
+    def _lose_host(self) -> bool:
+        process = self._schedule.random.choice(self._present())
+        if not self._is_whole():
+            return False
+        self._world.note(f"host {process.node} is lost for good")
+        self._world.absent.add(process.node)
+        if process.is_up:
+            self._world.crash(process.node)
+        return True
+
+    def _lose_replica(self) -> bool:
+        choice = self._schedule.random.choice
+        shard, process = choice(self._world.shard_map.shards).shard, choice(self._present())
+        leader = self._world.leader_of(shard)
+        if leader is None or leader is process or not self._is_whole():
+            return False
+        return self._moves.stop(shard, leader, process)
