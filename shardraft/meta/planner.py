@@ -175,6 +175,7 @@ class _Replicas:
         if not shard.leader:
             draft.wait(shard.shard, NO_HOST, f"it has no leader, and needs a majority of {_named(shard.voters)}")
         elif hung and shard.is_committed:
+            self._ready = [host for host in self._ready if host not in hung]
             reason = f"no progress on {_named(hung)}"
             draft.steps.append(Step(Action.GIVE_UP, shard.shard, (), tuple(shard.staging), reason))
         elif shard.is_changing:

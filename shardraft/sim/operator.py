@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
+import attrs
+
 from shardraft.errors import ShardraftError
 from shardraft.host.changing import next_replica
 from shardraft.host.events import RequestReceived, Tick
@@ -27,13 +29,14 @@ class Operator:
         self._leader_of = leader_of
         self._next_request_id = 1
         self._mistyped: dict[int, str] = {}
+        self._passed_on: dict[int, Callable[[ClientReply], None]] = {}
 
     def change_members(self, shard: ShardId, *, add: HostId = NO_HOST, remove: HostId = NO_HOST) -> int | None:
         """Ask for other voters; the request's id, or None when nobody leads."""
         return self._ask(shard, lambda number: ChangeMembersRequest(number, shard, _TIMEOUT_MS, add, remove))
 
     def change_several(self, shard: ShardId, add: Sequence[HostId], remove: Sequence[HostId]) -> bool:
-        """Begin any change at all, which no request can ask for yet; False when nobody leads or it is refused."""
+        """Begin any change at all, without a look at who lives; False when nobody leads or it is refused."""
         leader = self._leader_of(shard)
         if leader is None or leader.host is None or leader.is_paused:
             return False
@@ -64,6 +67,10 @@ class Operator:
         self._tell(process, lambda number: PlaceRequest(number, host, text))
         return True
 
+    def pass_on(self, process: Process, request: Any, answered: Callable[[ClientReply], None]) -> None:
+        """Give a host the request of somebody else, who gets its answer."""
+        self._passed_on[self._tell(process, lambda number: attrs.evolve(request, request_id=number))] = answered
+
     def _ask(self, shard: ShardId, request_of: Callable[[int], Any]) -> int | None:
         leader = self._leader_of(shard)
         return None if leader is None else self._tell(leader, request_of)
@@ -78,7 +85,11 @@ class Operator:
         """Replies leave a host; those on the operator's connection arrive here at once."""
         for connection, of_connection in replies:
             if connection == _CONNECTION:
-                self.answers.update((reply.request_id, reply) for reply in of_connection)
+                for reply in of_connection:
+                    if reply.request_id in self._passed_on:
+                        self._passed_on.pop(reply.request_id)(reply)
+                    else:
+                        self.answers[reply.request_id] = reply
                 self._check_places(of_connection)
 
     def _check_places(self, replies: Iterable[ClientReply]) -> None:

@@ -23,7 +23,7 @@ from shardraft.types import HostId, Membership
 if TYPE_CHECKING:
     from shardraft.sim.world import World
 
-SILENT_WITHIN_US: Final = 60_000_000
+SILENT_WITHIN_US: Final = 40_000_000
 """So soon after healing the planner must have taken its last step."""
 _QUIET_US: Final = 6_000_000
 """Longer than anything that the planner of a simulated world waits for."""

@@ -97,6 +97,8 @@ class Placement:
         after = ({*shard.voters} - {*step.remove}) | {*step.add}
         _must(len(after) >= min(3, len(working)), f"a shard is left with too few voters: {what}")
         _must(len(after) != 2 or len(shard.voters) > 1, f"a shard grows to two voters: {what}")
+        is_needless = " holds " in step.reason and self._spread(after) < self._spread(shard.voters)
+        _must(not is_needless, f"replicas were put together in a domain for evenness: {what}")
         for host in step.remove:
             is_spared = state.hosts[host].away_ms > 0 and not state.hosts[host].drain and bool(step.add)
             _must(not is_spared or state.hosts[host].answers, f"a host that is away is replaced: {what}")

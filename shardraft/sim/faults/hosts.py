@@ -26,6 +26,7 @@ class HostFaults:
             self._join_host,
             self._join_hanging_host,
             self._drain_host,
+            self._drain_most_hosts,
             self._service_host,
             self._lose_host,
             self._lose_replica,
@@ -55,6 +56,13 @@ class HostFaults:
         if self._schedule.random.random() < 0.5:
             self._schedule.later((100_000, 5_000_000), lambda: self._say(MarkKind.DRAIN, host, 0))
         return self._say(MarkKind.DRAIN, host, 1)
+
+    def _drain_most_hosts(self) -> None:
+        """Several operators at once, who know nothing of each other, and take it back when they find out."""
+        present = self._present()
+        for process in self._schedule.random.sample(present, len(present) // 2 + 1):
+            self._say(MarkKind.DRAIN, process.node, 1)
+            self._schedule.later((500_000, 5_000_000), partial(self._say, MarkKind.DRAIN, process.node, 0))
 
     def _service_host(self) -> bool:
         process = self._schedule.random.choice(self._present())

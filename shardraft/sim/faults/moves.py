@@ -153,7 +153,7 @@ class MoveFaults:
         if any(shard in process.stopped for process in self._world.processes.values()):
             return
         stopped, leaves = self._voters_besides(shard, leader.node)[:2]
-        if not self._stop(shard, leader, self._world.processes[stopped]):
+        if not self.stop(shard, leader, self._world.processes[stopped]):
             return
         clients = [client.node for client in self._world.clients]
         nodes = [process.node for process in self._world.voters()]
@@ -167,7 +167,7 @@ class MoveFaults:
             yield from self._replace(shard, outsiders, [stopped])
             yield from self._replace(shard, [stopped], outsiders)
 
-    def _stop(self, shard: ShardId, leader: Process, process: Process) -> bool:
+    def stop(self, shard: ShardId, leader: Process, process: Process) -> bool:
         """Let the leader tell another hash than the follower has; False when that has none to compare."""
         of = None if process.host is None else process.host.voters.get(shard)
         if leader.host is None or of is None or not of.machine.hash_checks:
