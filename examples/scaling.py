@@ -78,7 +78,7 @@ class Load:
 
 async def fill(router: Router, megabytes: int) -> None:
     for part in range(megabytes):
-        await router.put_many([(b"data/%d/%d" % (part, number), VALUE) for number in range(1000)])
+        await router.put_many({b"data/%d/%d" % (part, number): VALUE for number in range(1000)})
     for host in (1, 2, 3):
         await router.admin.snapshot(1, host)  # So that no flush of all this falls into the first measurement.
 

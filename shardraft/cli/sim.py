@@ -72,6 +72,7 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
 @click.option("--watchers", type=click.IntRange(0, 64), default=0, help="Clients that watch and follow keys.")
 @click.option("--readers", type=click.IntRange(0, 64), default=0, help="Clients that read at replicas with bounds.")
 @click.option("--locks", is_flag=True, help="Clients also take locks and keep keys that expire.")
+@click.option("--planner", is_flag=True, help="Run the planner while the spares join and hosts are drained and lost.")
 @click.option("--crowded", is_flag=True, help="More tasks than may call at a time, slow lines, and low limits.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per seed.")
 def sim_command(
@@ -91,6 +92,7 @@ def sim_command(
     locks: bool,
     watchers: int,
     crowded: bool,
+    planner: bool,
     as_json: bool,
 ) -> int:
     """Run a cluster in the simulated world and check its promises.
@@ -119,6 +121,7 @@ def sim_command(
             locks=locks,
             watchers=watchers,
             crowded=crowded,
+            planner=planner,
         )
         report = _shrink(options) if shrink else _run(options, print if trace else None)
         if report is None:

@@ -30,6 +30,8 @@ PLANNER_LEVEL: Final = 1
 _SAMPLE_ROWS_MAX: Final = 2048
 _SAMPLE_BYTES_MAX: Final = 4 << 20
 """What one report reads of all shards together to tell their sizes; those of larger shards are estimated."""
+_SWEPT_BYTES_PER_US: Final = 1
+"""The store deletes what has left faster than this; room that has not come back by then is taken by new data."""
 
 
 class Surveys:
@@ -135,7 +137,7 @@ class Surveys:
             self._visited_us = now_us
         self._places.expire_marks(now_us)
         shard_map, room = self._places.as_of(now_us), self._room.room
-        sizes = self._sizes.estimate(room.state_bytes if room else 0, shard_map.partitioning)
+        sizes = self._sizes.estimate(room.state_bytes if room else 0, shard_map.partitioning, now_us)
         disk_bytes = min(self.disk_bytes, self._config.limits.state_bytes_max)
         free_bytes = 0 if self._room.is_low else self._room.status().free_bytes
         manual_us = self._administration.manual_us
@@ -146,7 +148,7 @@ class Surveys:
             max(0, now_us - self._started_us) // 1000,
             self.domain,
             disk_bytes,
-            disk_bytes if free_bytes is None else free_bytes,
+            disk_bytes if free_bytes is None else free_bytes + self._sizes.unswept_bytes,
             max(0, manual_ms),
             shard_map,
             self._config.planner,
@@ -202,9 +204,16 @@ class ShardSizes:
         self._voters = voters
         self._samples: dict[ShardId, tuple[Index, int, int]] = {}
         """The flushed index, the bytes read, and their mean for a row if there is more."""
+        self.unswept_bytes = 0
+        """What replicas that have left still take. It counts as room, or a full host would give all of them away."""
+        self._swept_us = 0
+        self._sizes: dict[ShardId, int] = {}
+        self._state_bytes = 0
 
-    def estimate(self, state_bytes: int, partitioning: Partitioning) -> dict[ShardId, int]:
+    def estimate(self, state_bytes: int, partitioning: Partitioning, now_us: int) -> dict[ShardId, int]:
         """The bytes of each shard, those that are not flushed yet included."""
+        self._count_unswept(state_bytes, now_us)
+        state_bytes -= self.unswept_bytes
         self._samples = {shard: self._sample(voter) for shard, voter in self._voters.items()}
         sizes: dict[ShardId, int] = {}
         weights: dict[ShardId, int] = {}
@@ -217,7 +226,17 @@ class ShardSizes:
         total = sum(weights.values())
         for shard, weight in weights.items():
             sizes[shard] += max(0, state_bytes) * weight // total
+        self._sizes = sizes
         return sizes
+
+    def _count_unswept(self, state_bytes: int, now_us: int) -> None:
+        left_bytes = sum([size for shard, size in self._sizes.items() if shard not in self._voters])
+        if now_us >= self._swept_us:
+            self.unswept_bytes = 0
+        if left_bytes:
+            self._swept_us = max(self._swept_us, now_us) + left_bytes // _SWEPT_BYTES_PER_US
+        freed_bytes, self._state_bytes = max(0, self._state_bytes - state_bytes), state_bytes
+        self.unswept_bytes = min(state_bytes, max(0, self.unswept_bytes + left_bytes - freed_bytes))
 
     def _sample(self, voter: Voter) -> tuple[Index, int, int]:
         index, known = voter.machine.flushed_index, self._samples.get(voter.shard, (0, 0, 0))

@@ -48,6 +48,7 @@ from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.storage.log.clock import now_us
 from shardraft.storage.log.commits import LogCommits, LogStore, nothing
 from shardraft.storage.log.writers import make_writer
+from shardraft.storage.pacing import LoopPace
 
 STATE_NICENESS: Final = 5
 """Nobody waits for a flush while memory has room: a third of the processor, where loops want all of it."""
@@ -55,6 +56,10 @@ STATE_NICENESS: Final = 5
 
 class LoopStore(Store, LogStore, Protocol):
     """A store whose log is committed from the loop."""
+
+    def sweep(self) -> bool:
+        """Delete some of what belongs to no replica, on the thread of the state; whether there is more of it."""
+        ...
 
     def merge_at_rest(self) -> bool:
         """Do a little of what makes later reads cheaper, on the thread of the state; whether there is more of it."""
@@ -97,6 +102,7 @@ class Driver:
         self._state = DiskThread(
             "shardraft-state", on_failure, inbox.call_soon, at_rest=store.merge_at_rest, niceness=STATE_NICENESS
         )
+        self._pace = LoopPace()
         self._copies = DiskThread("shardraft-copies", on_failure, inbox.call_soon)
         self._turns = Turns(
             host, network, inbox.arrivals, limits.turn_events_max, self._log, self._carry_out, self._carry_out_levels
@@ -199,6 +205,14 @@ class Driver:
             return lambda: self._log.submit(remove)
 
         self._state.submit(job)
+        self._state.submit(self._sweep)
+
+    def _sweep(self) -> Callable[[], None]:
+        """Give the room of a replica back now, piece by piece between other jobs: it may have left for want of room."""
+        if not self._store.sweep():
+            return nothing
+        self._pace.give_way()
+        return lambda: self._state.submit(self._sweep)
 
     def _copy(self, command: CopyCommand) -> None:
         if isinstance(command, SpoolCopy):
@@ -239,6 +253,7 @@ class Driver:
             except CopyFailed as failed:
                 not_staged = CopyNotStaged(now_us(), command.shard, command.receipt, str(failed))
                 return lambda: self._inbox.put(not_staged)
+            self._pace.give_way()
             if not command.is_awaited:
                 return nothing
             return lambda: self._inbox.put(ChunkStaged(now_us(), command.shard, command.receipt))

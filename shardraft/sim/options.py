@@ -6,7 +6,7 @@ from random import Random
 
 import attrs
 
-from shardraft.config import HostConfig, Limits, RaftConfig
+from shardraft.config import HostConfig, Limits, PlannerConfig, RaftConfig
 from shardraft.sim.workload import WorkloadOptions
 from shardraft_router.core import RouterLimits
 
@@ -24,6 +24,7 @@ class SimulationOptions:
     them, where the seed shall not choose. ``config`` and ``workload``
     None let the seed choose: limits small enough that logs are compacted and copies sent within seconds.
     ``locks``: further clients contend for a lock, keep keys alive, and close their sessions.
+    ``planner``: the real stewards run, the spares join, and hosts are drained and lost for good.
     ``crowded``: clients have more tasks than may call at a time, slow lines, and hosts with limits unknown to them.
     """
 
@@ -43,6 +44,7 @@ class SimulationOptions:
     config: HostConfig | None = None
     workload: WorkloadOptions | None = None
     crowded: bool = False
+    planner: bool = False
 
     @property
     def replay(self) -> str:
@@ -67,6 +69,8 @@ class SimulationOptions:
             command += f' --kinds "{",".join(self.kinds)}"'
         if self.only_faults is not None:
             command += f" --only-faults {','.join(map(str, self.only_faults)) or 'none'}"
+        if self.planner:
+            command += " --planner"
         if self.crowded:
             command += " --crowded"
         return command
@@ -85,6 +89,10 @@ def vary_config(random: Random) -> HostConfig:
             preferred_after_ms=pick((300, 5_000)),
             lease_ms=pick((0, 400)),
             rho_ppm=pick((1_000, 100_000)),
+        ),
+        planner=PlannerConfig(
+            dead_after_ms=3_000, calm_ms=1_000, settle_ms=300, patience_ms=1_500, avoid_ms=500, manual_ms=500,
+            look_ms=100,
         ),
         limits=Limits(
             turns_in_flight_max=pick((1, 2, 4)),

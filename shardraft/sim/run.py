@@ -107,6 +107,8 @@ class Simulation:
             world.run(_SILENCE_SECONDS)
         world.agenda.after(0, world.heal)
         world.run_until(world.agenda.now_us)
+        if world.stewards is not None:
+            world.stewards.await_silence()
         healed_us = world.agenda.now_us
         if is_silent:
             self._demand([])  # Before a write wakes anybody.
@@ -190,7 +192,8 @@ class Simulation:
         compared = 0
         try:
             for process in world.processes.values():
-                compared += world.invariants.check_contents(process)
+                if process.node not in world.absent:
+                    compared += world.invariants.check_contents(process)
         except AssertionError as error:
             raise world.failure(str(error)) from error
         self.check_refusals()

@@ -50,6 +50,7 @@ from shardraft.sim.peers import ParentDialer, PeerLinks
 from shardraft.sim.process import Process
 from shardraft.sim.readers import ReplicaReaders
 from shardraft.sim.report import FULL, REFUSED, SENT_BY_FOLLOWER, STOPPED, TORN
+from shardraft.sim.stewards import Stewards
 from shardraft.sim.store import SimStore
 from shardraft.sim.trace import Listener, Standings, Trace, show
 from shardraft.sim.watchers import WatchingPrograms
@@ -92,6 +93,9 @@ class World:
         self.operator = Operator(self.leader_of)
         self.peers = PeerLinks(self.agenda, self.random, self.network, voters, self.refused)
         self._make_learners()
+        self.absent: set[HostId] = set()
+        """Hosts that do not start: they have not joined yet, or are lost for good."""
+        self.stewards = Stewards(self) if options.planner else None
         self.programs: Programs | None = None
         self.levels: LevelLinks | None = None
         if options.upgrades:
@@ -247,6 +251,8 @@ class World:
             self._start(process)
 
     def _start(self, process: Process) -> None:
+        if process.node in self.absent:
+            return
         if self.programs is not None and not self.programs.may_start(process):
             return
         self.note(f"start {process.node}")
@@ -358,7 +364,7 @@ class World:
 
     def is_caught_up(self, process: Process) -> bool:
         """Has every replica of the process applied everything that is committed?"""
-        return is_caught_up(process, self.shard_map, self.invariants)
+        return process.node in self.absent or is_caught_up(process, self.shard_map, self.invariants)
 
     def has_settled(self) -> bool:
         """Has every shard a leader and settled members, and has every process applied all that is committed?"""
@@ -407,6 +413,8 @@ class World:
             self.parents[process.node].process_started()
         else:
             self.peers.process_started(process)
+        if self.stewards is not None:
+            self.stewards.started(process)
 
     def connection_closed(self, process: Process, number: int) -> None:
         """A stream of the process is gone."""
@@ -433,6 +441,8 @@ class World:
             process.stopped.discard(event.shard)
         if self.levels is not None:
             self.levels.check_event(process, event)
+        if self.stewards is not None:
+            self.stewards.placement.stepped(process, event)
         self.trace.event(self.agenda.now_us, process.node, event)
 
     def turn_begun(self, process: Process, turn: Turn) -> None:

@@ -31,6 +31,7 @@ from shardraft.storage.copies import (
 )
 from shardraft.storage.environment import Transaction
 from shardraft.storage.homes import Home
+from shardraft.storage.pacing import LoopPace
 from shardraft.storage.state import KEYS, StateEnvironment
 from shardraft.types import Index, ShardId, Term
 from shardraft.wire.stored import encode_machine_state
@@ -55,6 +56,7 @@ class OutgoingCopies:
     ) -> None:
         self._directory = directory
         self._state = state
+        self._pace = LoopPace()
         self._room_bytes = room_bytes
         self._chunk_bytes = chunk_bytes
         self._chunk_bytes_max = frame_bytes_max - _ENVELOPE_BYTES_MAX
@@ -90,6 +92,7 @@ class OutgoingCopies:
             record_chunks = encode_records(records, self._chunk_bytes, 1 + len(state_chunks))
             for number, (chunk, count) in enumerate(chain(zip(state_chunks, repeat(0)), record_chunks), 1):
                 self._write(file, shard, number, chunk)
+                self._pace.give_way()
                 keys += count
                 digest = add_to_digest(digest, chunk)
             if level:

@@ -1,7 +1,8 @@
-"""Pauses between the transactions of a flush, in which syncs of the log get to the same disk."""
+"""Pauses in the work of disk threads: of a flush, so that the log gets the disk; of a copy, so that the loop runs."""
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 from typing import Final
@@ -10,6 +11,9 @@ PAUSE_SECONDS_MAX: Final = 0.02
 """A pause is as long as the transaction before it took, and no longer than this."""
 SHARE_OF_IDLE_TIME: Final = 0.5
 """Pauses of one flush may take so much of the time in which nothing was flushed lately."""
+COPY_PAUSE_SECONDS_MAX: Final = 0.05
+COPY_PAUSES_PER_WORK: Final = 6
+"""Beside a busy loop a copy pauses so many times as long as it worked, and no longer than this at a time."""
 
 
 class Pace:
@@ -57,3 +61,38 @@ class Pace:
                 self._sleep(pause)
                 now = self._clock()
         self._transaction_begun = now
+
+
+def loop_seconds() -> float:
+    """The processor time of the main thread, which runs the loop; none where that is who asks."""
+    main = threading.main_thread()
+    if main is threading.current_thread() or main.ident is None:
+        return 0.0
+    return time.clock_gettime(time.pthread_getcpuclockid(main.ident))
+
+
+class LoopPace:
+    """Lets a thread that makes, stores or deletes a copy give way to the loop, which needs the same interpreter.
+
+    Bytes say little of what that costs: a megabyte of small keys takes ten times as long as one of large values. So a
+    pause follows the processor time of the work, or of the loop meanwhile if that is less: an idle host does not wait.
+    """
+
+    def __init__(
+        self,
+        own_seconds: Callable[[], float] = time.thread_time,
+        others_seconds: Callable[[], float] = loop_seconds,
+        sleep: Callable[[float], None] = time.sleep,
+    ) -> None:
+        self._own_seconds = own_seconds
+        self._others_seconds = others_seconds
+        self._sleep = sleep
+        self._own = self._others = 0.0
+
+    def give_way(self) -> None:
+        """A piece of work is done."""
+        own, others = self._own_seconds(), self._others_seconds()
+        pause = COPY_PAUSES_PER_WORK * min(own - self._own, others - self._others)
+        self._own, self._others = own, others
+        if pause > 0:
+            self._sleep(min(pause, COPY_PAUSE_SECONDS_MAX))

@@ -212,6 +212,10 @@ class DiskStore:
     def commit_state(self, batch: StateBatch) -> None:
         self._state.commit(batch)
 
+    def sweep(self) -> bool:
+        """Delete some of what belongs to nobody; whether there may be more. It belongs to the state's thread."""
+        return self._state.sweep()
+
     def merge_at_rest(self) -> bool:
         """Delete some of what belongs to nobody, or merge a piece of what was flushed; whether there is more to do.
 

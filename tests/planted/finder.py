@@ -36,7 +36,7 @@ WORLD = (
     "seconds",
     "upgrades",
     "locks",
-    "crowded",
+    "crowded", "planner",
     "kinds",
     "only_faults",
 )

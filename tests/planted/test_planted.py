@@ -59,6 +59,17 @@ KNOWN = {
         "removal-told-by-former-peers-alone",
         "silent-follower-forgotten-at-rest",
     ),
+    "the planner": (
+        "dead-on-one-word",
+        "silence-from-the-election",
+        "step-for-any-configuration",
+        "evenness-before-domains",
+        "evenness-ignores-room",
+        "no-hysteresis",
+        "change-never-given-up",
+        "failed-target-chosen-again",
+        "every-drain-admitted",
+    ),
     "reads and leases": (
         "stale-read-of-a-deposed-leader",
         "read-before-own-commit",

@@ -26,6 +26,7 @@ def save(options: SimulationOptions, reason: str, directory: Path = DIRECTORY) -
         "readers": options.readers,
         "locks": options.locks,
         "crowded": options.crowded,
+        "planner": options.planner,
         "reason": reason.splitlines()[0],
     }
     path = directory / f"seed-{options.seed}-{options.hosts}-{options.shards}.json"
@@ -51,4 +52,5 @@ def load(path: Path) -> SimulationOptions:
         readers=content.get("readers", 0),
         locks=content.get("locks", False),
         crowded=content.get("crowded", False),
+        planner=content.get("planner", False),
     )

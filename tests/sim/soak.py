@@ -53,6 +53,8 @@ def world_of(seed: int) -> SimulationOptions:
     options = attrs.evolve(options, readers=random.choice((0, 0, 2)))
     options = attrs.evolve(options, locks=options.seed % 4 == 0)
     options = attrs.evolve(options, watchers=2 if options.seed % 3 == 0 else 0)
+    if seed % 5 == 0:
+        return attrs.evolve(options, spares=1 if hosts == 5 else 3, planner=True, upgrades=False)
     return attrs.evolve(options, spares=spares, kinds=kinds, crowded=random.random() < 0.2)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardraft.storage.pacing import PAUSE_SECONDS_MAX, Pace
+from shardraft.storage.pacing import COPY_PAUSE_SECONDS_MAX, PAUSE_SECONDS_MAX, LoopPace, Pace
 
 
 class Time:
@@ -72,3 +72,13 @@ def test_it_is_pressed_while_flushes_leave_less_rest_than_they_take(pace: Pace, 
         time.now += rest
         pace.begin_flush()
         assert pace.is_pressed is is_pressed
+
+
+@pytest.mark.parametrize(
+    ("work", "loop", "pauses"),
+    [(0.002, 0.0, []), (0.002, 0.001, [0.006]), (0.002, 1.0, [0.012]), (1.0, 1.0, [COPY_PAUSE_SECONDS_MAX])],
+)
+def test_a_copy_gives_way_as_far_as_the_loop_is_busy(work: float, loop: float, pauses: list[float]) -> None:
+    slept: list[float] = []
+    LoopPace(lambda: work, lambda: loop, slept.append).give_way()
+    assert slept == pytest.approx(pauses)

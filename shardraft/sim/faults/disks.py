@@ -229,6 +229,8 @@ class DiskFaults:
     def _would_be_found_out(self, process: Process, incarnation: int) -> bool:
         """Whether everybody else has met the host in ``incarnation`` or later, and most hosts keep their disks."""
         voters = self._world.voters()
+        if self._world.options.hosts == 1:
+            return False  # A sole voter needs nobody who could find it out.
         if process.impersonates or 2 * len(self._replaced | {process.node}) >= len(voters):
             return False
         others = [other for other in voters if other is not process]

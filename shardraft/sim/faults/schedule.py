@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 from shardraft.errors import InvalidArgument
 from shardraft.sim.faults.crash_points import OF_A_COPY, CrashPoint, Point
 from shardraft.sim.faults.disks import DOWN_US, DiskFaults
+from shardraft.sim.faults.hosts import HostFaults
 from shardraft.sim.faults.leaders import LeaderFaults
 from shardraft.sim.faults.links import LinkFaults
 from shardraft.sim.faults.members import MemberFaults
@@ -73,9 +74,12 @@ class Faults:
 
     def _choose_kinds(self) -> list[Fault]:
         kinds, names = self.kinds(), self._world.options.kinds
+        stewards = self._world.stewards
+        of_hosts = [] if stewards is None else list(HostFaults(self, stewards, self.moves).kinds)
         if names is not None:
-            return named([*kinds, *self.named_only()], names)
-        return self.random.sample(kinds, self.random.randint(_KINDS_MIN, len(kinds)))
+            return named([*kinds, *of_hosts, *self.named_only()], names)
+        chosen = self.random.sample(kinds, self.random.randint(_KINDS_MIN, len(kinds)))
+        return chosen + of_hosts * (1 + len(chosen) // 8)  # Nearly every second fault gives the planner work.
 
     def kinds(self) -> list[Fault]:
         """Every kind of fault that this world can have."""
