@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+import attrs
+
 from shardraft.config import HostConfig
 from shardraft.errors import ProtocolError
 from shardraft.host.events import ParentConnected, ParentUnreachable
@@ -19,7 +21,7 @@ from shardraft.learner.learner import Learner
 from shardraft.learner.messages import Attach, ChildHello, Detach, FeedAck, LearnerMessage, ParentHello
 from shardraft.learner.ready import NOTHING_TO_FEED, NOTHING_TO_SAY, FeedReady, LearnerReady
 from shardraft.raft.ready import LogWrite, Refused
-from shardraft.requests import ChildStatus, LearnerPlace
+from shardraft.requests import ChildStatus, LearnerPlace, ShardStatus
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, NO_SHARD, HostId, Index, ShardId, is_endpoint
 
@@ -147,6 +149,7 @@ class Tree:
             self.feed.remove_shard(shard)
         elif self.feed.holds(shard):
             self.feed.committed(shard, voter.commit_index)
+            voter.raft.feeds = self.feed.is_followed(shard)
         else:
             self.add_fed(voter)
 
@@ -293,6 +296,16 @@ class Tree:
             LearnerPlace(place.host, place.endpoint, place.tier, place.parent)
             for place in self.feed.descendants
             if is_endpoint(place.endpoint)  # A learner further down may have been let in by an older host.
+        )
+
+    def with_parents(self, shards: list[ShardStatus]) -> tuple[ShardStatus, ...]:
+        """``shards``, on a learner with who feeds each and how."""
+        if self.learner is None:
+            return tuple(shards)
+        fed = {status.shard: status for status in self.learner.shards()}
+        return tuple(
+            attrs.evolve(status, parent=fed[status.shard].parent, following=fed[status.shard].following.value)
+            for status in shards
         )
 
     def children(self) -> tuple[ChildStatus, ...]:

@@ -84,6 +84,10 @@ class Feed:
         """Whether this host is a source of ``shard``."""
         return shard in self._shards
 
+    def is_followed(self, shard: ShardId) -> bool:
+        """Whether any child waits for the next entry of ``shard``."""
+        return bool(self._links) and bool(self._shards[shard].open)
+
     def remove_shard(self, shard: ShardId) -> None:
         """This host must not be a source of ``shard`` (any more): children that ask for it turn elsewhere."""
         feed = self._shards.pop(shard, None)

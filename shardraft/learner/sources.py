@@ -30,7 +30,7 @@ _ASK_AGAIN_US: Final = 20_000
 """Those who lacked a shard are asked again after this, then after twice as long, up to ``silence_ms_max``."""
 _DOUBT_US_MAX: Final = 10_000_000
 """So long after the last ask nobody looks for who could answer it."""
-_DOUBLINGS_MAX: Final = 4
+_DOUBLINGS_MAX: Final = 3
 """How often the wait for an answer doubles, from one candidate to the next."""
 _LINGER_US: Final = 2_000_000
 """A link that feeds nothing is kept this long if it may be needed again."""
@@ -435,17 +435,18 @@ class Sources:
         is_wide = trial.motive is Motive.STALLED or (is_doubt and has_lasted)
         endpoints = self._candidates(followed, True) if is_wide else list(self._parents.given)
         reach = self._reach(endpoints, trial.tried, now_us, True)
+        if is_doubt and reach.link is None and not reach.is_pending:
+            trial.tried = {source.host}
+            reach = self._reach(endpoints, trial.tried, now_us, True)
         if reach.is_pending:
             return
         self.due_us = 0
         link = trial.link = reach.link
         if is_doubt:
             trial.due_us = now_us + (self._patience_us << min(trial.rounds, _DOUBLINGS_MAX))
-            trial.rounds += 1
+            trial.rounds += int(link is not None)
             self._ask(followed, link)
             self._ask(followed, source)
-            if link is None:
-                trial.tried = {source.host}
         elif link is None:
             followed.trial = None
         else:

@@ -1,0 +1,137 @@
+"""Faults of the read tree, one at a time, each with what the tree must have made of it while it still lasts.
+
+That is demanded only in worlds that have no other kinds of faults: with those, nobody can promise progress.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from shardraft.host.events import Tick
+from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.faults.disks import Schedule
+from shardraft.sim.network import both_ways
+from shardraft.sim.process import Process
+from shardraft.types import HostId, ShardId
+
+KINDS: Final = ("kill parent", "silence parent", "cut off parent", "suspend quorum")
+_LASTS_US: Final = 3_000_000
+_ELECTION_US: Final = 4_000_000
+"""So much longer a fault lasts that takes a leader away."""
+_READ_US: Final = 100_000
+_AGE_US_MAX: Final = 1_000_000
+
+
+def sources_of(process: Process) -> dict[ShardId, HostId]:
+    """The parent of each shard of a learner that is up."""
+    learner = process.host.tree.learner if process.host is not None else None
+    return {} if learner is None else {status.shard: status.parent for status in learner.shards()}
+
+
+def is_following(process: Process) -> bool:
+    """Whether a learner is up, and all its shards are in step with their parents."""
+    learner = process.host.tree.learner if process.host is not None else None
+    return learner is not None and learner.is_following
+
+
+def read_at(process: Process, age_us_max: int) -> bool:
+    """Do what a bounded read of each shard does there; whether all would be answered at once."""
+    host = process.host
+    if host is None or process.is_paused:
+        return False
+    ages_us = [host.proofs.keep_fresh(each, age_us_max, process.clock.now_us()) for each in host.replicas.values()]
+    process.take(Tick)
+    return all(age_us is not None and age_us <= age_us_max for age_us in ages_us)
+
+
+class ParentFaults:
+    """The kinds that take a parent away. Each returns False while the tree is not whole, or another one lasts."""
+
+    def __init__(self, schedule: Schedule) -> None:
+        self._schedule = schedule
+        self._world = schedule.world
+        self._until_us = 0
+        self.kinds: tuple[Callable[[], bool | None], ...] = (
+            self._kill_parent,
+            self._silence_parent,
+            self._cut_off_parent,
+            self._suspend_quorum,
+        )
+
+    def _kill_parent(self) -> bool:
+        return self._strike(lambda parent, lasts_us: self._schedule.crash(parent, (lasts_us, lasts_us + 1)))
+
+    def _silence_parent(self) -> bool:
+        return self._strike(lambda parent, lasts_us: parent.pause(lasts_us))
+
+    def _cut_off_parent(self) -> bool:
+        """It reaches its children and nobody else, so it looks alive."""
+
+        def cut(parent: Process, lasts_us: int) -> None:
+            others = [each for each in self._world.processes.values() if each is not parent]
+            strangers = [each.node for each in others if parent.node not in sources_of(each).values()]
+            directions = both_ways([parent.node], strangers)
+            self._schedule.cut(f"{parent.node} reaches only its children", directions, (lasts_us, lasts_us + 1))
+
+        return self._strike(cut)
+
+    def _suspend_quorum(self) -> bool:
+        """The voters do not hear each other for a moment. No parent can prove anything, and none is to blame."""
+        if not self._is_whole():
+            return False
+        hosts = [process.node for process in self._world.voters()]
+        directions = [(one, other) for one in hosts for other in hosts if one != other]
+        self._schedule.cut("the voters are apart", directions, (300_000, 1_200_000))
+        self._observe(None, _ELECTION_US)
+        return True
+
+    def _is_whole(self) -> bool:
+        world = self._world
+        learners = world.learners()
+        return bool(learners) and world.agenda.now_us >= self._until_us and all(map(is_following, learners))
+
+    def _strike(self, harm: Callable[[Process, int], None]) -> bool:
+        if not self._is_whole():
+            return False
+        world = self._world
+        parents = sorted({host for learner in world.learners() for host in sources_of(learner).values()})
+        parent = world.processes[self._schedule.random.choice(parents)]
+        lasts_us = _LASTS_US if parent.is_learner else _LASTS_US + _ELECTION_US
+        world.note(f"the children of {parent.node} lose it")
+        self._observe(parent, lasts_us - _READ_US)
+        harm(parent, lasts_us)
+        return True
+
+    def _observe(self, lost: Process | None, lasts_us: int) -> None:
+        world = self._world
+        end_us = world.agenda.now_us + lasts_us
+        self._until_us = end_us + _LASTS_US
+        before = {learner.node: sources_of(learner) for learner in world.learners() if learner is not lost}
+        self._read(before, 0 if lost is None else lost.node, end_us)
+
+    def _read(self, before: dict[HostId, dict[ShardId, HostId]], lost: HostId, end_us: int) -> None:
+        world = self._world
+        if not self._schedule.is_running:
+            return
+        stale = [learner.node for learner in world.learners() if not read_at(learner, _AGE_US_MAX)]
+        if world.agenda.now_us < end_us:
+            world.agenda.after(_READ_US, self._read, before, lost, end_us)
+        elif all(kind in KINDS for kind in world.options.kinds or ()) and len(world.voters()) > 1:
+            for node, sources in before.items():
+                self._judge(world.processes[node], sources, lost, is_stale=node in stale)
+
+    def _judge(self, learner: Process, before: dict[ShardId, HostId], lost: HostId, *, is_stale: bool) -> None:
+        after = sources_of(learner)
+        # A full copy may take any time.
+        if is_following(learner) and (lost in after.values() or (is_stale and not self._world.copies_installed)):
+            raise SimulationFailure(f"the tree has not healed: learner {learner.node} follows {after}, and is behind")
+        for shard, former in before.items():
+            parent = self._world.processes[former]
+            # One that stood in is left in time, and so is a leader with many children.
+            is_lasting = parent.endpoint in learner.parents and (parent.is_learner or self._has_small_first_tier())
+            if after[shard] != former != lost and is_lasting and not self._world.copies_installed:
+                raise SimulationFailure(f"learner {learner.node} left {former} without need, for {after[shard]}")
+
+    def _has_small_first_tier(self) -> bool:
+        return self._world.options.learners[0] <= self._world.config.limits.leader_children_max
