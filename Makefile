@@ -6,7 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics check bench bench-deps bench-profile bench-puts sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-install test-newest clean
+.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics check bench bench-deps bench-profile bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-install test-newest clean
 
 help:
 	@echo "make demo        the main job: a real cluster, an import, a kill -9 in the middle, every byte compared"
@@ -30,6 +30,8 @@ help:
 	@echo "make test-install  the README's steps in fresh environments: from a git URL and from both wheels"
 	@echo "make test-newest  what may differ between versions of Python, on the newest of this machine"
 	@echo "make bench-deps  the peers' clients and servers, as far as pip and apt-get have them"
+	@echo "make bench-tree  how soon writes show at learners, beside etcd and Redis; how soon the tree heals"
+	@echo "make large-tree  what 1,200 simulated learners cost a leader"
 	@echo "make bench-puts  puts per second on this machine"
 	@echo "make venv        .venv with shardraft and the tools for developing it"
 	@echo "make clean       remove .venv and everything else that was made"
@@ -127,6 +129,12 @@ bench-deps: $(VENV)/benching
 bench-profile: $(VENV)/benching $(COMPILE)
 	$(BIN)/python -m pip install --quiet py-spy
 	$(AS_COMPILED) $(BIN)/python -m bench.profile_puts $(BENCH)
+
+bench-tree: $(VENV)/benching $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m bench.read_tree $(BENCH)
+
+large-tree: $(VENV)/running
+	$(BIN)/python -m bench.large_tree
 
 bench-puts: $(VENV)/running $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.puts

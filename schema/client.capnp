@@ -353,6 +353,14 @@ struct ShardStatus {
   # The index of the entry that brought it, or of where it is known from.
   followers @15 :List(FollowerStatus);
   # The other replicas, ascending by number, staging ones among them; only the leader knows them.
+  hasAge @16 :Bool;
+  # Whether `ageUs` says anything.
+  ageUs @17 :UInt64;
+  # How old the applied state is at most. A learner proves it anew if the request has a `timeoutMs`.
+  parent @18 :UInt32;
+  # On a learner, who feeds this shard; 0: nobody.
+  following @19 :Text;
+  # On a learner: "detached", "attaching", "streaming", "parked", "copying", "unknown" or "diverged".
 }
 
 struct ChildStatus {

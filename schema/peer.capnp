@@ -60,7 +60,7 @@ struct PeerFrame {
   # the number of its entries, which are the next ones of `entries`.
   appendEntriesReplies @6 :Data;
   # 48 bytes each: the 24, then match_index u64 | conflict_index u64 | conflict_term u64. `word` is a
-  # flag: success.
+  # flag: success. Bit 1: the sender feeds learners, and wants to hear of commits at once.
   heartbeats @7 :Data;
   # 40 bytes each: the 24, then commit_index u64 | round u64. `word` is 0.
   heartbeatReplies @8 :Data;

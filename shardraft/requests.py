@@ -130,9 +130,10 @@ class MapRequest:
 
 @attrs.frozen(slots=True)
 class StatusRequest:
-    """What this host is doing, shard by shard."""
+    """What this host is doing, shard by shard. A learner first proves its age, for part of ``timeout_ms`` at most."""
 
     request_id: int
+    timeout_ms: int = 0
 
 
 @attrs.frozen(slots=True)
@@ -327,6 +328,8 @@ class ShardStatus:
     ``role`` is Raft's role, "learner", or "stopped" for a replica that differs from what the others applied.
     ``membership`` is the configuration in effect there, with no members where it is not known, and
     ``membership_index`` that of its entry. ``followers`` are the other replicas; only a leader knows them.
+    ``age_us`` is how old the applied state is at most, if that was ever proved. On a learner, ``parent`` feeds the
+    shard (0: nobody) and ``following`` says how.
     """
 
     shard: ShardId
@@ -345,6 +348,9 @@ class ShardStatus:
     membership: Membership = UNKNOWN_MEMBERSHIP
     membership_index: Index = 0
     followers: tuple[FollowerStatus, ...] = ()
+    age_us: int | None = None
+    parent: HostId = 0
+    following: str = ""
 
 
 @attrs.frozen(slots=True)

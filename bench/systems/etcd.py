@@ -50,7 +50,7 @@ class EtcdServers(Processes):
         ports = free_ports(2 * cluster.members)
         self.endpoints = [f"{LOOPBACK}:{port}" for port in ports[: cluster.members]]
         peers = [f"http://{LOOPBACK}:{port}" for port in ports[cluster.members :]]
-        everyone = ",".join(f"etcd-{number}={peer}" for number, peer in enumerate(peers))
+        self.everyone = ",".join(f"etcd-{number}={peer}" for number, peer in enumerate(peers))
         program = etcd_program()
         assert program is not None, "a system that is missing is not started"
         for number, (endpoint, peer) in enumerate(zip(self.endpoints, peers, strict=True)):
@@ -58,7 +58,7 @@ class EtcdServers(Processes):
             command = [program, "--name", name, "--data-dir", f"{name}.data", "--log-level", "error"]
             command += ["--listen-client-urls", url, "--advertise-client-urls", url]
             command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
-            command += ["--initial-cluster", everyone, "--max-txn-ops", str(TXN_OPERATIONS_MAX)]
+            command += ["--initial-cluster", self.everyone, "--max-txn-ops", str(TXN_OPERATIONS_MAX)]
             self.start(name, command)
 
     async def statuses(self) -> list[messages.EtcdStatus | None]:

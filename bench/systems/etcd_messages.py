@@ -13,6 +13,7 @@ import attrs
 PUT = "/etcdserverpb.KV/Put"
 RANGE = "/etcdserverpb.KV/Range"
 TXN = "/etcdserverpb.KV/Txn"
+MEMBER_ADD = "/etcdserverpb.Cluster/MemberAdd"
 STATUS = "/etcdserverpb.Maintenance/Status"
 
 _SERIALIZABLE = b"\x38\x01"
@@ -46,6 +47,11 @@ def get_request(key: bytes, *, serializable: bool = False) -> bytes:
 def range_request(start: bytes, limit: int) -> bytes:
     """RangeRequest for every key from ``start``: range_end = 2 is a zero byte, limit = 3."""
     return _field(1, start or b"\0") + _field(2, b"\0") + b"\x18" + _varint(limit)
+
+
+def add_learner_request(peer_url: str) -> bytes:
+    """MemberAddRequest: peerURLs = 1, isLearner = 2."""
+    return _field(1, peer_url.encode()) + b"\x10\x01"
 
 
 def txn_request(operations: Sequence[bytes], *, puts: bool) -> bytes:

@@ -37,6 +37,8 @@ from shardraft_router.watch import Watch, watched_keys
 
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 
+_PROVE_AGES_MS = 2_000
+
 
 class Router:
     """A cluster's keys and values: bytes in, bytes out. Made by ``open_router``; any task of its event loop may use it.
@@ -428,16 +430,20 @@ class Router:
         """What an operator may ask of the cluster."""
         return Admin(self._driver)
 
-    async def status(self, *, timeout_seconds: float | None = None) -> tuple[StatusReply | HostUnreachable, ...]:
+    async def status(
+        self, *, prove_ages: bool = False, timeout_seconds: float | None = None
+    ) -> tuple[StatusReply | HostUnreachable, ...]:
         """What each voter host, then each learner, says of itself; ``HostUnreachable`` for one that says nothing.
 
         Without a single reachable host these are the given endpoints. Never raises for an unreachable host.
+        With ``prove_ages`` learners prove their age anew; else they tell the one that the last reader left.
         """
         deadline_us = self._driver.begin(timeout_seconds)
         await self._survey(deadline_us)
         core = self._driver.core
         endpoints = dict.fromkeys([*core.voters, *(learner.endpoint for learner in core.learners)])
-        calls = await self._ask(list(endpoints), StatusRequest, deadline_us)
+        timeout_ms = _PROVE_AGES_MS if prove_ages else 0
+        calls = await self._ask(list(endpoints), lambda number: StatusRequest(number, timeout_ms), deadline_us)
         return tuple(map(_status_of, calls))
 
     async def status_of(self, endpoint: str, *, timeout_seconds: float | None = None) -> StatusReply | HostUnreachable:

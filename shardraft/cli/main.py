@@ -39,6 +39,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "import": ("transfer", "Store a directory tree, JSON, CSV or TSV."),
         "export": ("transfer", "Write all keys and values as JSON lines or a directory."),
         "status": ("status", "Show shards, leaders and learners."),
+        "tree": ("tree", "Draw the learners, with lag and age."),
     },
     "Change a running cluster": {
         "drain": ("planning", "Empty a host, so that it can go."),

@@ -188,7 +188,7 @@ def host_command(
     multiple=True,
     required=True,
     metavar="HOST:PORT[,...]",
-    help="The host or learner to follow; more of them are tried in turn when it is gone.",
+    help="The host or learner to follow; further ones take over when it fails, or lacks a shard.",
 )
 def learner_command(parents: tuple[str, ...], **options: Any) -> int:
     """Start one learner: a read replica of all shards, fed by a voter host or by another learner.

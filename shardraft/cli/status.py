@@ -12,6 +12,7 @@ import click
 from shardraft.cli.common import print_json, target_of, target_options, with_router
 from shardraft.cli.explaining import what_is_missing
 from shardraft.cli.failures import EXIT_UNAVAILABLE, line_of
+from shardraft.cli.tree import tree_as_value
 from shardraft.cli.view import ClusterView, ShardView, StagingView, level_in_words, view_of
 from shardraft.requests import StatusReply
 from shardraft.types import NO_HOST, HostId
@@ -36,12 +37,12 @@ def status_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
     voters whose majorities both count (joint). The exit code is 3 when a shard has no leader that can be
     reached.
     """
-    answers = with_router(target_of(endpoints, timeout_seconds), lambda router: router.status())
+    answers = with_router(target_of(endpoints, timeout_seconds), lambda router: router.status(prove_ages=as_json))
     replies = [answer for answer in answers if isinstance(answer, StatusReply)]
     silent = [answer for answer in answers if not isinstance(answer, StatusReply)]
     view = view_of(replies)
     if as_json:
-        print_json(as_value(view, silent))
+        print_json({**as_value(view, silent), "tree": tree_as_value(replies)})
     else:
         _print_tables(view, silent)
     missing = what_is_missing(answers)

@@ -143,7 +143,8 @@ class _Look:
         lines = draw(self.replies)
         if self.replies and not edges_of(self.replies):
             lines.append("no learners; `shardraft learner --help` says how to start one")
-        lines += [f"unreachable {each.endpoint}: {line_of(each.error)}" for each in self.silent]
+        for each in self.silent:
+            lines.append(f"unreachable {each.endpoint}: {line_of(each.error).removeprefix(f'{each.endpoint}: ')}")
         text = "\n".join(lines)
         return text if sys.stdout.encoding.lower() == "utf-8" else text.translate(str.maketrans("└├│─", "`||-"))
 

@@ -47,6 +47,40 @@ from shardraft.types import HostId, ShardId
 _MEETING_US: Final = 5_000_000
 """Hosts that are started together have agreed on their feature level after this long."""
 
+_PROBES_MAX: Final = 16
+
+
+class _AgeProbes:
+    """Requests for the status that wait until every shard has proved its age anew, or failed to.
+
+    Those beyond ``_PROBES_MAX`` are answered at once, with the ages that are held.
+    """
+
+    def __init__(
+        self, proofs: Proofs, replicas: dict[ShardId, Replica], answer: Callable[[int, StatusRequest, int], None]
+    ) -> None:
+        self._proofs = proofs
+        self._replicas = replicas
+        self._answer = answer
+        self._count = 0
+
+    def begin(self, connection: int, request: StatusRequest, now_us: int) -> bool:
+        """Whether it waits, and is answered later."""
+        if not request.timeout_ms or not self._replicas or self._count >= _PROBES_MAX:
+            return False
+        self._count += 1
+        left = list(self._replicas.values())
+
+        def done(age_us: int | None, error: ShardraftError | None) -> None:
+            left.pop()
+            if not left:
+                self._count -= 1
+                self._answer(connection, request, max(now_us, self._proofs.answered_us))
+
+        for replica in tuple(left):
+            self._proofs.wait(replica, 0, 0, request.timeout_ms, now_us, done)
+        return True
+
 
 class Clients:
     """Answers what can be answered at once and lets the rest wait at its replica.
@@ -83,6 +117,7 @@ class Clients:
         self._pending = pending
         self._outbox = outbox
         self._proofs = proofs
+        self._probes = _AgeProbes(proofs, replicas, self._answer_status)
         self._tree = tree
         self._places = places
         self._lifecycle = lifecycle
@@ -194,7 +229,12 @@ class Clients:
         self._outbox.reply(connection, MapReply(request.request_id, shard_map, learners, self._value_bytes_max))
 
     def _status(self, connection: int, request: StatusRequest, now_us: int) -> None:
+        if self._tree.learner is None or not self._probes.begin(connection, request, now_us):
+            self._answer_status(connection, request, now_us)
+
+    def _answer_status(self, connection: int, request: StatusRequest, now_us: int) -> None:
         tree, replicas = self._tree, self._replicas
+        shards = [_shard_status(replicas[shard], self._proofs, now_us) for shard in sorted(replicas)]
         buffered = sum(replica.machine.buffer_bytes for replica in replicas.values())
         reply = StatusReply(
             request.request_id,
@@ -203,7 +243,7 @@ class Clients:
             tree.tier,
             tree.parent,
             (now_us - self._started_us) // 1000,
-            tuple(_shard_status(replicas[shard], now_us) for shard in sorted(replicas)),
+            tree.with_parents(shards),
             tree.children(),
             self._levels.status(),
             self._room.status(),
@@ -218,7 +258,7 @@ def _role_of(replica: Replica) -> str:
     return "stopped" if replica.stopped else replica.raft.role.value
 
 
-def _shard_status(replica: Replica, now_us: int) -> ShardStatus:
+def _shard_status(replica: Replica, proofs: Proofs, now_us: int) -> ShardStatus:
     machine, log = replica.machine, replica.log
     voter = replica if isinstance(replica, Voter) else None
     raft = voter.raft if voter else None
@@ -239,4 +279,5 @@ def _shard_status(replica: Replica, now_us: int) -> ShardStatus:
         membership=raft.membership if raft else UNKNOWN_MEMBERSHIP,
         membership_index=raft.membership_index if raft else 0,
         followers=followers_of(voter, now_us) if voter else (),
+        age_us=proofs.age_us(replica, now_us),
     )

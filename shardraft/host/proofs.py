@@ -209,6 +209,8 @@ class Proofs:
         self._rho_ppm = config.raft.rho_ppm
         self._wait_us = config.limits.replica_wait_ms_max * 1000
         self._number = first_number
+        self.answered_us = 0
+        """When waiters were last called back."""
         self._replicas = replicas
         self._reads = reads
         self._tree = tree
@@ -427,6 +429,7 @@ class Proofs:
     def _answer_readers(self, shard: _ShardProofs, now_us: int) -> None:
         replica = shard.replica
         readers, shard.readers = shard.readers, []
+        self.answered_us = now_us
         for waiter, index_min, done in readers:
             if not waiter.lacks_proof and replica.machine.last_applied >= max(waiter.index, index_min):
                 age_us = shard.age_us(shard.applied(), waiter.came_us) if waiter.age_us is None else waiter.age_us

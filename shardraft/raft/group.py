@@ -40,6 +40,7 @@ class Group:
         "deadline_us",
         "election_timeout_us",
         "election_timeout_us_max",
+        "feeds",
         "has_ready",
         "heartbeat_us",
         "host_disk_is_stalled",
@@ -115,6 +116,8 @@ class Group:
         self.resting_on: Contact | None = None
         self.host_disk_is_stalled = False
         self.lacks_room = False
+        self.feeds = False
+        """The host says that learners follow this replica."""
         self.lease_us = config.lease_ms * 1000
         # What this replica acknowledged before its start is unknown (docs/protocol.md, "Leases").
         self.promised_until_us = now_us + self.lease_us if self.lease_us else 0
@@ -282,7 +285,8 @@ class Group:
     def acknowledge(self, leader: ReplicaId, match_index: Index) -> None:
         """Tell the leader, once it is durable, that this log matches its own up to ``match_index``."""
         self.acknowledged_term = self.term
-        self.send_after_persist(AppendEntriesReply(self.shard, self.term, self.replica, leader, True, match_index))
+        reply = AppendEntriesReply(self.shard, self.term, self.replica, leader, True, match_index, 0, 0, self.feeds)
+        self.send_after_persist(reply)
 
     def send_after_persist(self, message: ShardMessage) -> None:
         """``message`` leaves when everything that is appended, voted and adopted up to here is durable."""

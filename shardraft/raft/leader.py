@@ -87,11 +87,13 @@ class CommitPush:
     It is not answered. What is lost the next heartbeat repeats.
     """
 
-    __slots__ = ("_leader", "due_us")
+    __slots__ = ("_leader", "awaited_index", "due_us")
 
     def __init__(self, leader: Leader) -> None:
         self._leader = leader
         self.due_us = NEVER_US
+        self.awaited_index: Index = 0
+        """Up to here a follower that feeds learners holds the log. They should not wait, so it is told at once."""
 
     @property
     def is_pending(self) -> bool:
@@ -100,8 +102,11 @@ class CommitPush:
 
     def soon(self) -> None:
         """Some follower is to learn the commit index, if no entries tell it within ``commit_push_ms``."""
-        if not self.is_pending:
-            raft = self._leader.raft
+        raft = self._leader.raft
+        if self.awaited_index >= raft.commit_index:
+            self.at_once()
+            raft.has_ready = True
+        elif not self.is_pending:
             self.due_us = raft.now_us + raft.commit_push_us
             raft.deadline_us = min(raft.deadline_us, self.due_us)
 
@@ -509,6 +514,8 @@ class Leader(RoleState):
             self._back_off(progress, message)
         elif progress.acknowledged(message.match_index):
             progress.resume_from_log(raft.log.first_index)
+            if message.feeds:
+                self.push.awaited_index = max(self.push.awaited_index, message.match_index)
             if message.match_index > raft.commit_index:
                 self.count_replicas()
             if progress.commit_sent < raft.commit_index:

@@ -82,12 +82,14 @@ class AppendEntriesReply(ShardMessage):
     ``conflict_index`` and ``conflict_term`` bound where the logs can agree (the fast back-off at
     the end of section 5.3): the follower's largest index whose term is at most the leader's
     ``prev_log_term``, and its term; and ``match_index`` echoes the refused ``prev_log_index``.
+    ``feeds``: learners wait for this follower to hear what is committed.
     """
 
     success: bool
     match_index: Index
     conflict_index: Index = 0
     conflict_term: Term = 0
+    feeds: bool = False
 
 
 @attrs.frozen(slots=True)

@@ -183,7 +183,7 @@ class World:
             endpoints=tuple(_endpoint(host) for host in range(1, self.options.hosts + 1)),
         )
         client = SimClient(
-            CLIENTS_FROM + len(self.clients),
+            max(CLIENTS_FROM, max(self.processes) + 1) + len(self.clients),
             core,
             self.agenda,
             self.random,

@@ -55,6 +55,7 @@ _LEVELS: Final = struct.Struct("<IIII")
 _ASK: Final = struct.Struct("<IIQQ")
 _PROOF: Final = struct.Struct("<IIQQQ")
 
+_FEEDS: Final = 2
 _FLAG: Final = 1
 
 
@@ -117,7 +118,7 @@ def _pack_append_reply(message: AppendEntriesReply) -> bytes:
         message.shard,
         message.from_replica,
         message.to_replica,
-        message.success,
+        int(message.success) | (_FEEDS if message.feeds else 0),
         message.term,
         message.match_index,
         message.conflict_index,
@@ -127,8 +128,10 @@ def _pack_append_reply(message: AppendEntriesReply) -> bytes:
 
 def _unpack_append_replies(rows: Rows, _: list[bytes]) -> Sequence[AppendEntriesReply]:
     return [
-        AppendEntriesReply(shard, term, sender, target, word & _FLAG == 1, match_index, conflict_index, conflict_term)
-        for shard, sender, target, word, term, match_index, conflict_index, conflict_term in rows
+        AppendEntriesReply(
+            shard, term, sender, target, word & _FLAG == 1, match, conflict_index, conflict_term, word & _FEEDS > 0
+        )
+        for shard, sender, target, word, term, match, conflict_index, conflict_term in rows
     ]
 
 

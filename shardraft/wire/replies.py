@@ -173,7 +173,7 @@ def _encode_status(reply: StatusReply) -> bytes:
     places = sum(48 + 4 * len(child.endpoint) for child in reply.children)
     members = sum(32 * len(shard.membership.members) + 32 * len(shard.followers) for shard in reply.shards)
     members += 4 * len(reply.level.awaited) + sum(24 + len(name) for name, _ in reply.counters)
-    message = _begin(reply.request_id, 32 * len(reply.shards) + (places + members) // 8)
+    message = _begin(reply.request_id, 40 * len(reply.shards) + (places + members) // 8)
     status = message.init("status")
     status.host = reply.host
     status.version = reply.version
@@ -219,6 +219,10 @@ def _write_shard_status(builder: Any, status: ShardStatus) -> None:
     builder.sessions = status.sessions
     write_membership(builder.init("membership"), status.membership)
     builder.membershipIndex = status.membership_index
+    builder.hasAge = status.age_us is not None
+    builder.ageUs = status.age_us or 0
+    builder.parent = status.parent
+    builder.following = status.following
     for place, follower in zip(builder.init("followers", len(status.followers)), status.followers, strict=True):
         place.replica = follower.replica
         place.matchIndex = follower.match_index
@@ -271,6 +275,9 @@ def _read_shard_status(reader: Any) -> ShardStatus:
         sessions=reader.sessions,
         membership=read_membership(reader.membership),
         membership_index=reader.membershipIndex,
+        age_us=reader.ageUs if reader.hasAge else None,
+        parent=reader.parent,
+        following=reader.following,
         followers=tuple(
             FollowerStatus(place.replica, place.matchIndex, place.silentMs, place.copying) for place in reader.followers
         ),

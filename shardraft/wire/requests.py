@@ -76,6 +76,7 @@ def encode_request(request: ClientRequest) -> bytes:
         message.holdLevel = request.level
     else:
         message.status = None
+        message.timeoutMs = request.timeout_ms
     return _framed(message)
 
 
@@ -194,8 +195,8 @@ def _decode_map(request_id: int, _: Any) -> ClientRequest:
     return MapRequest(request_id)
 
 
-def _decode_status(request_id: int, _: Any) -> ClientRequest:
-    return StatusRequest(request_id)
+def _decode_status(request_id: int, reader: Any) -> ClientRequest:
+    return StatusRequest(request_id, reader.timeoutMs)
 
 
 def _decode_transfer(request_id: int, message: Any) -> ClientRequest:

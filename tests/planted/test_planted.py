@@ -95,6 +95,7 @@ KNOWN = {
         "wiped-disk-let-in",
         "old-copy-let-in",
     ),
+    "the read tree": ("cut-off-parent-kept", "first-answer-moves-a-learner"),
     "feature levels": (
         "level-taken-in-too-early",
         "level-forgotten-at-start",

@@ -49,7 +49,7 @@ def test_a_dead_parent_is_replaced_and_the_learners_follow() -> None:
     assert cluster.get_everywhere(b"k") == b"2"
 
 
-def test_where_no_host_holds_all_shards_a_learner_goes_from_one_to_the_next() -> None:
+def test_where_no_host_holds_all_shards_a_learner_follows_several_at_once() -> None:
     cluster = Cluster(shards=3, spares=3, learners=(1,))
     for shard, leaves in ((1, 1), (2, 2), (3, 3)):
         cluster.elect(shard)
@@ -57,7 +57,8 @@ def test_where_no_host_holds_all_shards_a_learner_goes_from_one_to_the_next() ->
     keys = [b"k%d" % number for number in range(12)]
     for key in keys:
         assert cluster.write(key, b"v")
-    cluster.settle(seconds_max=12 * LEAVES_SECONDS)
+    cluster.settle(seconds_max=0.5)
+    assert len(cluster.world.parents[101].edges) > 1
     assert [cluster.get_everywhere(key) for key in keys] == [b"v"] * len(keys)
 
 

@@ -19,6 +19,7 @@ from shardraft.sim.faults.leaders import LeaderFaults
 from shardraft.sim.faults.links import LinkFaults
 from shardraft.sim.faults.members import MemberFaults
 from shardraft.sim.faults.moves import MoveFaults
+from shardraft.sim.faults.parents import ParentFaults
 from shardraft.sim.network import LinkQuality, Node, bad_quality, both_ways, show_directions
 from shardraft.sim.process import Process
 from shardraft.sim.world import World
@@ -110,7 +111,7 @@ class Faults:
 
     def named_only(self) -> list[Fault]:
         """Kinds for worlds that name them; no seed chooses them, since each kind more would change all worlds."""
-        everywhere = [*DiskFaults(self).named_only, *LinkFaults(self).kinds]
+        everywhere = [*DiskFaults(self).named_only, *LinkFaults(self).kinds, *ParentFaults(self).kinds]
         if not self._world.options.spares:
             return everywhere
         return [*everywhere, *MemberFaults(self, self.leaders).named_only, *self.moves.kinds]

@@ -1,0 +1,278 @@
+"""How soon a write shows at each tier of read replicas, beside an etcd learner and chained Redis replicas.
+
+    python -m bench.read_tree
+
+"Visible" is the time from the acknowledgement of a write to the answer of the first read that sees it; reads follow
+each other without a pause. So it includes one read through that system's Python client, which "read" shows alone.
+"Age" is what a shardraft reading proves when it may be 100 ms old. The load comes from a process of its own. Our
+first tier follows a follower, which is the longer way. At the end parents are killed in a tree of twelve learners.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import itertools
+import multiprocessing
+import os
+import random
+import signal
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from bench.harness.launching import LOOPBACK, StartError, free_ports
+from bench.harness.rows import Cluster
+from bench.systems import etcd_messages
+from bench.systems.etcd import Etcd, EtcdServers, etcd_program
+from bench.systems.redis import Redis, RedisServers
+from shardraft.errors import ShardraftError
+from shardraft.requests import StatusReply
+from shardraft.testing import cluster
+from shardraft_router import Bounded, Router, Stale, open_router
+
+KEY = b"probe"
+VALUE = b"v" * 100
+BOUND = Bounded(0.1)
+WAIT_SECONDS_MAX = 60
+
+
+@attrs.frozen
+class Door:
+    """One process of some system, as a client sees it."""
+
+    put: Callable[[bytes, bytes], Awaitable[object]]
+    get: Callable[[], Awaitable[bytes | None]]
+    router: Router | None = None
+
+
+@asynccontextmanager
+async def door_to(system: str, endpoint: str) -> AsyncIterator[Door]:
+    if system == "shardraft":
+        async with open_router([endpoint]) as router:
+            router.prefer(endpoint)
+
+            async def read() -> bytes | None:
+                reading = await router.read(KEY, policy=Stale())
+                return reading.value if reading.served_by == endpoint else None
+
+            yield Door(router.put, read, router)
+    elif system == "etcd":
+        import grpc
+
+        async with grpc.aio.insecure_channel(endpoint) as channel:
+            put, get = channel.unary_unary(etcd_messages.PUT), channel.unary_unary(etcd_messages.RANGE)
+
+            async def ranged() -> bytes | None:
+                reply = await get(etcd_messages.get_request(KEY, serializable=True), wait_for_ready=True)
+                return dict(etcd_messages.read_entries(reply)).get(KEY)
+
+            yield Door(lambda key, value: put(etcd_messages.put_request(key, value)), ranged)
+    else:
+        import redis.asyncio
+
+        client: Any = redis.asyncio.Redis.from_url(f"redis://{endpoint}", max_connections=1_000)
+        yield Door(client.set, lambda: client.get(KEY))
+        await client.aclose()
+
+
+# The systems. Each yields where writes go, and then a replica of each tier.
+
+
+@asynccontextmanager
+async def shardraft_chain(_directory: Path) -> AsyncIterator[list[str]]:
+    async with cluster(shards=1, learners=(1, 1, 1)) as running, open_router(running.endpoints) as router:
+        learners = await router.learners()
+        await router.admin.transfer(1, learners[0].parent % 3 + 1)
+        yield [running.endpoint, *(learner.endpoint for learner in learners)]
+
+
+@asynccontextmanager
+async def etcd_with_learner(directory: Path) -> AsyncIterator[list[str]]:
+    import grpc
+
+    servers = EtcdServers(directory, Cluster())
+    try:
+        leader = servers.endpoints[await servers.wait_until_whole()]
+        client, peer = (f"http://{LOOPBACK}:{port}" for port in free_ports(2))
+        async with grpc.aio.insecure_channel(leader) as channel, asyncio.timeout(WAIT_SECONDS_MAX):
+            while True:
+                try:
+                    await channel.unary_unary(etcd_messages.MEMBER_ADD)(etcd_messages.add_learner_request(peer))
+                    break
+                except grpc.aio.AioRpcError:  # etcd takes no member in its first seconds.
+                    await asyncio.sleep(0.5)
+        command = [str(etcd_program()), "--name", "learner", "--data-dir", "learner.data", "--log-level", "error"]
+        command += ["--listen-client-urls", client, "--advertise-client-urls", client]
+        command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
+        command += ["--initial-cluster", f"{servers.everyone},learner={peer}", "--initial-cluster-state", "existing"]
+        servers.start("learner", command)
+        yield [leader, client.removeprefix("http://")]
+    finally:
+        for name in servers.names:
+            servers.kill(name)  # Asked to end, a leader would look for a successor for seconds.
+
+
+@asynccontextmanager
+async def redis_chain(directory: Path) -> AsyncIterator[list[str]]:
+    servers = RedisServers(directory, Cluster(members=4))
+    try:
+        await servers.wait_until_whole()
+        yield [f"{LOOPBACK}:{port}" for port in servers.ports]
+    finally:
+        servers.stop()
+
+
+SYSTEMS = {"shardraft": shardraft_chain, "etcd": etcd_with_learner, "redis": redis_chain}
+
+
+# From acknowledged to visible.
+
+
+def write_steadily(system: str, endpoint: str, rate: int, written: Any) -> None:
+    """Put ``rate`` keys a second, whether the earlier ones are answered or not, and count them in ``written``."""
+
+    async def put(door: Door, number: int, places: asyncio.Semaphore) -> None:
+        await door.put(b"load-%d" % (number % 1_000), VALUE)
+        written.value += 1
+        places.release()
+
+    async def run() -> None:
+        places = asyncio.Semaphore(256)
+        async with door_to(system, endpoint) as door, asyncio.TaskGroup() as tasks:
+            await door.put(b"load-0", VALUE)
+            began = time.perf_counter()
+            for number in itertools.count():
+                await asyncio.sleep(began + number / rate - time.perf_counter())
+                await places.acquire()
+                tasks.create_task(put(door, number, places))
+
+    asyncio.run(run())
+
+
+@asynccontextmanager
+async def load(system: str, endpoint: str, rate: int) -> AsyncIterator[Callable[[], float]]:
+    """Yields the call that says how many writes a second were acknowledged."""
+    if not rate:
+        yield lambda: 0.0
+        return
+    context = multiprocessing.get_context("spawn")
+    written = context.RawValue("q", 0)
+    process = context.Process(target=write_steadily, args=(system, endpoint, rate, written), daemon=True)
+    process.start()
+    try:
+        while written.value < rate // 4:
+            if not process.is_alive():
+                raise StartError(f"the writer to {system} ended")
+            await asyncio.sleep(0.05)
+        began, before = time.perf_counter(), written.value
+        yield lambda: (written.value - before) / (time.perf_counter() - began)
+    finally:
+        process.kill()
+        process.join()
+
+
+async def probe(writer: Door, replica: Door) -> tuple[float, float, float | None]:
+    """Seconds until a write is visible, those of a read alone, and the age."""
+    value = os.urandom(16)
+    async with asyncio.timeout(WAIT_SECONDS_MAX):
+        await writer.put(KEY, value)
+        acknowledged = time.perf_counter()
+        while await replica.get() != value:
+            pass
+        visible = time.perf_counter() - acknowledged
+    await asyncio.sleep(random.uniform(0.002, 0.01))
+    began = time.perf_counter()
+    await replica.get()
+    read = time.perf_counter() - began
+    age = None if replica.router is None else (await replica.router.read(KEY, policy=BOUND)).age_seconds
+    await asyncio.sleep(random.uniform(0.002, 0.01))
+    return visible, read, age
+
+
+def quantile_ms(seconds: Sequence[float | None], share: float) -> str:
+    known = sorted(each for each in seconds if each is not None)
+    return f"{known[int(share * len(known))] * 1000:.2f}" if known else "-"
+
+
+def row(*cells: object) -> None:
+    print(f"{cells[0]:10}" + "".join(f"{cell:>13}" for cell in cells[1:]), flush=True)
+
+
+async def measure(system: str, rate: int, seconds: float) -> None:
+    async with AsyncExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="read-tree-")))
+        endpoints = await stack.enter_async_context(SYSTEMS[system](directory))
+        writer, *replicas = [await stack.enter_async_context(door_to(system, each)) for each in endpoints]
+        for replica in replicas:
+            await probe(writer, replica)
+        for writes in (0, rate):
+            async with load(system, endpoints[0], writes) as achieved:
+                for tier, replica in enumerate(replicas, 1):
+                    samples, end = [], time.perf_counter() + seconds
+                    while time.perf_counter() < end:
+                        samples.append(await probe(writer, replica))
+                    visible, read, age = zip(*samples, strict=True)
+                    figures = ((visible, 0.5), (visible, 0.95), (read, 0.5), (age, 0.5), (age, 0.95))
+                    row(system, tier, f"{achieved():.0f}", *itertools.starmap(quantile_ms, figures))
+
+
+# Healing.
+
+
+async def served_at(router: Router, endpoint: str) -> None:
+    """Returns once that learner itself answers a read whose bound no earlier proof meets."""
+    while True:
+        try:
+            if (await router.read(KEY, policy=Bounded(0))).served_by == endpoint:
+                return
+        except ShardraftError:
+            pass
+        await asyncio.sleep(0.005)
+
+
+async def heal() -> None:
+    async with cluster(shards=1, learners=(3, 4, 5)) as running, AsyncExitStack() as stack:
+        writer = await stack.enter_async_context(open_router(running.endpoints))
+        readers = {}
+        for learner in await writer.learners():
+            readers[learner.host] = await stack.enter_async_context(open_router([learner.endpoint]))
+            readers[learner.host].prefer(learner.endpoint)
+            await served_at(readers[learner.host], learner.endpoint)
+        for tier, how in ((1, signal.SIGKILL), (2, signal.SIGKILL), (1, signal.SIGSTOP)):
+            replies = [each for each in await writer.status() if isinstance(each, StatusReply)]
+            victim = max((each for each in replies if each.tier == tier), key=lambda each: len(each.children)).host
+            del readers[victim]
+            began = time.perf_counter()
+            os.kill(running.pids[victim], how)
+            await writer.put(KEY, VALUE)
+            async with asyncio.timeout(WAIT_SECONDS_MAX):
+                await asyncio.gather(*(served_at(each, running.endpoint_of(host)) for host, each in readers.items()))
+            took_ms = (time.perf_counter() - began) * 1000
+            print(f"{how.name} to a parent in tier {tier}: all {len(readers)} others serve again in {took_ms:.0f} ms")
+            await running.kill(victim)
+
+
+async def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--systems", nargs="*", choices=SYSTEMS, default=list(SYSTEMS))
+    parser.add_argument("--rate", type=int, default=1_000, help="writes a second under load (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, default=1.5, help="for each row (default: %(default)s)")
+    arguments = parser.parse_args()
+    missing = {"etcd": Etcd().missing(), "redis": Redis().missing()}
+    row("ms", "tier", "writes/s", "visible p50", "visible p95", "read p50", "age p50", "age p95")
+    for system in arguments.systems:
+        if missing.get(system):
+            print(f"{system} is skipped: {missing[system]}")
+        else:
+            await measure(system, arguments.rate, arguments.seconds)
+    await heal()
+
+
+if __name__ == "__main__":
+    asyncio.run(main())
