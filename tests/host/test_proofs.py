@@ -1,0 +1,207 @@
+"""Proofs of age between real hosts, on a network that takes no time."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+
+from shardraft.errors import InvalidArgument, NotYet, ShardraftError, TooStale
+from shardraft.host.events import LinkFrameReceived, PeerFrameReceived
+from shardraft.host.messages import Ask, Proof
+from shardraft.host.proofs import ASKS_MAX, REPEAT_US
+from shardraft.requests import Consistency, ErrorReply, ReadReply, ReadRequest, WriteReply
+from shardraft.types import NEVER_US
+from tests.host.cluster import Cluster, Process, put_batch, write_request
+
+
+class Chain:
+    """Leader, follower, learner, leaf. ``asks`` are those that the follower sent; they are lost while ``is_cut``."""
+
+    def __init__(self, raised: int = 1) -> None:
+        self.cluster = cluster = Cluster(shards=1, raised=raised)
+        cluster.run(2.0)
+        owner, self.key = cluster.shard_map.locate(b"key")
+        self.shard = owner.shard
+        self.leader = cluster.leader_of(self.shard)
+        self.follower = next(each for each in cluster.processes.values() if each is not self.leader)
+        self.learner = cluster.add_learner(101, self.follower.host.host, raised)
+        self.leaf = cluster.add_learner(102, 101, raised)
+        cluster.run(1.0)
+        self.asks: list[Ask] = []
+        self.is_cut = False
+        self._numbers = count(1)
+        cluster.loses = self._loses
+
+    def _loses(self, source: int, target: int, message: object) -> bool:
+        if isinstance(message, Ask):
+            self.asks.append(message)
+        return self.is_cut and isinstance(message, Ask)
+
+    def put(self, value: bytes) -> int:
+        number = next(self._numbers)
+        self.cluster.ask(self.leader, write_request(number, self.shard, put_batch(number, {self.key: value})))
+        self.cluster.settle()
+        reply = self.cluster.reply_to(self.leader, number)
+        assert isinstance(reply, WriteReply)
+        return reply.index
+
+    def read(self, at: Process, age_us: int | None = None, index: int = 0, timeout_ms: int = 5_000) -> int:
+        mode = Consistency.BOUNDED if age_us is not None else Consistency.AT_LEAST if index else Consistency.STALE
+        number = next(self._numbers)
+        self.cluster.ask(at, ReadRequest(number, self.shard, 1, timeout_ms, mode, [self.key], age_us or 0, index))
+        self.cluster.settle()
+        return number
+
+    def answer(self, at: Process, number: int) -> ReadReply:
+        reply = self.cluster.reply_to(at, number)
+        assert isinstance(reply, ReadReply)
+        return reply
+
+    def refusal(self, at: Process, number: int) -> ShardraftError:
+        reply = self.cluster.reply_to(at, number)
+        assert isinstance(reply, ErrorReply)
+        return reply.error
+
+    def prove(self, number: int, index: int = 1, age_us: int = 0) -> None:
+        """The follower gets a proof from the leader."""
+        proof = Proof(self.shard, number, index, age_us)
+        self.follower.host.step(PeerFrameReceived(self.cluster.now_us, self.leader.host.host, (proof,)))
+        self.cluster.settle()
+
+    def is_idle(self) -> bool:
+        return all(each.host.proofs.deadline_us == NEVER_US for each in self.cluster.processes.values())
+
+
+@pytest.fixture
+def chain() -> Chain:
+    return Chain()
+
+
+def test_a_bound_of_zero_sees_the_last_write_at_every_tier_without_any_timer(chain: Chain) -> None:
+    for number, at in enumerate((chain.leader, chain.follower, chain.learner, chain.leaf)):
+        chain.put(b"%d" % number)
+        reply = chain.answer(at, chain.read(at, 0))
+        assert (reply.values, reply.age_us) == ([b"%d" % number], 0)
+
+
+def test_nothing_is_asked_while_nobody_reads(chain: Chain) -> None:
+    chain.read(chain.leaf, 100_000)
+    chain.put(b"value")
+    assert chain.is_idle()
+    chain.cluster.run(3.0)
+    assert len(chain.asks) == 1
+
+
+def test_stale_reads_wait_for_nothing_and_renew_the_proof_once_a_second(chain: Chain) -> None:
+    ages = []
+    for _ in range(30):
+        ages.append(chain.answer(chain.leaf, chain.read(chain.leaf)).age_us)
+        chain.cluster.run(0.1)
+    assert ages[0] is None
+    assert all(age is not None and 100_000 < age < 1_002_000 for age in ages[1:])
+    assert len(chain.asks) == 3
+
+
+def test_an_age_allows_for_a_slow_clock_and_for_its_tick(chain: Chain) -> None:
+    chain.read(chain.leaf, 0)
+    chain.cluster.run(0.999)
+    assert (chain.answer(chain.leaf, chain.read(chain.leaf)).age_us or 0) >= (999_000 + 1) / 0.999
+
+
+def test_a_bounded_read_asks_ahead_at_half_its_bound_and_does_not_wait(chain: Chain) -> None:
+    chain.read(chain.leaf, 0)
+    chain.asks.clear()
+    chain.is_cut = True
+    for expected in ([], [500_000]):
+        chain.cluster.run(0.4)
+        chain.answer(chain.leaf, chain.read(chain.leaf, 1_000_000))
+        assert [ask.age_us_max for ask in chain.asks] == expected
+
+
+def test_a_parent_answers_its_children_from_its_own_proof(chain: Chain) -> None:
+    leaves = [chain.cluster.add_learner(host, 101) for host in range(110, 114)]
+    chain.cluster.run(0.5)
+    for leaf in leaves:
+        chain.answer(leaf, chain.read(leaf, 200_000))
+    assert len(chain.asks) == 1
+
+
+def test_a_replica_that_is_cut_off_refuses_after_a_wait_then_at_once_and_recovers(chain: Chain) -> None:
+    chain.read(chain.leaf, 0)
+    chain.is_cut = True
+    first = chain.read(chain.leaf, 0)
+    chain.cluster.run(0.249)
+    assert chain.cluster.reply_to(chain.leaf, first) is None
+    chain.cluster.run(0.002)
+    for number in (first, chain.read(chain.leaf, 0)):
+        error = chain.refusal(chain.leaf, number)
+        assert isinstance(error, TooStale)
+        assert error.age_seconds == pytest.approx(0.251, abs=0.002)
+    chain.is_cut = False
+    chain.cluster.run(REPEAT_US / 1e6)
+    chain.answer(chain.leaf, chain.read(chain.leaf, 0))
+
+
+def test_lost_asks_do_not_multiply_and_asking_ends(chain: Chain) -> None:
+    chain.is_cut = True
+    chain.read(chain.leaf, 0)
+    chain.cluster.run(4.0)
+    assert len(chain.asks) > 1
+    assert len(set(chain.asks)) == 1
+    assert chain.is_idle()
+
+
+def test_only_so_many_asks_are_under_way_and_later_readers_wait_for_the_next(chain: Chain) -> None:
+    chain.is_cut = True
+    reads = [chain.read(chain.follower, 0) for _ in range(ASKS_MAX + 3)]
+    assert len(chain.asks) == ASKS_MAX
+    chain.prove(chain.asks[-1].number)
+    assert [reply.request_id for reply in chain.follower.replies] == reads[:ASKS_MAX]
+    chain.prove(chain.asks[-1].number)
+    assert [reply.request_id for reply in chain.follower.replies] == reads
+
+
+def test_of_a_child_that_asks_too_much_the_oldest_asks_are_forgotten(chain: Chain) -> None:
+    told: list[object] = []
+    chain.cluster.loses = lambda source, target, message: bool(told.append(message))
+    asks = tuple(Ask(chain.shard, number, 0) for number in range(100))
+    chain.leader.host.step(PeerFrameReceived(chain.cluster.now_us, chain.follower.host.host, asks))
+    chain.cluster.settle()
+    assert [each.number for each in told if isinstance(each, Proof)] == list(range(100 - ASKS_MAX, 100))
+
+
+def test_a_proof_that_fits_no_ask_or_comes_from_a_child_counts_for_nothing(chain: Chain) -> None:
+    chain.is_cut = True
+    chain.read(chain.follower, 1_000)
+    number = chain.asks[0].number
+    chain.prove(number - 1)
+    chain.prove(number, age_us=2**64 - 1)
+    (child,) = chain.follower.links
+    chain.follower.host.step(LinkFrameReceived(chain.cluster.now_us, child, (Proof(chain.shard, number, 1, 0),)))
+    assert chain.answer(chain.follower, chain.read(chain.follower)).age_us is None
+
+
+def test_a_replica_behind_the_token_waits_for_a_quarter_of_the_timeout(chain: Chain) -> None:
+    index = chain.put(b"old")
+    patient, hasty = (chain.read(chain.leaf, index=index + 1, timeout_ms=ms) for ms in (5_000, 200))
+    chain.cluster.run(0.051)
+    error = chain.refusal(chain.leaf, hasty)
+    assert isinstance(error, NotYet)
+    assert error.applied_index == index
+    chain.put(b"new")
+    chain.cluster.run(0.01)
+    assert chain.answer(chain.leaf, patient).values == [b"new"]
+
+
+def test_a_token_from_before_a_recovery_is_refused(chain: Chain) -> None:
+    index = chain.put(b"value")
+    chain.leaf.host.replicas[chain.shard].machine.lineage = (1 << 40).to_bytes(8, "big")
+    assert isinstance(chain.refusal(chain.leaf, chain.read(chain.leaf, index=index)), InvalidArgument)
+
+
+def test_before_all_hosts_are_upgraded_only_the_leader_proves() -> None:
+    chain = Chain(raised=0)
+    assert "upgraded" in str(chain.refusal(chain.follower, chain.read(chain.follower, 0)))
+    chain.answer(chain.leader, chain.read(chain.leader, 0))
+    assert not chain.asks

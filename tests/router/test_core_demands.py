@@ -1,0 +1,193 @@
+"""Bounds and tokens in the router: whom it asks, how much falls back to voters, and what a token carries."""
+
+from __future__ import annotations
+
+import attrs
+import pytest
+
+from shardraft.errors import InvalidArgument, NotYet, TooStale, Unimplemented
+from shardraft.requests import (
+    ClientReply,
+    ClientRequest,
+    Consistency,
+    ErrorReply,
+    LearnerPlace,
+    ReadRequest,
+    ScanRequest,
+    WriteReply,
+)
+from shardraft_router.core import ReadCall, RouterLimits
+from shardraft_router.core.calls import PageCall
+from shardraft_router.core.freshness import TOKEN_CHARACTERS_MAX, Demand, decode_token, encode_token
+from tests.router.cluster import FakeCluster, World, at, learner_at
+
+BOUNDED, CAUSAL = Demand(50_000), Demand(is_causal=True)
+LEAVES = {learner_at(host) for host in range(21, 26)}
+LEARNERS = LEAVES | {learner_at(11)}
+
+
+class TreeCluster(FakeCluster):
+    """One shard, five leaves below one learner. Those ``behind`` meet no demand; if it ``is_old`` none knows any."""
+
+    def __init__(self, behind: set[str], is_old: bool) -> None:
+        super().__init__(shards=1)
+        leaves = [LearnerPlace(host, learner_at(host), 2, 11) for host in range(21, 26)]
+        self.learners = (LearnerPlace(11, learner_at(11), 1, 2), *leaves)
+        self.behind, self.is_old = behind, is_old
+
+    def answer(self, endpoint: str, request: ClientRequest) -> ClientReply:
+        (machine,) = self.machines.values()
+        if isinstance(request, ReadRequest | ScanRequest) and request.consistency > Consistency.STALE:
+            if self.is_old:
+                return ErrorReply(request.request_id, Unimplemented("unknown consistency"))
+            if endpoint in self.behind:
+                return ErrorReply(request.request_id, TooStale(age_seconds=3.0))
+            if request.index_min > machine.last_applied:
+                return ErrorReply(request.request_id, NotYet(applied_index=machine.last_applied))
+            request = attrs.evolve(request, consistency=Consistency.STALE)
+        reply = super().answer(endpoint, request)
+        if isinstance(reply, WriteReply) and not self.is_old:
+            return attrs.evolve(reply, index=machine.last_applied)
+        return reply
+
+
+def world(behind: set[str] | None = None, is_old: bool = False, **limits: int) -> World:
+    seen = World(TreeCluster(behind or set(), is_old), limits=RouterLimits(**limits)).ready()
+    seen.put(b"key", b"value")
+    seen.settle()
+    seen.sent.clear()
+    return seen
+
+
+def read(seen: World, demand: Demand = BOUNDED, seconds: float = 1.0) -> ReadCall:
+    call = seen.core.read(b"key", demand, seen.deadline(seconds))
+    seen.settle()
+    return call
+
+
+def test_a_refused_read_goes_to_a_sibling_the_parent_the_followers_and_the_leader() -> None:
+    seen = world(LEARNERS | {at(2), at(3)})
+    assert read(seen).served_by == at(1)
+    assert [seen.cluster.host_of(endpoint)[1] for endpoint, _ in seen.sent] == [2, 2, 1, 0, 0, 0]
+
+
+def test_who_refused_is_left_alone_for_a_while() -> None:
+    behind = set(LEAVES)
+    seen = world(behind)
+    assert {read(seen).served_by for _ in range(20)} == {learner_at(11)}
+    assert sum(endpoint in LEAVES for endpoint, _ in seen.sent) == seen.core.limits.learners_max
+    behind.clear()
+    seen.pass_time(1.0)
+    assert read(seen).tier == 2
+
+
+def test_when_all_learners_fall_behind_few_reads_reach_voters_and_the_others_are_too_stale() -> None:
+    seen = world(LEARNERS)
+    calls = [read(seen, seconds=2.0) for _ in range(2_000)]
+    seen.pass_time(2.0)
+    refusals = [call.error for call in calls if not call.served_by]
+    assert 130 <= len(calls) - len(refusals) <= 100 + 2 * 20
+    assert all(isinstance(error, TooStale) and error.age_seconds == 3.0 for error in refusals)
+    assert len(seen.sent) < 600
+
+
+def test_answers_of_learners_earn_fallbacks() -> None:
+    seen = world(LEARNERS, fallback_burst_max=5, fallback_percent=25)
+    assert all(read(seen).done for _ in range(5))
+    for _ in range(8):
+        seen.read(b"key", stale=True)
+    seen.settle()
+    assert [read(seen).done for _ in range(3)] == [True, True, False]
+
+
+def test_without_learners_voters_answer_without_a_limit() -> None:
+    cluster = TreeCluster({at(2)}, False)
+    cluster.learners = ()
+    seen = World(cluster, limits=RouterLimits(fallback_burst_max=1)).ready()
+    assert all(read(seen).served_by for _ in range(20))
+
+
+@pytest.mark.parametrize("endpoint", [at(2), learner_at(11)])
+def test_the_preferred_replica_answers_as_long_as_it_can(endpoint: str) -> None:
+    seen = world(fallback_burst_max=1)
+    seen.core.prefer(endpoint)
+    assert {read(seen).served_by for _ in range(5)} == {endpoint}
+    seen.kill(endpoint)
+    assert read(seen).tier == 2
+
+
+def test_a_replica_that_is_far_away_is_soon_passed_over() -> None:
+    seen = world()
+    far = read(seen).served_by
+
+    def travel(endpoint: str, request: ClientRequest) -> bool:
+        seen.now_us += 40_000 if endpoint == far else 300
+        return False
+
+    seen.lose = travel
+    served = [read(seen).served_by for _ in range(60)]
+    assert (served.count(far), len(set(served))) == (3, 4)
+
+
+def test_a_token_that_nobody_reaches_holds_up_no_other_read() -> None:
+    seen = world()
+    hopeless = read(seen, Demand(indexes=dict.fromkeys(seen.cluster.machines, 999)))
+    assert read(seen, CAUSAL).values == [b"value"]
+    seen.pass_time(1.0)
+    assert isinstance(hopeless.error, NotYet)
+
+
+def test_a_token_takes_a_write_to_the_reads_and_pages_of_another_router() -> None:
+    writer = world()
+    reader = World(writer.cluster, seed=2).ready()
+    demand = decode_token(writer.core.token(CAUSAL, None))
+    reader.core.submit_page(PageCall(b"", b"", 10, False, demand, reader.deadline()))
+    read(reader, demand)
+    asked = [
+        (each.consistency, each.index_min) for _, each in reader.sent if isinstance(each, ReadRequest | ScanRequest)
+    ]
+    assert asked == [(Consistency.AT_LEAST, 1)] * 2
+
+
+def test_a_token_of_another_cluster_is_neither_sent_nor_handed_on() -> None:
+    seen = world()
+    foreign = decode_token(encode_token(b"else", {77: 1}), is_causal=True)
+    assert isinstance(read(seen, foreign).error, InvalidArgument)
+    assert not seen.sent
+    with pytest.raises(InvalidArgument, match="another cluster"):
+        seen.core.token(foreign, None)
+
+
+@pytest.mark.parametrize("demand", [BOUNDED, CAUSAL])
+def test_among_hosts_of_an_older_program_the_leader_answers(demand: Demand) -> None:
+    call = read(world(is_old=True), demand)
+    assert (call.served_by, call.values) == (at(1), [b"value"])
+
+
+def test_a_write_without_an_index_makes_its_token_ask_for_a_linearizable_read() -> None:
+    seen = world()
+    read(seen, decode_token(world(is_old=True).core.token(CAUSAL, None)))
+    ((_, request),) = seen.sent
+    assert isinstance(request, ReadRequest)
+    assert (request.consistency, request.age_us_max) == (Consistency.BOUNDED, 0)
+
+
+def test_lanes_of_bounds_that_are_no_longer_used_are_let_go() -> None:
+    seen = world(idle_lanes_max=4)
+    assert all(read(seen, Demand(bound)).done for bound in range(100))
+    assert seen.core._lanes is not None
+    assert len(list(seen.core._lanes.all())) < 10
+
+
+def test_a_token_is_short_and_is_read_as_a_file_holds_it() -> None:
+    assert len(encode_token(b"abcd", {3: 100_000_000})) == 19
+    indexes = {0: 1, 200: 1 << 51}
+    assert decode_token("\ufeff" + encode_token(b"abcd", indexes) + "\r\n").indexes == indexes
+
+
+def test_what_is_not_a_whole_token_is_refused() -> None:
+    token = encode_token(b"abcd", {1: 5, 2: 700})
+    cut = [token[:length] for length in range(len(token))]
+    for bad in (*cut, token.swapcase(), "é", token + " " * TOKEN_CHARACTERS_MAX, encode_token(b"abcd", {1: 1 << 64})):
+        with pytest.raises(InvalidArgument, match="no causal token"):
+            decode_token(bad)
