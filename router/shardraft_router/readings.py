@@ -7,10 +7,11 @@ from typing import Final
 import attrs
 
 from shardraft_router.core.calls import ReadCall
+from shardraft_router.core.limits import RouterLimits
 from shardraft_router.dispatcher import now_us
 
-_RHO_PPM: Final = 1_000
-"""Clocks run at rates this near to each other (docs/protocol.md, "Clocks")."""
+_TICKS_PER_SECOND_MIN: Final = 1e6 - RouterLimits().rho_ppm
+"""What this clock shows in a true second if it runs as slowly as it may (docs/protocol.md, "Clocks")."""
 
 
 @attrs.frozen(slots=True)
@@ -35,9 +36,7 @@ def reading_of(call: ReadCall) -> Reading:
     """The answer of a call that read one key and is done without error."""
     age_seconds: float | None = None
     if call.age_us is not None:
-        # The clock that measured the last hop may run slower than it should.
-        waited_us = (now_us() - call.completed_us) / (1 - _RHO_PPM / 1e6)
-        age_seconds = (call.age_us + waited_us) / 1e6
+        age_seconds = (call.age_us + now_us() - call.completed_us) / _TICKS_PER_SECOND_MIN
     value = call.values[0]
     revision = None if value is None else call.revisions[0]
     return Reading(value, revision, call.applied_index, age_seconds, call.served_by, call.tier)

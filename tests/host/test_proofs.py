@@ -146,9 +146,13 @@ def test_a_replica_that_is_cut_off_refuses_after_a_wait_then_at_once_and_recover
 def test_lost_asks_do_not_multiply_and_asking_ends(chain: Chain) -> None:
     chain.is_cut = True
     chain.read(chain.leaf, 0)
-    chain.cluster.run(4.0)
+    chain.cluster.run(2.0)
     assert len(chain.asks) > 1
     assert len(set(chain.asks)) == 1
+    chain.cluster.run(40.0)  # The learners go on for a while, in search of a parent that answers.
+    chain.asks.clear()
+    chain.cluster.run(10.0)
+    assert not chain.asks
     assert chain.is_idle()
 
 

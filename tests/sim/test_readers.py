@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 
 KINDS = ("pause", "worsen network", "slow link", "crash leader", "isolate", "crash learner", "cut learner")
 
 
+@pytest.mark.seeds
 def test_readers_that_hop_between_replicas_are_told_the_truth() -> None:
     checked: Counter[str] = Counter()
-    for seed in range(3):
+    for seed in range(12):
         options = SimulationOptions(
-            seed=seed, readers=2, learners=(2, 1, 1), seconds=5.0, kinds=KINDS, upgrades=seed == 2
+            seed=seed, readers=2, learners=(2, 1, 1), seconds=5.0, kinds=KINDS, upgrades=seed % 4 == 2
         )
         checked.update(simulate(options).checked)
     for name in ("ages", "bounds", "linearizable_at_learners", "causal_reads", "typed_refusals"):

@@ -294,19 +294,16 @@ class ReadLane:
                     revisions[begin:end] if not call.revisions else [*call.revisions, *revisions[begin:end]]
                 )
                 if len(found) == count:
-                    self._complete(call, link, reply, age_us, now_us)
+                    call.applied_index = reply.applied_index
+                    call.tier = reply.tier
+                    call.served_by = link.endpoint
+                    call.age_us = age_us
+                    call.completed_us = now_us
+                    self._exchange.complete(call)
                 else:
                     rest.append(call)
             begin = end
         self._put_back(rest)
-
-    def _complete(self, call: ReadCall, link: Link, reply: ReadReply, age_us: int | None, now_us: int) -> None:
-        call.applied_index = reply.applied_index
-        call.tier = reply.tier
-        call.served_by = link.endpoint
-        call.age_us = age_us
-        call.completed_us = now_us
-        self._exchange.complete(call)
 
     def _age_us(self, age_us: int | None, sent_us: int, now_us: int) -> int | None:
         """The age by now. The reply tells it as of the request's arrival, which was no earlier than its sending."""

@@ -112,6 +112,8 @@ class Replicas:
         if not self._is_surveyed():
             return None
         left = [link for link in self.chosen if link.endpoint not in tried and link.state is not LinkState.DOWN]
+        if len(left) == 1:
+            return left[0] if left[0].up else None
         if left:
             tier = max([link.tier for link in left])
             return self.in_turn([link for link in left if link.tier == tier])
@@ -212,7 +214,8 @@ class FallbackBudget:
         self._reads -= reads
 
     def _add(self, reads: float) -> None:
-        self._reads = min(self._reads + reads, float(self._limits.fallback_burst_max))
+        if self._reads < self._limits.fallback_burst_max:
+            self._reads = min(self._reads + reads, float(self._limits.fallback_burst_max))
 
 
 class DemandTarget:
