@@ -80,7 +80,7 @@ class RaftConfig:
     """How long a leader may answer reads from a round that a quorum acknowledged; 0: no leases, every read
     waits for a round. All replicas of a group must be given the same value."""
     rho_ppm: int = 1_000
-    """How far a clock's rate may be off, in parts per million; the one assumption that leases rest on."""
+    """How far a clock's rate may be off, in parts per million; the one assumption that leases and ages rest on."""
 
     def __attrs_post_init__(self) -> None:
         check_numbers(self, ("commit_push_ms", "pre_vote_hint_ms_max", "lease_ms", "rho_ppm"))

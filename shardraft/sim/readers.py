@@ -46,7 +46,9 @@ class AgeObserver:
     def requested(self, host: HostId, event: RequestReceived) -> None:
         request = event.request
         if isinstance(request, (ReadRequest, ScanRequest)):
-            self._arrived[host, event.connection, request.request_id] = request.shard, self._world.agenda.now_us
+            # An age is as of the arrival, which may be some turns before a busy host gets to the request.
+            arrived_us = self._world.processes[host].clock.world_us(event.now_us)
+            self._arrived[host, event.connection, request.request_id] = request.shard, arrived_us
 
     def turn_begun(self, host: HostId, turn: Turn) -> None:
         world = self._world

@@ -81,6 +81,18 @@ KNOWN = {
         "lease-not-shortened-by-rho",
         "read-joins-an-earlier-round",
     ),
+    "proofs and tokens": (
+        "proof-aged-by-a-clock-that-sleeps",
+        "proof-aged-by-a-perfect-clock",
+        "proof-aged-from-its-receipt",
+        "proof-asked-before-the-reader-came",
+        "proof-before-own-commit",
+        "proof-counts-before-it-is-applied",
+        "proof-of-a-former-ask",
+        "proof-without-a-round",
+        "token-forgets-what-was-read",
+        "token-not-waited-for",
+    ),
     "log, state and snapshots": (
         "flush-past-what-is-persisted",
         "overwritten-entries-look-persisted",
