@@ -6,7 +6,7 @@ from typing import Final
 
 import anyio
 
-from shardraft.errors import Conflict, InvalidArgument, Overloaded
+from shardraft.errors import Conflict, Overloaded
 from shardraft.gateway.exchange import OCTETS, HttpRequest, HttpResponse, Problem, json_response, text_field
 from shardraft.gateway.locks import write_guarded
 from shardraft_router import AtLeast, Bounded, Delete, Linearizable, Put, Reading, ReadPolicy, Stale
@@ -96,15 +96,16 @@ async def add_to_counter(request: HttpRequest) -> HttpResponse:
 
 
 def _policy(request: HttpRequest) -> ReadPolicy:
+    """The cheapest policy that meets all that the request demands."""
     arguments = request.arguments
-    if len(arguments.keys() & {"policy", "max_age", "at_least"}) > 1:
-        raise InvalidArgument("policy, max_age and at_least contradict each other: give one of them")
-    if "max_age" in arguments:
-        return Bounded(arguments["max_age"])
-    if "at_least" in arguments:
-        return AtLeast(arguments["at_least"])
-    if arguments.get("policy") == "stale":
-        return Stale()
+    demands = arguments.keys() & {"max_age", "at_least"}
+    if arguments.get("policy") != "linearizable":
+        if demands == {"max_age"}:
+            return Bounded(arguments["max_age"])
+        if demands == {"at_least"}:
+            return AtLeast(arguments["at_least"])
+        if not demands and "policy" in arguments:
+            return Stale()
     # No age at all is linearizable too, and the replica beside this gateway can answer it.
     return Linearizable() if request.backend.near is None else Bounded(0)
 
@@ -124,7 +125,7 @@ def _condition(request: HttpRequest) -> int | None:
     if arguments.get("if_absent") or "If-None-Match" in arguments:
         revisions.add(0)
     if len(revisions) > 1:
-        raise InvalidArgument("the conditions contradict each other")
+        raise Problem(412, "conflict", "the conditions contradict each other")
     return revisions.pop() if revisions else None
 
 

@@ -33,7 +33,7 @@ class GatewayLimits:
     """Pages of keys that are being read; further ones wait, and get 503 when their timeout passes."""
     lag_ms_max: int = 1_000
     """No changes are fetched for a watcher that has not taken the last ones within this long, until it has."""
-    heartbeat_ms: int = 15_000
+    heartbeat_ms: int = 25_000
     """A quiet watch says where it stands this often, which also keeps proxies from closing it."""
 
     connections_max: int = 8192

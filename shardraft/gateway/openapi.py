@@ -19,6 +19,10 @@ _BINARY: Final = {"type": "string", "format": "binary"}
 _INTEGER: Final = {"type": "integer", "format": "int64"}
 _NUMBER: Final = {"type": "number"}
 _BOOLEAN: Final = {"type": "boolean"}
+_IN_PATH: Final = {
+    "key": {"type": "string", "minLength": 1},
+    "name": {"type": "string", "pattern": r"^([^{}]+$|[^{}]*\{[^}]+\})"},  # Braces, if any, enclose a tag.
+}
 
 
 def _object(required: Json, **optional: Json) -> Json:
@@ -153,10 +157,7 @@ def document_of(routes: Sequence[HttpRoute], root: str) -> Json:
 
 def _operation(route: HttpRoute) -> Json:
     in_path = {"in": "path", "required": True, "description": "Any bytes, percent-encoded."}
-    parameters = [
-        {"name": name, **in_path, "schema": {"type": "string", "minLength": 1}}
-        for name in re.findall(r"{(\w+)}", route.path)
-    ]
+    parameters = [{"name": name, **in_path, "schema": _IN_PATH[name]} for name in re.findall(r"{(\w+)}", route.path)]
     parameters += [
         {
             "name": each.name,

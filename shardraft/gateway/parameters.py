@@ -63,7 +63,8 @@ def _text(expected: str, pattern: str, convert: Callable[[bytes], Any]) -> Synta
 
 
 def _one_of(*words: str) -> Syntax:
-    return Syntax(" or ".join(words), "|".join(words).encode(), bytes.decode, {"type": "string", "enum": list(words)})
+    pattern = "|".join(map(re.escape, words)).encode()
+    return Syntax(" or ".join(words), pattern, bytes.decode, {"type": "string", "enum": list(words)})
 
 
 _BYTES: Final = Syntax("any bytes", rb".*", bytes, {"type": "string"})
@@ -80,7 +81,7 @@ KEY: Final = Parameter(
 )
 PREFIX: Final = Parameter("prefix", _BYTES, "Only keys that begin with this.")
 TIMEOUT: Final = Parameter(
-    "timeout", _seconds(0.001, CLIENT_TIMEOUT_MS_MAX // 1000), "Seconds to keep trying, 10 by default."
+    "timeout", _seconds(0.1, CLIENT_TIMEOUT_MS_MAX // 1000), "Seconds to keep trying, 10 by default."
 )
 POLICY: Final = Parameter(
     "policy", _one_of("linearizable", "stale"), "`stale` takes whatever a replica has, and needs no majority."
@@ -94,6 +95,7 @@ TOKEN: Final = Parameter("token", _OPAQUE, "Resume after the event with this id.
 LAST_EVENT: Final = Parameter("Last-Event-ID", _OPAQUE, "As `token`, and counts before it.", is_header=True)
 TTL: Final = Parameter("ttl", _TTL, "Seconds until it expires.")
 NEW_TTL: Final = attrs.evolve(TTL, is_required=True)
+LOCK_TTL: Final = Parameter("ttl", _seconds(0.1, TTL_MS_MAX // 1000), "Seconds until the lock expires, 10 by default.")
 BY: Final = Parameter("by", _whole(-INTEGER_MAX, INTEGER_MAX), "What to add, 1 by default.")
 WAIT: Final = Parameter("wait", _seconds(0, 86_400), "Seconds to wait in line; by default not at all.")
 HOLDER: Final = Parameter("holder", _BYTES, "What others are told of who holds the lock.")
@@ -103,9 +105,7 @@ OWN_FENCING: Final = attrs.evolve(FENCING, is_required=True)
 IF_REVISION: Final = Parameter("if_revision", _whole(0, INTEGER_MAX), "Only if the key is at this revision; 0: absent.")
 IF_ABSENT: Final = Parameter("if_absent", _FLAG, "Only if the key does not exist.")
 IF_MATCH: Final = Parameter("If-Match", _ETAG, "Only if the key is at this revision.", is_header=True)
-IF_NONE_MATCH: Final = Parameter(
-    "If-None-Match", _text("* on a write", r"\*", bytes), "Only if the key does not exist.", is_header=True
-)
+IF_NONE_MATCH: Final = Parameter("If-None-Match", _one_of("*"), "Only if the key does not exist.", is_header=True)
 IF_CHANGED: Final = Parameter(
     "If-None-Match", _BYTES, "Answer 304, without the value, if the key is at one of these revisions.", is_header=True
 )

@@ -56,13 +56,12 @@ class _EventStream:
         self._lags = False
         while not self._lags:
             change = await watch.next(self._limits.heartbeat_ms / 1000)
+            if change is None:
+                await self._request.write(f"id: {watch.token}\n\n".encode())
+                continue
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._close_when_lagging, watch)
-                if change is None:
-                    self._token = watch.token
-                    await self._request.write(f"id: {self._token}\n\n".encode())
-                else:
-                    await self._send(change, watch)
+                await self._send(change, watch)
                 tasks.cancel_scope.cancel()
 
     async def _close_when_lagging(self, watch: Watch) -> None:

@@ -53,7 +53,7 @@ def test_a_learner_answers_every_policy_at_its_own_tier(cluster: BlockingCluster
         value = b"%d" % node["id"]
         with served(Gateway(cluster.endpoints, near=cluster.endpoint_of(node["id"]))) as near:
             token = near("PUT", "/v1/kv/tiers", value).headers["shardraft-token"]
-            for query in ("", f"at_least={token}", "max_age=30", "policy=stale"):
+            for query in ("", f"at_least={token}", "max_age=30", "policy=stale", f"max_age=9&at_least={token}"):
                 # A learner that is slow to answer is passed over, as it may be on a busy machine.
                 def is_own(query: str = query, tier: int = node["tier"], value: bytes = value) -> bool:
                     read = near("GET", f"/v1/kv/tiers?{query}")
@@ -108,7 +108,7 @@ def test_conditions_hold_in_the_query_and_in_headers(call: Caller) -> None:
         ("/v1/kv/bad?if_revision=", 400, "a whole number"),
         ("/v1/kv/bad?if_revision=-1", 400, "from 0 to"),
         ("/v1/kv/bad?if_revision=1&if_revision=2", 400, "twice"),
-        ("/v1/kv/bad?if_revision=1&if_absent", 400, "contradict"),
+        ("/v1/kv/bad?if_revision=1&if_absent", 412, "contradict"),
         ("/v1/kv/bad?timeout=nan", 400, "seconds"),
         ("/v1/kv/100%", 400, "%25"),
         ("/v1/kv/", 400, "names no key"),
