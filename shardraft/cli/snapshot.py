@@ -1,14 +1,16 @@
-"""``shardraft snapshot``: state to disk and logs short, now."""
+"""``shardraft snapshot`` and ``shardraft shrink``: logs and states give room back, now."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import attrs
 import click
 
-from shardraft.cli.common import target_of, target_options
+from shardraft.cli.common import json_of, print_done, target_of, target_options
 from shardraft.cli.operating import Done, Report, for_each, operate
+from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.requests import StatusReply
 from shardraft.types import HostId, ShardId
@@ -95,3 +97,27 @@ async def _snapshot(router: Router, place: _Place, report: Report) -> None:
             },
         )
     )
+
+
+@click.command("shrink")
+@click.option(
+    "--data-dir",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    required=True,
+    metavar="DIR",
+    help="The data directory of a host or learner that is stopped.",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def shrink_command(data_dir: Path, as_json: bool) -> int:
+    """Give the room of deleted keys back to the file system, on one stopped host.
+
+    A host uses that room again for new keys, but its state's file never gets smaller while it runs. This writes the
+    file anew, and needs as much free room as the keys take. An interruption leaves the old file. Let the host rest for
+    two minutes before it is stopped: only then are all deleted keys gone.
+    """
+    from shardraft.storage.store import shrink_state
+
+    before, after = shrink_state(data_dir, Limits())
+    line = f"{data_dir}: state {before / 1e6:,.1f} MB -> {after / 1e6:,.1f} MB"
+    print_done(json_of({"bytes_before": before, "bytes": after}) if as_json else line)
+    return 0

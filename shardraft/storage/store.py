@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import shutil
 from contextlib import suppress
@@ -20,7 +21,8 @@ from shardraft.kv.scan import Scan
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
-from shardraft.storage.directory import DataDirectory, DirectoryLock
+from shardraft.storage.copies import in_mib
+from shardraft.storage.directory import DataDirectory, DirectoryLock, rename_file
 from shardraft.storage.identity import begin_incarnation, check_directory, condemn
 from shardraft.storage.incoming import IncomingCopies
 from shardraft.storage.inspection import dry_run, inspect_data_file
@@ -37,6 +39,8 @@ MAP_OF_STATE: Final = 2
 inside may lie in pieces that are too small, and what was taken before the state was full is yet to be written."""
 MAP_BYTES_MIN: Final = 1 << 30
 """The same for a small state: what waits in memory is no smaller."""
+MERGE_FREE_BYTES_MIN: Final = 32 << 20
+"""A merge that is to make room stops so far above the reserve for deletes: it takes room before it gives any."""
 
 
 def open_store(
@@ -79,6 +83,50 @@ def open_store(
         raise
 
 
+def shrink_state(directory: Path, limits: Limits) -> tuple[int, int]:
+    """Write the state of a host that does not run anew, without its free pages; its bytes before and after.
+
+    This is no start: the identity stays, so an old copy gains nothing by it. Raises ``StorageError``.
+    """
+    places = DataDirectory(directory)
+    check_directory(places, None, None)
+    lock = DirectoryLock(places)
+    old, new = places.state / "data.mdb", places.copies / "data.mdb"
+    try:
+        drop_cached(places.state)
+        _clear_copies(places)
+        if not inspect_data_file(places.state):
+            dry_run(places.state)
+        before = old.stat()
+        _copy_compactly(places, limits)
+        with new.open("rb") as file:
+            os.fchmod(file.fileno(), before.st_mode)
+            os.fchown(file.fileno(), before.st_uid, before.st_gid)
+            os.fsync(file.fileno())
+        rename_file(new, old)
+        return before.st_size, old.stat().st_size
+    except (OSError, lmdb.Error) as error:
+        raise StorageError(f"{old} cannot be written anew ({error}): check the disk") from error
+    finally:
+        shutil.rmtree(places.copies, ignore_errors=True)
+        lock.release()
+
+
+def _copy_compactly(places: DataDirectory, limits: Limits) -> None:
+    state = StateEnvironment(places.state, max(MAP_OF_STATE * limits.state_bytes_max, MAP_BYTES_MIN))
+    try:
+        state.check_format()
+        needed_bytes = state.used_bytes() - state.unused_bytes()
+        if needed_bytes > places.free_bytes():
+            raise StorageError(
+                f"the state holds {in_mib(needed_bytes)} and the disk has {in_mib(places.free_bytes())} for its copy: "
+                "make room, or replace this host by a new one"
+            )
+        state.lmdb.copy(str(places.copies), compact=True)
+    finally:
+        state.close()
+
+
 def _clear_copies(places: DataDirectory) -> None:
     """Delete what a crash left of copies: they are of a process's life only, and whoever was sent one asks again.
 
@@ -113,6 +161,11 @@ def _open(
         raise
 
 
+def _mostly_deletes(batch: StateBatch) -> bool:
+    records = [record for image in batch.images for record in image.changes.values()]
+    return 2 * records.count(None) > len(records)
+
+
 class DiskStore:
     """``shardraft.host.ports.Store`` on files and LMDB; made by ``open_store``.
 
@@ -137,6 +190,7 @@ class DiskStore:
         self._state = state
         chunk_bytes, frame_bytes_max = limits.copy_chunk_bytes, limits.frame_bytes_max
         self._outgoing = OutgoingCopies(places.copies, state, self.room_for_copies, chunk_bytes, frame_bytes_max)
+        self._limits = limits
         self._disk_free_bytes_min = limits.disk_free_bytes_min
         self._incoming = IncomingCopies(
             places.copies, state, self.room_for_copies, self.room_for_state, chunk_bytes, frame_bytes_max
@@ -211,6 +265,16 @@ class DiskStore:
 
     def commit_state(self, batch: StateBatch) -> None:
         self._state.commit(batch)
+        if self._is_short_of_room() and _mostly_deletes(batch):
+            # A deletion in a run frees nothing, and no host comes to rest while an operator deletes.
+            reserve_bytes = self._limits.delete_free_bytes_min + MERGE_FREE_BYTES_MIN
+            while self._places.free_bytes() >= reserve_bytes and self._state.merge_at_rest():
+                pass
+
+    def _is_short_of_room(self) -> bool:
+        limits, state_bytes = self._limits, self._state.used_bytes() - self._state.unused_bytes()
+        left_bytes = min(self._places.free_bytes() - limits.disk_free_bytes_min, limits.state_bytes_max - state_bytes)
+        return left_bytes < limits.disk_regained_bytes
 
     def sweep(self) -> bool:
         """Delete some of what belongs to nobody; whether there may be more. It belongs to the state's thread."""

@@ -1,0 +1,223 @@
+"""Another end of a simulation: a majority of the hosts is lost for good, and an operator recovers what is left.
+
+Survivors crash in the middle of that, and the operator begins again. Then every shard must take writes, with revisions
+that were never given out, all replicas must be equal, and nothing committed may be lost that any survivor held.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Final
+
+import attrs
+
+from shardraft.errors import InvalidArgument
+from shardraft.host.replica import Replica
+from shardraft.host.turn import Turn
+from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.kv.machine import MachineImage
+from shardraft.raft.ready import LogWrite
+from shardraft.shards.lineage import Revival, plan_revivals
+from shardraft.shards.rescue import FetchRequest, Holding, InventoryRequest, RescueReply, RescueRequest, StageRequest
+from shardraft.sim.checks.invariants import Invariants
+from shardraft.sim.faults.crash_points import CrashPoint, Point
+from shardraft.sim.process import Process
+from shardraft.sim.world import World
+from shardraft.types import HostId, Index, ShardId
+from shardraft_router.core import RouterLimits
+
+ATTEMPTS_MAX: Final = 8
+"""So often the operator begins again; only the first attempts meet crashes."""
+_CRASHING_ATTEMPTS: Final = 2
+_CRASH_POINTS: Final = (Point.ASKED, Point.STAGED, Point.INSTALLED, Point.RESET, Point.DURABLE, Point.SPOOLED)
+_PATIENCE_US: Final = 60_000_000
+_STEP_US: Final = 10_000
+_WALL_US: Final = 1_800_000_000_000_000
+
+
+class _Interrupted(Exception):
+    """A host died or refused while the operator was at work."""
+
+
+class _Aftermath(Invariants):
+    """What is checked once the history has a gap: that nothing is promised early. The rest is judged at the end."""
+
+    def check_written(self, host: HostId, write: LogWrite, *, is_learner: bool) -> None:
+        return
+
+    def check_recovered(self, host: HostId, *, is_learner: bool) -> None:
+        return
+
+    def check_flushed(self, host: HostId, image: MachineImage) -> None:
+        return
+
+    def check_replicas(self, process: Process) -> None:
+        return
+
+    def check_turn(self, process: Process, turn: Turn) -> None:
+        for _, messages in turn.messages:
+            self.check_promises(process.node, messages)
+
+
+class Disaster:
+    """Strikes a world whose faults have stopped, as they left it."""
+
+    def __init__(self, world: World) -> None:
+        options = world.options
+        if options.locks or options.readers or options.watchers or options.upgrades or options.planner:
+            raise InvalidArgument("--disaster goes with none of --locks, --readers, --watchers, --upgrades, --planner")
+        self._world = world
+        self._random = Random(world.options.seed ^ 0xD15A)
+        self._before = world.invariants
+        self._shards = [shard.shard for shard in world.shard_map.shards]
+        hosts = [process.node for process in world.voters()]
+        self._lost = sorted(self._random.sample(hosts, min(len(hosts) - 1, len(hosts) // 2 + 1)))
+        self._hosts = [host for host in hosts if host not in self._lost]
+        self._left = [process for process in world.processes.values() if process.node not in self._lost]
+
+    def run(self) -> int:
+        """Lose, recover and judge; how many replicas were compared. Raises ``SimulationFailure``."""
+        world = self._world
+        self._strike()
+        kept = {shard: self._committed_and_left(shard) for shard in self._shards}
+        led = [shard for shard in self._shards if self._has_majority(shard)]
+        world.invariants = _Aftermath(world.shard_map, world.codec, world.config)
+        world.invariants.stores.update(self._before.stores)
+        if not any(self._recovers(attempt) for attempt in range(ATTEMPTS_MAX)):
+            raise world.failure(f"recovery: shards are without a majority after {ATTEMPTS_MAX} attempts")
+        compared = 0
+        for shard in self._shards:
+            self._probe(shard)
+            self._wait(partial(self._are_equal, shard), f"the replicas of shard {shard} stay different")
+            for replica in self._replicas(shard):
+                if shard in led and replica.machine.lineage:
+                    raise world.failure(f"recovery: shard {shard} had its majority and was not left alone")
+                self._check_kept(replica, kept[shard])
+                compared += 1
+        world.invariants = self._before
+        return compared
+
+    def _strike(self) -> None:
+        world = self._world
+        world.workload.running = False
+        world.heal()
+        world.note(f"hosts {self._lost} are lost for good")
+        for node, process in world.processes.items():
+            if process.is_up and (node in self._lost or process.stopped or self._random.random() < 0.3):
+                world.crash(node)
+            if node in self._lost:
+                process.impersonates = True  # Nothing starts it again.
+            elif not process.is_up:
+                world.start_process(node)
+        world.run(5.0)
+        # What the clients of before are told is judged by a history that is about to end.
+        world.cut([(client.node, node) for client in world.clients for node in world.processes])
+        world.cut([(node, client.node) for client in world.clients for node in world.processes])
+        world.run(2.0)
+
+    def _committed_and_left(self, shard: ShardId) -> Index:
+        """The last committed entry that lies on the disk of a survivor."""
+        logs = [process.disk.store.logs[shard] for process in self._left if shard in process.disk.store.logs]
+        index = self._before.commit_index(shard)
+        while index and not any(log.term_at(index) == self._before.committed_term(shard, index) for log in logs):
+            index -= 1
+        return index
+
+    def _has_majority(self, shard: ShardId) -> bool:
+        return self._world.leader_of(shard) is not None
+
+    # The operator.
+
+    def _recovers(self, attempt: int) -> bool:
+        """Do what ``shardraft recover`` does; whether there was nothing to do."""
+        world, random = self._world, self._random
+        for process in self._left:
+            process.crash_point = None
+        self._wait(lambda: all(process.is_up for process in self._left), "a survivor does not start")
+        try:
+            holdings: list[Holding] = []
+            for process in self._left:
+                holdings += self._ask(process.node, InventoryRequest(0)).holdings
+            revivals = plan_revivals(self._shards, holdings, self._hosts, _WALL_US + world.agenda.now_us)
+            for revival in revivals:
+                if attempt < _CRASHING_ATTEMPTS and random.random() < 0.5:
+                    world.processes[revival.host].crash_point = CrashPoint(random.choice(_CRASH_POINTS), 1, 100_000)
+                self._revive(revival)
+        except _Interrupted:
+            world.run(1.0)
+            return False
+        return not revivals
+
+    def _revive(self, revival: Revival) -> None:
+        request, source = revival.request, revival.source
+        if source is not None and source.host != revival.host:
+            number, chunks = 0, 1
+            while number < chunks:
+                chunk = self._ask(source.host, FetchRequest(0, request.shard, number, source.last_index))
+                self._ask(revival.host, StageRequest(0, request.shard, number, chunk.data))
+                request = attrs.evolve(request, staged_index=chunk.index, staged_term=chunk.term)
+                number, chunks = number + 1, chunk.chunks
+        self._world.count("recovery from a learner" if request.staged_index else "recovery")
+        self._ask(revival.host, request)
+
+    def _ask(self, host: HostId, request: RescueRequest) -> RescueReply:
+        process, answers = self._world.processes[host], self._world.operator.answers
+        boot = process.boot
+        asked = self._world.operator.tell(process, lambda number: attrs.evolve(request, request_id=number))
+        self._wait(lambda: asked in answers or process.boot != boot, f"host {host} does not answer the operator")
+        reply = answers.get(asked)
+        if not isinstance(reply, RescueReply):
+            self._world.note(f"the operator is interrupted at host {host}: {reply}")
+            raise _Interrupted
+        return reply
+
+    def _wait(self, condition: Callable[[], bool], failure: str) -> None:
+        world = self._world
+        deadline_us = world.agenda.now_us + _PATIENCE_US
+        while not condition():
+            if world.agenda.now_us >= deadline_us:
+                raise world.failure(f"recovery: {failure}")
+            world.run_until(world.agenda.now_us + _STEP_US)
+
+    # The judgement.
+
+    def _probe(self, shard: ShardId) -> None:
+        world, number = self._world, 0
+        while world.shard_map.locate(b"probe-%d" % number)[0].shard != shard:
+            number += 1
+        endpoints = tuple([world.processes[host].endpoint for host in self._hosts])
+        client = world.add_client(RouterLimits(), endpoints=endpoints)
+        call = client.core.write(PUT, b"probe-%d" % number, b"", ANY_REVISION, client.clock.now_us() + _PATIENCE_US)
+        call.waiter = None
+        client.pump()
+        self._wait(lambda: call.done and call.error is None, f"shard {shard} takes no write")
+        if call.revision <= self._before.oracle(shard).revision:
+            raise world.failure(f"recovery: shard {shard} gives out revision {call.revision} a second time")
+
+    def _replicas(self, shard: ShardId) -> list[Replica]:
+        """Those of learners and of surviving members; none while one of them is missing."""
+        leader = self._world.leader_of(shard)
+        if leader is None or leader.host is None:
+            return []
+        membership = leader.host.voters[shard].raft.membership
+        hosts = [each.host for each in self._left if each.is_learner or membership.replica_on(each.node)]
+        found = [host.replicas[shard] for host in hosts if host is not None and shard in host.replicas]
+        return found if len(found) == len(hosts) else []
+
+    def _are_equal(self, shard: ShardId) -> bool:
+        return len({(each.machine.last_applied, each.machine.applied_hash) for each in self._replicas(shard)}) == 1
+
+    def _check_kept(self, replica: Replica, index: Index) -> None:
+        """Each key is as it was at ``index``, or as an entry behind that one may have left it."""
+        oracle = self._before.oracle(replica.shard)
+        for key in sorted(oracle.keys_at(index)):
+            stored = replica.machine.get(key)
+            if stored is None:
+                is_kept = key in self._before.keys_named_after(replica.shard, index, self._world.codec)
+            else:
+                is_later = stored.revision > oracle.revision_at(index)
+                is_kept = is_later or (stored.revision, stored.value) == oracle.at(key, index)
+            if not is_kept:
+                raise self._world.failure(f"recovery: a survivor held key {key!r} as of index {index}, and it is lost")

@@ -1,0 +1,103 @@
+"""What a host makes of the requests of ``backup`` and ``recover``, also of those that it must not follow."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import attrs
+import pytest
+
+from shardraft.errors import Conflict, InvalidArgument, Overloaded, Unavailable
+from shardraft.host.backups import APPLY_US_MAX, FETCH_IDLE_US_MAX, FETCHES_MAX
+from shardraft.host.events import ConnectionClosed, RequestReceived
+from shardraft.requests import ClientRequest, ErrorReply
+from shardraft.shards.lineage import NUMBERS_GAP, NUMBERS_PER_SECOND, can_elect, first_number
+from shardraft.shards.rescue import FetchRequest, Holding, InventoryRequest, RescueReply, ReviveRequest, StageRequest
+from shardraft.types import TERM_MAX, Member, Membership
+from tests.host.cluster import Cluster, put_batch, write_request
+
+KEY, VALUE = b"\0\0key", b"value" * 2000
+REVIVE = ReviveRequest(1, 1, lineage=0, start=NUMBERS_GAP, term=1000, last_replica=1000)
+NOW_US = 1_800_000_000_000_000
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    """Host 1 is all that is left."""
+    hosts = Cluster(shards=1)
+    hosts.run(3)
+    hosts.ask(hosts.leader_of(1), write_request(99, 1, put_batch(1, {KEY: VALUE})))
+    hosts.run(1)
+    del hosts.processes[2], hosts.processes[3]
+    return hosts
+
+
+def ask(cluster: Cluster, request: ClientRequest, connection: int = 1, seconds: float = 0.2) -> Any:
+    """The reply, or the class of the error."""
+    process = cluster.processes[1]
+    process.replies.clear()
+    process.host.step(RequestReceived(cluster.now_us, connection, request))
+    cluster.run(seconds)
+    (reply,) = process.replies
+    return type(reply.error) if isinstance(reply, ErrorReply) else reply
+
+
+def test_snapshots_are_few_and_go_with_their_connection_or_in_time(cluster: Cluster) -> None:
+    process, first = cluster.processes[1], FetchRequest(1, 1, 0, index_min=2)
+    for connection in range(1, FETCHES_MAX + 1):
+        assert ask(cluster, first, connection).chunks > 1
+    assert ask(cluster, first, 9) is Overloaded
+    process.host.step(ConnectionClosed(cluster.now_us, 1))
+    assert ask(cluster, first, 9).index == 2
+    cluster.now_us += FETCH_IDLE_US_MAX
+    cluster.run(1)
+    assert not process.store._spooled
+    assert ask(cluster, FetchRequest(1, 1, 1), 9) is Conflict
+
+
+def test_a_snapshot_that_cannot_be_made_is_refused(cluster: Cluster) -> None:
+    assert ask(cluster, FetchRequest(1, 7, 0)) is Unavailable
+    assert ask(cluster, FetchRequest(1, 1, 0, index_min=500), seconds=APPLY_US_MAX / 1e6 + 3) is Unavailable
+    cluster.processes[1].store.room_bytes = 0
+    assert ask(cluster, FetchRequest(1, 1, 0)) is Overloaded
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [{"shard": 7}, {"start": 1}, {"start": TERM_MAX}, {"term": 0}, {"last_replica": 0}, {"others": (Member(9, 1),)}],
+)
+def test_a_life_that_cannot_be_changes_nothing(cluster: Cluster, mistake: dict[str, Any]) -> None:
+    before = ask(cluster, InventoryRequest(1))
+    assert ask(cluster, attrs.evolve(REVIVE, **mistake)) is InvalidArgument
+    assert ask(cluster, InventoryRequest(1)) == before
+
+
+def test_a_bad_snapshot_costs_nothing_and_a_second_operator_is_refused(cluster: Cluster) -> None:
+    ask(cluster, StageRequest(1, 1, 0, b"no chunk"))
+    assert ask(cluster, attrs.evolve(REVIVE, staged_index=5, staged_term=1)) is Conflict
+    assert [held.last_index for held in ask(cluster, InventoryRequest(1)).holdings] == [2]
+    assert ask(cluster, REVIVE) == RescueReply(1)
+    assert ask(cluster, attrs.evolve(REVIVE, start=2 * NUMBERS_GAP, term=2000)) is Conflict
+    stored = cluster.leader_of(1).host.voters[1].machine.get(KEY)
+    assert stored is not None
+    assert (stored.revision, stored.value) == (1, VALUE)
+
+
+def test_a_joint_configuration_needs_a_majority_of_each_half() -> None:
+    joint = Membership(tuple(Member(each, each) for each in range(1, 6)), (1, 2, 3), (3, 4, 5))
+    held = {each: Holding(each, 1, 0, 1, 9, 9, 0, 5, each, joint, may_stand=True) for each in range(1, 6)}
+    assert not can_elect([held[1], held[2], held[3]])
+    assert can_elect([held[2], held[3], held[4]])
+
+
+def test_each_life_begins_above_all_before_it_whichever_it_comes_from() -> None:
+    starts = [5000]
+    for minute, parent in enumerate([0, 0, 1, 1, 3, 0]):
+        starts.append(first_number(starts[parent] + 1000, NOW_US + minute * 60_000_000))
+        assert starts[-1] >= starts[-2] + 60 * NUMBERS_PER_SECOND
+    assert starts[-1] < 2**53
+
+
+@pytest.mark.parametrize("highest", [5000, first_number(0, NOW_US)])
+def test_a_clock_that_is_far_behind_is_not_believed(highest: int) -> None:
+    assert first_number(highest, 20_000_000) > first_number(highest, 10_000_000) >= highest + NUMBERS_GAP

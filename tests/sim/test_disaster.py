@@ -1,0 +1,22 @@
+"""A majority is lost for good among other faults, and survivors crash while it is recovered."""
+
+from __future__ import annotations
+
+import pytest
+
+from shardraft.sim.options import SimulationOptions
+from shardraft.sim.run import simulate
+
+
+def test_a_lost_majority_comes_back() -> None:
+    report = simulate(SimulationOptions(seed=0, seconds=1.0, faults=False, disaster=True))
+    assert any(kind.startswith("recovery") for kind in report.faults_by_kind)
+    assert report.checked["replicas_compared"] == 6
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize(("hosts", "spares"), [(3, 0), (5, 0), (3, 2)])
+def test_nothing_that_a_survivor_held_is_lost(hosts: int, spares: int, seed: int) -> None:
+    report = simulate(SimulationOptions(seed=seed, hosts=hosts, spares=spares, seconds=3.0, disaster=True))
+    assert report.checked["replicas_compared"] >= 6

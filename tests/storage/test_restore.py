@@ -1,0 +1,131 @@
+"""Backup files, the data directories that are made from them, and directories that give room back."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import attrs
+import pytest
+
+from shardraft.config import Limits
+from shardraft.errors import InvalidArgument, StorageError
+from shardraft.host.turn import StateBatch
+from shardraft.kv.commands import Expiring, Stored
+from shardraft.kv.machine import MachineImage
+from shardraft.kv.records import encode_record
+from shardraft.server.boot import is_first_start
+from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.storage.backup_file import Backup, read_backup, writing_backup
+from shardraft.storage.identity import create_data_directory
+from shardraft.storage.restore import TICKET_SECONDS_MAX, Restore, finish
+from shardraft.storage.state import SMALL_FLUSH_RECORDS_MAX
+from shardraft.storage.store import DiskStore, open_store, shrink_state
+
+HOSTS = (HostPlace(1, "127.0.0.1:1"),)
+MAP = ShardMap.bootstrap(b"c" * 16, HOSTS, 1)
+ITEMS = {b"\0\0key": Stored(1, b"value"), b"\0\0lease": Expiring(2, b"held", 9000)}
+NOW_US = 1_800_000_000_000_000
+
+
+def unseen(count: int) -> None:
+    """Progress that nobody looks at."""
+
+
+def opened(directory: Path) -> closing[DiskStore]:
+    return closing(open_store(directory, cluster_id=None, host=1))
+
+
+@pytest.fixture
+def backup(tmp_path: Path) -> Backup:
+    """Of the host in ``old``; the first source of its shard failed halfway."""
+    create_data_directory(tmp_path / "old", MAP.cluster_id, 1)
+    with opened(tmp_path / "old") as store, writing_backup(tmp_path / "file", MAP, NOW_US) as writer:
+        store.raise_level(1)
+        store.save_shard_map(MAP)
+        state = attrs.evolve(store.recover().shards[0].state, last_applied=3, last_applied_term=1, time_us=7)
+        records = {key: encode_record(key, stored) for key, stored in ITEMS.items()}
+        store.commit_state(StateBatch(1, (MachineImage(state, records, {(9000, b"\0\0lease"): True}),)))
+        chunks = store.spool_copy(1, 1, 1)[2]
+        with pytest.raises(StorageError):
+            writer.add((store.read_chunk(1, number) for number in (0, 1, chunks)), unseen)
+        writer.add((store.read_chunk(1, number) for number in range(chunks)), unseen)
+        return writer.finish(unseen)
+
+
+def test_every_changed_byte_and_every_other_length_is_found(backup: Backup) -> None:
+    whole = backup.path.read_bytes()
+    changed = [whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :] for at in range(len(whole))]
+    for number, content in enumerate([*changed, *(whole[:at] for at in range(len(whole))), whole + b"\0"]):
+        path = backup.path.with_name(f"bad-{number}")
+        path.write_bytes(content)
+        with pytest.raises(StorageError, match=path.name):
+            read_backup(path)
+
+
+def test_a_backup_that_is_not_whole_replaces_none(backup: Backup, tmp_path: Path) -> None:
+    with pytest.raises(StorageError), writing_backup(backup.path, MAP, NOW_US + 1) as writer:
+        writer.finish(unseen)
+    assert read_backup(backup.path) == backup
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["file", "old"]
+
+
+def test_an_interrupted_restore_starts_no_host_and_the_next_keeps_all(backup: Backup, tmp_path: Path) -> None:
+    first, second, new = Restore.draw(backup, HOSTS, NOW_US), Restore.draw(backup, HOSTS, NOW_US + 1), tmp_path / "new"
+    assert second.start > first.start
+    first.fill(new, 1, Limits(), unseen)
+    with pytest.raises(StorageError, match="run shardraft restore again"):
+        is_first_start(new)
+    second.fill(new, 1, Limits(), unseen)
+    finish(new)
+    with pytest.raises(StorageError, match="overwrites nothing"):
+        first.fill(new, 1, Limits(), unseen)
+    with opened(new) as store:
+        state = store.recover().shards[0].state
+        assert store.identity.cluster_id == second.cluster_id != first.cluster_id
+        assert state.last_applied == state.revision == int.from_bytes(state.lineage, "big") == second.start
+        assert {key: store.get(1, key) for key in ITEMS} == ITEMS
+        assert (state.time_us, store.due(1, 9000, 10)) == (7, [(9000, b"\0\0lease")])
+
+
+def test_a_ticket_fits_one_backup_and_its_hosts_for_a_day(backup: Backup) -> None:
+    drawn, last_us = Restore.draw(backup, HOSTS, NOW_US), NOW_US + TICKET_SECONDS_MAX * 1_000_000
+    assert Restore.of_ticket(backup, HOSTS, f" {drawn.ticket.upper()}\r\n", last_us) == drawn
+    for arguments in [
+        (backup, HOSTS, drawn.ticket, last_us + 1),
+        (backup, HOSTS, drawn.ticket[1:], NOW_US),
+        (backup, (HostPlace(2, "127.0.0.1:1"),), drawn.ticket, NOW_US),
+        (attrs.evolve(backup, digest=b"another"), HOSTS, drawn.ticket, NOW_US),
+    ]:
+        with pytest.raises(InvalidArgument, match="ticket"):
+            Restore.of_ticket(*arguments)
+
+
+@pytest.mark.usefixtures("backup")
+def test_a_state_gives_back_the_room_of_deleted_keys(tmp_path: Path) -> None:
+    keys = [b"\0\0large-%d" % number for number in range(50)]
+    with opened(tmp_path / "old") as store:
+        state = store.recover().shards[0].state
+        for changes in ({key: encode_record(key, Stored(3, bytes(100_000))) for key in keys}, dict.fromkeys(keys)):
+            store.commit_state(StateBatch(1, (MachineImage(state, changes),)))
+        with pytest.raises(StorageError, match="in use"):
+            shrink_state(tmp_path / "old", Limits())
+        start = store.identity
+    before, after = shrink_state(tmp_path / "old", Limits())
+    assert after < before / 10
+    with opened(tmp_path / "old") as store:
+        assert store.recover().shards[0].state == state
+        assert store.identity.incarnation == start.incarnation + 1
+        assert {key: store.get(1, key) for key in ITEMS} == ITEMS
+
+
+@pytest.mark.usefixtures("backup")
+def test_deletes_make_room_in_a_full_state_without_waiting_for_rest(tmp_path: Path) -> None:
+    keys = [b"\0\0many-%d" % number for number in range(SMALL_FLUSH_RECORDS_MAX + 1)]
+    limits = Limits(state_bytes_max=4_000_000)
+    with closing(open_store(tmp_path / "old", cluster_id=None, host=1, limits=limits)) as store:
+        state, held = store.recover().shards[0].state, []
+        for changes in ({key: encode_record(key, Stored(3, bytes(1000))) for key in keys}, dict.fromkeys(keys)):
+            store.commit_state(StateBatch(1, (MachineImage(state, changes),)))
+            held.append(store.room().state_bytes)
+    assert held[0] > limits.state_bytes_max > 10 * held[1]
