@@ -54,6 +54,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "backup": ("backup", "Save a running cluster in one file."),
         "restore": ("backup", "Make a new cluster from a backup."),
         "recover": ("recover", "Bring back shards whose majority is lost for good."),
+        "shrink": ("snapshot", "Give back the room of deleted keys on a stopped host."),
     },
     "Examine": {
         "hosts": ("planning", "Show what each host holds, with size and load."),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import attrs
 import click
@@ -71,30 +71,12 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
 )
 @click.option("--watchers", type=click.IntRange(0, 64), default=0, help="Clients that watch and follow keys.")
 @click.option("--readers", type=click.IntRange(0, 64), default=0, help="Clients that read at replicas with bounds.")
+@click.option("--disaster", is_flag=True, help="In the end a majority is lost for good, and the rest is recovered.")
 @click.option("--locks", is_flag=True, help="Clients also take locks and keep keys that expire.")
 @click.option("--planner", is_flag=True, help="Run the planner while the spares join and hosts are drained and lost.")
 @click.option("--crowded", is_flag=True, help="More tasks than may call at a time, slow lines, and low limits.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per seed.")
-def sim_command(
-    seed: int,
-    seeds: int,
-    hosts: int,
-    spares: int,
-    shards: int,
-    learners: tuple[int, ...],
-    seconds: float,
-    upgrades: bool,
-    trace: bool,
-    shrink: bool,
-    only_faults: tuple[int, ...] | None,
-    kinds: tuple[str, ...] | None,
-    readers: int,
-    locks: bool,
-    watchers: int,
-    crowded: bool,
-    planner: bool,
-    as_json: bool,
-) -> int:
+def sim_command(seed: int, seeds: int, trace: bool, shrink: bool, as_json: bool, **world: Any) -> int:
     """Run a cluster in the simulated world and check its promises.
 
     The hosts are the real ones; clock, network and disks are simulated and fail as the seed says. Equal
@@ -107,22 +89,7 @@ def sim_command(
     spare_the_collector()
     failed = 0
     for number in range(seed, seed + seeds):
-        options = SimulationOptions(
-            seed=number,
-            hosts=hosts,
-            spares=spares,
-            shards=shards,
-            learners=learners,
-            seconds=seconds,
-            upgrades=upgrades,
-            only_faults=only_faults,
-            kinds=kinds,
-            readers=readers,
-            locks=locks,
-            watchers=watchers,
-            crowded=crowded,
-            planner=planner,
-        )
+        options = SimulationOptions(seed=number, **world)
         report = _shrink(options) if shrink else _run(options, print if trace else None)
         if report is None:
             failed += 1

@@ -35,7 +35,7 @@ class Flushing:
     def __init__(self, limits: Limits) -> None:
         self._flushed_bytes_min = limits.write_buffer_bytes_max
         self._stalled_bytes_min = 2 * limits.write_buffer_bytes_max
-        self._age_us_max = 1000 * limits.flush_age_ms_max
+        self._age_us_max = self._usual_age_us_max = 1000 * limits.flush_age_ms_max
         self._dirty: dict[ShardId, Replica] = {}
         self._oldest_us = 0
         self._number = 0
@@ -69,6 +69,10 @@ class Flushing:
             return
         self.buffer_bytes += machine.buffer_bytes - buffered
         self._mark_dirty(replica, now_us)
+
+    def room_changed(self, is_low: bool) -> None:
+        """Deletes make room only once they are flushed: where there is little, that is within two seconds."""
+        self._age_us_max = min(self._usual_age_us_max, 2_000_000) if is_low else self._usual_age_us_max
 
     def want(self) -> None:
         """Begin a flush at the next chance, whatever the bytes (a copy or a compaction waits for it)."""

@@ -402,6 +402,7 @@ class Host:
 
     def _disk_space(self, event: events.DiskSpace) -> None:
         self.room.measured(event.room, event.now_us)
+        self.flushing.room_changed(self.room.is_low)
         if self.compaction.room_measured(event.room):
             self._cut_logs(event.now_us)
 

@@ -64,18 +64,19 @@ class Operator:
         if not process.is_up:
             return False
         self._mistyped[self._next_request_id] = text
-        self._tell(process, lambda number: PlaceRequest(number, host, text))
+        self.tell(process, lambda number: PlaceRequest(number, host, text))
         return True
 
     def pass_on(self, process: Process, request: Any, answered: Callable[[ClientReply], None]) -> None:
         """Give a host the request of somebody else, who gets its answer."""
-        self._passed_on[self._tell(process, lambda number: attrs.evolve(request, request_id=number))] = answered
+        self._passed_on[self.tell(process, lambda number: attrs.evolve(request, request_id=number))] = answered
 
     def _ask(self, shard: ShardId, request_of: Callable[[int], Any]) -> int | None:
         leader = self._leader_of(shard)
-        return None if leader is None else self._tell(leader, request_of)
+        return None if leader is None else self.tell(leader, request_of)
 
-    def _tell(self, process: Process, request_of: Callable[[int], Any]) -> int:
+    def tell(self, process: Process, request_of: Callable[[int], Any]) -> int:
+        """Ask one process; the request's id."""
         number = self._next_request_id
         self._next_request_id += 1
         process.take(RequestReceived, _CONNECTION, request_of(number))

@@ -19,6 +19,7 @@ class SimulationOptions:
     ``readers`` are further clients that read at every replica under every policy, and have all ages checked.
     ``watchers`` are further clients that watch and follow keys, and have every change checked.
     ``upgrades``: hosts and learners begin with older programs, are upgraded one by one, and may go back.
+    ``disaster``: in the end a majority is lost for good, and the rest recovered (``sim.disaster``).
     ``faults`` off gives a world in which nothing breaks; ``only_faults`` names, by their numbers, those of the
     seed's faults that strike, where not all of them shall; ``kinds`` names the kinds of faults, as reports call
     them, where the seed shall not choose. ``config`` and ``workload``
@@ -38,6 +39,7 @@ class SimulationOptions:
     seconds: float = 20.0
     upgrades: bool = False
     locks: bool = False
+    disaster: bool = False
     faults: bool = True
     only_faults: tuple[int, ...] | None = None
     kinds: tuple[str, ...] | None = None
@@ -65,6 +67,8 @@ class SimulationOptions:
             command += " --locks"
         if self.upgrades:
             command += " --upgrades"
+        if self.disaster:
+            command += " --disaster"
         if self.kinds is not None:
             command += f' --kinds "{",".join(self.kinds)}"'
         if self.only_faults is not None:

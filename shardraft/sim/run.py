@@ -12,6 +12,7 @@ from shardraft.requests import Consistency
 from shardraft.sim.checks.history import Operation, OperationKind
 from shardraft.sim.checks.linearizable import check
 from shardraft.sim.client import SimClient
+from shardraft.sim.disaster import Disaster
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.schedule import Faults
 from shardraft.sim.options import SimulationOptions
@@ -76,6 +77,9 @@ class Simulation:
                 progress(world.agenda.now_us / end_us)
         self.faults.stop()
         self._check_clients()
+        if self.options.disaster:
+            compared = Disaster(world).run()
+            return self._report((world.agenda.now_us - end_us) // 1000, compared)
         recovery_ms = self._recover()
         if world.locks is not None:
             world.locks.finish()

@@ -173,14 +173,16 @@ class World:
             links.watch(process)
         self.programs = Programs(self)
 
-    def add_client(self, limits: RouterLimits, on_completed: Callable[[Call], None] | None = None) -> SimClient:
+    def add_client(
+        self, limits: RouterLimits, on_completed: Callable[[Call], None] | None = None, endpoints: tuple[str, ...] = ()
+    ) -> SimClient:
         """One more client, numbered after those that are there; it begins when it is asked for something."""
         core = RouterCore(
             session=self.random.randbytes(16),
             random=Random(self.random.getrandbits(64)),
             limits=limits,
             codec=self.codec,
-            endpoints=tuple(_endpoint(host) for host in range(1, self.options.hosts + 1)),
+            endpoints=endpoints or tuple(_endpoint(host) for host in range(1, self.options.hosts + 1)),
         )
         client = SimClient(
             max(CLIENTS_FROM, max(self.processes) + 1) + len(self.clients),

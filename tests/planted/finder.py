@@ -35,6 +35,7 @@ WORLD = (
     "learners",
     "seconds",
     "upgrades",
+    "disaster",
     "locks",
     "crowded", "planner",
     "kinds",

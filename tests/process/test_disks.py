@@ -85,7 +85,7 @@ def test_a_disk_that_fails_ends_its_host_and_nothing_else(tmp_path: Path) -> Non
 
 
 def test_a_full_state_takes_deletes_and_then_puts_again(tmp_path: Path) -> None:
-    keys = [b"key-%d" % number for number in range(40)]
+    keys = [b"{key}-%d" % number for number in range(40)]
 
     async def put_until_it_is_refused(router: Router) -> None:
         while True:
@@ -98,7 +98,6 @@ def test_a_full_state_takes_deletes_and_then_puts_again(tmp_path: Path) -> None:
         with pytest.raises(ShardraftError, match="takes deletes only, and no other has more room: its state holds"):
             await put_until_it_is_refused(router)
         await router.batch([Delete(key) for key in keys])
-        await router.admin.snapshot(1, 1)
         await router.put(b"more", b"value")
 
     async def main() -> None:

@@ -34,7 +34,7 @@ from shardraft.host.turn import Turn
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import BatchCodec, Stored
 from shardraft.kv.machine import MachineImage
-from shardraft.raft.entry import Entry
+from shardraft.raft.entry import Entry, EntryKind
 from shardraft.raft.messages import AppendEntriesReply, RequestVote, RequestVoteReply
 from shardraft.raft.ready import BecameLeader, Campaigned, HardState, LogWrite, Role, StateLost
 from shardraft.requests import Consistency, ReadReply, ReadRequest
@@ -164,6 +164,14 @@ class Invariants:
     def commit_index(self, shard: ShardId) -> Index:
         """The highest index known to be committed by any replica."""
         return self._shards[shard].commit_index
+
+    def committed_term(self, shard: ShardId, index: Index) -> Term:
+        return self._shards[shard].committed[index]
+
+    def keys_named_after(self, shard: ShardId, index: Index, codec: BatchCodec) -> set[bytes]:
+        """The keys of all batches behind ``index`` that ever lay on a disk. Only asked for membership."""
+        later = [entry for _, _, entry in self._shards[shard].written.values() if entry.index > index]
+        return {key for each in later if each.kind == EntryKind.BATCH for key in codec.decode_batch(each.payload).keys}
 
     def _place(self, host: HostId, shard: ShardId) -> _Place:
         return host, shard, self.stores[host].replicas.get(shard, NO_REPLICA)
