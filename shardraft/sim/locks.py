@@ -29,7 +29,7 @@ _GUARDED: Final = b"{lock}/guarded"
 _PLAIN: Final = b"{lock}/plain"
 _VISITS: Final = b"visits"
 _CONTENDERS: Final = 3
-_TTLS_MS: Final = (300, 900, 2_500)
+_TTLS_MS: Final = (300, 900, 1_500, 2_500)
 _TIMEOUT_US: Final = 3_000_000
 _CHECK_US: Final = 20_000
 _DRAIN_SECONDS_MAX: Final = 20
@@ -61,7 +61,9 @@ class LockWorkload:
 
     def _add_client(self, programs: list[Callable[[SimClient], Steps]]) -> None:
         config = self._world.config
-        client = self._world.add_client(attrs.evolve(vary_router(self._random, config), rho_ppm=config.raft.rho_ppm))
+        # Impatient, so that what is sent again overtakes what hangs.
+        limits = attrs.evolve(vary_router(self._random, config), silence_ms_max=self._random.choice((80, 300)))
+        client = self._world.add_client(attrs.evolve(limits, rho_ppm=config.raft.rho_ppm))
         for program in programs:
             client.core.tasks.spawn(self._repeat(client, program))
         client.pump()
@@ -92,8 +94,11 @@ class LockWorkload:
         claim = client.core.locks.claim(_LOCK, b"", pick(_TTLS_MS), _TIMEOUT_US, give_up_us, changed)
         unserved.append(claim)
         while not claim.is_acquired and not claim.is_ended and clock.now_us() < cancel_us:
+            if claim.fencing and clock.now_us() < claim.until_us:
+                self.checks.check_lease(claim, clock)
+            self._maybe_stall(client, 0.05)
             yield client.core.tasks.sleep(min(_CHECK_US, cancel_us - clock.now_us()))
-        done_us = clock.now_us() + pick((1, 200_000, 1_500_000))
+        done_us = clock.now_us() + pick((1, 1, 1, 200_000, 1_500_000))
         while claim.holds(clock.now_us()) and clock.now_us() < done_us:
             yield from self._write_as_holder(client, claim)
         if self._random.random() < 0.1:
@@ -151,12 +156,12 @@ class LockWorkload:
         """For a while some writes, or their answers, hang in their connection for seconds while new ones work."""
         self._stalls_until_us = self._world.agenda.now_us + 3_000_000
 
-    def _maybe_stall(self, client: SimClient) -> None:
+    def _maybe_stall(self, client: SimClient, chance: float = 0.6) -> None:
         world = self._world
-        if world.agenda.now_us >= self._stalls_until_us or not world.workload.running or self._random.random() < 0.6:
+        if world.agenda.now_us >= self._stalls_until_us or not world.workload.running or self._random.random() > chance:
             return
         is_outbound = self._random.random() < 0.6
-        quality = LinkQuality(delay_us=self._random.randrange(500_000, 2_500_000))
+        quality = LinkQuality(delay_us=self._random.randrange(800_000, 3_000_000))
         for process in world.voters():
             direction = (client.node, process.node) if is_outbound else (process.node, client.node)
             world.network.special[direction] = quality

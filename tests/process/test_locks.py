@@ -124,7 +124,7 @@ async def test_waiters_take_turns_in_the_order_of_their_arrival(router: Router, 
 
 async def test_whoever_gives_up_fails_or_is_cancelled_leaves_the_line(router: Router, tag: bytes) -> None:
     with contextlib.suppress(KeyError):
-        async with router.lock(tag, name=b"me", ttl_seconds=LONG), router.lock(tag + b"/other", wait_seconds=0):
+        async with router.lock(tag, name=b"me", ttl_seconds=LONG), router.lock(tag + b"/b", ttl_seconds=LONG):
             for wait_seconds in (0, 0.02):
                 with pytest.raises(LockHeld, match="held by me"):
                     await router.lock(tag, ttl_seconds=LONG, wait_seconds=wait_seconds).acquire_detached()

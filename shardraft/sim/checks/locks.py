@@ -62,11 +62,12 @@ class LockChecks:
                 raise SimulationFailure(f"expiry: {key!r} {why}")
         for claim, clock in self._holders.values():
             if claim.holds(clock.now_us()):
-                self._check_lease(claim, clock)
+                self.check_lease(claim, clock)
 
     # Locks.
 
-    def _check_lease(self, claim: Claim, clock: DriftingClock) -> None:
+    def check_lease(self, claim: Claim, clock: DriftingClock) -> None:
+        """The lease of a holder or waiter, which still runs, ends before its key can."""
         if self._revision_of(claim.key) != claim.fencing:
             raise SimulationFailure(f"lock {claim.lock!r}: the lease of {claim.fencing} outlasts its key")
         oracle, routing = self._locate(claim.key)
@@ -83,7 +84,7 @@ class LockChecks:
                 raise SimulationFailure(f"lock {claim.lock!r}: {former.fencing} and {claim.fencing} both hold it")
             if claim.fencing <= former.fencing:
                 raise SimulationFailure(f"lock {claim.lock!r}: fencing number {claim.fencing} after {former.fencing}")
-        self._check_lease(claim, clock)
+        self.check_lease(claim, clock)
         self._holders[claim.lock] = claim, clock
         self.tenures.setdefault(claim.lock, []).append((claim, self._locate(claim.key)[0].revision))
 
