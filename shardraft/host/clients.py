@@ -155,9 +155,6 @@ class Clients:
         if voter is None:
             self._pending.refuse(connection, request, self._no_voter(request.shard))
             return
-        if not self._levels.in_use and voter.raft.leading is not None and voter.level_of(request):
-            self._pending.refuse(connection, request, self._level_refusal(now_us))
-            return
         if self._room.is_low:
             # Refused before the disk is full: a commit that fails for want of room would end the process.
             error = self._room.refusal(voter, request)
@@ -166,7 +163,7 @@ class Clients:
                 return
         pending = self._pending.admit(connection, request, now_us)
         if pending is not None:
-            voter.write(pending, request, now_us)
+            voter.write(pending, request, now_us, None if self._levels.in_use else self._level_refusal)
             self._touch(voter)
 
     def _level_refusal(self, now_us: int) -> ShardraftError:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from itertools import chain
-from typing import Final
+from typing import Final, TypeAlias
 
 from shardraft.config import HostConfig
 from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError
@@ -44,6 +44,9 @@ _ANSWERS: Final = (
     OrderedChunk,
 )
 """What a replica says because another asked it, and not because it leads or stands for election."""
+
+LevelRefusal: TypeAlias = Callable[[int], ShardraftError]
+"""Given the time, the error for a write that needs a feature level which is not in use."""
 
 _LARGE_BYTES: Final = 16 << 10
 """A batch from this size on is looked for among those under way before it is appended."""
@@ -131,7 +134,7 @@ class Voter(Replica):
 
     # What clients ask.
 
-    def write(self, pending: Pending, request: WriteRequest, now_us: int) -> None:
+    def write(self, pending: Pending, request: WriteRequest, now_us: int, refusal: LevelRefusal | None = None) -> None:
         """Decode and validate at the door, then append: an invalid batch never reaches the log.
 
         See docs/protocol.md, "Entries".
@@ -142,6 +145,8 @@ class Voter(Replica):
             if len(request.payload) >= _LARGE_BYTES and self._is_under_way(pending, request.payload):
                 return
             batch = self._codec.decode_batch(request.payload)
+            if refusal is not None and level_of(batch):
+                raise refusal(now_us)
             self.machine.check(batch, self._slot_bytes)
             entry = self.raft.propose(EntryKind.BATCH, request.payload, now_us)
         except ShardraftError as error:
@@ -159,13 +164,6 @@ class Voter(Replica):
         except ShardraftError:
             return True
         return kinds.count(DELETE) + kinds.count(KEEP) == len(kinds)
-
-    def level_of(self, request: WriteRequest) -> int:
-        """The feature level that a write needs."""
-        try:
-            return level_of(self._codec.decode_batch(request.payload))
-        except ShardraftError:
-            return 0
 
     def _is_under_way(self, pending: Pending, payload: bytes) -> bool:
         """Whether this very batch was appended already, and is not applied: then both requests wait for that.

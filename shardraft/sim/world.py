@@ -75,6 +75,8 @@ class World:
         self.config: HostConfig = options.config or vary_config(self.random)
         if options.crowded:
             self.config = lower_limits(self.config, options.seed)
+        if options.locks and options.seed % 2:
+            self.config = attrs.evolve(self.config, limits=attrs.evolve(self.config.limits, expiry_rows_max=1))
         self.codec = PlainCodec()
         self.trail: deque[str] = deque(maxlen=TRAIL_LINES)
         self.happened: dict[str, int] = {}
