@@ -149,11 +149,11 @@ def test_a_follower_takes_no_writes_and_says_who_does(attacked: ProcessCluster, 
         assert isinstance(client.ask(read([KEY], Consistency.STALE)), ReadReply)
 
 
-def test_a_learner_takes_no_writes_and_answers_stale_reads_only(attacked: ProcessCluster) -> None:
+def test_a_learner_takes_nothing_that_needs_a_leader(attacked: ProcessCluster) -> None:
     with others_unharmed(attacked, LEARNER), WireClient(attacked.endpoints[LEARNER]) as connection:
         client = connection.hello()
         assert str(refusal(client, write(batch([KEY], [b"v"])))) == "a learner takes no writes"
-        assert str(refusal(client, read([KEY]))) == "a learner answers stale reads only"
+        assert str(refusal(client, read([KEY]))) == "a learner leads no shard; ask it with a bound of 0"
         reply = client.ask(read([KEY], Consistency.STALE))
         assert isinstance(reply, ReadReply)
         assert reply.tier == 1
