@@ -446,9 +446,13 @@ class Router:
         calls = await self._ask(list(endpoints), lambda number: StatusRequest(number, timeout_ms), deadline_us)
         return tuple(map(_status_of, calls))
 
-    async def status_of(self, endpoint: str, *, timeout_seconds: float | None = None) -> StatusReply | HostUnreachable:
+    async def status_of(
+        self, endpoint: str, *, prove_ages: bool = False, timeout_seconds: float | None = None
+    ) -> StatusReply | HostUnreachable:
         """What the one host or learner at ``endpoint`` says of itself; nobody else is asked."""
-        (call,) = await self._ask([str(parse_endpoint(endpoint))], StatusRequest, self._driver.begin(timeout_seconds))
+        place, deadline_us = str(parse_endpoint(endpoint)), self._driver.begin(timeout_seconds)
+        timeout_ms = _PROVE_AGES_MS if prove_ages else 0
+        (call,) = await self._ask([place], lambda number: StatusRequest(number, timeout_ms), deadline_us)
         return _status_of(call)
 
     @property

@@ -64,6 +64,10 @@ _OF_SHARDS: Final[dict[str, tuple[str, Callable[[ShardStatus], float | None]]]] 
         "Entries that the slowest follower of this leader lacks.",
         lambda shard: max((shard.last_index - each.match_index for each in shard.followers), default=None),
     ),
+    "replica_age_seconds": (
+        "How old a learner's state is at most, as it has proved.",
+        lambda shard: None if shard.role != "learner" or shard.age_us is None else shard.age_us / 1e6,
+    ),
     "replica_stopped": ("1 for a replica that differs from the others.", lambda shard: shard.role == "stopped"),
     "log_bytes": ("The size of the shard's log.", lambda shard: shard.log_bytes),
     "state_applied_index": ("The last entry applied.", lambda shard: shard.applied_index),

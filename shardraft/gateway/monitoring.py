@@ -45,7 +45,7 @@ def _is_empty_learner(reply: StatusReply) -> bool:
 
 
 async def metrics(request: HttpRequest) -> HttpResponse:
-    replies, silent = await _own_status(request.backend)
+    replies, silent = await _own_status(request.backend, prove_ages=True)
     return HttpResponse(200, PROMETHEUS, render(replies, len(silent), request.backend))
 
 
@@ -62,20 +62,27 @@ async def status(request: HttpRequest) -> HttpResponse:
 
 
 async def tree(request: HttpRequest) -> HttpResponse:
-    replies, silent = _apart(await request.router.status(timeout_seconds=request.timeout_seconds))
+    replies, silent = _apart(await request.router.status(prove_ages=True, timeout_seconds=request.timeout_seconds))
     committed = dict(sorted((shard.shard, shard.commit_index) for reply in replies for shard in reply.shards))
-    children = {reply.host: [child.host for child in reply.children if child.connected] for reply in replies}
+    parents = {reply.host: sorted({shard.parent for shard in reply.shards} - {NO_HOST}) for reply in replies}
     nodes = [
         {
             "id": reply.host,
             "tier": reply.tier,
-            "parents": [host for host, fed in children.items() if reply.host in fed],
-            "children": children[reply.host],
+            "parents": parents[reply.host],
+            "children": [host for host, feeding in parents.items() if reply.host in feeding],
+            "age_seconds": _age_seconds(reply),
             "lag_entries": sum(max(0, committed[shard.shard] - shard.applied_index) for shard in reply.shards),
         }
         for reply in replies
     ]
     return json_response({"nodes": nodes, "unreachable": _reasons(silent)})
+
+
+def _age_seconds(reply: StatusReply) -> float | None:
+    """That of a learner's oldest shard, if each has proved one."""
+    ages = [shard.age_us for shard in reply.shards if shard.age_us is not None]
+    return max(ages) / 1e6 if reply.tier and ages and len(ages) == len(reply.shards) else None
 
 
 def _process(reply: StatusReply) -> dict[str, Any]:
@@ -94,11 +101,13 @@ def _reasons(silent: Sequence[HostUnreachable]) -> list[dict[str, str]]:
     return [{"endpoint": each.endpoint, "reason": str(each.error)} for each in silent]
 
 
-async def _own_status(backend: Backend) -> tuple[list[StatusReply], list[HostUnreachable]]:
+async def _own_status(backend: Backend, *, prove_ages: bool = False) -> tuple[list[StatusReply], list[HostUnreachable]]:
     """Of the process that the gateway stands for; one that stands for none speaks for the whole cluster."""
     if backend.near is None:
-        return _apart(await backend.router.status(timeout_seconds=PROBE_SECONDS_MAX))
-    return _apart([await backend.router.status_of(backend.near, timeout_seconds=PROBE_SECONDS_MAX)])
+        return _apart(await backend.router.status(prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX))
+    return _apart(
+        [await backend.router.status_of(backend.near, prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX)]
+    )
 
 
 def _apart(answers: Sequence[StatusReply | HostUnreachable]) -> tuple[list[StatusReply], list[HostUnreachable]]:

@@ -62,6 +62,7 @@ SCHEMAS: Final[dict[str, Json]] = {
             "tier": _INTEGER,
             "parents": _list(_INTEGER),
             "children": _list(_INTEGER),
+            "age_seconds": _or_null(_NUMBER),
             "lag_entries": _INTEGER,
         }
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -27,7 +28,11 @@ def scraped(call: Caller) -> dict[str, float]:
 
 
 def test_status_and_tree_show_every_process(call: Caller) -> None:
-    nodes = eventually(lambda: len(found := call("GET", "/v1/tree").json["nodes"]) == 3 and found)
+    def settled() -> list[dict[str, Any]]:
+        nodes = call("GET", "/v1/tree").json["nodes"]
+        return nodes if sum(bool(node["parents"] and node["age_seconds"]) for node in nodes[1:]) == 2 else []
+
+    nodes = eventually(settled)
     assert [node["tier"] for node in nodes][:2] == [0, 1]
     assert (nodes[0]["parents"], nodes[1]["parents"]) == ([], [1])
     status = call("GET", "/v1/status").json
@@ -47,6 +52,19 @@ def test_metrics_count_what_happens(call: Caller) -> None:
     assert grown >= {"write_requests_total", "read_requests_total", "log_sync_duration_seconds_count"}
     assert grown >= {"state_revision", "http_client_errors_total", "http_request_duration_seconds_count"}
     assert before["shardraft_raft_elections_won_total"] >= 2
+
+
+def test_a_learner_that_nobody_reads_proves_its_age_for_a_scrape() -> None:
+    with testing.cluster(hosts=1, shards=1, learners=(1,)) as cluster:
+        learner = cluster.endpoint_of(max(cluster.pids))
+        with served(Gateway(learner, near=learner)) as call:
+            ages = [0.0]
+
+            def is_younger() -> bool:
+                ages.append(scraped(call).get("shardraft_replica_age_seconds", 0))
+                return 0 < ages[-1] < ages[-2]
+
+            eventually(is_younger)
 
 
 def test_a_sync_counts_in_every_bucket_that_it_fits() -> None:
