@@ -156,8 +156,8 @@ def _print_rows(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
 def _size(size_bytes: int | None) -> str:
     if size_bytes is None:
         return "?"
-    power = min(4, max(0, size_bytes.bit_length() - 1) // 10)
-    return f"{size_bytes / 1024**power:.1f} {' KMGT'[power]}iB" if power else f"{size_bytes} B"
+    power = min(4, (len(str(size_bytes)) - 1) // 3)
+    return f"{size_bytes / 1000**power:.1f} {' kMGT'[power]}B" if power else f"{size_bytes} B"
 
 
 def _listed(numbers: Iterable[int]) -> str:

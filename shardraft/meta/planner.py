@@ -162,7 +162,7 @@ class _Replicas:
                 draft.wait(0, host, f"host {host} does not answer: it counts as dead if nobody hears it within {left}")
             elif each.avoided_ms:
                 draft.wait(0, host, f"host {host} did not take a replica: it gets none for {in_words(each.avoided_ms)}")
-            elif host in draft.starting and draft.holds[host] < most:
+            elif host in draft.starting and (not draft.holds[host] or most - draft.holds[host] >= UNEVEN):
                 left = in_words(state.config.settle_ms - each.uptime_ms)
                 draft.wait(0, host, f"host {host} has just started: it gets no replicas for {left}")
             elif not draft.has_room(host) and most - draft.holds[host] >= UNEVEN:
@@ -349,6 +349,7 @@ class _Leaders:
         self._draft = draft
         self._changed = {step.shard for step in draft.steps if step.action is not Action.WAIT}
         self._able = {host for host in draft.well if host not in draft.starting and draft.has_room(host)}
+        self._able -= {host for host, each in draft.state.hosts.items() if each.passed_over_ms}
         self._leads = Counter(shard.heir or shard.leader for shard in draft.state.shards)
         self._open: dict[HostId, list[ShardState]] = {host: [] for host in draft.state.hosts}
         self._handovers = 0

@@ -23,7 +23,8 @@ _Reports: TypeAlias = dict[HostId, ReplicaReport]
 class HostState:
     """One voter host. Of one that does not answer neither room nor uptime is known.
 
-    ``drain`` orders the drains, and is 0 without one. ``away_ms`` and ``avoided_ms`` are times that remain.
+    ``drain`` orders the drains, and is 0 without one. The other times are what remains: of its absence, of getting no
+    replicas (``avoided_ms``), and of getting no leaders, which only the steward knows (``passed_over_ms``).
     """
 
     host: HostId
@@ -38,6 +39,7 @@ class HostState:
     away_ms: int = 0
     failures: int = 0
     avoided_ms: int = 0
+    passed_over_ms: int = 0
 
 
 @attrs.frozen(slots=True, kw_only=True)

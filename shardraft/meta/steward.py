@@ -59,6 +59,10 @@ class Steward:
         """How far each staging replica got at best, and when."""
         self._failed: dict[HostId, tuple[int, int]] = {}
         """How often in a row a host failed, and when last. Replaced whole: ``decide`` may run in another thread."""
+        self._heirs: dict[ShardId, HostId] = {}
+        """Who was asked to lead, where the outcome is not known yet."""
+        self._passed_over: dict[HostId, tuple[int, int]] = {}
+        """For how many milliseconds a host that did not take over is not asked again, and until when."""
 
     def setbacks(self, now_us: int) -> tuple[Setback, ...]:
         """The failures that still count. They go into this host's report, so the next steward knows them too."""
@@ -70,15 +74,18 @@ class Steward:
         replies = sorted(replies, key=lambda reply: (reply.host != self._host, reply.host))
         state, shard_map = state_of(replies), map_to_tell(replies)
         if state.steward != self._host:
+            self._heirs.clear()
             return Decision(shard_map, self.rest_ms if replies[0].host == self._host else self._config.look_ms)
         behind = tuple(reply.host for reply in replies if _is_behind(reply, shard_map))
-        state = self._with_stalls(state, now_us)
+        state = self._with_failed_heirs(self._with_stalls(state, now_us), now_us)
         steps = [] if state.is_off else plan(state)
         shards = {shard.shard: shard for shard in state.shards}
         moves = tuple(_move(step, shards[step.shard]) for step in steps if step.action is not Action.WAIT)
         for move in moves:
             if move.step.action is Action.GIVE_UP:
                 self._blame(state, shards[move.step.shard], now_us)
+            elif move.step.action is Action.LEAD:
+                self._heirs[move.step.shard] = move.step.add[0]
         waits = tuple(step for step in steps if step.action is Action.WAIT)
         return Decision(shard_map, self._config.look_ms if moves else self._pause_ms(state), behind, moves, waits)
 
@@ -104,6 +111,24 @@ class Steward:
             shards.append(attrs.evolve(shard, stalled=tuple(stalled)) if stalled else shard)
         return attrs.evolve(state, shards=tuple(shards))
 
+    def _with_failed_heirs(self, state: ClusterState, now_us: int) -> ClusterState:
+        """A handover in vain keeps writes waiting for an election timeout, so it is tried less and less often."""
+        config = self._config
+        over = [each for each in state.shards if each.leader and self._heirs.get(each.shard, each.heir) != each.heir]
+        for shard in over:
+            heir = self._heirs.pop(shard.shard)
+            wait_ms, until_us = self._passed_over.get(heir, (2 * config.look_ms, 0))
+            if shard.leader == heir:
+                self._passed_over.pop(heir, None)
+            elif now_us >= until_us:
+                wait_ms = min(4 * wait_ms, config.avoid_ms)
+                self._passed_over[heir] = wait_ms, now_us + wait_ms * 1000
+        hosts = {
+            host: attrs.evolve(each, passed_over_ms=max(0, self._passed_over.get(host, (0, 0))[1] - now_us) // 1000)
+            for host, each in state.hosts.items()
+        }
+        return attrs.evolve(state, hosts=hosts)
+
     def _blame(self, state: ClusterState, shard: ShardState, now_us: int) -> None:
         for host in shard.stalled or shard.staging:
             if not state.hosts[host].avoided_ms:
@@ -118,7 +143,7 @@ class Steward:
         if any(shard.heir or not shard.leader for shard in state.shards):
             ends_ms.append(4 * config.look_ms)
         for host in state.hosts.values():
-            ends_ms += [host.away_ms, host.avoided_ms]
+            ends_ms += [host.away_ms, host.avoided_ms, host.passed_over_ms]
             if host.answers:
                 ends_ms.append(config.settle_ms - host.uptime_ms)
             else:

@@ -17,8 +17,8 @@ from shardraft.sim.world import World
 from shardraft.types import Membership
 
 
-def grown(spares: int, shards: int) -> World:
-    config = HostConfig(planner=PlannerConfig(dead_after_ms=4_000, calm_ms=1_000, settle_ms=300))
+def grown(spares: int, shards: int, dead_ms: int = 4_000) -> World:
+    config = HostConfig(planner=PlannerConfig(dead_after_ms=dead_ms, calm_ms=dead_ms // 4, settle_ms=0, manual_ms=0))
     options = SimulationOptions(
         seed=0, spares=spares, shards=shards, learners=(), planner=True, config=config,
         workload=WorkloadOptions(clients=0),
@@ -99,3 +99,14 @@ def test_a_cluster_at_rest_is_surveyed_twice_a_minute() -> None:
     lines.clear()
     world.run(120)
     assert sum("SurveyRequest" in line for line in lines) == 4 * options.hosts
+
+
+def test_a_host_whose_disk_hangs_is_seldom_asked_to_lead() -> None:
+    world = grown(spares=1, shards=8, dead_ms=600_000)
+    world.processes[4].disk.hang(log=True, state=True)
+    for shard, hosts in enumerate(holders(world), 1):
+        world.operator.transfer(shard, min(hosts))
+    world.run(25)
+    before = world.happened["planned: lead"]
+    world.run(25)
+    assert world.happened["planned: lead"] - before <= 6
