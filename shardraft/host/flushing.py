@@ -138,7 +138,6 @@ class Flushing:
         """``replica`` is about to be removed, and with it what it has buffered."""
         self.set_aside(replica)
         self.replaced(replica)
-        replica.history.close()
 
     def _mark_dirty(self, replica: Replica, now_us: int) -> None:
         if not self._dirty:

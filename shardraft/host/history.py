@@ -85,8 +85,6 @@ class ChangeHistory:
         self._notes: dict[Index, bytes] = {}
         """Of a batch, the outcome of each operation; of an expiry, the keys that it ended."""
         self._notes_bytes = 0
-        self._parent: ChangeHistory | None = None
-        self._split_revision = 0
 
     # Recording.
 
@@ -131,16 +129,6 @@ class ChangeHistory:
         del self._indexes[:count]
         del self._revisions[:count]
 
-    def inherit(self, parent: ChangeHistory) -> None:
-        """The shard was just split from ``parent``, whose log has what happened to its keys until now."""
-        self._parent = parent
-        self._split_revision = self._machine.revision
-
-    def close(self) -> None:
-        """The replica leaves this host with its log: shards that were split from it must not read there."""
-        self._forget(len(self._indexes))
-        self._parent = None
-
     # Across a restart. Entries after the flushed one are applied again, and so noted again.
 
     def save(self) -> bytes:
@@ -183,17 +171,10 @@ class ChangeHistory:
         """Every change after this revision can be told."""
         self.trim()
         first: Revision = self._revisions[0] if self._revisions else self._machine.revision
-        if self._parent is not None:
-            inherited = self._parent.first_revision()
-            if inherited < first == self._split_revision:
-                return inherited
-            self._parent = None
         return first
 
     def changes_after(self, revision: Revision) -> EntryChanges:
         """The entry that took the next revision; ``revision`` is from ``first_revision`` on, and not the last."""
-        if self._parent is not None and revision < self._split_revision:
-            return self._parent.changes_after(revision)
         number = bisect_right(self._revisions, revision) - 1
         assert number >= 0, f"revision {revision} is before the history"
         index: Index = self._indexes[number]

@@ -224,7 +224,7 @@ class Polls:
     def _wake(self, now_us: int) -> None:
         for shard, watched in self._shards.items():
             replica = self._replicas.get(shard)
-            # The index moves with an installed copy and with a split too, which concern those who wait.
+            # The index moves with an installed copy too, which concerns those who wait.
             if replica is None or not replica.serving:
                 self._woken.update(watched.polls)
             elif replica.machine.last_applied != watched.applied_index:

@@ -54,7 +54,8 @@ class CommittedChanges:
         shard_map = self._world.shard_map
         for shard in shard_map.shards:
             changes = self._world.invariants.oracle(shard.shard).changes
-            for routing_key, revision, value in changes[self._taken.get(shard.shard, 0) :]:
+            taken = self._taken.get(shard.shard, 0)
+            for routing_key, revision, value in changes[taken:]:
                 key = user_key(routing_key, shard_map.partitioning)
                 if (key, revision) not in self.values:
                     self.values[key, revision] = value

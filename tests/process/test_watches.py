@@ -114,6 +114,23 @@ async def test_a_watch_raises_when_its_router_closes(hosts: BlockingCluster) -> 
         await anext(changes)
 
 
+async def test_after_a_recovery_a_watch_raises_and_follow_goes_on() -> None:
+    async with (
+        cluster(hosts=3, shards=1) as own,
+        open_router(own.endpoints, timeout_seconds=60) as router,
+        router.watch(outage_seconds_max=None) as watched,
+        router.follow(outage_seconds_max=None) as followed,
+    ):
+        await own.kill(2)
+        await own.kill(3)
+        recover = ["recover", "--lost", "2,3", "--endpoint", own.endpoint_of(1)]
+        await anyio.run_process([sys.executable, "-m", "shardraft", *recover], stderr=None)
+        with pytest.raises(Compacted, match="recovered"):
+            await take(watched, 1)
+        await router.put(b"after", b"1")
+        assert await take(followed, 1) == [(b"after", b"1")]
+
+
 async def test_the_command_prints_changes_and_the_token_that_resumes_it(hosts: BlockingCluster, router: Router) -> None:
     command = [sys.executable, "-m", "shardraft", "watch", "c/", "--endpoint", hosts.endpoint, "--timeout", "60"]
     await router.put(b"c/a", "grün\n".encode())

@@ -189,7 +189,8 @@ class Cohort:
         """Who watches the user keys from each of ``_starts`` to the next."""
         for keys, members in self._members.items():
             last = bisect_left(self._starts, keys.end) if keys.end else len(self._starts)
-            for segment in self._segments[bisect_left(self._starts, keys.start) : last]:
+            first = bisect_left(self._starts, keys.start)
+            for segment in self._segments[first:last]:
                 segment.append(members)
         self.bounds: list[bytes] = []
         for start, segment in zip(self._starts, self._segments, strict=True):

@@ -39,7 +39,8 @@ class WatchPosition:
 
     def lowest(self, keys: KeyRange) -> Revision:
         last = bisect_left(self.starts, keys.end) if keys.end else len(self.starts)
-        return min(self.revisions[bisect_right(self.starts, keys.start) - 1 : last])
+        first = bisect_right(self.starts, keys.start) - 1
+        return min(self.revisions[first:last])
 
     def joined(self, other: WatchPosition) -> WatchPosition:
         """The later of the two, key by key."""
