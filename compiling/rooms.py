@@ -28,7 +28,6 @@ ROOMS: Final = (
     "shardraft/server/turns.py",
     "shardraft/server/poller.py",
     "shardraft/server/intake.py",
-    "shardraft/storage/log/batches.py",
     "shardraft/storage/log/blocks.py",
     "shardraft/storage/layout.py",
     "shardraft/storage/log/shard_logs.py",

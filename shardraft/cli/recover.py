@@ -215,7 +215,7 @@ def _told(revival: Revival, found: Inventory, backup: Backup | None, *, is_done:
     else:
         origin, loss = found.name_of(source.host), f"writes after index {source.last_index:,}, if any, are lost"
     unconfirmed = 0 if source is None else source.last_index - source.commit_index
-    kept = f"; the last {unconfirmed:,} entries are kept, though not known to be committed" if unconfirmed else ""
+    kept = f"; entries that are kept though not known to be committed: {unconfirmed:,}" if unconfirmed else ""
     place = "" if source is not None and source.host == revival.host else f", on host {revival.host}"
     return Done(
         f"shard {shard}: {'recovered' if is_done else 'would go on'} from {origin}{place}; {loss}{kept}",

@@ -17,7 +17,7 @@ from shardraft.host.copies.outbound import OutboundCopies
 from shardraft.host.flushing import Flushing
 from shardraft.host.levels import Levels
 from shardraft.host.lifecycle import ReplicaLifecycle
-from shardraft.host.making import ReplicaMaker, first_state
+from shardraft.host.making import ReplicaMaker
 from shardraft.host.messages import (
     Ask,
     CopyChunk,
@@ -35,7 +35,7 @@ from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.places import Places
 from shardraft.host.polls import Polls
-from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store
+from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, first_state
 from shardraft.host.proofs import Proofs
 from shardraft.host.reads import AnswerableReads
 from shardraft.host.recovery import Recovery

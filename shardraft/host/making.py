@@ -12,43 +12,19 @@ from shardraft.host.commits import Commits
 from shardraft.host.learning import LearnerReplica
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
-from shardraft.host.ports import Codec, RecoveredShard, Store
+from shardraft.host.ports import Codec, RecoveredShard, Store, with_membership
 from shardraft.host.rounds import Rounds
 from shardraft.host.voter import Voter
-from shardraft.kv.machine import Machine, MachineState
+from shardraft.kv.machine import Machine
 from shardraft.raft.core import Raft
 from shardraft.raft.log import RaftLog
-from shardraft.raft.membership import UNKNOWN, decode_membership, encode_membership
+from shardraft.raft.membership import UNKNOWN, decode_membership
 from shardraft.raft.ready import HardState
-from shardraft.shards.shard_map import Shard, ShardMap
+from shardraft.shards.shard_map import Shard
 from shardraft.types import HostId
 
 _PREFERRED: Final = 1
 """First replicas lie on all hosts in turn, so leaders begin even. Where this one has left, the planner sees to it."""
-
-
-def first_state(shard: Shard, epoch: int) -> MachineState:
-    """The state of a shard of the map before anything is applied; its configuration is the map's."""
-    return _with_membership(MachineState(shard.shard, shard.key_range, epoch), shard)
-
-
-def shards_kept_on(shard_map: ShardMap, host: HostId) -> tuple[Shard, ...]:
-    """The shards of the map that belong on a host: on a voter host those it is a member of, on a learner all."""
-    if all(place.host != host for place in shard_map.hosts):
-        return shard_map.shards
-    return shard_map.shards_on(host)
-
-
-def _with_membership(state: MachineState, shard: Shard) -> MachineState:
-    """``state`` with the configuration that the shard began with, if it knows none (an earlier program wrote it)."""
-    if state.membership:
-        return state
-    members = shard.membership.members
-    return attrs.evolve(
-        state,
-        membership=encode_membership(shard.membership),
-        last_replica=max(state.last_replica, members[-1].replica),
-    )
 
 
 class ReplicaMaker:
@@ -83,7 +59,7 @@ class ReplicaMaker:
         A replica that came to a running group knows none until its leader tells it.
         """
         config = self._config
-        state = stored.state if stored.replica else _with_membership(stored.state, shard)
+        state = stored.state if stored.replica else with_membership(stored.state, shard)
         membership = decode_membership(state.membership) if state.membership else UNKNOWN
         raft = Raft(
             shard=shard.shard,

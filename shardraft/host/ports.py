@@ -15,10 +15,11 @@ from shardraft.host.turn import InstallCopy, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, BatchCodec, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.scan import Scan
+from shardraft.raft.membership import encode_membership
 from shardraft.raft.ready import HardState, LogReader, LogSummary
 from shardraft.shards.keyspace import KeyRange
-from shardraft.shards.shard_map import ShardMap
-from shardraft.types import LEVEL_NOT_HELD, NO_REPLICA, Identity, Index, ReplicaId, ShardId, Term
+from shardraft.shards.shard_map import Shard, ShardMap
+from shardraft.types import LEVEL_NOT_HELD, NO_REPLICA, HostId, Identity, Index, ReplicaId, ShardId, Term
 
 
 @attrs.frozen(slots=True)
@@ -194,6 +195,30 @@ class Store(LogReader, Protocol):
         ...
 
     def close(self) -> None: ...
+
+
+def first_state(shard: Shard, epoch: int) -> MachineState:
+    """The state of a shard of the map before anything is applied; its configuration is the map's."""
+    return with_membership(MachineState(shard.shard, shard.key_range, epoch), shard)
+
+
+def shards_kept_on(shard_map: ShardMap, host: HostId) -> tuple[Shard, ...]:
+    """The shards of the map that belong on a host: on a voter host those it is a member of, on a learner all."""
+    if all(place.host != host for place in shard_map.hosts):
+        return shard_map.shards
+    return shard_map.shards_on(host)
+
+
+def with_membership(state: MachineState, shard: Shard) -> MachineState:
+    """``state`` with the configuration that the shard began with, if it knows none (an earlier program wrote it)."""
+    if state.membership:
+        return state
+    members = shard.membership.members
+    return attrs.evolve(
+        state,
+        membership=encode_membership(shard.membership),
+        last_replica=max(state.last_replica, members[-1].replica),
+    )
 
 
 def install(store: Store, command: InstallCopy) -> MachineState:

@@ -208,7 +208,7 @@ class SimDisk:
             self.store.remember(batches)
 
     def open_store(self) -> SimStore:
-        """What a start recovers: read from the disk, like the real one (``storage.page_cache``)."""
+        """What a start recovers: read from the disk, like the real one (``storage.inspection``)."""
         self.store.drop_cached()
         return self.store
 

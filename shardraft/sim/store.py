@@ -13,9 +13,8 @@ from typing import Final
 import attrs
 
 from shardraft.errors import CopyFailed, StorageError
-from shardraft.host.making import first_state, shards_kept_on
 from shardraft.host.met_starts import MetStarts, Start
-from shardraft.host.ports import Recovered, RecoveredShard, Tombstone
+from shardraft.host.ports import Recovered, RecoveredShard, Tombstone, first_state, shards_kept_on
 from shardraft.host.turn import LogBatch, Room, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState

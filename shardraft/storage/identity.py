@@ -229,7 +229,7 @@ def check_holders(
         raise StorageError(
             f"{holder.path} was last used by start {found.incarnation} of this host, {directory.identity} by start "
             f"{expected[-1].incarnation}: one of them is an older copy; put back what belongs together, "
-            f"otherwise {REPLACE_HOST}"
+            f"otherwise {REPLACE_HOST} (copies of directories are no backup: see shardraft backup and restore)"
         )
 
 

@@ -66,7 +66,7 @@ FORMAT_BYTES: Final = _FORMAT.size
 _RUNS_HEAD: Final = struct.Struct("<BBH")
 _RUNS_AT: Final = _CHECKSUM.size + _RUNS_HEAD.size
 _RUNS_FORMAT: Final = 3
-"""Lists of formats 1 and 2 are of runs of rows (``former_runs``), and at least so many bytes long."""
+"""Lists of formats 1 and 2 are of runs of rows (``runs.take_over_runs``), and at least so many bytes long."""
 _SUMMED_RUNS_FORMAT: Final = 4
 """From feature level 1 on the list tells of each run, behind all their numbers, how many leaves it has and a digest."""
 _RUN_SUM: Final = struct.Struct("<II")

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from heapq import merge
 from itertools import islice
 from operator import itemgetter
 from typing import Final, TypeAlias
@@ -28,8 +29,8 @@ from shardraft.errors import StorageError
 from shardraft.kv.records import Record
 from shardraft.octets.functions import crc32, merge_leaves, pack_leaves, sort_places
 from shardraft.octets.plain import first_row
-from shardraft.storage.environment import PUT_RECORDS_MAX, Cursor, Database
-from shardraft.storage.layout import UNKNOWN_SUM, RunSum
+from shardraft.storage.environment import META, PUT_RECORDS_MAX, Cursor, Database, Environment
+from shardraft.storage.layout import RUNS_KEY, UNKNOWN_SUM, RunSum, encode_runs
 
 Lending: TypeAlias = "lmdb.Transaction[memoryview]"
 """A read transaction whose keys and records are borrowed from it (``buffers``)."""
@@ -48,6 +49,11 @@ LEAF_BYTES_MAX: Final = 4_080
 _LEAVES_AT_ONCE: Final = 12
 """Leaves of each run that are merged together, if as many are needed."""
 DELETED: Final = b""
+
+_key_of = itemgetter(0)
+
+PART_BYTES: Final = 1 << 20
+"""Records that are merged at a time, bytes, and one record more."""
 
 _key_of = itemgetter(0)
 
@@ -175,3 +181,36 @@ def put_rows(cursor: Cursor, rows: Sequence[Row]) -> None:
         for key, record in some:
             if not record and cursor.set_key(key):
                 cursor.delete()
+
+
+def take_over_runs(environment: Environment, runs: Sequence[Database], keys: Database) -> None:
+    """Takes over runs that an earlier 0.1.0 filled with rows instead of leaves: once, when an environment is opened.
+
+    They are merged into the keys, a transaction at a time. Until the last one says that there are none, they hide
+    the keys for whoever reads the list, so a start that a crash cut short begins again.
+
+    Merge ``runs`` of rows, the newest first, into ``keys``. Raises ``StorageError``.
+    """
+    rows: list[Row] = []
+    while True:
+        with environment.writing() as transaction:
+            rows = _next_rows([transaction.cursor(run) for run in runs], rows[-1][0] if rows else b"")
+            put_rows(transaction.cursor(keys), rows)
+            if not rows:
+                for run in runs:
+                    transaction.drop(run, delete=False)
+                transaction.put(RUNS_KEY, encode_runs(()), db=environment.database(META))
+                return
+
+
+def _next_rows(runs: Sequence[Cursor], after: bytes) -> list[Row]:
+    """The next rows above ``after``, ascending, of equal keys that of the newest run."""
+    begun = [run for run in runs if run.set_range(after + b"\0")]
+    newest: dict[bytes, bytes] = {}
+    size = 0
+    for key, record in islice(merge(*begun, key=_key_of), PUT_RECORDS_MAX):
+        newest.setdefault(key, record)
+        size += len(record)
+        if size >= PART_BYTES:
+            break
+    return list(newest.items())

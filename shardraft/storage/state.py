@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 import lmdb
 
 from shardraft.errors import CopyFailed, StorageError
-from shardraft.host.making import first_state, shards_kept_on
+from shardraft.host.ports import first_state, shards_kept_on
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
@@ -26,12 +26,9 @@ from shardraft.kv.scan import Scan, skip_scan
 from shardraft.octets.functions import find_row
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import Shard, ShardMap
-from shardraft.storage.absence import check_absent, seek
 from shardraft.storage.environment import META, Cursor, Database, Environment, Transaction
 from shardraft.storage.expiries import change_expiries, delete_expiries, expiries_of, put_expiries
-from shardraft.storage.former_runs import take_over_runs
-from shardraft.storage.homes import FIRST_HOME, Home, Homes, gaps
-from shardraft.storage.kept_replicas import KeptReplica, put_replica, read_replica, read_replicas
+from shardraft.storage.homes import FIRST_HOME, Home, Homes, KeptReplica, gaps, put_replica, read_replica, read_replicas
 from shardraft.storage.layout import (
     FORMAT_KEY,
     LEVEL_HOLD_KEY,
@@ -70,8 +67,9 @@ from shardraft.storage.runs import (
     put_rows,
     replacing,
     rows_of_run,
+    take_over_runs,
 )
-from shardraft.storage.scrubbing import Scrubbing
+from shardraft.storage.scrubbing import Scrubbing, check_absent, seek
 from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, HostId, ReplicaId, ShardId
 from shardraft.wire.stored import (
     decode_home,

@@ -9,11 +9,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import attrs
 import lmdb
 
 from shardraft.config import Limits
 from shardraft.errors import CopyFailed, StorageError
-from shardraft.host.ports import Recovered, Tombstone
+from shardraft.host.ports import Recovered, RecoveredShard, Tombstone
 from shardraft.host.turn import LogBatch, Room, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.kv.machine import MachineState
@@ -25,12 +26,10 @@ from shardraft.storage.copies import in_mib
 from shardraft.storage.directory import DataDirectory, DirectoryLock, rename_file
 from shardraft.storage.identity import begin_incarnation, check_directory, condemn
 from shardraft.storage.incoming import IncomingCopies
-from shardraft.storage.inspection import dry_run, inspect_data_file
+from shardraft.storage.inspection import REPLACE_HOST, drop_cached, dry_run, inspect_data_file
 from shardraft.storage.log.former import take_over
 from shardraft.storage.log.log import SegmentedLog, StoredLog
 from shardraft.storage.outgoing import OutgoingCopies
-from shardraft.storage.page_cache import drop_cached
-from shardraft.storage.recovery import check_known, recover_shard
 from shardraft.storage.state import StateEnvironment
 from shardraft.types import NO_REPLICA, HostId, Identity, Index, ReplicaId, ShardId, Term
 
@@ -362,3 +361,55 @@ class DiskStore:
         self._log.close()
         self._state.close()
         self._lock.release()
+
+
+def recover_shard(log: SegmentedLog, stored: StoredLog, state: MachineState, replica: ReplicaId) -> RecoveredShard:
+    """Brings log and state together at start: nothing is atomic across the two.
+
+    The state may be ahead of the log in one way only: a copy was installed (state first) and the process ended
+    before the log was reset. Then the log ends below ``last_applied``, or has another term there, and is reset there
+    (docs/protocol.md, "Full copies"). Everything else that does not fit means that one of the two is not the one
+    that was written last.
+
+    One shard with its log reset where it must be, durably. Raises ``StorageError``.
+    """
+    summary, hard_state = stored.summary, stored.hard_state
+    index, term = state.last_applied, state.last_applied_term
+    if index < summary.first_index - 1:
+        raise StorageError(
+            f"shard {state.shard}: the log begins at {summary.first_index} and the state ends at {index}, entries "
+            f"between them are lost (an older copy of the state?): {REPLACE_HOST}"
+        )
+    if term_at(summary, index) != term:
+        hard_state = log.reset(state.shard, index, term)
+        summary = LogSummary(index + 1, term)
+    if hard_state.commit_index < index:
+        # It is written along with other writes only; what was applied was committed.
+        hard_state = attrs.evolve(hard_state, commit_index=index)
+    if hard_state.commit_index > last_index(summary):
+        raise StorageError(
+            f"shard {state.shard}: the log ends at {last_index(summary)} and {hard_state.commit_index} was committed, "
+            f"entries are lost (an older copy of the log?): {REPLACE_HOST}"
+        )
+    return RecoveredShard(state.shard, hard_state, summary, state, replica)
+
+
+def last_index(summary: LogSummary) -> Index:
+    return summary.first_index + len(summary.terms) - 1
+
+
+def term_at(summary: LogSummary, index: Index) -> Term | None:
+    """The term of the entry at ``index``, or of the one just before the first; None beyond the log."""
+    offset = index - summary.first_index
+    if offset == -1:
+        return summary.previous_term
+    return summary.terms[offset] if 0 <= offset < len(summary.terms) else None
+
+
+def check_known(logs: dict[int, StoredLog], states: dict[int, MachineState]) -> None:
+    """Raises ``StorageError`` for a log whose shard has no state: states are made first."""
+    unknown = sorted(logs.keys() - states.keys())
+    if unknown:
+        raise StorageError(
+            f"the log knows shard {unknown[0]} and the state does not (an older copy of the state?): {REPLACE_HOST}"
+        )

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.errors import CopyFailed, CopyRefused
-from shardraft.host.making import first_state
-from shardraft.host.ports import RecoveredShard, Store
+from shardraft.host.ports import RecoveredShard, Store, first_state
 from shardraft.kv.commands import Stored
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
 from shardraft.types import Index, Term

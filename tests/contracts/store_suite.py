@@ -13,8 +13,7 @@ returns is as it is before ``recover``.
 
 from __future__ import annotations
 
-from shardraft.host.making import first_state
-from shardraft.host.ports import RecoveredShard, Store
+from shardraft.host.ports import RecoveredShard, Store, first_state
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Stored
 from shardraft.raft.ready import HardState, LogSummary, LogWrite

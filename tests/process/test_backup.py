@@ -17,6 +17,7 @@ from shardraft.cli.recover import recover_command
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
 from shardraft.shards.lineage import NUMBERS_GAP
 from shardraft.testing import BlockingCluster, cluster
+from shardraft_router import AtLeast
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
 
@@ -47,6 +48,25 @@ def contents(hosts: BlockingCluster) -> dict[bytes, bytes]:
         return router.get_many([*ITEMS, b"lease", b"later"])
 
 
+def tokens_of(hosts: BlockingCluster) -> tuple[str, str]:
+    """Of a read and of a watch."""
+    with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router, router.watch(key=b"key-0") as changes:
+        causal = router.causal()
+        router.put(b"key-0", ITEMS[b"key-0"])
+        return causal.token, changes.next().token
+
+
+def check_refused(hosts: BlockingCluster, read_token: str, watch_token: str) -> None:
+    with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+        with pytest.raises(ShardraftError, match=r"recover|cluster"):
+            router.read(b"key-0", AtLeast(read_token))
+        with (
+            pytest.raises(ShardraftError, match=r"recover|cluster"),
+            router.watch(key=b"key-0", token=watch_token) as old,
+        ):
+            old.next()
+
+
 def wait_until_equal(hosts: BlockingCluster) -> None:
     """All processes that run hold the same of each shard."""
 
@@ -73,6 +93,7 @@ def test_a_backup_is_restored_host_by_host_and_what_is_left_of_the_old_cluster_i
         saved = run("backup", file, "--endpoint", hosts.endpoint, "--timeout", PATIENCE)
         assert saved["keys"] == len(ITEMS) + 1
         assert run("backup", "--check", file) == saved
+        tokens = tokens_of(hosts)
         old.put(b"later", b"not saved")
 
         ticket: list[str] = []
@@ -88,6 +109,7 @@ def test_a_backup_is_restored_host_by_host_and_what_is_left_of_the_old_cluster_i
         wait_for_line(hosts, 101, "start it on an empty data directory")
 
         assert contents(hosts) == {**ITEMS, b"lease": b"held"}
+        check_refused(hosts, *tokens)
         with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
             assert router.put(b"lease", b"again", if_revision=revision) > NUMBERS_GAP
 
@@ -105,6 +127,7 @@ def test_the_last_host_goes_on_with_what_a_learner_holds_and_lost_hosts_stay_out
         hosts.kill(3)
         fill(hosts, ITEMS)
         assert run("recover", "--lost", 3, *there)["done"] == []
+        tokens = tokens_of(hosts)
         wait_until_equal(hosts)
         hosts.kill(1)
         hosts.kill(2)
@@ -130,6 +153,7 @@ def test_the_last_host_goes_on_with_what_a_learner_holds_and_lost_hosts_stay_out
         wait_for_line(hosts, 1, "was given up as lost by shardraft recover")
         eventually(lambda: 1 not in hosts.pids, within_seconds=PATIENCE)
         assert contents(hosts) == ITEMS
+        check_refused(hosts, *tokens)
 
 
 def test_each_shard_is_left_alone_or_goes_on_from_a_survivor_or_from_a_backup(tmp_path: Path) -> None:

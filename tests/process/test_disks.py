@@ -41,6 +41,7 @@ def test_a_wiped_disk_under_a_known_id_is_refused(tmp_path: Path) -> None:
         said = refusal_of(victim)
         assert "the disk was wiped or is an old copy" in said
         assert "bring back its newest data directory, or put a host under a new id in its place" in said
+        assert "shardraft backup and shardraft restore" in said
         shutil.rmtree(victim.data_dir)
         kept.rename(victim.data_dir)
         cluster.start(3)  # With its own disk it is welcome again.

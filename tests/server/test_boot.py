@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 
 import attrs
@@ -11,6 +12,7 @@ from shardraft.errors import StorageError
 from shardraft.server.boot import cluster_id_of, open_joining_store, open_voter_store, shard_map_of
 from shardraft.server.options import ServerOptions
 from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.storage.identity import create_data_directory
 from shardraft.types import Endpoint, Member
 
 PEERS = tuple((host, Endpoint("10.0.0.1", 7000 + host)) for host in (1, 2, 3))
@@ -35,6 +37,13 @@ def kept_map(founding: ServerOptions) -> ShardMap:
 def test_a_founder_begins_with_the_map_of_its_options(tmp_path: Path) -> None:
     founding = founder(tmp_path)
     assert kept_map(founding) == shard_map_of(founding, cluster_id_of(founding))
+
+
+def test_five_founders_begin_with_three_voters_unless_an_earlier_program_made_them(tmp_path: Path) -> None:
+    peers = tuple((host, Endpoint("10.0.0.1", 7000 + host)) for host in range(1, 6))
+    new, old = (attrs.evolve(founder(tmp_path / name), peers=peers) for name in ("new", "old"))
+    create_data_directory(old.data_dir, hashlib.blake2b(b"shardraft|1,2,3,4,5|2|HASH", digest_size=16).digest(), 1)
+    assert [len(kept_map(each).shards[0].membership.voters) for each in (new, old)] == [3, 5]
 
 
 def test_hosts_that_came_and_went_stay_so_whatever_the_options_name(tmp_path: Path) -> None:

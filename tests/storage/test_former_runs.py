@@ -12,7 +12,7 @@ import pytest
 
 from shardraft.kv.commands import Stored
 from shardraft.kv.records import encode_record
-from shardraft.storage import former_runs
+from shardraft.storage import runs as runs_module
 from shardraft.storage.environment import Cursor
 from shardraft.storage.layout import RUNS_KEY, shard_key
 from shardraft.storage.runs import Row
@@ -57,15 +57,15 @@ def test_what_they_say_is_found_in_the_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, records_max: int, part_bytes: int
 ) -> None:
     merged: list[int] = []
-    put_rows = former_runs.put_rows
+    put_rows = runs_module.put_rows
 
     def counting(cursor: Cursor, rows: Sequence[Row]) -> None:
         merged.append(len(rows))
         put_rows(cursor, rows)
 
-    monkeypatch.setattr(former_runs, "put_rows", counting)
-    monkeypatch.setattr(former_runs, "PUT_RECORDS_MAX", records_max)
-    monkeypatch.setattr(former_runs, "PART_BYTES", part_bytes)
+    monkeypatch.setattr(runs_module, "put_rows", counting)
+    monkeypatch.setattr(runs_module, "PUT_RECORDS_MAX", records_max)
+    monkeypatch.setattr(runs_module, "PART_BYTES", part_bytes)
     table = make_runs(tmp_path, seed)
     environment = StateEnvironment(tmp_path, 1 << 30)
     assert found_in(environment) == table
@@ -81,9 +81,9 @@ def test_what_they_say_is_found_in_the_keys(
 def test_a_start_that_ended_in_the_middle_begins_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: int
 ) -> None:
-    monkeypatch.setattr(former_runs, "PUT_RECORDS_MAX", 7)
+    monkeypatch.setattr(runs_module, "PUT_RECORDS_MAX", 7)
     table = make_runs(tmp_path, 5)
-    put_rows, left = former_runs.put_rows, [steps]
+    put_rows, left = runs_module.put_rows, [steps]
 
     def ending(*arguments: object) -> None:
         left[0] -= 1
@@ -92,7 +92,7 @@ def test_a_start_that_ended_in_the_middle_begins_again(
         put_rows(*arguments)  # type: ignore[arg-type]
 
     with monkeypatch.context() as patch:
-        patch.setattr(former_runs, "put_rows", ending)
+        patch.setattr(runs_module, "put_rows", ending)
         with pytest.raises(KeyboardInterrupt):
             StateEnvironment(tmp_path, 1 << 30)
     environment = StateEnvironment(tmp_path, 1 << 30)

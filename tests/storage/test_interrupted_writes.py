@@ -11,7 +11,7 @@ import pytest
 from shardraft.errors import StorageError
 from shardraft.host.turn import LogBatch
 from shardraft.raft.ready import HardState, LogWrite
-from shardraft.storage.log import moving, segments
+from shardraft.storage.log import segments
 from shardraft.storage.log.blocks import SEAL_BYTES, ItemKind, items
 from shardraft.storage.log.log import SegmentedLog
 from shardraft.storage.log.segment import PlacedBlock, Segment
@@ -261,7 +261,7 @@ def test_a_commit_moves_no_more_than_its_limits(
     """An entry has 44 bytes, so 100 are passed with the third."""
     for index in range(1, 201):
         commit(log, write_of(1, index, b"x" * 100_000), write_of(2, index, b"cold"))
-    monkeypatch.setattr(moving, limit, value)
+    monkeypatch.setattr(segments, limit, value)
     moved = moved_by_each_block(monkeypatch)
     commit(log, compact=(1, 200))
     for term in range(1, 10):
@@ -273,7 +273,7 @@ def test_a_commit_empties_no_more_segments_than_its_limit(log: SegmentedLog, mon
     for index in range(1, 201):
         cold = (write_of(2, index // 8, b"cold"),) if index % 8 == 0 else ()
         commit(log, write_of(1, index, b"x" * 100_000), *cold)
-    monkeypatch.setattr(moving, "SEGMENTS_EMPTIED_MAX", 1)
+    monkeypatch.setattr(segments, "SEGMENTS_EMPTIED_MAX", 1)
     commit(log, compact=(1, 200))
     for term in range(1, 10):
         before = len(list(log.path.glob("segment-*")))

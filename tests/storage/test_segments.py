@@ -16,10 +16,9 @@ from shardraft.errors import StorageError
 from shardraft.host.turn import LogBatch
 from shardraft.raft.entry import Entry
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
-from shardraft.storage.log import moving, segments
+from shardraft.storage.log import segments
 from shardraft.storage.log.log import SegmentedLog, StoredLog
-from shardraft.storage.log.segment import PlacedBlock, Segment, segment_numbers, segment_path
-from shardraft.storage.log.spare import Spare
+from shardraft.storage.log.segment import PlacedBlock, Segment, Spare, segment_numbers, segment_path
 from shardraft.types import Identity, Index, ShardId, Term
 from tests.contracts.store_world import CLUSTER, HOST, entry
 
@@ -58,8 +57,8 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(segments, "SEGMENT_BYTES_MIN", 2048)
     monkeypatch.setattr(segments, "SEGMENT_BYTES_MAX", 8192)
     monkeypatch.setattr(segments, "HELD_BYTES_SPARE", 6144)
-    monkeypatch.setattr(moving, "MOVED_ENTRIES_MAX", 3)
-    monkeypatch.setattr(moving, "MOVED_BYTES_MAX", 1024)
+    monkeypatch.setattr(segments, "MOVED_ENTRIES_MAX", 3)
+    monkeypatch.setattr(segments, "MOVED_BYTES_MAX", 1024)
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 from shardraft.host.turn import LogBatch
 from shardraft.raft.ready import LogWrite
 from shardraft.storage.log.log import SegmentedLog
-from shardraft.storage.log.spare import BYTES_PER_SECOND_MAX, PIECE_BYTES, WRITE_BYTES, Spare
+from shardraft.storage.log.segment import BYTES_PER_SECOND_MAX, PIECE_BYTES, WRITE_BYTES, Spare
 from shardraft.types import Identity, Index
 from tests.contracts.store_world import CLUSTER, HOST, entry
 from tests.storage.test_interrupted_writes import found_terms, prepare

@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from shardraft.errors import StorageError
-from shardraft.host.making import shards_kept_on
+from shardraft.host.ports import shards_kept_on
 from shardraft.kv.commands import Stored
 from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
 from shardraft.storage.store import DiskStore

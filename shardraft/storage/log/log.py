@@ -23,17 +23,17 @@ from shardraft.storage.directory import replace_file
 from shardraft.storage.environment import explain_failure
 from shardraft.storage.inspection import REPLACE_HOST
 from shardraft.storage.layout import FORMAT_BYTES, check_format, encode_format
-from shardraft.storage.log.batches import add_batches, bytes_of
 from shardraft.storage.log.blocks import Block, ItemKind
-from shardraft.storage.log.moving import Mover
 from shardraft.storage.log.segment import PlacedBlock, Segment
-from shardraft.storage.log.segments import Segments
+from shardraft.storage.log.segments import Mover, Segments
 from shardraft.storage.log.shard_logs import (
     OFFSET_MASK,
     SEGMENT_SHIFT,
     ShardLog,
     ShardLogs,
+    add_batches,
     base_item,
+    bytes_of,
     hard_state_item,
     shard_item,
 )
