@@ -96,10 +96,13 @@ def schema_of_another_version(folder: Path, name: str, old: str, new: str) -> An
     return capnp.SchemaParser().load(str(folder / f"{name}.capnp"))
 
 
+def schema_with_one_more(folder: Path, struct: str, after: str, field: str) -> Any:
+    number = len(getattr(load("client"), struct).schema.fieldnames)
+    return schema_of_another_version(folder, "client", after, f"{after}\n    {field} @{number} :Void;")
+
+
 def test_a_request_of_a_newer_program_names_its_id_and_leaves_the_connection_sound(tmp_path: Path) -> None:
-    newer = schema_of_another_version(
-        tmp_path, "client", "    holdLevel @14 :UInt16;", "    holdLevel @14 :UInt16;\n    transmogrify @19 :Void;"
-    )
+    newer = schema_with_one_more(tmp_path, "Request", "holdLevel @14 :UInt16;", "transmogrify")
     request = newer.Request.new_message(requestId=55)
     request.transmogrify = None
     error = refused(decode_request, request.to_bytes())
@@ -118,9 +121,7 @@ def test_an_unknown_consistency_is_an_unknown_request(kind: str, consistency: in
 
 
 def test_a_reply_of_a_newer_program_is_refused_as_unknown(tmp_path: Path) -> None:
-    newer = schema_of_another_version(
-        tmp_path, "client", "    holdLevel @12 :Void;", "    holdLevel @12 :Void;\n    riddle @15 :Void;"
-    )
+    newer = schema_with_one_more(tmp_path, "Reply", "holdLevel @12 :Void;", "riddle")
     reply = newer.Reply.new_message(requestId=55)
     reply.riddle = None
     error = refused(decode_reply, reply.to_bytes())

@@ -20,6 +20,7 @@ from shardraft.wire.schema import load
 
 SCHEMAS = sorted((Path(__file__).parents[2] / "schema").glob("*.capnp"))
 IDS = {
+    "rescue": 0xC5B1E0A47D3F9268,
     "client": 0xD91ABC5BD32B38EB,
     "common": 0xB4BDDE183E588DA7,
     "peer": 0xACD19E897D3CD5DA,

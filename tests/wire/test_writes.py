@@ -12,7 +12,7 @@ from hypothesis import given
 
 from shardraft.errors import InvalidArgument, ProtocolError
 from shardraft.kv.commands import DELETE, PUT, Batch, BatchResult
-from shardraft.learner.messages import ChildHello, ParentHello
+from shardraft.learner.messages import ChildHello, ParentHello, Referral
 from shardraft.octets.functions import take_columns
 from shardraft.octets.layouts import IN_BYTES, ITEMS_MAX, OF_POINTERS
 from shardraft.raft.entry import EntryKind, encode_entry
@@ -171,7 +171,7 @@ def test_a_frame_of_the_read_tree_is_quick_unless_it_holds_a_hello(messages: tup
     if not messages:
         return
     found = peer._decode_quickly(peer._LINK_FORM, peer._LINK_BY_NUMBER, peer.encode_link_frame(messages))
-    slow = any(isinstance(message, ChildHello | ParentHello) for message in messages)
+    slow = any(isinstance(message, ChildHello | ParentHello | Referral) for message in messages)
     assert found == (None if slow else messages)
 
 
