@@ -45,7 +45,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "drain": ("planning", "Empty a host, so that it can go."),
         "away": ("planning", "Spare a host that is being serviced."),
         "plan": ("planning", "Show what moves next and why; switch the planner."),
-        "transfer": ("leadership", "Let another host lead a shard."),
+        "transfer": ("member", "Let another host lead a shard."),
         "snapshot": ("snapshot", "Flush state and compact logs now."),
         "member": ("member", "Add, remove or replace hosts."),
         "level": ("level", "Hold the feature level during an upgrade."),

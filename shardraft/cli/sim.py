@@ -106,7 +106,7 @@ def sim_command(seed: int, seeds: int, trace: bool, shrink: bool, as_json: bool,
 
 def _shrink(options: SimulationOptions) -> Report | None:
     """The report of a simulation that keeps every promise, or None after saying how little it takes to break one."""
-    from shardraft.sim.shrink import shrink
+    from shardraft.sim.run import shrink
 
     with counting("worlds tried") as tried:
         shrunk = shrink(options, lambda runs, left: tried(runs, f"{left} faults left"))

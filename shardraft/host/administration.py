@@ -15,10 +15,9 @@ from shardraft.host.compaction import compaction_at
 from shardraft.host.copies.copying import Copying
 from shardraft.host.events import StopAsked
 from shardraft.host.flushing import Flushing
-from shardraft.host.followers import held_by_live_followers
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.replica import Replica
-from shardraft.host.voter import Voter
+from shardraft.host.voter import Voter, held_by_live_followers
 from shardraft.learner.feed import Feed
 from shardraft.learner.messages import AttachOutcome
 from shardraft.raft.ready import Role

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.errors import Conflict, InvalidArgument, Overloaded
-from shardraft.host.followers import live_followers
-from shardraft.host.voter import Voter
+from shardraft.host.voter import Voter, live_followers
 from shardraft.raft.membership import MembershipChange
 from shardraft.requests import ChangeMembersRequest
 from shardraft.shards.survey import MoveRequest

@@ -9,7 +9,6 @@ from shardraft import __version__
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
 from shardraft.host.administration import Administration
 from shardraft.host.events import RequestReceived
-from shardraft.host.followers import followers_of
 from shardraft.host.levels import Levels
 from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
@@ -21,7 +20,7 @@ from shardraft.host.replica import Replica
 from shardraft.host.room import RoomWatch
 from shardraft.host.surveys import Surveys
 from shardraft.host.tree import Tree
-from shardraft.host.voter import Voter
+from shardraft.host.voter import Voter, followers_of
 from shardraft.requests import (
     UNKNOWN_MEMBERSHIP,
     ChangeMembersRequest,

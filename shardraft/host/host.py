@@ -37,9 +37,8 @@ from shardraft.host.places import Places
 from shardraft.host.polls import Polls
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, first_state
 from shardraft.host.proofs import Proofs
-from shardraft.host.reads import AnswerableReads
 from shardraft.host.recovery import Recovery
-from shardraft.host.replica import Replica
+from shardraft.host.replica import AnswerableReads, Replica
 from shardraft.host.room import RoomWatch
 from shardraft.host.rounds import Rounds
 from shardraft.host.surveys import Surveys

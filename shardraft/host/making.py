@@ -9,10 +9,10 @@ import attrs
 
 from shardraft.config import HostConfig
 from shardraft.host.commits import Commits
-from shardraft.host.learning import LearnerReplica
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Codec, RecoveredShard, Store, with_membership
+from shardraft.host.replica import LearnerReplica
 from shardraft.host.rounds import Rounds
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import Machine

@@ -19,8 +19,7 @@ from shardraft.host.levels import Levels
 from shardraft.host.messages import Ask, Proof
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import Pending
-from shardraft.host.reads import AnswerableReads
-from shardraft.host.replica import Replica
+from shardraft.host.replica import AnswerableReads, Replica
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter
 from shardraft.requests import Consistency, ReadRequest, ScanRequest

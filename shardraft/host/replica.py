@@ -6,23 +6,25 @@ serve stale reads, are flushed and compacted alike, and may be a source of the r
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final
 
 import attrs
 
 from shardraft.config import Limits
-from shardraft.errors import InvalidArgument, WrongShard
+from shardraft.errors import InvalidArgument, ShardraftError, Unavailable, WrongShard
 from shardraft.host.history import ChangeHistory
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.scans import scan_page
 from shardraft.kv.commands import ApplyResult, Batch, BatchCodec, Expiring, Stored
-from shardraft.kv.machine import HASH_CHECKS_MAX, Machine, MachineImage
+from shardraft.kv.machine import HASH_CHECKS_MAX, Machine, MachineImage, MachineState
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
 from shardraft.raft.log import RaftLog
 from shardraft.raft.membership import decode_membership
+from shardraft.raft.ready import HardState, LogWrite
 from shardraft.requests import ReadReply, ReadRequest, ScanReply, ScanRequest
-from shardraft.types import HostId, Index, ShardId
+from shardraft.types import NO_REPLICA, HostId, Index, ShardId, Term
 
 _APPLY_BYTES_MAX: Final = 4 << 20
 """Entry bytes applied per shard in one turn; more follow in the next, so that a turn stays short."""
@@ -253,3 +255,103 @@ class Comparing:
             if hashes.get(index, applied_hash) != applied_hash:
                 return index, host
         return None
+
+
+class AnswerableReads:
+    """Answers reads in the order in which they became answerable, ``bytes_max`` worth of answers in each turn.
+
+    A read takes a hundred bytes and its answer up to ``page_bytes_max``. If a turn answered all that it was
+    asked, one connection could fill the memory, and hold up the heartbeats of every shard for seconds. A scan
+    that has to pass over many deleted keys takes several turns.
+    """
+
+    def __init__(self, bytes_max: int, pending: PendingRequests) -> None:
+        self._bytes_max = bytes_max
+        self._pending = pending
+        self._ready: deque[tuple[Replica, Pending]] = deque()
+        self._gone: set[int] = set()
+
+    @property
+    def waiting(self) -> bool:
+        """Some are left for the next turn."""
+        return bool(self._ready)
+
+    def add(self, replica: Replica, pending: Pending) -> None:
+        self._ready.append((replica, pending))
+
+    def waited(self, replica: Replica, pending: Pending, age_us: int | None, error: ShardraftError | None) -> None:
+        """The wait of a read for a proof, or for an index, has ended."""
+        if error is not None:
+            self._pending.fail(pending, error)
+        else:
+            pending.age_us = age_us
+            self.add(replica, pending)
+
+    def connection_closed(self, connection: int) -> None:
+        """Nobody waits there any more: what it asked for is not even looked up."""
+        if self._ready:
+            self._gone.add(connection)
+
+    def turn(self) -> None:
+        """Answer what this turn may."""
+        if not self._ready:
+            return
+        ready, room = self._ready, self._bytes_max
+        while ready and room > 0:
+            replica, pending = ready.popleft()
+            if pending.answered:
+                continue  # Its deadline passed.
+            if pending.connection in self._gone:
+                self._pending.drop(pending)
+            elif replica.serving:
+                room -= replica.answer_read(pending)
+                if not pending.answered:
+                    ready.append((replica, pending))  # Behind the others: they cost less.
+            else:
+                error = Unavailable("a copy of the shard is being installed here", shard=replica.shard)
+                self._pending.fail(pending, error)
+        if not ready:
+            self._gone.clear()
+
+
+class LearnerReplica(Replica):
+    """A shard outside its Raft configuration. Its log holds committed entries only, so all of it is committed.
+
+    Entries may be served, and given to children, before they are durable here: they are committed.
+    """
+
+    @property
+    def commit_index(self) -> Index:
+        return self.log.last_index
+
+    @property
+    def last_index(self) -> Index:
+        return self.log.last_index
+
+    @property
+    def last_term(self) -> Term:
+        return self.log.last_term
+
+    @property
+    def last_applied(self) -> Index:
+        return self.machine.last_applied
+
+    @property
+    def applied_hash(self) -> int:
+        return self.machine.applied_hash
+
+    def accept(self, entries: tuple[Entry, ...], commit_index: Index) -> None:
+        """Append committed entries that follow the log; this turn writes them."""
+        assert not self.installing, "a shard whose state is being replaced takes no entries"
+        self.log.append(entries)
+
+    def take_write(self) -> LogWrite | None:
+        """What this turn must write. Term and vote mean nothing here; the commit index is the log's end."""
+        if not self.log.has_unwritten:
+            return None
+        return self.log.take_write(HardState(self.log.last_term, NO_REPLICA, self.log.last_index))
+
+    def restore(self, state: MachineState) -> None:
+        """A copy replaced state and stored log: go on from there."""
+        self.machine.restore(state)
+        self.log.reset(state.last_applied, state.last_applied_term)

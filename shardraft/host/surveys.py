@@ -12,14 +12,13 @@ from shardraft.config import HostConfig
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError
 from shardraft.host.administration import Administration
 from shardraft.host.copies.copying import Copying
-from shardraft.host.followers import followers_of, live_followers
 from shardraft.host.levels import Levels
 from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
 from shardraft.host.places import Places
 from shardraft.host.ports import Store
 from shardraft.host.room import RoomWatch
-from shardraft.host.voter import Voter
+from shardraft.host.voter import Voter, followers_of, live_followers
 from shardraft.meta.steward import Steward
 from shardraft.requests import ErrorReply
 from shardraft.shards.shard_map import Partitioning

@@ -11,10 +11,9 @@ from shardraft.config import HostConfig
 from shardraft.errors import ProtocolError
 from shardraft.host.events import ParentConnected, ParentUnreachable
 from shardraft.host.flushing import Flushing
-from shardraft.host.learning import LearnerReplica
 from shardraft.host.messages import LinkMessage
 from shardraft.host.outbox import Outbox
-from shardraft.host.replica import Replica
+from shardraft.host.replica import LearnerReplica, Replica
 from shardraft.host.voter import Voter
 from shardraft.learner.feed import Feed
 from shardraft.learner.learner import Learner

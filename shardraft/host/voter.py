@@ -14,15 +14,13 @@ from shardraft.host.expiry import ExpiryTimer
 from shardraft.host.messages import CopyOrderReply, CopyReply, HashCheck, OrderedChunk
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import Pending, PendingRequests
-from shardraft.host.reads import AnswerableReads
-from shardraft.host.replica import Comparing, Replica
-from shardraft.host.roster import Roster
+from shardraft.host.replica import AnswerableReads, Comparing, Replica
 from shardraft.host.turn import ReplicaStopped
-from shardraft.kv.commands import DELETE, KEEP, ApplyResult, Batch, BatchCodec, Refusal
-from shardraft.kv.door import level_of
+from shardraft.kv.commands import DELETE, KEEP, ApplyResult, Batch, BatchCodec, Refusal, level_of
 from shardraft.kv.machine import Machine
 from shardraft.raft.core import Raft
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
+from shardraft.raft.group import Group
 from shardraft.raft.messages import (
     AppendEntriesReply,
     HeartbeatReply,
@@ -30,8 +28,9 @@ from shardraft.raft.messages import (
     RequestVoteReply,
     ShardMessage,
 )
+from shardraft.raft.progress import Progress, ProgressState
 from shardraft.raft.ready import RaftNote, Ready, Reconfigured, Role, StateLost
-from shardraft.requests import WriteReply, WriteRequest
+from shardraft.requests import FollowerStatus, WriteReply, WriteRequest
 from shardraft.types import NEVER_US, NO_HOST, TERM_MAX, HostId, Index, ReplicaId, ShardId, Term
 
 _ANSWERS: Final = (
@@ -50,6 +49,57 @@ LevelRefusal: TypeAlias = Callable[[int], ShardraftError]
 
 _LARGE_BYTES: Final = 16 << 10
 """A batch from this size on is looked for among those under way before it is appended."""
+
+STRANGERS_MAX: Final = 64
+"""Strangers whose hosts are remembered; beyond, the one met first is forgotten."""
+
+
+class Roster(dict[ReplicaId, HostId]):
+    """The host of each replica that the group has to do with; ``NO_HOST`` for one that nobody has heard of.
+
+    A lookup is one in a dictionary; what is not in it yet is asked of Raft, which knows the members of the
+    present and, while the log does, of former configurations. A *stranger* is a replica that Raft does not
+    know, or for certain: a leader or a candidate of a later configuration than this replica has seen. It is heard
+    all the same, and answered where it spoke from (docs/protocol.md, "Members"; thesis 4.1).
+    """
+
+    def __init__(self, raft: Group) -> None:
+        super().__init__()
+        self._raft = raft
+        self._strangers: dict[ReplicaId, HostId] = {}
+
+    def __missing__(self, replica: ReplicaId) -> HostId:
+        host = self._raft.host_of(replica) or self._strangers.get(replica, NO_HOST)
+        if host:
+            self[replica] = host
+        return host
+
+    def reconfigured(self) -> None:
+        """Another configuration is in effect."""
+        self.clear()
+
+    def meet(self, replica: ReplicaId, host: HostId, *, is_answer: bool) -> bool:
+        """``replica`` speaks from ``host``: True unless it is known to be on another host.
+
+        A configuration that is not committed may be lost, and a later leader gives its numbers to other hosts. So it
+        refutes nobody who leads or stands for election, for a number votes only once it is committed whose it is. It
+        does refute answers: those of a replica that was made in vain would count for the member of the same number.
+        """
+        raft = self._raft
+        known = raft.host_of(replica)
+        if known == host:
+            self[replica] = host
+            return True
+        if known and (is_answer or raft.committed_host_of(replica)):
+            return False
+        strangers = self._strangers
+        strangers.pop(replica, None)
+        strangers[replica] = self[replica] = host
+        if len(strangers) > STRANGERS_MAX:
+            oldest = next(iter(strangers))
+            del strangers[oldest]
+            self.pop(oldest, None)
+        return True
 
 
 class Voter(Replica):
@@ -413,3 +463,47 @@ def _refusal_error(refusal: Refusal, shard: ShardId) -> ShardraftError:
         return Overloaded("the shard holds as many sessions as it may, all in use", retry_after_ms=1000, shard=shard)
     assert refusal is Refusal.WINDOW_FULL
     return Overloaded("the session has too many unanswered batches", shard=shard)
+
+
+def followers_of(voter: Voter, now_us: int) -> tuple[FollowerStatus, ...]:
+    """The other members of the configuration, ascending by replica number; none where the shard is not led."""
+    leader = voter.raft.leading
+    if leader is None:
+        return ()
+    members = {member.replica for member in voter.raft.membership.members}
+    return tuple(
+        FollowerStatus(
+            progress.replica,
+            progress.match_index,
+            max(0, now_us - leader.rest.heard_us(progress)) // 1000,
+            progress.copying,
+        )
+        for progress in leader.followers
+        if progress.replica in members
+    )
+
+
+def live_followers(voter: Voter, now_us: int) -> list[Progress]:
+    """The followers that were heard within an election timeout; none where the shard is not led."""
+    leader = voter.raft.leading
+    if leader is None:
+        return []
+    silence_us_max = voter.raft.election_timeout_us_max
+    return [progress for progress in leader.followers if now_us - leader.rest.heard_us(progress) <= silence_us_max]
+
+
+def sources_of_copies(voter: Voter, target: ReplicaId, index_min: Index, now_us: int) -> list[Progress]:
+    """The members that live and are fed from the log, and so can send ``target`` a copy at ``index_min`` or later."""
+    members = {member.replica for member in voter.raft.membership.members} - {target}
+    return [
+        progress
+        for progress in live_followers(voter, now_us)
+        if progress.replica in members
+        and progress.state is ProgressState.REPLICATE
+        and progress.match_index >= index_min
+    ]
+
+
+def held_by_live_followers(voter: Voter, now_us: int) -> list[Index]:
+    """Up to where each follower that lives, and gets entries, holds the log."""
+    return [progress.match_index for progress in live_followers(voter, now_us) if not progress.copying]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, ClassVar
 
 from shardraft.raft.follower import Follower
+from shardraft.raft.membership import VoteResult, quorum_vote
 from shardraft.raft.messages import (
     AppendEntries,
     CommitAdvance,
@@ -15,7 +16,6 @@ from shardraft.raft.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
-from shardraft.raft.quorum import VoteResult, quorum_vote
 from shardraft.raft.ready import Role
 from shardraft.raft.role import RoleState, other_voters
 from shardraft.types import NO_REPLICA, ReplicaId

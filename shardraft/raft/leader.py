@@ -9,9 +9,9 @@ from shardraft.errors import Overloaded
 from shardraft.raft.contact import Contact, Place
 from shardraft.raft.entry import Entry, EntryKind, encode_entry
 from shardraft.raft.handover import Handover
+from shardraft.raft.membership import quorum_index
 from shardraft.raft.messages import AppendEntries, AppendEntriesReply, CommitAdvance, Heartbeat, HeartbeatReply
 from shardraft.raft.progress import Progress
-from shardraft.raft.quorum import quorum_index
 from shardraft.raft.read_index import Lease, ReadIndex
 from shardraft.raft.ready import ReadState, Role
 from shardraft.raft.reconfiguration import Reconfiguration

@@ -19,7 +19,7 @@ from shardraft.errors import Conflict, InvalidArgument, ShardraftError, TooLarge
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, Outcome
 from shardraft.requests import Consistency
 from shardraft.sim.checks.history import Operation, OperationKind
-from shardraft.sim.checks.judge import Judge
+from shardraft.sim.checks.invariants import Judge
 from shardraft.sim.client import SimClient
 from shardraft.sim.clock import Agenda
 from shardraft.sim.failure import SimulationFailure

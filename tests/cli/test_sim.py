@@ -13,7 +13,7 @@ import pytest
 from shardraft.cli import main
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.report import HAPPENINGS
-from shardraft.sim.shrink import Shrunk
+from shardraft.sim.run import Shrunk
 from tests.dev_cluster import SHARDRAFT
 
 Captured = pytest.CaptureFixture[str]
@@ -75,7 +75,7 @@ def test_a_broken_promise_can_be_shrunk(monkeypatch: pytest.MonkeyPatch, capsys:
     def shrunk(options: Any, *_arguments: object) -> Shrunk:
         return Shrunk(attrs.evolve(options, only_faults=(3,)), failure, struck=9, runs=12)
 
-    monkeypatch.setattr("shardraft.sim.shrink.shrink", shrunk)
+    monkeypatch.setattr("shardraft.sim.run.shrink", shrunk)
     assert main.run(["sim", "--seed", "9", "--shrink"]) == 1
     said = capsys.readouterr().err
     assert "9 faults shrunk to 1 in 12 runs" in said

@@ -13,7 +13,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from shardraft.raft.quorum import VoteResult, majority_index, majority_vote, quorum_index, quorum_vote
+from shardraft.raft.membership import VoteResult, majority_index, majority_vote, quorum_index, quorum_vote
 from shardraft.types import INTEGER_MAX
 
 ROOT = Path(__file__).resolve().parent.parent.parent

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.host.events import PeerFrameReceived
-from shardraft.host.roster import STRANGERS_MAX, Roster
+from shardraft.host.voter import STRANGERS_MAX, Roster
 from shardraft.raft.membership import MembershipChange
 from shardraft.raft.messages import AppendEntries, AppendEntriesReply, RequestVote, RequestVoteReply
 from shardraft.raft.ready import Refused

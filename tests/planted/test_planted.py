@@ -160,7 +160,7 @@ def test_the_simulator_finds_it(bug: PlantedBug) -> None:
 
 def harmless(old: str, new: str) -> PlantedBug:
     """A patch of one line that no world can mind."""
-    hunk = Hunk("shardraft/raft/quorum.py", (old,), (new,))
+    hunk = Hunk("shardraft/raft/membership.py", (old,), (new,))
     return PlantedBug("harmless", "none.", "nothing.", ("election safety",), "--shards 1 --seconds 1", (hunk,))
 
 
@@ -170,10 +170,10 @@ DOCSTRING = '    """What the votes that have come in so far decide."""'
 def test_a_patch_for_other_lines_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "shardraft" / "raft"
     path.mkdir(parents=True)
-    shutil.copy(TREE / "shardraft/raft/quorum.py", path)
+    shutil.copy(TREE / "shardraft/raft/membership.py", path)
     with pytest.raises(PatchRefused, match="stand 0 times"):
         apply(harmless("No such line.", ""), tmp_path)
-    with pytest.raises(PatchRefused, match="stand 2 times"):
+    with pytest.raises(PatchRefused, match=r"stand [2-9] times"):
         apply(harmless("    if not voters:", ""), tmp_path)
 
 

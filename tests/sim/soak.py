@@ -22,8 +22,7 @@ import attrs
 
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import SimulationOptions
-from shardraft.sim.run import simulate
-from shardraft.sim.shrink import shrink
+from shardraft.sim.run import shrink, simulate
 from tests.sim.kept import DIRECTORY, save
 
 SAY_SECONDS = 10.0

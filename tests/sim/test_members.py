@@ -8,8 +8,7 @@ import pytest
 
 from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.log import Configurations
-from shardraft.raft.membership import UNKNOWN
-from shardraft.raft.quorum import majority_index
+from shardraft.raft.membership import UNKNOWN, majority_index
 from shardraft.raft.ready import LogWrite
 from shardraft.sim.cluster import Cluster
 from shardraft.sim.failure import SimulationFailure

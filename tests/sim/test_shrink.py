@@ -7,10 +7,9 @@ from collections.abc import Callable
 import attrs
 import pytest
 
-from shardraft.sim import shrink as shrinking
+from shardraft.sim import run as shrinking
 from shardraft.sim.options import SimulationOptions
-from shardraft.sim.run import Simulation, simulate
-from shardraft.sim.shrink import shrink
+from shardraft.sim.run import Simulation, shrink, simulate
 
 OPTIONS = SimulationOptions(seed=8, seconds=6.0, learners=(1,))
 

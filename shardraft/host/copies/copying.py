@@ -24,10 +24,9 @@ from shardraft.host.events import (
     CopySpooled,
 )
 from shardraft.host.flushing import Flushing
-from shardraft.host.learning import LearnerReplica
 from shardraft.host.messages import CopyChunk, CopyOrder, CopyReply, OrderedChunk
 from shardraft.host.outbox import Outbox
-from shardraft.host.replica import Replica
+from shardraft.host.replica import LearnerReplica, Replica
 from shardraft.host.tree import Tree
 from shardraft.host.turn import CopyImpossible, CopyNote, InstallCopy
 from shardraft.host.voter import Voter

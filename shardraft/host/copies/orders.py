@@ -12,11 +12,10 @@ from typing import Final
 import attrs
 
 from shardraft.config import Limits
-from shardraft.host.followers import sources_of_copies
 from shardraft.host.messages import CopyOrder, CopyOrderOutcome, CopyOrderReply
 from shardraft.host.outbox import Outbox
 from shardraft.host.turn import CopyNote
-from shardraft.host.voter import Voter
+from shardraft.host.voter import Voter, sources_of_copies
 from shardraft.types import Index, ReplicaId, ShardId, Term
 
 _Key = tuple[ShardId, ReplicaId]

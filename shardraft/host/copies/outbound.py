@@ -18,8 +18,7 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import CopyFailed
-from shardraft.host.copies.copy import CopySender, CopyTarget, ReadChunk, SenderState
-from shardraft.host.copies.pace import CopyPace
+from shardraft.host.copies.copy import CopyPace, CopySender, CopyTarget, ReadChunk, SenderState
 from shardraft.host.events import CopyNotSpooled, CopySpooled
 from shardraft.host.messages import CopyChunk, CopyReply
 from shardraft.host.turn import CopyImpossible, CopyNote, DropCopy, SpoolCopy
