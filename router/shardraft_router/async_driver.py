@@ -150,12 +150,10 @@ class AsyncDriver(Driver):
                     self.pump()
         except Exception as fault:  # Raised to every caller instead of ending the whole program.
             self.dispatcher.fault = fault
-            self._end()
-        except (KeyboardInterrupt, BaseExceptionGroup):
-            self._end()  # A Ctrl-C met this task; whoever spawned it passes it on.
-            raise
         finally:
             self._finished.set()
+            # Also after a Ctrl-C, or when asyncio cancels all tasks at its end: nobody is left to end any wait.
+            self._end()
 
     async def _keep_flushing(self) -> None:
         dispatcher = self.dispatcher

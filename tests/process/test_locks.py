@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -212,3 +214,25 @@ def test_another_scheduler_takes_over_after_a_kill(endpoints: Any) -> None:
     assert list(scheduled) == list(range(1, len(scheduled) + 1))
     assert [scheduled[int(words[3])] for words in said] == [words[0] for words in said]
     assert int(said[-1][-1]) > int(said[0][-1])
+
+
+def test_asyncio_ends_although_a_task_still_has_a_router_and_a_lock(endpoints: Any, tag: bytes) -> None:
+    """``asyncio.run`` cancels all tasks that are left, those of the router too."""
+
+    async def hold(held: asyncio.Event) -> None:
+        async with open_router(endpoints, timeout_seconds=60) as router:
+            await router.put(tag, b"a session to free")
+            async with open_router(endpoints, timeout_seconds=60) as other, other.lock(tag, ttl_seconds=LONG):
+                held.set()
+                await anyio.sleep_forever()
+
+    async def main() -> None:
+        held = asyncio.Event()
+        tasks.append(asyncio.create_task(hold(held)))
+        await held.wait()
+
+    tasks: list[asyncio.Task[None]] = []
+    program = threading.Thread(target=asyncio.run, args=(main(),), daemon=True)
+    program.start()
+    program.join(60)
+    assert tasks[0].cancelled()
