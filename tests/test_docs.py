@@ -61,7 +61,7 @@ class Block:
     @property
     def is_server(self) -> bool:
         """Whether it starts a process that stays: those of the sections about machines."""
-        return self.text.startswith(("shardraft host", "shardraft learner"))
+        return self.text.startswith(("shardraft host ", "shardraft learner "))
 
 
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
@@ -117,6 +117,7 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, desk: Path) -> 
             continue
         if "curl " in block.text and shutil.which("curl") is None:
             continue
+        assert not re.search(r"10\.0\.0\.\d+:", block.text), "it would connect to other machines"
         text = block.text.replace("127.0.0.1:7400", cluster.endpoints[0])
         text = text.replace("127.0.0.1:7480", cluster.places["http"])
         if block.language == "python" and re.search(r"^(async with|(\w+ = )?await) router", text, re.MULTILINE):
@@ -177,7 +178,7 @@ def process(arguments: list[str], log: Path) -> Iterator[subprocess.Popen[bytes]
 
 def test_three_machines_make_a_cluster_two_more_follow_it_and_one_joins(tmp_path: Path) -> None:
     machines = Machines(tmp_path, free_ports(()))
-    servers = [block.text for block in BLOCKS if block.is_server]
+    servers = [block.text for block in BLOCKS if block.is_server and block.text in OPERATING]
     assert len(servers) == 6
     hosts = ",".join(machines.endpoint(number) for number in (1, 2, 3))
 

@@ -120,6 +120,15 @@ KNOWN = {
         "highest-sequence-instead-of-a-set",
         "one-revision-per-entry",
     ),
+    "expiry and locks": (
+        "log-time-goes-back",
+        "expiry-removes-a-newer-value",
+        "outage-expires-everybody",
+        "lock-lease-from-a-repeated-sending",
+        "former-holder-writes-late",
+        "release-overtakes-a-write",
+        "session-freed-too-early",
+    ),
     "clients": (
         "granted-place-not-kept",
         "slow-link-taken-for-silent",
