@@ -1,0 +1,242 @@
+"""Stories of a read tree that heals itself (docs/protocol.md, "The read tree")."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from shardraft.config import HostConfig, Limits, RaftConfig
+from shardraft.sim.cluster import Cluster
+from shardraft.sim.faults.parents import KINDS, is_following, read_at, sources_of
+from shardraft.sim.network import LinkQuality, both_ways
+from shardraft.sim.options import SimulationOptions
+from shardraft.sim.run import simulate
+from shardraft.sim.workload import WorkloadOptions
+from shardraft.types import HostId
+
+BRANCHES = {101: (1, 2), 102: (2, 1), 103: (101, 102), 104: (102, 101), 105: (103, 104)}
+"""Two learners in the first tier, two in the second, and a leaf, each with its parents."""
+SHORT_LOGS = {"log_bytes_max": 4_000, "flush_age_ms_max": 50}
+
+
+class Story(Cluster):
+    """Learners with the given parents, which start once there is some data. Host 3 leads."""
+
+    def __init__(self, given: dict[HostId, tuple[HostId, ...]], raft: RaftConfig | None = None, **limits: int) -> None:
+        config = HostConfig(raft=raft or RaftConfig(), limits=Limits(**limits))
+        super().__init__(learners=(len(given),), config=config)
+        self.crash(*given)
+        for learner, parents in given.items():
+            self.process(learner).parents = tuple(self.process(parent).endpoint for parent in parents)
+        for number in range(20):
+            self.write(b"k%d" % number, b"v" * 500)
+        self.answer(self.transfer(3))
+        self.run(seconds=0.5)
+
+    def begin(self) -> Story:
+        self.restart(*[node for node in self.learners() if not self.process(node).is_up])
+        self.settle()
+        self.run_until(lambda: all(map(is_following, self.world.learners())))
+        return self
+
+    def parents(self) -> dict[HostId, HostId]:
+        return {each.node: sources_of(each)[1] for each in self.world.learners() if each.is_up}
+
+    def read_for(self, seconds: float) -> None:
+        for _ in range(int(seconds * 10)):
+            for learner in self.world.learners():
+                read_at(learner, 200_000)
+            self.run(seconds=0.1)
+
+    def has_all(self, learner: HostId) -> bool:
+        return self.world.is_caught_up(self.process(learner))
+
+    def copies_of(self, host: HostId) -> list[int]:
+        """From now on, the connections on which ``host`` sent a whole copy."""
+        sent: list[int] = []
+        feed = self.host(host).tree.feed
+        finished = feed.copy_finished
+        feed.copy_finished = lambda connection, *rest: (sent.append(connection), finished(connection, *rest))
+        return sent
+
+
+@pytest.mark.parametrize(("fault", "seconds"), [("dead", 0.2), ("silent", 1.2), ("cut off", 1.5)])
+def test_a_bad_parent_is_left_and_the_grandchildren_stay(fault: str, seconds: float) -> None:
+    story = Story(BRANCHES).begin()
+    links = list(story.world.parents[105].edges)
+    if fault == "dead":
+        story.crash(101)
+    elif fault == "silent":
+        story.process(101).pause(60_000_000)
+    else:
+        story.world.cut(both_ways([101], [1, 2, 3]))
+    story.write(b"k", b"new")
+    story.read_for(seconds)
+    assert story.parents()[103] == 102
+    assert story.has_all(105)
+    story.run(seconds=4)
+    assert list(story.world.parents[105].edges) == links
+
+
+def test_a_silent_parent_is_left_although_nobody_reads() -> None:
+    story = Story(BRANCHES).begin()
+    story.isolate(101)
+    story.run(seconds=1.2)
+    assert story.parents()[103] == 102
+
+
+def test_only_the_first_tier_leaves_a_voter_that_is_cut_off() -> None:
+    story = Story(BRANCHES).begin()
+    before = story.parents()
+    story.world.cut(both_ways([1], [2, 3]))
+    story.write(b"k", b"new")
+    story.read_for(4)
+    assert story.parents() == before | {101: 2}
+    assert story.has_all(105)
+
+
+def test_an_election_moves_nobody() -> None:
+    story = Story(BRANCHES).begin()
+    before = story.parents()
+    story.isolate(3)
+    story.read_for(5)
+    assert story.leader() != 3
+    assert story.parents() == before
+
+
+def test_a_parent_whose_disk_hangs_is_left() -> None:
+    story = Story(BRANCHES).begin()
+    before = story.parents()
+    story.process(1).disk.hang()
+    story.write(b"k", b"new")
+    story.read_for(3)
+    assert story.parents() == before | {101: 2}
+    assert story.has_all(105)
+
+
+def test_a_backup_that_does_not_answer_holds_nobody_up() -> None:
+    story = Story({101: (1,), 102: (1,), 103: (1,), 104: (101, 102, 103)}).begin()
+    story.isolate(102)
+    story.crash(101)
+    story.run(seconds=0.4)
+    assert story.parents()[104] == 103
+
+
+def test_an_ancestor_stands_in_until_the_only_parent_is_back() -> None:
+    story = Story({101: (1,), 102: (101,), 103: (102,), 104: (103,)}).begin()
+    story.crash(102)
+    story.run(seconds=0.2)
+    assert story.parents() == {101: 1, 103: 101, 104: 103}
+    assert story.host(104).tier == 3
+    story.restart(102)
+    story.run(seconds=3)
+    assert story.parents() == {101: 1, 102: 101, 103: 102, 104: 103}
+    assert len(story.world.parents[103].edges) == 1
+
+
+def test_nobody_returns_to_a_parent_that_is_still_cut_off() -> None:
+    story = Story({101: (1,)}).begin()
+    story.world.cut(both_ways([1], [2, 3]))
+    story.read_for(1.5)
+    for _ in range(100):
+        story.read_for(0.1)
+        assert story.parents()[101] != 1
+
+
+def test_after_a_start_the_voters_are_spared_for_a_while() -> None:
+    story = Story({101: (1,), 102: (101,)}, parent_search_ms_max=3_000).begin()
+    story.crash(101, 102)
+    story.restart(102)
+    story.run(seconds=2.9)
+    assert story.parents() == {102: 0}
+    story.run(seconds=0.5)
+    assert story.parents()[102] in story.members()
+
+
+def test_learners_that_name_themselves_and_each_other_form_no_loop() -> None:
+    story = Story(dict.fromkeys((101, 102, 103), (101, 102, 103, 1))).begin()
+    story.crash(1)
+    story.write(b"k", b"new")
+    story.run_until(lambda: all(map(story.has_all, story.learners())), seconds_max=15)
+
+
+def test_a_host_with_two_names_gets_one_link() -> None:
+    story = Story({101: (1,)})
+    story.process(101).parents = ("node1:7001", "node1:7002")
+    story.begin()
+    links = list(story.world.parents[101].edges)
+    story.crash(2, 3)
+    story.read_for(3)
+    assert list(story.world.parents[101].edges) == links
+
+
+def test_a_leader_keeps_few_children_but_all_that_have_no_other_parent() -> None:
+    story = Story(dict.fromkeys(range(101, 107), (3, 1)) | {107: (3,)}, leader_children_max=0).begin()
+    assert set(story.parents().values()) == {3}
+    for number in range(110):
+        story.put(b"k", b"%d" % number)
+        story.run(seconds=0.1)
+        assert all(map(story.has_all, story.learners())), "they move without a pause"
+    assert Counter(story.parents().values()) == {1: 6, 3: 1}
+
+
+def test_learners_of_a_follower_do_not_wait_for_a_piggyback() -> None:
+    story = Story({101: (1,)}, RaftConfig(commit_push_ms=40)).begin()
+    story.write(b"k", b"first")
+    for _ in range(10):
+        story.write(b"k", b"v")
+        story.run_until(lambda: story.has_all(101), seconds_max=0.01)
+
+
+def test_a_full_parent_passes_learners_on_to_its_children() -> None:
+    story = Story(dict.fromkeys(range(101, 111), (1,)), children_max=2, guests_max=2).begin()
+    assert max(Counter(story.parents().values()).values()) == 2
+    assert len(story.host(1).tree.learner_places()) == 10
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize(("learners", "referrals", "copies"), [(100, 2, 1), (5, 0, 5)])
+def test_cold_learners_copy_from_each_other(learners: int, referrals: int, copies: int) -> None:
+    story = Story(dict.fromkeys(range(101, 101 + learners), (1,)), copy_referrals_max=referrals, **SHORT_LOGS)
+    sent = story.copies_of(1)
+    story.begin()
+    assert len(sent) == copies
+    assert story.world.copies_installed == learners
+    assert story.get_everywhere(b"k0") == b"v" * 500
+
+
+def test_siblings_that_cannot_reach_each_other_are_served_by_their_parent() -> None:
+    story = Story(dict.fromkeys(range(101, 105), (1,)), **SHORT_LOGS)
+    story.world.cut(both_ways(story.learners(), story.learners()))
+    assert story.begin().get_everywhere(b"k0") == b"v" * 500
+
+
+def test_a_slow_sibling_holds_the_others_up_for_a_limited_time() -> None:
+    story = Story({101: (1,), 102: (1,)}, copy_queue_ms_max=1_000, **SHORT_LOGS)
+    story.world.network.special[1, 101] = LinkQuality(bytes_per_second=1_000)
+    story.restart(101)
+    story.run(seconds=2)
+    story.restart(102)
+    story.run(seconds=0.9)
+    assert not story.has_all(102)
+    story.run(seconds=1)
+    assert (story.has_all(101), story.has_all(102)) == (False, True)
+
+
+def test_an_idle_leaf_wakes_three_times_a_second() -> None:
+    story = Story({101: (1,)}).begin()
+    story.run(seconds=6)
+    turns = story.process(101).turns
+    story.run(seconds=10)
+    assert 29 <= story.process(101).turns - turns <= 31
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("seed", range(4))
+def test_the_tree_heals_while_the_fault_lasts(seed: int) -> None:
+    workload = WorkloadOptions(clients=1, tasks=1, think_ms=500)
+    options = SimulationOptions(
+        seed=seed, learners=(2, 3, 2), seconds=30, kinds=KINDS, config=HostConfig(), workload=workload
+    )
+    assert simulate(options).faults
