@@ -11,14 +11,14 @@ from shardraft.config import HostConfig
 from shardraft.errors import ProtocolError
 from shardraft.host.events import ParentConnected, ParentUnreachable
 from shardraft.host.flushing import Flushing
-from shardraft.host.messages import LinkMessage
+from shardraft.host.messages import Ask, LinkMessage
 from shardraft.host.outbox import Outbox
 from shardraft.host.replica import LearnerReplica, Replica
 from shardraft.host.voter import Voter
 from shardraft.learner.feed import Feed
 from shardraft.learner.learner import Learner
 from shardraft.learner.messages import Attach, ChildHello, Detach, FeedAck, LearnerMessage, ParentHello
-from shardraft.learner.ready import NOTHING_TO_FEED, NOTHING_TO_SAY, FeedReady, LearnerReady
+from shardraft.learner.ready import NOTHING_TO_FEED, NOTHING_TO_SAY, PROBE, FeedReady, LearnerReady
 from shardraft.raft.ready import LogWrite, Refused
 from shardraft.requests import ChildStatus, LearnerPlace, ShardStatus
 from shardraft.shards.shard_map import ShardMap
@@ -235,8 +235,8 @@ class Tree:
     def _send_learner(self, learner: Learner, ready: LearnerReady) -> None:
         for connection, messages in ready.messages:
             self._outbox.link_messages.setdefault(connection, []).extend(messages)
-        for connection, shard in ready.asks:
-            self._outbox.to_link(connection, self._asks[shard])
+        for connection, shard, is_probe in ready.asks:
+            self._outbox.to_link(connection, Ask(shard, PROBE, 0) if is_probe else self._asks[shard])
         self._dials += ready.dials
         self._outbox.closes.extend(ready.closes)
         self._outbox.notes.extend(ready.notes)

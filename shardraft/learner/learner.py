@@ -156,7 +156,7 @@ class Learner:
             if isinstance(message, FeedEntries):
                 self._entries(link, message)
             elif isinstance(message, FeedHeartbeat):
-                self._heartbeat(message)
+                self._heartbeat(link, message)
             elif isinstance(message, AttachReply):
                 if message.shard in self._shards:
                     self._sources.answered(self._shards[message.shard], link, message, now_us)
@@ -353,11 +353,15 @@ class Learner:
         if followed.loan is not None:
             self._sources.due_us = 0
 
-    def _heartbeat(self, message: FeedHeartbeat) -> None:
+    def _heartbeat(self, link: Uplink, message: FeedHeartbeat) -> None:
         for shard, commit_index in message.commit_indexes:
             followed = self._shards.get(shard)
-            if followed is not None and commit_index > followed.parent_commit_index:
-                followed.parent_commit_index = commit_index
+            if followed is None or link is not followed.source:
+                continue
+            followed.parent_commit_index = max(followed.parent_commit_index, commit_index)
+            if followed.is_in_step and followed.persisted_index == followed.replica.last_index:
+                # The parent waits for what was said already. Only who speaks finds out that it is not heard.
+                self._parents.post(link, FeedAck(shard, followed.persisted_index))
 
 
 def _status(followed: Followed) -> FollowedShardStatus:

@@ -11,6 +11,9 @@ from shardraft.learner.messages import AttachOutcome, LearnerMessage
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId
 
+PROBE: Final = 0
+"""The number of an ask that only finds out whether a host is in touch with the leader; no other ask has it."""
+
 WHOLE_LINK: ShardId = 0
 """In a ``LearnerNote``: it is about the link, not about one shard (the meta group is never fed)."""
 
@@ -67,14 +70,15 @@ class ChildStatus:
 class LearnerReady:
     """What a learner has to say to its parents, by connection, and what it learnt.
 
-    ``asks`` names (connection, shard): send the newest ask for a proof of that shard there.
+    ``asks`` names (connection, shard, is_probe): send there the newest ask for a proof of that shard, or else
+    one for age 0 with the number ``PROBE``.
     ``dials``: make one attempt to connect to each of these endpoints.
     ``shard_map``: keep it, make the shards in it and ``Learner.add_shard`` each that is not there yet.
     ``closes``: connections that the learner already forgot.
     """
 
     messages: tuple[tuple[int, tuple[LearnerMessage, ...]], ...] = ()
-    asks: tuple[tuple[int, ShardId], ...] = ()
+    asks: tuple[tuple[int, ShardId, bool], ...] = ()
     shard_map: ShardMap | None = None
     dials: tuple[str, ...] = ()
     closes: tuple[int, ...] = ()

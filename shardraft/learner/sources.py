@@ -22,7 +22,7 @@ from shardraft.config import Limits
 from shardraft.learner.messages import HEALING_LEVEL, Attach, AttachOutcome, AttachReply, Detach
 from shardraft.learner.parents import Parents, Reach, Uplink
 from shardraft.learner.ports import LearnerShard
-from shardraft.learner.ready import Following, LearnerNote
+from shardraft.learner.ready import PROBE, Following, LearnerNote
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId, Index, ShardId
 
@@ -64,6 +64,8 @@ class Trial:
     due_us: int = 0
     rounds: int = 0
     has_proved: bool = False
+    is_confirming: bool = False
+    """The candidate is probed a second time: a leader without a majority still answers while its lease lasts."""
     attached_index: Index | None = None
 
 
@@ -129,7 +131,7 @@ class Sources:
         """This learner's; 0 until it first had a parent."""
         self.shards: dict[ShardId, Followed] = {}
         self.due_us = 0
-        self.asks: list[tuple[int, ShardId]] = []
+        self.asks: list[tuple[int, ShardId, bool]] = []
         self.notes: list[LearnerNote] = []
         self._host = host
         self._limits = limits
@@ -339,16 +341,18 @@ class Sources:
         self._ask(followed, followed.source or followed.parent)
         if followed.trial is not None and followed.trial.motive is Motive.UNANSWERED:
             self._ask(followed, followed.trial.link)
+            if not followed.trial.has_proved:
+                self._ask(followed, followed.trial.link, is_probe=True)
 
-    def _ask(self, followed: Followed, link: Uplink | None) -> None:
+    def _ask(self, followed: Followed, link: Uplink | None, *, is_probe: bool = False) -> None:
         if link is not None and link.level >= HEALING_LEVEL:
-            self.asks.append((link.connection, followed.replica.shard))
+            self.asks.append((link.connection, followed.replica.shard, is_probe))
 
     def proved(self, followed: Followed, link: Uplink, number: int, index: Index, now_us: int) -> None:
-        """Whoever is at ``link`` is in touch with the leader, which has committed up to ``index``."""
+        """Of a candidate only the answer to a probe counts: any other may come from a proof that it still holds."""
         trial = followed.trial
         if link is followed.source:
-            if followed.unanswered_since_us is not None:
+            if followed.unanswered_since_us is not None and number != PROBE:
                 followed.unanswered_since_us = None if number == followed.ask_number else now_us
             if index > followed.replica.last_index and followed.stalled_since_us is None:
                 followed.stalled_since_us = now_us
@@ -356,12 +360,12 @@ class Sources:
             if trial is not None and trial.motive is Motive.UNANSWERED:
                 self._end_trial(followed)
                 self.due_us = 0
-        elif trial is not None and link is trial.link and not trial.has_proved:
+        elif trial is not None and link is trial.link and number == PROBE and not trial.has_proved:
             trial.has_proved = True
             if trial.motive is Motive.UNANSWERED:
                 # When an election ends, everybody answers, in any order. And when an ancestor is cut off, it moves
                 # sooner than those below it would. So the source gets a last chance, the longer the lower it is.
-                trial.due_us = now_us + self._limits.parent_grace_ms * 1000 * self.tier
+                trial.due_us = now_us + self._limits.parent_grace_ms * 1000 * self.tier // 2
                 self._ask(followed, followed.source)
             self.due_us = 0
 
@@ -420,7 +424,11 @@ class Sources:
     def _try(self, followed: Followed, trial: Trial, source: Uplink, now_us: int) -> None:
         link = trial.link
         has_won = trial.has_proved and (trial.motive is not Motive.UNANSWERED or now_us >= trial.due_us)
-        if link is not None and has_won and trial.attached_index is None:
+        if has_won and trial.motive is Motive.UNANSWERED and not trial.is_confirming:
+            trial.is_confirming, trial.has_proved = True, False
+            trial.due_us = now_us + (self._patience_us << min(trial.rounds, _DOUBLINGS_MAX))
+            self._ask(followed, link, is_probe=True)
+        elif link is not None and has_won and trial.attached_index is None:
             self._parents.become_child(link)
             trial.attached_index = self._post_attach(followed.replica, link)
             trial.due_us = now_us + self._lacks_us
@@ -446,6 +454,7 @@ class Sources:
             trial.due_us = now_us + (self._patience_us << min(trial.rounds, _DOUBLINGS_MAX))
             trial.rounds += int(link is not None)
             self._ask(followed, link)
+            self._ask(followed, link, is_probe=True)
             self._ask(followed, source)
         elif link is None:
             followed.trial = None
@@ -453,7 +462,7 @@ class Sources:
             trial.due_us = now_us + self._lacks_us
             trial.has_proved = followed.ask_number is None or link.level < HEALING_LEVEL
             if not trial.has_proved:
-                self._ask(followed, link)
+                self._ask(followed, link, is_probe=True)
 
     def _candidate_answered(self, followed: Followed, trial: Trial, link: Uplink, reply: AttachReply) -> None:
         """It becomes the source once it has all that this learner has. A copy is worth it only to get on at all."""
@@ -478,7 +487,8 @@ class Sources:
             trial.tried.add(trial.link.host)
             if trial.attached_index is not None:
                 self._detach(followed, trial.link)
-        trial.link, trial.attached_index, trial.has_proved, trial.due_us = None, None, False, 0
+        trial.link, trial.attached_index, trial.due_us = None, None, 0
+        trial.has_proved = trial.is_confirming = False
 
     def _end_trial(self, followed: Followed) -> None:
         if followed.trial is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from functools import partial
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import cast
@@ -239,7 +240,7 @@ async def test_only_hosts_that_know_answers_get_them_and_a_new_connection_ends_t
     inbox.close()
 
 
-async def test_a_learner_without_room_is_refused_with_the_reason_before_it_is_let_in() -> None:
+async def test_a_learner_without_room_is_refused_with_the_reason_before_it_is_let_in(tmp_path: Path) -> None:
     inbox, feed = Inbox(100), Feed(1, Limits(children_max=1), heartbeat_ms=50)
     feed.greet(1, ChildHello(50, "fifty:1", ()))
 
@@ -254,7 +255,7 @@ async def test_a_learner_without_room_is_refused_with_the_reason_before_it_is_le
         tier = 0
 
     identity = Identity(b"c" * 16, 1, 1, 1)
-    connections = Connections(cast(Host, Full()), identity, cast(PeerBook, None), inbox, Network(), NO_CHECKS)
+    connections = Connections(cast(Host, Full()), identity, PeerBook(tmp_path), inbox, Network(), NO_CHECKS)
     assert connections.admit(Hello(role=Role.LEARNER, host=50)).host == 1
     with pytest.raises(ProtocolError, match="no room for learner 51"):
         connections.admit(Hello(role=Role.LEARNER, host=51, feature_level=0))

@@ -105,11 +105,23 @@ def test_an_election_moves_nobody() -> None:
     assert story.parents() == before
 
 
+def test_a_backup_that_only_holds_a_younger_proof_is_no_better() -> None:
+    story = Story({101: (1, 2)}).begin()
+    read_at(story.process(2), 0)
+    story.run(seconds=0.1)
+    story.world.cut(both_ways([1, 2, 3], [1, 2, 3]))
+    read_at(story.process(101), 60_000_000)
+    story.run(seconds=3)
+    assert read_at(story.process(101), 60_000_000), "the backup's proof serves readers"
+    assert story.parents() == {101: 1}
+
+
 def test_a_parent_whose_disk_hangs_is_left() -> None:
-    story = Story(BRANCHES).begin()
+    story = Story(BRANCHES, RaftConfig(in_flight_messages_max=4)).begin()
     before = story.parents()
-    story.process(1).disk.hang()
-    story.write(b"k", b"new")
+    story.process(1).disk.hang(log=True, state=True)
+    for _ in range(10):  # What fits the leader's window is passed on from memory.
+        story.write(b"k", b"new")
     story.read_for(3)
     assert story.parents() == before | {101: 2}
     assert story.has_all(105)

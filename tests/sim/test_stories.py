@@ -268,7 +268,7 @@ def test_a_learner_goes_on_when_its_parent_dies() -> None:
     assert cluster.get_everywhere(b"k") == b"v"
 
 
-def test_a_second_tier_learner_waits_for_its_only_parent_and_keeps_serving() -> None:
+def test_a_second_tier_learner_is_fed_without_its_only_parent_and_keeps_serving() -> None:
     cluster = Cluster(learners=(1, 1))
     near, far = cluster.learners()
     cluster.write(b"k", b"old")
@@ -279,7 +279,7 @@ def test_a_second_tier_learner_waits_for_its_only_parent_and_keeps_serving() -> 
     cluster.run(seconds=2)
     replica = cluster.host(far).replicas[1]
     assert replica.serving
-    assert replica.machine.revision == 1
+    assert replica.machine.revision == 2
     cluster.restart(near)
     cluster.settle()
     assert cluster.get_everywhere(b"k") == b"new"

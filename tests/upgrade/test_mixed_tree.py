@@ -32,8 +32,8 @@ def test_copies_and_entries_pass_through_both_programs(tmp_path: Path) -> None:
         cluster.start(101, 102, 103)
         assert len(cluster.wait_until_ready().learners) == 3
         cluster.processes[101].kill()
+        del cluster.learners[101]
         trio.run(write)
         assert [learner.lag_entries for learner in cluster.wait_until_ready().learners] == [0, 0]
     finally:
-        for process in cluster.processes.values():
-            process.kill()
+        cluster.abolish()
