@@ -18,7 +18,7 @@ from bench.systems.etcd import Etcd, EtcdServers
 from shardraft import testing
 from shardraft_router.blocking import open_router
 
-ROUNDS = 20
+ROUNDS = 10
 PUTS = 100
 VALUE = bytes(100)
 
@@ -46,7 +46,7 @@ def start_etcd(stack: ExitStack) -> Putting:
 
     servers = EtcdServers(Path(stack.enter_context(tempfile.TemporaryDirectory())), Cluster())
     stack.callback(servers.stop)
-    leader = servers.endpoints[asyncio.run(servers.wait_until_whole())]
+    leader = servers.endpoints[asyncio.run(asyncio.wait_for(servers.wait_until_whole(), 30))]
     put = stack.enter_context(grpc.insecure_channel(leader)).unary_unary(etcd_messages.PUT)
     return lambda key, value: put(etcd_messages.put_request(key, value))
 

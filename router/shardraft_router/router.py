@@ -14,6 +14,7 @@ from shardraft_router.core import Call, HostCall, Question, WriteGroup
 from shardraft_router.core.limits import check_scan, expiring, ttl_ms_of
 from shardraft_router.core.locks import Contender
 from shardraft_router.core.scans import Item, ScanPage, plan_scan, start_of, wanted_range
+from shardraft_router.dispatcher import now_us
 from shardraft_router.driver import Driver
 from shardraft_router.endpoints import parse_endpoint, parse_endpoints
 from shardraft_router.lock import Lease
@@ -439,7 +440,7 @@ class Router:
         With ``prove_ages`` learners prove their age anew; else they tell the one that the last reader left.
         """
         deadline_us = self._driver.begin(timeout_seconds)
-        await self._survey(deadline_us)
+        await self._survey((now_us() + deadline_us) // 2)  # A silent host must leave time to ask the others.
         core = self._driver.core
         endpoints = dict.fromkeys([*core.voters, *(learner.endpoint for learner in core.learners)])
         timeout_ms = _PROVE_AGES_MS if prove_ages else 0

@@ -10,27 +10,34 @@ import trio
 
 from shardraft.cli.failures import line_of
 from shardraft.cli.view import ClusterView, ShardView, view_of
-from shardraft.errors import ShardraftError
+from shardraft.errors import DeadlineExceeded, ShardraftError
 from shardraft.requests import StatusReply
 from shardraft.types import NO_HOST
 
 if TYPE_CHECKING:
     from shardraft_router import HostUnreachable, Router
 
-PATIENCE_SECONDS: Final = 0.4
-"""A command that takes longer is explained. One that may not take much longer says itself why it failed."""
+PATIENCE_SECONDS: Final = 0.1
+"""A command that takes longer is explained."""
+TIMEOUT_SECONDS_MIN: Final = 0.9
+"""One that may not take longer than this says itself why it failed."""
 LOOK_SECONDS_MAX: Final = 0.5
+SECOND_LOOK_SECONDS_MAX: Final = 4.0
+"""Where some hosts answer and others are late, these may only be busy: they get this long before they are blamed."""
 
 Answers: TypeAlias = Sequence["StatusReply | HostUnreachable"]
 
 
 async def explain_waiting(router: Router, timeout_seconds: float) -> None:
-    """Look once who answers, and say what is missing, if anything is; the command goes on trying meanwhile."""
-    if timeout_seconds <= PATIENCE_SECONDS + LOOK_SECONDS_MAX:
+    """Look who answers, and say what is missing, if anything is; the command goes on trying meanwhile."""
+    if timeout_seconds <= TIMEOUT_SECONDS_MIN:
         return
     await trio.sleep(PATIENCE_SECONDS)
     try:
         answers = await router.status(timeout_seconds=LOOK_SECONDS_MAX)
+        errors = [answer.error for answer in answers if not isinstance(answer, StatusReply)]
+        if len(errors) < len(answers) and any(isinstance(error, DeadlineExceeded) for error in errors):
+            answers = await router.status(timeout_seconds=SECOND_LOOK_SECONDS_MAX)
     except ShardraftError:
         return
     missing = what_is_missing(answers)

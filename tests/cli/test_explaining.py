@@ -5,11 +5,14 @@ from __future__ import annotations
 import signal
 import subprocess
 
+import pytest
+
 from shardraft.cli.explaining import what_is_missing
 from shardraft.errors import Unavailable
-from shardraft_router import HostUnreachable
+from shardraft_router import HostUnreachable, open_router
 from tests.cli.test_view import HEALTHY, process, shard
 from tests.dev_cluster import SHARDRAFT
+from tests.router.server import serving
 
 REFUSED = [HostUnreachable(place, Unavailable(f"{place}: Connection refused")) for place in ("a:1", "b:1")]
 
@@ -43,3 +46,17 @@ def test_a_command_says_so_long_before_its_deadline() -> None:
         assert ran.stderr.read().strip() == b"error: interrupted"  # An interrupted print may end its line twice.
     assert said.startswith("no host can be reached (127.0.0.1:1: Connection refused): ")
     assert said.endswith("; trying for 60 s\n")
+
+
+@pytest.mark.trio
+async def test_one_silent_host_leaves_time_to_ask_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    deadlines = []
+
+    async def ask(_: object, question: object, deadline_us: int) -> list[object]:
+        deadlines.append(deadline_us)
+        return []
+
+    async with serving() as server, open_router(server.endpoints) as router:
+        monkeypatch.setattr(router, "_ask", ask)
+        await router.status(timeout_seconds=60)
+    assert deadlines[-1] - deadlines[0] > 10_000_000
