@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -30,7 +31,7 @@ class NewUser:
         return subprocess.check_output(command, cwd=self.folder, env=self.environment, text=True, timeout=900)
 
     def follow_the_readme(self) -> None:
-        """As it stands, but for its ports, which may be somebody else's here."""
+        """As it stands, but for its ports, which may be somebody else's here, and what runs until Ctrl-C."""
         port = next(first for first in range(17_400, 19_000, 10) if all(map(port_is_free, range(first, first + 10))))
         (_, start), *blocks = FENCED.findall(README.replace("7400", str(port)).replace("7480", str(port + 9)))
         self.run("mkdir docs; echo text > docs/guide.md; echo picture > logo.png")
@@ -41,7 +42,7 @@ class NewUser:
         try:
             eventually(lambda: "ready after" in said.read_text(), within_seconds=60)
             answers = [
-                self.run(text, language)
+                self.run(re.sub(r"(?m)^.*# .*until Ctrl-C$", "", text), language)
                 for language, text in blocks
                 if language in ("sh", "python") and text.splitlines()[0] not in NOT_RUN
             ]
