@@ -251,7 +251,8 @@ class Driver(ABC):
             self._connections[endpoint].send(frames, now)
         self.dispatcher.wake_done(output)
         for endpoint in output.drops:
-            self._connections[endpoint].drop()
+            if endpoint in self._connections:  # It may have been let go since.
+                self._connections[endpoint].drop()
         if output.wanted is not None:
             self._connect_to(output.wanted)
         if self.dispatcher.places.line:
