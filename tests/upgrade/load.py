@@ -15,6 +15,7 @@ import trio
 from shardraft_router import open_router
 
 WRITERS = 3
+READERS = 200
 PAUSE_SECONDS = 0.01
 """So that a machine with few cores can start hosts meanwhile."""
 WRITES_PER_LINE = 10
@@ -39,8 +40,11 @@ class Load:
                 nursery.start_soon(self._hear_the_end)
                 for number in range(WRITERS):
                     nursery.start_soon(self._write, router, number)
-            for key in sorted(self._written):
-                await self._check(router, key)
+            keys = sorted(self._written)
+            for first in range(0, len(keys), READERS):
+                async with trio.open_nursery() as nursery:
+                    for key in keys[first : first + READERS]:
+                        nursery.start_soon(self._check, router, key)
         result = {"writes": self._writes, "longest_gap_ms": round(1000 * self._longest), "wrong": self._wrong[:9]}
         print(json.dumps(result), flush=True)
 
