@@ -295,6 +295,8 @@ class Driver(ABC):
 
     def connected(self, connection: Connection, host: int, tier: int) -> None:
         """It has said hello."""
+        if self._connections.get(connection.endpoint) is not connection:
+            return  # It was let go between the answer's arrival and its task's turn.
         now = now_us()
         self.core.host_connected(connection.endpoint, host, tier, now)
         self._pump(now)

@@ -22,6 +22,7 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft_router import Router, open_router
+from shardraft_router.async_driver import AsyncConnection
 from tests.router.server import FakeServer, serving
 
 
@@ -317,3 +318,12 @@ def test_every_public_name_can_be_loaded() -> None:
     assert set(shardraft_router.__all__) <= set(dir(shardraft_router))
     with pytest.raises(AttributeError):
         shardraft_router.no_such_name  # noqa: B018  # Looking it up is the test.
+
+
+@pytest.mark.anyio
+async def test_a_connection_that_was_let_go_during_its_hello_is_not_used(server: FakeServer) -> None:
+    async with open_router(server.endpoints) as router:
+        await router.put(b"key", b"value")
+        late = AsyncConnection("127.0.0.1:1", router._driver)
+        router._driver.connected(late, 101, 1)
+        assert not router._core._links.at(late.endpoint).up
