@@ -6,8 +6,10 @@ from typing import Final
 
 import attrs
 
-from shardraft_router.core.calls import ReadCall
+from shardraft.types import NEVER_US
+from shardraft_router.core.calls import UNPROVED_US, ReadCall, ReadGroup
 from shardraft_router.core.limits import RouterLimits
+from shardraft_router.core.scans import Item
 from shardraft_router.dispatcher import now_us
 
 _TICKS_PER_SECOND_MIN: Final = 1e6 - RouterLimits().rho_ppm
@@ -40,3 +42,15 @@ def reading_of(call: ReadCall) -> Reading:
     value = call.values[0]
     revision = None if value is None else call.revisions[0]
     return Reading(value, revision, call.applied_index, age_seconds, call.served_by, call.tier)
+
+
+def items_of(group: ReadGroup) -> dict[bytes, Item]:
+    """The answer of a call that read many keys and is done without error."""
+    found, age_seconds = group.found(), age_since(group.as_of_us)
+    revisions = dict(zip(group.keys, group.revisions(), strict=True))
+    return {key: Item(key, value, revisions[key], age_seconds) for key, value in found.items()}
+
+
+def age_since(as_of_us: int) -> float | None:
+    """How old answers are now at most; None if there were none, or one had no proof."""
+    return (now_us() - as_of_us) / _TICKS_PER_SECOND_MIN if UNPROVED_US < as_of_us < NEVER_US else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, Literal, overload
 
 from shardraft.errors import InvalidArgument, PartialWrite, ShardraftError
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
@@ -18,7 +18,7 @@ from shardraft_router.dispatcher import now_us
 from shardraft_router.driver import Driver
 from shardraft_router.endpoints import parse_endpoint, parse_endpoints
 from shardraft_router.lock import Lease
-from shardraft_router.readings import Reading, reading_of
+from shardraft_router.readings import Reading, items_of, reading_of
 from shardraft_router.scan import Scan, delete_prefix, first_page
 from shardraft_router.transaction import Result, Transaction, transact
 from shardraft_router.values import (
@@ -159,14 +159,38 @@ class Router:
 
     # --- many keys
 
+    @overload
+    async def get_many(
+        self,
+        keys: Iterable[bytes],
+        policy: ReadPolicy = ...,
+        *,
+        revisions: Literal[False] = ...,
+        timeout_seconds: float | None = ...,
+    ) -> dict[bytes, bytes]: ...
+
+    @overload
+    async def get_many(
+        self,
+        keys: Iterable[bytes],
+        policy: ReadPolicy = ...,
+        *,
+        revisions: Literal[True],
+        timeout_seconds: float | None = ...,
+    ) -> dict[bytes, Item]: ...
+
     async def get_many(
         self,
         keys: Iterable[bytes],
         policy: ReadPolicy = LINEARIZABLE,
         *,
+        revisions: bool = False,
         timeout_seconds: float | None = None,
-    ) -> dict[bytes, bytes]:
-        """The values of those ``keys`` that exist, in the order asked for; each is read by itself (no snapshot)."""
+    ) -> dict[bytes, bytes] | dict[bytes, Item]:
+        """The values of those ``keys`` that exist, in the order asked for; each is read by itself (no snapshot).
+
+        With ``revisions`` each comes as an ``Item``, which also has its revision and its age.
+        """
         wanted = _no_text(keys, "keys")
         consistency = consistency_of(policy, self._core)
         dispatcher = self._dispatcher
@@ -178,22 +202,7 @@ class Router:
         await dispatcher.wait(group)
         if group.error is not None:
             raise group.error
-        return group.found()
-
-    async def get_items(
-        self, keys: Iterable[bytes], policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: float | None = None
-    ) -> dict[bytes, Item]:
-        """As ``get_many``, with the revision of each value."""
-        wanted, consistency = list(_no_text(keys, "keys")), consistency_of(policy, self._core)
-        deadline_us = self._dispatcher.begin(timeout_seconds)
-        if not wanted:
-            return {}
-        group = self._core.read_many(wanted, consistency, deadline_us or await self._driver.take_turn(timeout_seconds))
-        await self._dispatcher.wait(group)
-        if group.error is not None:
-            raise group.error
-        found = group.found()
-        return {key: Item(key, found[key], at) for key, at in zip(wanted, group.revisions(), strict=True) if at}
+        return items_of(group) if revisions else group.found()
 
     async def put_many(
         self, items: Mapping[bytes, bytes], *, ttl_seconds: float | None = None, timeout_seconds: float | None = None

@@ -15,6 +15,7 @@ from shardraft_router.core import Scan as Cursor
 from shardraft_router.core import WriteCall
 from shardraft_router.core.limits import check_scan
 from shardraft_router.core.scans import PAGE_BYTES_MAX, PagedScan, Row, ScanItem, ScanPage, cursor_after, item_of
+from shardraft_router.readings import age_since
 
 if TYPE_CHECKING:
     from shardraft_router.driver import Driver
@@ -45,6 +46,11 @@ class Scan:
         for row in self._rows:
             return row[:2]
         return (await self._next_row())[:2]
+
+    @property
+    def age_seconds(self) -> float | None:
+        """How old all that was read so far is now at most; None before the first page, or if one had no proof."""
+        return None if self._cursor is None else age_since(self._cursor.as_of_us)
 
     def items(self) -> ScanItems:
         """The same keys as ``ScanItem``, with revision and time left: ``async for item in router.scan().items()``."""
@@ -132,10 +138,10 @@ async def first_page(scan: Scan, limit: int) -> ScanPage:
     async with scan:
         async for item in scan.items():
             if len(items) == limit or size_bytes >= PAGE_BYTES_MAX:
-                return ScanPage(tuple(items), cursor_after(items[-1].key))
+                return ScanPage(tuple(items), cursor_after(items[-1].key), scan.age_seconds)
             items.append(item)
             size_bytes += len(item.value)
-    return ScanPage(tuple(items), None)
+    return ScanPage(tuple(items), None, scan.age_seconds)
 
 
 async def delete_prefix(driver: Driver, prefix: bytes, timeout_seconds: float | None) -> int:

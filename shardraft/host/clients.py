@@ -21,6 +21,7 @@ from shardraft.host.room import RoomWatch
 from shardraft.host.surveys import Surveys
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter, followers_of
+from shardraft.kv.commands import LEVEL_NOT_IN_USE
 from shardraft.requests import (
     UNKNOWN_MEMBERSHIP,
     ChangeMembersRequest,
@@ -168,9 +169,10 @@ class Clients:
     def _level_refusal(self, now_us: int) -> ShardraftError:
         """Where the level is about to rise, as in a cluster that has just begun, the client is to try again."""
         status = self._levels.status()
-        text = "expiry, keep and locks need feature level 1, which is not in use yet: see `shardraft level`"
         is_young = now_us - self._started_us < _MEETING_US
-        return Overloaded(text) if status.raised or (status.known and is_young) else InvalidArgument(text)
+        if status.raised or (status.known and is_young):
+            return Overloaded(LEVEL_NOT_IN_USE)
+        return InvalidArgument(LEVEL_NOT_IN_USE)
 
     def _no_voter(self, shard: int) -> ShardraftError:
         if shard in self._replicas:

@@ -179,6 +179,10 @@ class BatchCodec(Protocol):
         ...
 
 
+LEVEL_NOT_IN_USE: Final = "expiry, keep and locks need feature level 1, which is not in use yet: see `shardraft level`"
+"""Routers know this refusal by its text, and send the plain writes of the batch by themselves."""
+
+
 def level_of(batch: Batch) -> int:
     """The feature level that must be in use before ``batch`` may be appended."""
     kinds = batch.kinds

@@ -154,7 +154,10 @@ async def test_scans_and_reads_tell_revisions_page_by_page(router: Router) -> No
     assert [(item.key, item.revision) for item in first.items + second.items] == list(revisions.items())
     assert second.cursor is None
     assert [item.ttl_seconds for item in second.items] == [None, None, pytest.approx(800, abs=201)]
-    assert await router.get_items([b"p/x", b"p/1"]) == {b"p/1": Item(b"p/1", b"v", revisions[b"p/1"])}
+    items = await router.get_many([b"p/x", b"p/1"], revisions=True)
+    assert items == {b"p/1": Item(b"p/1", b"v", revisions[b"p/1"], items[b"p/1"].age_seconds)}
+    for answer in (items[b"p/1"], first, second, await router.scan_page(prefix=b"nothing/")):
+        assert 0 < (answer.age_seconds or 0) < 600
     with pytest.raises(InvalidArgument, match="other keys"):
         await router.scan_page(prefix=b"q/", cursor=first.cursor)
 

@@ -34,6 +34,7 @@ class TreeCluster(FakeCluster):
         leaves = [LearnerPlace(host, learner_at(host), 2, 11) for host in range(21, 26)]
         self.learners = (LearnerPlace(11, learner_at(11), 1, 2), *leaves)
         self.behind, self.is_old = behind, is_old
+        self.lineage = 0
 
     def answer(self, endpoint: str, request: ClientRequest) -> ClientReply:
         (machine,) = self.machines.values()
@@ -42,6 +43,8 @@ class TreeCluster(FakeCluster):
                 return ErrorReply(request.request_id, Unimplemented("unknown consistency"))
             if endpoint in self.behind:
                 return ErrorReply(request.request_id, TooStale(age_seconds=3.0))
+            if 0 < request.index_min < self.lineage:
+                return ErrorReply(request.request_id, InvalidArgument("from before the shard was recovered"))
             if request.index_min > machine.last_applied:
                 return ErrorReply(request.request_id, NotYet(applied_index=machine.last_applied))
             request = attrs.evolve(request, consistency=Consistency.STALE)
@@ -156,6 +159,36 @@ def test_a_token_of_another_cluster_is_neither_sent_nor_handed_on() -> None:
     assert not seen.sent
     with pytest.raises(InvalidArgument, match="another cluster"):
         seen.core.token(foreign, None)
+
+
+def leap(seen: World, entries: int, is_recovery: bool) -> Demand:
+    """Let the router see the shard that much further on; a causal policy with a token from before."""
+    before = decode_token(seen.core.token(CAUSAL, None), is_causal=True)
+    (machine,) = seen.cluster.machines.values()
+    machine.last_applied += entries
+    assert isinstance(seen.cluster, TreeCluster)
+    if is_recovery:
+        seen.cluster.lineage = machine.last_applied
+    read(seen)
+    seen.sent.clear()
+    return before
+
+
+def test_a_token_from_before_a_recovery_is_refused_by_a_router_that_has_seen_what_followed() -> None:
+    seen = world()
+    for entries in (1 << 50, 1 << 20):
+        before = leap(seen, entries, is_recovery=True)
+        assert [type(read(seen, before).error) for _ in range(2)] == [InvalidArgument] * 2
+        assert read(seen, CAUSAL).values == [b"value"]
+
+
+def test_a_token_that_is_merely_old_costs_one_linearizable_read_in_a_recovered_shard() -> None:
+    seen = world()
+    leap(seen, 1 << 50, is_recovery=True)
+    before = leap(seen, 1 << 30, is_recovery=False)
+    assert [read(seen, before).values for _ in range(2)] == [[b"value"]] * 2
+    asked = [each.consistency for _, each in seen.sent if isinstance(each, ReadRequest)]
+    assert asked == [Consistency.BOUNDED, Consistency.AT_LEAST]
 
 
 @pytest.mark.parametrize("demand", [BOUNDED, CAUSAL])

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import attrs
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardraft.errors import DeadlineExceeded
-from shardraft.requests import Consistency, ScanRequest
+from shardraft.requests import ClientReply, ClientRequest, Consistency, ReadReply, ReadRequest, ScanReply, ScanRequest
 from shardraft.shards.keyspace import Partitioning
 from shardraft_router.core import ReadGroup, RouterLimits
+from shardraft_router.core.calls import UNPROVED_US
 from tests.router.cluster import FakeCluster, World, learner_at
 
 
@@ -248,3 +250,21 @@ def test_a_page_that_fails_ends_the_scan_with_its_error(ordered: bool) -> None:
         cursor.step(world.deadline())
     assert cursor.finished
     assert cursor.step(world.deadline()) is None
+
+
+@pytest.mark.parametrize("oldest_us", [5_000_000, None])
+def test_what_several_shards_answer_is_as_old_as_the_oldest_answer(oldest_us: int | None) -> None:
+    class Aged(FakeCluster):
+        def answer(self, endpoint: str, request: ClientRequest) -> ClientReply:
+            reply = super().answer(endpoint, request)
+            if isinstance(request, ReadRequest | ScanRequest) and isinstance(reply, ReadReply | ScanReply):
+                return attrs.evolve(reply, age_us=oldest_us if request.shard == sorted(self.machines)[1] else 1)
+            return reply
+
+    seen = World(Aged(shards=3)).ready()
+    group = seen.core.read_many(KEYS, Consistency.STALE, seen.deadline())
+    cursor = seen.core.scan(prefix=b"k", start=None, end=None, limit=None, ordered=True, consistency=Consistency.STALE)
+    while cursor.step(seen.deadline()) is not None:
+        seen.settle()
+    expected = UNPROVED_US if oldest_us is None else pytest.approx(seen.now_us - oldest_us, abs=100)
+    assert (group.as_of_us, cursor.as_of_us) == (expected, expected)

@@ -82,6 +82,25 @@ def test_expiry_is_refused_below_its_feature_level_and_fails_no_other_write() ->
     assert plain.error is None
 
 
+def test_a_plain_put_does_not_wait_with_one_that_waits_for_the_feature_level() -> None:
+    cluster = Cluster(hosts=3, shards=1)
+    for host in (1, 2, 3):
+        cluster.crash(host)
+        cluster.process(host).disk.store.level = 0
+    for host in (1, 2):
+        cluster.restart(host)
+    client = cluster.client()
+    deadline_us = client.clock.now_us() + 4_000_000
+    expiring = client.core.write(PUT_EXPIRING, b"key", with_ttl(1), ANY_REVISION, deadline_us)
+    plain = client.core.write(PUT, b"other", b"", ANY_REVISION, deadline_us + 500_000)
+    client.pump()
+    cluster.wait(plain)
+    assert (plain.error, expiring.done) == (None, False)
+    cluster.wait(expiring)
+    assert expiring.error is not None
+    assert expiring.error.applied == "no"
+
+
 def claim_of(cluster: Cluster, ttl_ms: int) -> Claim:
     client = cluster.client()
     claim = client.core.locks.claim(b"lock", b"", ttl_ms, 10**7, NEVER_US, lambda: None)

@@ -8,7 +8,19 @@ import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import wraps
 from inspect import iscoroutinefunction
-from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Final,
+    Generic,
+    Literal,
+    NoReturn,
+    ParamSpec,
+    Self,
+    TypeVar,
+    overload,
+)
 
 import shardraft_router as original
 from shardraft_router.blocking.driver import BlockingDriver
@@ -198,6 +210,12 @@ class BlockingScan(_Stream[tuple[bytes, bytes]]):
             return row[0], row[1]
         return super().__next__()
 
+    @property
+    def age_seconds(self) -> float | None:
+        """How old all that was read so far is now at most."""
+        scan: original.Scan = self._find()[1]
+        return scan.age_seconds
+
     def items(self) -> Iterator[original.ScanItem]:
         """The same keys as ``ScanItem``, with revision and time left."""
         driver, scan = self._find()
@@ -355,8 +373,6 @@ class BlockingRouter(_Twin[original.Router]):
     put = _blocking(original.Router.put)
     delete = _blocking(original.Router.delete)
     keep = _blocking(original.Router.keep)
-    get_many = _blocking(original.Router.get_many)
-    get_items = _blocking(original.Router.get_items)
     put_many = _blocking(original.Router.put_many)
     batch = _blocking(original.Router.batch)
     scan = _making(BlockingScan, original.Router.scan)
@@ -372,6 +388,33 @@ class BlockingRouter(_Twin[original.Router]):
     status = _blocking(original.Router.status)
     value_bytes_max = _blocking(original.Router.value_bytes_max)
     learners = _blocking(original.Router.learners)
+
+    if TYPE_CHECKING:  # Overloads do not pass through a decorator.
+
+        @overload
+        def get_many(
+            self,
+            keys: Iterable[bytes],
+            policy: original.ReadPolicy = ...,
+            *,
+            revisions: Literal[False] = ...,
+            timeout_seconds: float | None = ...,
+        ) -> dict[bytes, bytes]: ...
+
+        @overload
+        def get_many(
+            self,
+            keys: Iterable[bytes],
+            policy: original.ReadPolicy = ...,
+            *,
+            revisions: Literal[True],
+            timeout_seconds: float | None = ...,
+        ) -> dict[bytes, original.Item]: ...
+
+        def get_many(self, *arguments: Any, **named: Any) -> Any: ...
+
+    else:
+        get_many = _blocking(original.Router.get_many)
 
     def transact(
         self, function: Callable[[BlockingTransaction], Result], *, timeout_seconds: float | None = None

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final, Protocol, TypeAlias
 
 from shardraft.errors import ShardraftError
-from shardraft.kv.commands import ANY_REVISION, PUT, Batch, BatchCodec
+from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, Batch, BatchCodec
 from shardraft.requests import ClientReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import ShardId
@@ -196,14 +196,29 @@ def halve(batch: FrozenBatch) -> list[FrozenBatch]:
     calls = batch.calls = singles(batch.calls)
     live = [place for place, call in enumerate(calls) if not call.done]
     middle = (len(live) + 1) // 2
+    return _pieces(batch, calls, [live[:middle], live[middle:]])
+
+
+def part_by_level(batch: FrozenBatch) -> list[FrozenBatch]:
+    """As ``halve``, into the writes that need no feature level and the others."""
+    calls = batch.calls = singles(batch.calls)
+    plain: list[int] = []
+    others: list[int] = []
+    for place, call in enumerate(calls):
+        if not call.done:
+            (plain if call.kind in (PUT, DELETE) else others).append(place)
+    return _pieces(batch, calls, [plain, others])
+
+
+def _pieces(batch: FrozenBatch, calls: list[WriteCall], parts: list[list[int]]) -> list[FrozenBatch]:
     return [
         _piece(
             batch,
-            [calls[place] for place in half],
-            [batch.positions[place] if batch.positions else place for place in half],
+            [calls[place] for place in part],
+            [batch.positions[place] if batch.positions else place for place in part],
         )
-        for half in (live[:middle], live[middle:])
-        if half
+        for part in parts
+        if part
     ]
 
 

@@ -10,16 +10,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from copy import copy
-from typing import Literal, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 from shardraft.errors import ShardraftError
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import ClientReply, ClientRequest
 from shardraft.shards.keyspace import KeyRange
+from shardraft.types import NEVER_US
 from shardraft_router.core.freshness import Freshness
 
 Certainty: TypeAlias = Literal["no", "unknown"]
 """What is known of an operation that has no result: certainly not applied, or outcome unknown."""
+UNPROVED_US: Final = -NEVER_US
+"""An answer has all that was acknowledged before its ``as_of_us``, which is this if its replica proved no age."""
 
 
 class Call:
@@ -167,8 +170,8 @@ class PageCall(Call):
     """
 
     __slots__ = (
-        "age_us", "consistency", "end", "found_keys", "found_revisions", "found_ttls_ms", "found_values", "keys_only",
-        "limit", "next_start", "revision", "shard_end", "start", "within",
+        "age_us", "as_of_us", "consistency", "end", "found_keys", "found_revisions", "found_ttls_ms", "found_values",
+        "keys_only", "limit", "next_start", "revision", "shard_end", "start", "within",
     )  # fmt: skip
 
     def __init__(
@@ -189,6 +192,7 @@ class PageCall(Call):
         """These two as in ``ScanRequest`` and ``ScanReply``."""
         self.next_start: bytes | None = None
         self.age_us: int | None = None
+        self.as_of_us = UNPROVED_US
         self.shard_end = b""
         """The end of the shard that was asked, as of the asking; empty means none."""
 
@@ -312,12 +316,14 @@ def _own(error: ShardraftError) -> ShardraftError:
 class ReadGroup(Group):
     """Reads of many user ``keys``, in parts of one shard each; the first part that fails fails the group."""
 
-    __slots__ = ("_revisions", "_values", "consistency", "keys")
+    __slots__ = ("_revisions", "_values", "as_of_us", "consistency", "keys")
 
     def __init__(self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int) -> None:
         super().__init__(deadline_us)
         self.keys = keys
         self.consistency = consistency
+        self.as_of_us = NEVER_US
+        """That of the oldest reply."""
         self._values: list[bytes | None] = [None] * len(keys)
         self._revisions: list[tuple[Sequence[int], Sequence[int]]] = []
 

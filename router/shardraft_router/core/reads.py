@@ -17,7 +17,7 @@ from shardraft.errors import (
 )
 from shardraft.requests import ClientReply, Consistency, ErrorReply, ReadReply, ReadRequest, ScanReply, ScanRequest
 from shardraft.types import NEVER_US, Index
-from shardraft_router.core.calls import PageCall, ReadCall, ReadGroup
+from shardraft_router.core.calls import UNPROVED_US, PageCall, ReadCall, ReadGroup
 from shardraft_router.core.exchange import Exchange, deadline_exceeded
 from shardraft_router.core.freshness import FOREIGN_TOKEN, Demand
 from shardraft_router.core.links import Link
@@ -293,6 +293,8 @@ class ReadLane:
                 call.revisions = (
                     revisions[begin:end] if not call.revisions else [*call.revisions, *revisions[begin:end]]
                 )
+                if isinstance(call.group, ReadGroup):
+                    call.group.as_of_us = min(call.group.as_of_us, _as_of_us(age_us, now_us))
                 if len(found) == count:
                     call.applied_index = reply.applied_index
                     call.tier = reply.tier
@@ -318,6 +320,7 @@ class ReadLane:
             return
         call.found_keys, call.found_values = reply.keys, reply.values
         call.age_us = self._age_us(reply.age_us, attempt.sent_us, now_us)
+        call.as_of_us = _as_of_us(call.age_us, now_us)
         call.found_revisions, call.found_ttls_ms, call.revision = reply.revisions, reply.ttls_ms, reply.revision
         if reply.more:
             call.next_start = reply.next_start or reply.keys[-1] + b"\0"
@@ -437,6 +440,10 @@ class ReadLane:
         return left
 
 
+def _as_of_us(age_us: int | None, now_us: int) -> int:
+    return UNPROVED_US if age_us is None else now_us - age_us
+
+
 class ReplicaLane(ReadLane):
     """Reads that need no leader. Their answers tell ``replicas`` who is near."""
 
@@ -476,6 +483,10 @@ class DemandLane(ReplicaLane):
 
     def _terms(self, link: Link, calls: int) -> tuple[Consistency, int, Index]:
         return self._demand_target.terms(link, calls)
+
+    def _reached(self, attempt: ReadWave | PageAttempt, link: Link, reply: ReadReply | ScanReply, now_us: int) -> None:
+        super()._reached(attempt, link, reply, now_us)
+        self._demand_target.met_at(reply.applied_index)
 
     def _is_final(self, error: ShardraftError) -> bool:
         return super()._is_final(error) and not isinstance(error, Unimplemented)  # Another host may be newer.

@@ -7,6 +7,7 @@ from typing import Final
 
 from shardraft.errors import NotLeader, NotYet, ShardraftError, TooStale, Unimplemented
 from shardraft.requests import Consistency, LearnerPlace
+from shardraft.shards.lineage import NUMBERS_GAP, NUMBERS_PER_SECOND
 from shardraft.types import HostId, Index, ShardId
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.freshness import UNKNOWN_INDEX, Demand
@@ -234,6 +235,8 @@ class DemandTarget:
         self._older: set[str] = set()
         """Hosts whose program knows no demands. If one of them leads, a linearizable read there meets any."""
         self._failures = 0
+        self._same_life = demand.indexes.get(route.shard.shard, 0)
+        """The highest index that is known to be of the same life of the shard as the token; 0 without one."""
         self._refused_us = 0
         self._resume_us = 0
 
@@ -294,8 +297,17 @@ class DemandTarget:
         index = self._exchange.frontier.index_for(self._demand, self._route.shard.shard)
         if index == UNKNOWN_INDEX:
             return Consistency.BOUNDED, 0, 0
+        if self._same_life and index >= max(NUMBERS_GAP, self._same_life + NUMBERS_PER_SECOND):
+            # A recovery may lie between the token and what the router has seen. The replica can tell if it gets the
+            # lower index, and a linearizable read covers the higher.
+            return Consistency.BOUNDED, 0, self._same_life
         age_us_max = self._demand.age_us_max
         return (Consistency.AT_LEAST, 0, index) if age_us_max is None else (Consistency.BOUNDED, age_us_max, index)
+
+    def met_at(self, index: Index) -> None:
+        """A replica that had applied ``index`` met the demand."""
+        if self._same_life:
+            self._same_life = max(self._same_life, index)
 
     def reached(self, link: Link) -> None:
         self._tried.clear()

@@ -16,7 +16,7 @@ import attrs
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, Partitioning, prefix_range, slot_of
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import Revision
+from shardraft.types import NEVER_US, Revision
 from shardraft_router.core.calls import Call, PageCall, ReadGroup
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import Given, RouterLimits
@@ -44,16 +44,17 @@ _CURSOR: Final = b"s"
 
 @attrs.frozen(slots=True)
 class Item:
-    """A key with its value, and the revision that ``if_revision`` takes."""
+    """A key with its value, the revision that ``if_revision`` takes, and an age as that of a ``Reading``."""
 
     key: bytes
     value: bytes
     revision: int
+    age_seconds: float | None
 
 
 @attrs.frozen(slots=True)
 class ScanItem:
-    """The same from a scan, with the time that the key has left; None when it does not expire."""
+    """A key of a scan with its value, its revision and the time that it has left; None when it does not expire."""
 
     key: bytes
     value: bytes
@@ -67,6 +68,7 @@ class ScanPage:
 
     items: tuple[ScanItem, ...]
     cursor: str | None
+    age_seconds: float | None
 
 
 def item_of(row: Row) -> ScanItem:
@@ -110,6 +112,8 @@ class Scan:
 
     def __init__(self, core: PageReader, consistency: Freshness, limit: int | None) -> None:
         self.finished = False
+        self.as_of_us = NEVER_US
+        """That of the oldest answer so far. An empty page counts too: it tells which keys there are not."""
         self._core = core
         self._consistency = consistency
         self._left = limit
@@ -132,10 +136,11 @@ class Scan:
         """Forget what is under way; nothing comes any more."""
         raise NotImplementedError
 
-    def _check(self, call: Call) -> None:
+    def _check(self, call: PageCall | ReadGroup) -> None:
         if call.error is not None:
             self.close()
             raise call.error
+        self.as_of_us = min(self.as_of_us, call.as_of_us)
 
 
 def _rows_of(page: PageCall, slot_bytes: int) -> list[Row]:
@@ -238,6 +243,7 @@ class SortedScan(Scan):
                 raise
             if call is not None:
                 return call
+            self.as_of_us = self._source.as_of_us
             if isinstance(self._source, MergedScan):
                 self._ready = self._source.take_rows()
             else:

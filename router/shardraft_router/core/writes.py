@@ -13,9 +13,9 @@ from shardraft.errors import (
     ShardraftError,
     WrongShard,
 )
-from shardraft.kv.commands import ANY_REVISION, KEEP, Batch, BatchResult, Outcome
+from shardraft.kv.commands import ANY_REVISION, KEEP, LEVEL_NOT_IN_USE, Batch, BatchResult, Outcome
 from shardraft.requests import ClientReply, ErrorReply, WriteReply, WriteRequest
-from shardraft_router.core.batches import BatchCalls, FrozenBatch, freeze, halve, singles
+from shardraft_router.core.batches import BatchCalls, FrozenBatch, freeze, halve, part_by_level, singles
 from shardraft_router.core.calls import AtomicCall, PutsCall, Question, WriteCall
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.links import Link
@@ -246,7 +246,7 @@ class WriteLane:
             batch.maybe_applied = True
         if isinstance(error, FINAL_ERRORS):
             if batch.paced > 1 and may_concern_one(error):
-                self._halve(batch)
+                self._divide(batch, halve(batch))  # Find out which operation it is about.
                 return
             for call in batch.calls:
                 self._exchange.fail(call, refusal(error, batch.maybe_applied))
@@ -254,12 +254,17 @@ class WriteLane:
         elif isinstance(error, WrongShard):
             self._leave(batch)
         else:
+            waits_for_level = str(error) == LEVEL_NOT_IN_USE
+            if waits_for_level:
+                self._target.reached(link)  # Else it would stay the one probe for the leader, ahead of all others.
             self._target.refused(link, error, now_us)
-            self._again(batch)
+            if waits_for_level and batch.paced > 1:
+                self._divide(batch, part_by_level(batch))
+            else:
+                self._again(batch)
 
-    def _halve(self, batch: FrozenBatch) -> None:
-        """Find out which operation the refusal is about: it must not fail the others."""
-        pieces = halve(batch)
+    def _divide(self, batch: FrozenBatch, pieces: list[FrozenBatch]) -> None:
+        """Go on in ``pieces``: the refusal of some operations must not fail the others, or hold them up."""
         del self.unsettled[id(batch)]
         batch.session.divide(batch.sequence, len(pieces))
         for piece in pieces:
