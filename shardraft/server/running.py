@@ -96,13 +96,8 @@ class Running:
             self._tell_levels,
             self._parent_links.dial,
         )
-        self._listener = Listener(
-            self._connections.admit,
-            self._connections.serve,
-            limits=config.limits,
-            timing=config.transport,
-            record=self._record,
-        )
+        admit, serve = self._connections.admit, self._connections.serve
+        self._listener = Listener(admit, serve, limits=config.limits, timing=config.transport, record=self._record)
         self._stewardship = Stewardship(self._host, options, telemetry)
         self._links = trio.CancelScope()
 
