@@ -147,6 +147,9 @@ def _recover(
 ) -> None:
     # Only now can nothing more arrive from the lost hosts.
     found = take_inventory(Target(tuple(each.endpoint for each in before.processes.values()), before.timeout_seconds))
+    for host in before.processes:
+        if host not in found.processes:
+            raise Unavailable(f"{before.name_of(host)} fell silent and may hold most: start it, then try again")
     revivals = _plan(found, backup)
     _check(found, revivals, lost, allow_empty=allow_empty)
     for revival in revivals:

@@ -198,6 +198,11 @@ class Telemetry:
             fields |= _hosts_of(note.membership)
         elif isinstance(note, LearnerNote) and note.shard == WHOLE_LINK:
             del fields["shard"]
+        elif isinstance(note, StateLost):
+            fields["advice"] = (
+                "replace this host under a new id; copies of data directories are no backup: "
+                "see shardraft backup and shardraft restore"
+            )
         return fields
 
     def _warn_provoked(self, event: str, fields: dict[str, object]) -> None:

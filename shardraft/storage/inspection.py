@@ -10,7 +10,7 @@ voter is a second vote. So two steps come first:
    and 0.5 us per record, so it is done only when the file is shorter than
    its meta page allows: LMDB writes no page that a transaction allocated last and freed again, so a short
    file may be whole, and only a walk can tell. A file that is not short cannot raise SIGBUS, and damage
-   inside is noticed by the checksum of each record when it is read.
+   inside is noticed by ``pages``, and by the checksum of each record when it is read.
 """
 
 from __future__ import annotations

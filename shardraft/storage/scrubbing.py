@@ -1,20 +1,21 @@
 """Finds damage that hides keys: beside each key that is not found, and in all keys once a day while the host rests.
 
 Each row must be whole, lie behind the one before, and be found by a search. If nothing was written from the first to
-the last, their number must be the one that LMDB has counted: so rows that a damaged page lost are noticed as well.
+the last, their number must be the one that LMDB has counted. Then the pages are checked as at a start (``pages``).
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Final
 
 from shardraft.errors import StorageError
-from shardraft.kv.records import check_record
+from shardraft.kv.records import HEADER_BYTES, check_record
 from shardraft.storage.environment import Database, Environment
 from shardraft.storage.layout import SHARD_KEY
+from shardraft.storage.pages import walk_pages
 
 ROWS_MAX: Final = 1024
 """Rows that are read at a time, in a few milliseconds, if they have no more than ``BYTES_MAX`` bytes."""
@@ -22,7 +23,12 @@ BYTES_MAX: Final = 4 << 20
 SECONDS_BETWEEN: Final = 86_400.0
 
 CHECKED_BYTES_MAX: Final = 64 << 10
-"""Larger records are not read for a neighbour's sake: that would cost as much as a dozen reads."""
+"""Larger records are read only once for a neighbour's sake: that costs as much as a dozen reads."""
+REMEMBERED_MAX: Final = 1024
+"""So many of them are remembered; one more, and all are forgotten."""
+
+_remembered: set[tuple[bytes, bytes]] = set()
+"""Keys, each with the header of a large record that proved to be its own."""
 
 
 def check_absent(cursor: Any, place: bytes) -> None:
@@ -34,8 +40,7 @@ def check_absent(cursor: Any, place: bytes) -> None:
     key or separator breaks one of these wherever in the tree it is: a search that ends in the wrong place has
     compared the changed key last, or stands where the order of the rows contradicts it.
 
-    What this cannot see is a page that lost rows at its end, or was exchanged for another one. ``scrubbing`` finds
-    those.
+    What this cannot see is a page that lost rows at its end, or was exchanged for another one. ``pages`` finds those.
     """
     if _is_at(cursor, place):
         raise misled(place)
@@ -65,6 +70,11 @@ def _checked_key(cursor: Any) -> bytes:
     key = bytes(key)
     if len(record) <= CHECKED_BYTES_MAX:
         check_record(key[SHARD_KEY.size :], bytes(record))
+    elif (known := (key, bytes(record[:HEADER_BYTES]))) not in _remembered:
+        check_record(key[SHARD_KEY.size :], bytes(record))
+        if len(_remembered) >= REMEMBERED_MAX:
+            _remembered.clear()
+        _remembered.add(known)
     return key
 
 
@@ -89,13 +99,27 @@ class Scrubbing:
         self._rows = 0
         """How many were read since the first, or -1 where rows came or went meanwhile."""
         self._written = 0
-        """The last transaction before the first was read."""
+        """The last transaction before the first row, or the first page, was read."""
+        self._pages: Iterator[bool] | None = None
+        """What is left to do once all rows are read."""
 
     def step(self) -> bool:
-        """Read the next rows; False when all were read lately. Raises ``StorageError`` for what is damaged."""
+        """Read the next rows or pages; False when all were read lately. Raises ``StorageError`` for damage."""
         if self._clock() < self._next_seconds:
             return False
         written = self._environment.lmdb.info()["last_txnid"]
+        if self._pages is None:
+            if self._read_rows(written):
+                return True
+            self._pages, self._written = walk_pages(self._environment.path), written
+        # A walk that a write outdates waits for the next day: begun anew each time, it might never end.
+        if written == self._written and next(self._pages, False):
+            return True
+        self._next_seconds = self._clock() + SECONDS_BETWEEN
+        self._place, self._pages = b"", None
+        return False
+
+    def _read_rows(self, written: int) -> bool:
         if not self._place:
             self._rows, self._written = 0, written
         elif written != self._written:
@@ -126,6 +150,4 @@ class Scrubbing:
                 f"{self._environment.path} has {self._rows} keys and should have {entries}: the disk changed it; "
                 "replace this host under a new id and check the disk"
             )
-        self._next_seconds = self._clock() + SECONDS_BETWEEN
-        self._place = b""
         return False

@@ -7,15 +7,17 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import attrs
 import pytest
 from click.testing import CliRunner
 
 from shardraft.cli.backup import backup_command, restore_command
 from shardraft.cli.common import Target
-from shardraft.cli.inventory import take_inventory
+from shardraft.cli.inventory import Inventory, take_inventory
 from shardraft.cli.recover import recover_command
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
 from shardraft.shards.lineage import NUMBERS_GAP
+from shardraft.shards.rescue import BarRequest, RescueReply
 from shardraft.testing import BlockingCluster, cluster
 from shardraft_router import AtLeast
 from shardraft_router.blocking import open_router
@@ -76,6 +78,11 @@ def wait_until_equal(hosts: BlockingCluster) -> None:
         return len(places) == len(found.shard_map.shards)
 
     eventually(are_equal, within_seconds=PATIENCE)
+
+
+def without_the_learner(target: Target) -> Inventory:
+    found = take_inventory(target)
+    return attrs.evolve(found, processes={host: found.processes[host] for host in found.hosts})
 
 
 def wait_for_line(hosts: BlockingCluster, host: int, text: str) -> None:
@@ -144,6 +151,11 @@ def test_the_last_host_goes_on_with_what_a_learner_holds_and_lost_hosts_stay_out
             run("recover", "--lost", "1,2,3", *there)
         with pytest.raises(InvalidArgument, match="no host 7"):
             run("recover", "--lost", "1,2,7", *there)
+        with pytest.MonkeyPatch.context() as patch:
+            inventories = iter([take_inventory, without_the_learner])
+            patch.setattr("shardraft.cli.recover.take_inventory", lambda target: next(inventories)(target))
+            with pytest.raises(Unavailable, match="learner 101 fell silent"):
+                run("recover", "--lost", "1,2", "--allow-empty", *there)
 
         assert [each["source"] for each in run("recover", "--lost", "1,2", *there)["done"]] == ["learner 101"] * 2
         assert run("recover", "--lost", "1,2", *there)["done"] == []
@@ -175,3 +187,22 @@ def test_each_shard_is_left_alone_or_goes_on_from_a_survivor_or_from_a_backup(tm
         assert contents(hosts) == {key: value if shard_of[key] == 1 else b"newer" for key, value in ITEMS.items()}
         for shard, key in {shard: key for key, shard in shard_of.items()}.items():
             assert (router.put(key, b"by the client of before") > NUMBERS_GAP) == (shard != 2)
+
+
+def test_no_connected_host_is_barred_and_a_shard_of_which_nothing_is_left_may_begin_empty() -> None:
+    # Shard 1 lies on hosts 1 to 3, shard 2 on 4, 5 and 1.
+    with cluster(hosts=5, shards=2) as hosts, open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+        router.put_many(ITEMS)
+        kept = {key: value for key, value in ITEMS.items() if router.admin.shard_of(key) == 2}
+        for host in (1, 2, 3):
+            hosts.kill(host)
+        router.put_many(kept)  # So hosts 4 and 5 are connected.
+        with take_inventory(Target((hosts.endpoint_of(4),), PATIENCE)).line_to(4) as line:
+            for is_trial in (True, False):
+                with pytest.raises(Conflict, match="host 4 is still connected to host 5"):
+                    line.ask(BarRequest(1, (5,), is_trial), RescueReply)
+
+        done = run("recover", "--lost", "1,2,3", "--allow-empty", "--endpoint", hosts.endpoint, "--timeout", PATIENCE)
+        assert [(each["shard"], each["source"]) for each in done["done"]] == [(1, "nothing")]
+        assert contents(hosts) == kept
+        assert router.put(min(ITEMS.keys() - kept.keys()), b"anew") > NUMBERS_GAP

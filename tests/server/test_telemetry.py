@@ -111,7 +111,9 @@ def test_losing_the_lead_is_told_and_the_steps_of_an_election_are_for_debugging(
 def test_a_replica_that_stops_is_an_error(capsys: Captured) -> None:
     telemetry = speaker("error")
     telemetry.record((StateLost(1, 2, 9, 7), ReplicaStopped(3, 8, 2)))
-    assert said(capsys) == [
+    lines = said(capsys)
+    assert "shardraft backup and shardraft restore" in str(lines[0].pop("advice"))
+    assert lines == [
         {"level": "error", "event": "state-lost", "shard": 1, "term": 2, "index": 9, "last_index": 7},
         {"level": "error", "event": "replica-stopped", "shard": 3, "index": 8, "about": 2},
     ]

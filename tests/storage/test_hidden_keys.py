@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import os
+import random
 import struct
 from collections.abc import Callable
 from pathlib import Path
 
+import lmdb
 import pytest
 
+from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.kv.commands import Stored
-from shardraft.storage.store import DiskStore
+from shardraft.storage.pages import check_pages
+from shardraft.storage.scrubbing import CHECKED_BYTES_MAX
+from shardraft.storage.store import DiskStore, shrink_state
 from tests.contracts.store_world import SHARD_MAP, flush, state_at
-from tests.storage.conftest import DiskWorld
+from tests.storage.conftest import DiskWorld, flip_everywhere
 
 PAGE_BYTES = 4096
 IS_BRANCH, IS_LEAF = 1, 2
@@ -87,7 +93,9 @@ def test_a_scan_that_would_begin_too_late_is_noticed(directory: Path, disk_world
     assert 0 < found < len(KEYS)
 
 
-def test_rows_that_a_page_lost_are_missed_at_rest(directory: Path, disk_world: DiskWorld) -> None:
+def test_rows_that_a_page_of_a_large_tree_lost_are_missed_at_rest(
+    directory: Path, disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Their neighbours are whole, so that only the count tells."""
 
     def shorten_a_page(data: bytearray) -> None:
@@ -95,6 +103,7 @@ def test_rows_that_a_page_lost_are_missed_at_rest(directory: Path, disk_world: D
         end = struct.unpack_from("<H", data, page + 12)[0]
         struct.pack_into("<H", data, page + 12, end - 2)
 
+    monkeypatch.setattr("shardraft.storage.store.START_LEAF_BYTES_MAX", PAGE_BYTES)
     change(directory, shorten_a_page)
     store = disk_world.open(directory)
     store.recover()
@@ -136,3 +145,90 @@ def test_a_run_that_lost_a_leaf_is_noticed_at_the_start_and_at_rest(disk_world: 
         disk_world.crash(store).recover()
     with pytest.raises(StorageError, match="a run of flushed keys is damaged"):
         rest(store)
+
+
+def rewritten(disk_world: DiskWorld) -> tuple[DiskStore, bytearray, int]:
+    """A store whose file still has the pages with the former values; that file, and where the root of its keys is."""
+    store = disk_world.make_store()
+    store.save_shard_map(SHARD_MAP)
+    store.recover()
+    for number, value in enumerate((b"old", b"new"), 1):
+        flush(store, state_at(1, 0, 0), dict.fromkeys(list(KEYS)[:40], Stored(number, value * 80)), number=number)
+    with store._state.lmdb.begin() as transaction:
+        root = int.from_bytes(transaction.get(b"keys", b"")[-8:], "little")
+    return store, bytearray((store.directory / "state" / "data.mdb").read_bytes()), root * PAGE_BYTES
+
+
+def rows_of(data: bytearray, page: int) -> list[int]:
+    end = struct.unpack_from("<H", data, page + 12)[0]
+    return [page + offset for (offset,) in struct.iter_unpack("<H", data[page + 16 : page + end])]
+
+
+def test_each_flipped_bit_of_headers_offsets_and_page_numbers_is_noticed(disk_world: DiskWorld) -> None:
+    store, data, root = rewritten(disk_world)
+    state = disk_world.close(store) / "state"
+    leaves = [struct.unpack_from("<I", data, row)[0] * PAGE_BYTES for row in rows_of(data, root)]
+    places = [row + byte for row in rows_of(data, root) for byte in range(6)]
+    for page in (root, leaves[0], leaves[-1]):
+        places += [page + byte for byte in range(16 + 2 * len(rows_of(data, page))) if byte not in (8, 9)]  # Padding.
+    with (state / "data.mdb").open("r+b") as file:
+        for at in places:
+            for bit in range(8):
+                os.pwrite(file.fileno(), bytes([data[at] ^ 1 << bit]), at)
+                with pytest.raises(StorageError, match="the disk changed it"):
+                    check_pages(state)
+            os.pwrite(file.fileno(), data[at : at + 1], at)
+    check_pages(state)
+
+
+def test_an_earlier_version_of_a_page_is_noticed(disk_world: DiskWorld) -> None:
+    """Its rows are whole, in order, and as many."""
+    store, data, root = rewritten(disk_world)
+    pages = {at // PAGE_BYTES: data[at : at + PAGE_BYTES] for at in pages_of(data, IS_LEAF)}
+    earlier = next(number for number, page in pages.items() if b"j/00001" in page and b"oldold" in page)
+    with (store.directory / "state" / "data.mdb").open("r+b") as file:
+        os.pwrite(file.fileno(), struct.pack("<I", earlier), rows_of(data, root)[0])
+    with pytest.raises(StorageError, match="both free and in use"):
+        rest(store)
+    directory = disk_world.close(store)
+    with pytest.raises(StorageError, match="both free and in use"):
+        disk_world.open(directory)
+    with pytest.raises(StorageError, match="both free and in use"):
+        shrink_state(directory, Limits())
+    with pytest.raises(StorageError, match="both free and in use"):
+        check_pages(directory / "state", leaf_bytes_max=0)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_no_page_that_lmdb_wrote_is_taken_for_damaged(tmp_path: Path, seed: int) -> None:
+    draw = random.Random(seed)
+    keys = [draw.randbytes(draw.randint(1, 500)) for _ in range(600)]
+    with lmdb.open(str(tmp_path), map_size=1 << 28, max_dbs=2, sync=False, lib_version=0) as environment:
+        trees = [environment.open_db(name) for name in (b"one", b"other")]
+        reader = environment.begin()  # While it lasts, free pages pile up.
+        for number in range(60):
+            tree, deleted = draw.choice(trees), draw.random()
+            with environment.begin(tree, write=True) as transaction:
+                for key in draw.choices(keys, k=draw.choice((1, 30, 600))):
+                    if draw.random() < deleted:
+                        transaction.delete(key)
+                    else:
+                        transaction.put(key, bytes(draw.randrange(draw.choice((4, 300, 20_000)))))
+                if draw.random() < 0.1:
+                    transaction.drop(tree, delete=False)
+            if number == 20:
+                reader.abort()
+            check_pages(tmp_path)
+
+
+def test_the_changed_key_of_a_large_value_is_not_absent(disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shardraft.storage.scrubbing.REMEMBERED_MAX", 1)
+    store, _, _ = rewritten(disk_world)
+    large = Stored(3, bytes(CHECKED_BYTES_MAX))
+    flush(store, state_at(1, 0, 0), {b"j/huge": large, b"j/large": large}, number=3)
+    assert store.get(1, b"j/in between") is None
+    directory = disk_world.close(store)
+    flip_everywhere(directory / "state" / "data.mdb", b"j/large")
+    store = disk_world.open(directory)
+    with pytest.raises(StorageError, match="the disk changed"):
+        store.get(1, b"j/large")

@@ -146,10 +146,10 @@ def test_a_commit_of_nothing_deletes_what_nobody_needs(log: SegmentedLog, tmp_pa
     assert again(log, tmp_path)[1].summary.first_index == 31
 
 
-def open_segments() -> int:
-    """How many files of a log this process has open, each counted once."""
+def open_segments(log: SegmentedLog) -> int:
+    """How many files of this log are open, each counted once. Other tests may have left theirs open."""
     links = (Path("/proc/self/fd", fd) for fd in os.listdir("/proc/self/fd"))
-    return len({os.readlink(link) for link in links if link.exists() and "segment-" in os.readlink(link)})
+    return len({os.readlink(link) for link in links if link.exists() and f"{log.path}/segment-" in os.readlink(link)})
 
 
 def test_a_long_log_has_few_files_open(log: SegmentedLog) -> None:
@@ -160,15 +160,15 @@ def test_a_long_log_has_few_files_open(log: SegmentedLog) -> None:
         while seal is not None:
             seal()
             seal = log.prepare()
-        assert open_segments() == 1
+        assert open_segments(log) == 1
         for first in (1, 200, 1):
             for index in range(first, 401):
                 assert log.read_entries(1, index, index + 1, 1) == [entry(1, index, 1, b"x" * 300).encoded]
-        assert open_segments() == 1 + segments.READ_OPEN_MAX
+        assert open_segments(log) == 1 + segments.READ_OPEN_MAX
         log.recover()
     log.commit(batch(compactions=((1, 400, 1),)))
     log.commit([])
-    assert open_segments() == 1
+    assert open_segments(log) == 1
 
 
 def test_an_idle_shard_is_known_from_any_segment(log: SegmentedLog, tmp_path: Path) -> None:
