@@ -14,7 +14,7 @@ ROOT = Path(__file__).resolve().parent.parent
 BASE = frozenset({"types", "errors", "config", "octets"})
 KEYS = BASE | {"shards", "kv"}
 CORE = KEYS | {"requests", "raft", "learner", "meta", "host"}
-SHELL = CORE | {"wire", "storage", "transport", "server"}
+SHELL = CORE | {"wire", "tls", "storage", "transport", "server"}
 ROUTER_CORE = "router.core"
 ROUTER_FACES = "router"
 
@@ -32,14 +32,15 @@ ROOMS: dict[str, frozenset[str]] = {
     "host": CORE,
     "wire": CORE,
     "storage": CORE | {"wire"},
-    "transport": CORE | {"wire"},
+    "tls": KEYS | {"requests", "wire"},
+    "transport": CORE | {"wire", "tls"},
     "server": SHELL,
     "sim": CORE | {ROUTER_CORE},
-    "gateway": KEYS | {"requests", ROUTER_FACES},
+    "gateway": KEYS | {"requests", "tls", ROUTER_FACES},
     "cli": SHELL | {"sim", "gateway", ROUTER_FACES, ROUTER_CORE},
     "testing": SHELL | {"cli", ROUTER_FACES},
     ROUTER_CORE: KEYS | {"requests"},
-    ROUTER_FACES: KEYS | {"requests", ROUTER_CORE, "wire"},
+    ROUTER_FACES: KEYS | {"requests", ROUTER_CORE, "wire", "tls"},
 }
 """Who may import whom. A room may always import itself and the version in ``shardraft`` itself."""
 
@@ -198,9 +199,7 @@ def too_long(name: str, text: str) -> list[tuple[str, int]]:
     return problems
 
 
-def _functions(
-    tree: ast.AST, scope: str = ""
-) -> Iterator[tuple[str, ast.FunctionDef | ast.AsyncFunctionDef]]:
+def _functions(tree: ast.AST, scope: str = "") -> Iterator[tuple[str, ast.FunctionDef | ast.AsyncFunctionDef]]:
     for node in ast.iter_child_nodes(tree):
         inner = scope
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):

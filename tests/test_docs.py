@@ -156,6 +156,7 @@ class Machines:
 
     def on_loopback(self, text: str, number: int) -> list[str]:
         """The words of a command of machine ``number``, with addresses and directory of this machine."""
+        text = text.replace(" certificates/", f" {self.directory}/certificates/")
         text = text.replace("/var/lib/shardraft", str(self.directory / str(number)))
         text = re.sub(r"10\.0\.0\.(\d):7400", lambda found: f"{LOOPBACK}:{self.ports[int(found[1])]}", text)
         return shlex.split(text.replace("\\\n", " "))[1:]
@@ -180,9 +181,13 @@ def test_three_machines_make_a_cluster_two_more_follow_it_and_one_joins(tmp_path
     machines = Machines(tmp_path, free_ports(()))
     servers = [block.text for block in BLOCKS if block.is_server and block.text in OPERATING]
     assert len(servers) == 6
+    (certify,) = [block.text for block in BLOCKS if block.first_line == "shardraft certificates init"]
+    for line in certify.splitlines():
+        subprocess.run([*SHARDRAFT, *line.split()[1:], f"--dir={tmp_path}/certificates"], check=True)
     hosts = ",".join(machines.endpoint(number) for number in (1, 2, 3))
 
     def shardraft(*arguments: str) -> subprocess.CompletedProcess[str]:
+        arguments += (f"--certificates={tmp_path}/certificates/ops",)
         return subprocess.run(
             [*SHARDRAFT, *arguments, "--endpoint", hosts], capture_output=True, text=True, timeout=60, check=False
         )

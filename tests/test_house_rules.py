@@ -113,8 +113,9 @@ def test_the_router_reaches_only_the_rooms_that_a_client_needs() -> None:
     assert "shardraft_router.core.core" in reached
     rooms = {rules.room_of(name) for name in reached if name in MODULES}
     base = {"", "types", "errors", "config", "octets"}
-    assert rooms <= base | {"shards", "kv", "requests", "wire", "router", "router.core"}
+    assert rooms <= base | {"shards", "kv", "requests", "wire", "tls", "router", "router.core"}
     assert "lmdb" not in reached
+    assert "cryptography" not in reached
 
 
 def test_files_and_functions_are_small() -> None:

@@ -16,6 +16,7 @@ from anyio.abc import ByteStream, TaskGroup
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ProtocolError
+from shardraft.tls.session import TlsSession
 from shardraft.types import NEVER_US, Endpoint
 from shardraft.wire.client import decode_reply
 from shardraft.wire.framing import FrameDecoder
@@ -23,7 +24,7 @@ from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
 from shardraft_router.dispatcher import now_us
 from shardraft_router.driver import CONNECT_SECONDS_MAX, Driver, Settings, greeted_by, why_failed
-from shardraft_router.endpoints import find_endpoints, parse_endpoint
+from shardraft_router.endpoints import Certificates, find_credentials, find_endpoints, parse_endpoint
 from shardraft_router.event_loops import Channel, waiting_here
 from shardraft_router.router import Router
 from shardraft_router.waiting import Awaited, Child, Signal, nobody_waits
@@ -38,6 +39,7 @@ def open_router(
     timeout_seconds: float = 10.0,
     in_flight_max: int = 4096,
     zone: str | None = None,
+    certificates: Certificates = None,
 ) -> AbstractAsyncContextManager[Router]:
     """Open a router: ``async with open_router("shardraft://h1:7001,h2:7001") as router``.
 
@@ -45,13 +47,15 @@ def open_router(
     those of ``SHARDRAFT_ENDPOINT``, else the cluster of ``shardraft dev``. Connections are made in the background, and
     a call waits for them within its own timeout. ``timeout_seconds`` (above 0, at most 60): for calls that name none
     of their own. ``in_flight_max``: calls under way at a time; further ones wait for their turn. ``zone``: where this
-    program runs; kept for choosing near learners, which do not tell their zone yet.
+    program runs; kept for choosing near learners, which do not tell their zone yet. ``certificates``: the folder
+    with which to speak TLS, by default that of ``SHARDRAFT_CERTIFICATES``; without one, or with False, plain text.
 
     Works under trio and under asyncio, in the task that opens it and any other of the same event loop. An
     error in the body leaves as itself, never inside an ExceptionGroup. Raises ``InvalidArgument`` for
     endpoints or limits that make no sense.
     """
-    return _Opening(Settings(find_endpoints(endpoints), timeout_seconds, in_flight_max, zone))
+    credentials = find_credentials(certificates)
+    return _Opening(Settings(find_endpoints(endpoints), timeout_seconds, in_flight_max, zone, credentials=credentials))
 
 
 class _Opening:
@@ -229,6 +233,7 @@ class AsyncConnection:
         self.endpoint = endpoint
         self._owner = owner
         self._outbox: Outbox | None = None
+        self._tls: TlsSession | None = None
         self._queue = SendQueue()
         self._life = anyio.CancelScope()
         self._session: anyio.CancelScope | None = None
@@ -236,6 +241,8 @@ class AsyncConnection:
 
     def send(self, frames: bytes, now_us: int) -> None:
         assert self._outbox is not None, f"{self.endpoint} is not connected"
+        if self._tls is not None:
+            frames = self._tls.seal(frames)
         self._outbox.put(frames)
         self._queue.sent(len(frames), now_us)
 
@@ -308,12 +315,18 @@ class AsyncConnection:
 
     async def _say_hello(self, stream: ByteStream) -> tuple[int, int]:
         """The host and tier at the other end."""
-        await stream.send(self._owner.hello())
+        tls = self._tls = self._owner.begin_tls()
+        await stream.send(self._owner.hello() if tls is None else tls.seal(self._owner.hello()))
         decoder = FrameDecoder(HELLO_BYTES_MAX)
         frames: list[bytes] = []
         while not frames:
-            frames = decoder.feed(await stream.receive())
-        return greeted_by(frames[0])
+            data = await stream.receive()
+            try:
+                frames = decoder.feed(data if tls is None else tls.open(data))
+            finally:
+                if tls is not None and (step := tls.output()):
+                    await stream.send(step)
+        return greeted_by(frames[0], tls)
 
     async def _serve(self, stream: ByteStream, host: int, tier: int) -> None:
         channel = self._owner.channel(stream)
@@ -343,7 +356,8 @@ class AsyncConnection:
         decoder = FrameDecoder(CLIENT_FRAME_BYTES_MAX)
         try:
             while True:
-                frames = decoder.feed(await channel.receive())
+                data = await channel.receive()
+                frames = decoder.feed(data if self._tls is None else self._tls.open(data))
                 if frames:
                     self._owner.received(self, [decode_reply(frame) for frame in frames])
                 else:

@@ -16,6 +16,8 @@ import attrs
 
 from shardraft.errors import Applied, DeadlineExceeded, InvalidArgument, ProtocolError, Unavailable
 from shardraft.requests import ClientReply
+from shardraft.tls.credentials import Credentials
+from shardraft.tls.session import TlsSession
 from shardraft.wire.client import CapnpBatchCodec, encode_requests
 from shardraft.wire.hello import Hello, Role, decode_hello_reply, encode_hello
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
@@ -42,6 +44,7 @@ class Settings:
     in_flight_max: int
     zone: str | None = None
     limits: RouterLimits = attrs.field(factory=RouterLimits)
+    credentials: Credentials | None = None
 
     def __attrs_post_init__(self) -> None:
         most, longest = self.in_flight_max, self.limits.timeout_ms_max / 1000
@@ -104,6 +107,7 @@ class Driver(ABC):
             flush=flush,
         )
         self._waiting = waiting
+        self._credentials = settings.credentials
         self._stale_reads_under_way = 0
         self._tick_us = NEVER_US
         self._look_us = self.limits.silence_ms_max * 1000 // _LOOKS
@@ -284,6 +288,10 @@ class Driver(ABC):
         shard_map = self.core.shard_map
         return b"" if shard_map is None else shard_map.cluster_id
 
+    def begin_tls(self) -> TlsSession | None:
+        """For a new connection; None where the router has no certificates."""
+        return None if self._credentials is None else TlsSession(self._credentials)
+
     def hello(self) -> bytes:
         """What a connection says first."""
         return encode_hello(Hello(role=Role.CLIENT, cluster_id=self.cluster_id))
@@ -324,11 +332,13 @@ class Driver(ABC):
         self.pump()
 
 
-def greeted_by(frame: bytes) -> tuple[int, int]:
+def greeted_by(frame: bytes, tls: TlsSession | None) -> tuple[int, int]:
     """The host and tier that answered a hello so. Raises ``ProtocolError`` for a refusal."""
     reply = decode_hello_reply(frame)
     if reply.error is not None:
         raise ProtocolError(reply.error.code, reply.error.text)
+    if tls is not None:
+        tls.principal.check_answer(reply)
     return reply.host, reply.tier
 
 

@@ -6,12 +6,29 @@ import json
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from shardraft.errors import InvalidArgument
 from shardraft.types import Endpoint
 
+if TYPE_CHECKING:
+    from shardraft.tls.credentials import Credentials
+
 SCHEME: Final = "shardraft://"
+CERTIFICATES_VARIABLE: Final = "SHARDRAFT_CERTIFICATES"
+
+Certificates: TypeAlias = str | os.PathLike[str] | Literal[False] | None
+
+
+def find_credentials(given: Certificates = None, *, for_http: bool = False) -> Credentials | None:
+    """From the folder that is given, else from that of ``SHARDRAFT_CERTIFICATES``. None without one, or for False."""
+    if given is None:
+        given = os.environ.get(CERTIFICATES_VARIABLE) or False
+    if given is False:
+        return None
+    from shardraft.tls.credentials import Credentials  # Every command imports this module, also for --help.
+
+    return Credentials(Path(os.path.expanduser(given)), for_http=for_http)
 
 
 def find_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:

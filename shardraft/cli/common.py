@@ -16,7 +16,7 @@ import click
 
 from shardraft.cli.failures import discard_output, leaf_of
 from shardraft.types import Endpoint, HostId
-from shardraft_router.endpoints import local_endpoints
+from shardraft_router.endpoints import CERTIFICATES_VARIABLE, local_endpoints
 
 if TYPE_CHECKING:
     from shardraft_router import Router
@@ -93,9 +93,25 @@ class Target:
     timeout_seconds: float
 
 
+def _use_certificates(context: click.Context, _: click.Parameter, folder: str | None) -> None:
+    """The option stands in for the variable while the command runs, so that no connection of it can miss them."""
+    if folder is not None:
+        former = os.environ.get(CERTIFICATES_VARIABLE, "")
+        os.environ[CERTIFICATES_VARIABLE] = folder
+        context.find_root().call_on_close(lambda: os.environ.update({CERTIFICATES_VARIABLE: former}))
+
+
 def target_options(command: Decorated) -> Decorated:
     """Add ``--endpoint`` and ``--timeout``; the command receives them as ``target``, a ``Target``."""
     for option in (
+        click.option(
+            "--certificates",
+            type=click.Path(exists=True, file_okay=False),
+            expose_value=False,
+            callback=_use_certificates,
+            metavar="DIR",
+            help=f"Speak TLS, with the certificate in this folder.  [env: {CERTIFICATES_VARIABLE}]",
+        ),
         click.option(
             "--timeout",
             "timeout_seconds",

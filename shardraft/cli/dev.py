@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import signal
 import socket
 import sys
@@ -39,7 +40,7 @@ from shardraft.requests import StatusReply
 from shardraft.server.gateway_process import GatewayProcess, listen_for_http
 from shardraft.transport.sockets import check_listen_address, why_not_connected
 from shardraft.types import Endpoint
-from shardraft_router.endpoints import default_data_dir
+from shardraft_router.endpoints import Certificates, default_data_dir
 
 HTTP_PORT = 7480
 READY_POLL_SECONDS = 0.1
@@ -61,6 +62,13 @@ class DevOptions:
     fresh: bool
     http: Endpoint | None
     serves_http: bool
+    tls: bool = False
+
+    def certificates_of(self, name: str) -> Path:
+        return self.data_dir / "certificates" / name
+
+    def tls_arguments(self, name: str) -> list[str]:
+        return ["--certificates", str(self.certificates_of(name))] if self.tls else []
 
 
 @click.command("dev")
@@ -93,6 +101,7 @@ class DevOptions:
     metavar="HOST:PORT",
     help=f"Where to serve HTTP.  [default: {LOOPBACK}:{HTTP_PORT}, or a port that is free]",
 )
+@click.option("--tls", is_flag=True, help="Require mutual TLS, with certificates made in the data directory.")
 @click.option("--no-http", is_flag=True, help="Serve no HTTP.")
 @click.option(
     "--ready-file",
@@ -135,7 +144,7 @@ def dev_command(
 
 def command_of(place: Place, layout: Layout, options: DevOptions) -> ChildCommand:
     """The command line that runs one process of the cluster."""
-    command = [*layout.command_of(place, options.data_dir)]
+    command = [*layout.command_of(place, options.data_dir), *options.tls_arguments(place.name)]
     command += ["--log-level", options.log_level, "--log-format", options.log_format]
     if options.config is not None:
         command += ["--config", str(options.config.absolute())]
@@ -159,6 +168,10 @@ async def _dev(options: DevOptions) -> int:
                 remove(found)
                 found.clear()
             dev = Dev(options, settle(data_dir, options.wish), lock, listener)
+            if options.tls:
+                from shardraft.cli.certificates import certify_local_cluster
+
+                certify_local_cluster(data_dir / "certificates", dev.layout)
             return await dev.run()
     finally:
         has_failed = dev is None or (dev.exit_code and not dev.ready)
@@ -187,13 +200,13 @@ def _http_listener(options: DevOptions) -> socket.socket | None:
         raise click.UsageError(f"--http: cannot listen on {options.http}: {why_not_connected(error)}") from None
 
 
-async def is_ready(layout: Layout) -> bool:
+async def is_ready(layout: Layout, certificates: Certificates = False) -> bool:
     """Ask every process of ``layout``; whether the whole cluster works."""
     from shardraft_router import open_router
 
     endpoints = [str(place.endpoint) for place in layout.hosts]
     try:
-        async with open_router(endpoints, timeout_seconds=ASK_SECONDS_MAX) as router:
+        async with open_router(endpoints, timeout_seconds=ASK_SECONDS_MAX, certificates=certificates) as router:
             answers = await router.status()
     except ShardraftError:
         return False
@@ -207,7 +220,9 @@ class Dev:
         self.options = options
         self.layout = layout
         self.endpoints = ",".join(str(place.endpoint) for place in layout.hosts)
-        self.gateway = None if listener is None else GatewayProcess(listener, ["--endpoint", self.endpoints], say)
+        self.admin: Certificates = options.certificates_of("admin") if options.tls else False
+        arguments = ["--endpoint", self.endpoints, *options.tls_arguments("gateway")]
+        self.gateway = None if listener is None else GatewayProcess(listener, arguments, say)
         self.ready = False
         self.exit_code = 0
         self.finished = trio.Event()
@@ -261,7 +276,7 @@ class Dev:
                 self.exit_code = EXIT_REFUSED
                 self.finished.set()
                 return
-            if await is_ready(self.layout) and not self.finished.is_set():
+            if await is_ready(self.layout, self.admin) and not self.finished.is_set():
                 self.ready = True
                 # Before this, processes that look for each other in vain are nothing to be alarmed about.
                 self.supervisor.alarming = LEVELS[2:]
@@ -284,9 +299,14 @@ class Dev:
         say(f"ready after {seconds:.1f} s. Try, in another terminal:")
         if self.options.data_dir != default_data_dir():
             say(f"  export SHARDRAFT_ENDPOINT={self.endpoints}")
+        curl = "curl "
+        if self.admin:
+            say(f"  C={shlex.quote(str(self.admin))}")
+            say('  export SHARDRAFT_CERTIFICATES="$C"')
+            curl = 'curl --cacert "$C/ca.crt" --cert "$C/tls.crt" --key "$C/tls.key" https://'
         say("  shardraft put hello world && shardraft get hello")
         if self.gateway is not None:
-            say(f"  curl {self.gateway.endpoint}/v1/kv/hello")
+            say(f"  {curl}{self.gateway.endpoint}/v1/kv/hello")
         say("  shardraft status")
         say("Ctrl-C stops the cluster and keeps its data.")
 
@@ -316,6 +336,8 @@ class Dev:
         value = {"hosts": hosts, "learners": learners, "shards": self.layout.shards}
         if self.gateway is not None:
             value["http"] = str(self.gateway.endpoint)
+        if self.admin:
+            value["certificates"] = str(self.admin)
         write_atomically(self.options.ready_file, json.dumps(value, indent=2) + "\n")
 
 

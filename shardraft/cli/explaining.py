@@ -50,6 +50,8 @@ def what_is_missing(answers: Answers) -> str:
     silent = [answer for answer in answers if not isinstance(answer, StatusReply)]
     places = ", ".join(_reason(each) for each in silent)
     if len(silent) == len(answers):
+        if "certificate" in places:
+            return f"no host can be reached ({places})"
         return f"no host can be reached ({places}): is the cluster running? shardraft dev starts a local one"
     view = view_of([answer for answer in answers if isinstance(answer, StatusReply)])
     stuck = next((shard for shard in view.shards if _lacks_majority(shard, view)), None)

@@ -11,8 +11,9 @@ import threading
 import click
 
 from shardraft.cli.common import endpoint, target_of, target_options
-from shardraft.cli.serve import allowed_hosts_option
+from shardraft.cli.serve import allowed_hosts_option, insecure_option
 from shardraft.types import Endpoint
+from shardraft_router.endpoints import find_credentials
 
 
 @click.command("gateway")
@@ -27,7 +28,12 @@ from shardraft.types import Endpoint
     help="The host or learner to stand for: it answers reads where it can, and /readyz and /metrics speak of it "
     "alone.  [default: the whole cluster]",
 )
-@click.option("--insecure", is_flag=True, help="Listen off loopback although there is no TLS yet.")
+@insecure_option
+@click.option(
+    "--tls",
+    type=click.Choice(["allow", "require"]),
+    help="With --certificates: allow also serves plain HTTP, with the gateway's own rights.  [default: require]",
+)
 @click.option("--log-format", type=click.Choice(["text", "json"]), default="text", show_default=True)
 @click.option("--socket", "inherited", type=int, hidden=True, help="Serve on this descriptor until the input ends.")
 @target_options
@@ -36,6 +42,7 @@ def gateway_command(
     http_allowed_hosts: tuple[str, ...],
     near: Endpoint | None,
     insecure: bool,
+    tls: str | None,
     log_format: str,
     inherited: int | None,
     endpoints: tuple[str, ...],
@@ -51,8 +58,11 @@ def gateway_command(
     curl -X PUT 127.0.0.1:7480/v1/kv/greeting -d hello
     """
     target = target_of(endpoints if near is None else (str(near), *endpoints), timeout_seconds)
+    has_tls = find_credentials() is not None
+    if tls and not has_tls:
+        raise click.UsageError("--tls needs --certificates")
     if inherited is None:
-        listener = _listen(http, insecure)
+        listener = _listen(http, insecure or (has_tls and tls != "allow"), "https" if has_tls else "http")
     else:
         listener = socket.socket(fileno=inherited)
         threading.Thread(target=_stop_with_parent, name="exit-with-parent", daemon=True).start()
@@ -67,6 +77,7 @@ def gateway_command(
         near=None if near is None else str(near),
         allowed_hosts=(http.host, *http_allowed_hosts),
         timeout_seconds=timeout_seconds,
+        takes_plain=tls == "allow",
     )
     server = GatewayServer(gateway)
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -75,16 +86,16 @@ def gateway_command(
     return 0
 
 
-def _listen(http: Endpoint, insecure: bool) -> socket.socket:
+def _listen(http: Endpoint, anywhere: bool, scheme: str) -> socket.socket:
     from shardraft.server.gateway_process import listen_for_http
     from shardraft.transport.sockets import check_listen_address, why_not_connected
 
-    check_listen_address(http.host, insecure=insecure)
+    check_listen_address(http.host, insecure=anywhere)
     try:
         listener = listen_for_http(http)
     except OSError as error:
         raise click.ClickException(f"cannot listen on {http}: {why_not_connected(error)}") from None
-    print(f"listening on http://{http}; Ctrl-C stops", file=sys.stderr)
+    print(f"listening on {scheme}://{http}; Ctrl-C stops", file=sys.stderr)
     return listener
 
 

@@ -16,10 +16,12 @@ from shardraft.errors import Conflict, ProtocolError, Unavailable, Unimplemented
 from shardraft.requests import ClientRequest, ErrorReply, MapReply, MapRequest
 from shardraft.shards.rescue import FetchRequest, Holding, InventoryRequest, RescueReply
 from shardraft.shards.shard_map import ShardMap
+from shardraft.tls.session import TlsSession
 from shardraft.types import Endpoint, HostId, Index, ShardId, is_endpoint
 from shardraft.wire.client import decode_reply, encode_request
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import Hello, Role, decode_hello_reply, encode_hello
+from shardraft_router.endpoints import find_credentials
 
 Answer = TypeVar("Answer")
 
@@ -41,15 +43,19 @@ class HostLine:
         self.endpoint = endpoint
         self._decoder = FrameDecoder(_FRAME_BYTES_MAX)
         self._frames: deque[bytes] = deque()
+        credentials = find_credentials()
+        self._tls = None if credentials is None else TlsSession(credentials)
         place = Endpoint.of(endpoint)
         with self._talking():
             self._socket = socket.create_connection((place.host, place.port), timeout_seconds)
             try:
                 self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                self._socket.sendall(encode_hello(Hello(role=Role.CLIENT, cluster_id=cluster_id)))
+                self._write(encode_hello(Hello(role=Role.CLIENT, cluster_id=cluster_id)))
                 self.hello = decode_hello_reply(self._frame())
                 if self.hello.error is not None:
                     raise ProtocolError(self.hello.error.code, self.hello.error.text)
+                if self._tls is not None:
+                    self._tls.principal.check_answer(self.hello)
             except BaseException:
                 self.close()
                 raise
@@ -66,12 +72,19 @@ class HostLine:
             data = self._socket.recv(1 << 20)
             if not data:
                 raise ConnectionError("it closed the connection")
-            self._frames += self._decoder.feed(data)
+            try:
+                self._frames += self._decoder.feed(data if self._tls is None else self._tls.open(data))
+            finally:
+                if self._tls is not None and (step := self._tls.output()):
+                    self._socket.sendall(step)
         return self._frames.popleft()
+
+    def _write(self, data: bytes) -> None:
+        self._socket.sendall(data if self._tls is None else self._tls.seal(data))
 
     def _send(self, request: ClientRequest) -> None:
         with self._talking():
-            self._socket.sendall(encode_request(request))
+            self._write(encode_request(request))
 
     def _receive(self, kind: type[Answer]) -> Answer:
         while True:
@@ -79,7 +92,7 @@ class HostLine:
                 try:
                     frame = self._frame()
                 except TimeoutError:
-                    self._socket.sendall(encode_request(_STILL_THERE))
+                    self._write(encode_request(_STILL_THERE))
                     frame = self._frame()
                 reply = decode_reply(frame)
             if reply.request_id == _STILL_THERE.request_id:

@@ -29,6 +29,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "host": ("serve", "Start one voter host."),
         "learner": ("serve", "Start one learner, a read replica."),
         "gateway": ("gateway", "Serve a cluster over HTTP."),
+        "certificates": ("certificates", "Make a CA and certificates for TLS."),
     },
     "Use a cluster": {
         "get": ("data", "Print the value of a key."),

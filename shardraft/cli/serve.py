@@ -34,6 +34,19 @@ allowed_hosts_option = click.option(
     metavar="NAME",
     help="A name under which HTTP callers may come, beside addresses and localhost; may be repeated.",
 )
+insecure_option = click.option("--insecure", is_flag=True, help="Listen off loopback without requiring TLS.")
+_FOLDER = click.Path(exists=True, file_okay=False, path_type=Path)
+_TLS_OPTIONS = (
+    insecure_option,
+    click.option("--http-certificates", type=_FOLDER, metavar="DIR", help="The certificate of the HTTP gateway."),
+    click.option(
+        "--tls",
+        type=click.Choice(["allow", "prefer", "require"]),
+        help="For moving a running cluster to TLS: allow takes both and dials plain text, prefer dials TLS, require "
+        "takes nothing else.  [default: require]",
+    ),
+    click.option("--certificates", type=_FOLDER, metavar="DIR", help="Speak TLS, with the certificate in this folder."),
+)
 
 
 def serve_options(command: Decorated) -> Decorated:
@@ -66,7 +79,7 @@ def serve_options(command: Decorated) -> Decorated:
         ),
         allowed_hosts_option,
         click.option("--http", type=endpoint, metavar="HOST:PORT", help="Serve keys, health and metrics over HTTP."),
-        click.option("--insecure", is_flag=True, help="Listen off loopback although there is no TLS yet."),
+        *_TLS_OPTIONS,
         click.option(
             "--advertise", type=endpoint, metavar="HOST:PORT", help="What others are told instead of --listen."
         ),
@@ -153,13 +166,14 @@ def host_command(
 
     \b
     shardraft host --id 1 --listen 10.0.0.1:7400 --data-dir /var/lib/shardraft \\
-      --peer 1=10.0.0.1:7400 --peer 2=10.0.0.2:7400 --peer 3=10.0.0.3:7400 --insecure
+      --peer 1=10.0.0.1:7400 --peer 2=10.0.0.2:7400 --peer 3=10.0.0.3:7400 \\
+      --certificates certificates/host-1
 
     Later ones join it, under ids that were never used:
 
     \b
     shardraft host --id 4 --listen 10.0.0.4:7400 --data-dir /var/lib/shardraft \\
-      --join 10.0.0.1:7400 --insecure
+      --join 10.0.0.1:7400 --certificates certificates/host-4
     """
     if empty and not join:
         raise click.UsageError("an --empty host belongs to a cluster that runs: name one of its hosts with --join")
@@ -218,11 +232,18 @@ def check_reachable(place: Endpoint) -> None:
         raise click.UsageError(f"others cannot connect to {place}: say where they reach this host with --advertise")
 
 
-def _serve(*, exit_with_parent: bool, config_path: Path | None, **options: Any) -> int:
+def _serve(
+    *, exit_with_parent: bool, config_path: Path | None, certificates: Path | None, tls: str | None, **options: Any
+) -> int:
     insist_on_assertions("a host")
     from shardraft.server.app import run
     from shardraft.server.options import ServerOptions
+    from shardraft.tls.credentials import Credentials
 
+    if certificates is not None:
+        options |= {"credentials": Credentials(certificates), "tls": tls or "require"}
+    elif tls or options["http_certificates"]:
+        raise click.UsageError("--tls and --http-certificates need --certificates")
     if config_path is not None:
         options["config"] = config_of(config_path)
     if exit_with_parent:

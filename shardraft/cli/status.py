@@ -41,10 +41,13 @@ def status_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
     replies = [answer for answer in answers if isinstance(answer, StatusReply)]
     silent = [answer for answer in answers if not isinstance(answer, StatusReply)]
     view = view_of(replies)
+    tls = _tls_of(replies)
     if as_json:
-        print_json({**as_value(view, silent), "tree": tree_as_value(replies)})
+        print_json({**as_value(view, silent), "tree": tree_as_value(replies), **({"tls": tls} if tls else {})})
     else:
         _print_tables(view, silent)
+        if tls:
+            _print_tls(tls)
     missing = what_is_missing(answers)
     if missing:
         print(f"error: {missing}", file=sys.stderr)
@@ -139,6 +142,34 @@ def _print_tables(view: ClusterView, silent: Sequence[HostUnreachable]) -> None:
     for each in silent:
         # Not as markup: an IPv6 address in brackets would look like some.
         console.print(Text.assemble(("unreachable", "red"), f" {each.endpoint}: {line_of(each.error)}"))
+
+
+def _tls_of(replies: Sequence[StatusReply]) -> list[dict[str, int]]:
+    """Of each host and learner that has certificates."""
+    counters = {reply.host: dict(reply.counters) for reply in replies}
+    return [
+        {
+            "id": host,
+            "certificate_ends": named["certificate_end_timestamp_seconds"],
+            "warning": bool(named["certificate_warning"]),
+            "plain_connections": named["plain_connections"],
+        }
+        for host, named in sorted(counters.items())
+        if "plain_connections" in named
+    ]
+
+
+def _print_tls(hosts: Sequence[dict[str, int]]) -> None:
+    from rich.console import Console
+
+    from shardraft.cli.terminal import print_table
+    from shardraft.tls.credentials import date_of
+
+    rows = [(str(host["id"]), date_of(host["certificate_ends"]), str(host["plain_connections"])) for host in hosts]
+    print_table(Console(), ("host", "certificate ends", "plain connections"), rows)
+    for host in hosts:
+        if host["warning"]:
+            print(f"warning: renew the certificate of host {host['id']}; its log says why", file=sys.stderr)
 
 
 def room_in_words(host: StatusReply) -> str:

@@ -32,7 +32,7 @@ from shardraft.cli.records import (
     record_line,
 )
 from shardraft.cli.terminal import progress
-from shardraft_router.core.locks import LOCKS
+from shardraft.shards.keyspace import LOCKS
 
 if TYPE_CHECKING:
     from shardraft_router import Router

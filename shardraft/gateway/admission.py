@@ -8,11 +8,25 @@ from typing import Final
 
 from shardraft.errors import InvalidArgument, PermissionDenied
 from shardraft.gateway.exchange import HttpRequest, Problem
+from shardraft.gateway.https import RefusalLog
 from shardraft.gateway.parameters import shown
-from shardraft.gateway.routes import Access, HttpRoute
+from shardraft.gateway.routes import Access, HttpRoute, Touches
+from shardraft.shards.keyspace import prefix_range
+from shardraft.tls.credentials import Credentials
+from shardraft.tls.roles import Right, only
+from shardraft.tls.session import TlsSession
 
 _HOST: Final = re.compile(rb"(?:\d+\.\d+\.\d+\.\d+|\[[0-9a-f:.]+\]|(?P<name>[\w.-]+))(?::\d*)?")
 _FORMS: Final = (b"application/x-www-form-urlencoded", b"multipart/form-data", b"text/plain")
+_RIGHTS: Final = {
+    Access.PROBE: Right.READ,
+    Access.READ: Right.READ,
+    Access.WRITE: Right.WRITE,
+    Access.ADMINISTER: Right.ADMINISTER,
+}
+_WITHOUT_CERTIFICATE: Final = ("/healthz", "/readyz")
+TLS_SESSION: Final = "shardraft.tls"
+"""Where the gateway's own server puts a connection's ``TlsSession`` in the scope."""
 
 
 class DoorPolicy:
@@ -21,14 +35,30 @@ class DoorPolicy:
     A page gets at a server either by pointing its own name at the server's address, which shows in ``Host``, or by
     sending there directly, which shows in ``Origin``, ``Sec-Fetch-Site`` or the content type of a form. An address
     cannot be pointed anywhere, so only names need to be allowed.
+
+    With ``credentials`` a caller may do what its certificate allows. Hosts cannot check that: they see the gateway's.
     """
 
-    def __init__(self, allowed_hosts: Iterable[str]) -> None:
+    def __init__(self, allowed_hosts: Iterable[str], credentials: Credentials | None, takes_plain: bool) -> None:
+        self.credentials = credentials
+        self.refusals = RefusalLog()
+        self._takes_plain = takes_plain
         self._names = {b"localhost"}
+        if credentials is not None:
+            own = credentials.certificate
+            if own.principal.host:
+                raise InvalidArgument(f"a gateway needs a client's certificate, not {own.principal}")
+            self._names.update(name.lower().encode() for name in own.names)
         for given in [allowed_hosts] if isinstance(allowed_hosts, str) else allowed_hosts:
             self._names.add(re.sub(r"\.?(:\d+)?$", "", given.lower()).encode("idna"))
 
     def check(self, request: HttpRequest, route: HttpRoute) -> None:
+        if self.credentials is not None and route.path not in _WITHOUT_CERTIFICATE:
+            try:
+                self._check_role(request, route)
+            except PermissionDenied as error:
+                self.refusals.record(request.scope.get("client"), str(error))
+                raise
         if route.access is Access.PROBE:
             return
         headers = request.headers
@@ -41,6 +71,19 @@ class DoorPolicy:
         # A form can only GET and POST, and "curl -X PUT -d" calls whatever it sends a form.
         if request.method == "POST" and headers.get(b"content-type", b"").lower().startswith(_FORMS):
             raise Problem(415, "form", "forms are refused: put the parameters into the query, and send no body")
+
+    def _check_role(self, request: HttpRequest, route: HttpRoute) -> None:
+        session: TlsSession | None = request.scope.get(TLS_SESSION)
+        if session is None:
+            if self._takes_plain:
+                return
+            raise PermissionDenied("this gateway requires TLS and got plain text: use https, with a certificate")
+        if session.peer is None:
+            raise PermissionDenied("this needs a client's certificate: curl --cert tls.crt --key tls.key")
+        keys = [only(request.arguments["lock"])] if "lock" in request.arguments else []
+        if route.touches is not Touches.NOTHING:
+            keys.append(prefix_range(request.key) if route.touches is Touches.PREFIX else only(request.key))
+        session.principal.check(_RIGHTS[route.access], keys)
 
     def _check_host(self, host: bytes) -> None:
         found = _HOST.fullmatch(host)

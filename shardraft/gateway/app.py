@@ -15,6 +15,7 @@ from shardraft.gateway.exchange import Backend, CallerLeft, HttpRequest, HttpRes
 from shardraft.gateway.limits import GatewayLimits, Usage
 from shardraft.gateway.routes import Access, HttpRoute, find_route
 from shardraft_router import Router, open_router
+from shardraft_router.endpoints import Certificates, find_credentials
 
 
 class Gateway:
@@ -23,6 +24,9 @@ class Gateway:
     ``endpoints`` and ``timeout_seconds`` are as for ``open_router``. ``near`` is the host or learner that the gateway
     stands for: it answers reads where it can, and ``/readyz`` and ``/metrics`` speak of it alone. ``allowed_hosts``
     are the names that callers may use beside addresses and "localhost".
+
+    With ``certificates``, as for ``open_router``, callers need theirs too, which only ``shardraft gateway`` can see.
+    A program that mounts it checks its callers itself, and says ``takes_plain``: they then have the gateway's rights.
 
     It connects with its first request. A mounted app is told nothing of the program's start and end, so to close it
     in good order, or to share its ``router``, put ``async with gateway:`` into the program's lifespan.
@@ -36,13 +40,15 @@ class Gateway:
         allowed_hosts: Iterable[str] = (),
         timeout_seconds: float = 10.0,
         limits: GatewayLimits | None = None,
+        certificates: Certificates = None,
+        takes_plain: bool = False,
     ) -> None:
         self.limits = limits or GatewayLimits()
         self.usage = Usage(self.limits)
         self._endpoints = endpoints
         self._near = near
         self._timeout_seconds = timeout_seconds
-        self._policy = DoorPolicy(allowed_hosts)
+        self.policy = DoorPolicy(allowed_hosts, find_credentials(certificates, for_http=True), takes_plain)
         self._closing = AsyncExitStack()
         self._backend: Backend | None = None
         self._streams: set[anyio.CancelScope] = set()
@@ -66,7 +72,8 @@ class Gateway:
 
     async def _open(self) -> Backend:
         if self._backend is None:
-            opening = open_router(self._endpoints, timeout_seconds=self._timeout_seconds)
+            folder: Certificates = False if self.policy.credentials is None else self.policy.credentials.folder
+            opening = open_router(self._endpoints, timeout_seconds=self._timeout_seconds, certificates=folder)
             router = await self._closing.enter_async_context(opening)
             router.prefer(self._near)
             listings = anyio.Semaphore(self.limits.listings_max)
@@ -96,7 +103,7 @@ class Gateway:
         try:
             route, tail = find_route(request.method, _path_of(request), request.scope["query_string"])
             route.bind(request, tail)
-            self._policy.check(request, route)
+            self.policy.check(request, route)
             if route.access is Access.PROBE:
                 response = await route.handle(request)
                 assert response is not None

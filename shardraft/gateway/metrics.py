@@ -38,6 +38,11 @@ COUNTERS: Final = {
     "copies_failed_total": "Full copies that could not be made or stored here.",
 }
 """What the named counters of a status reply mean (``host.counters``)."""
+TLS_GAUGES: Final = {
+    "certificate_end_timestamp_seconds": "When the certificate of this process ends.",
+    "certificate_warning": "1 when it ends soon, or its new files cannot be used.",
+    "plain_connections": "Connections to this process without TLS.",
+}
 
 _OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]]] = {
     "uptime_seconds": ("Time since the process started.", lambda reply: reply.uptime_ms / 1000),
@@ -120,7 +125,8 @@ def _of_cluster(replies: Sequence[StatusReply], unreachable: int) -> Iterator[Me
     for name, (text, of_shard) in _OF_SHARDS.items():
         yield _family(name, text, {(host, shard.shard): of_shard(shard) for host, shard in shards})
     counters = {reply.host: dict(reply.counters) for reply in replies}
-    for name, text in COUNTERS.items():
+    has_tls = any(TLS_GAUGES.keys() & named.keys() for named in counters.values())
+    for name, text in (COUNTERS | TLS_GAUGES if has_tls else COUNTERS).items():
         yield _family(name, text, {(host,): named.get(name) for host, named in counters.items()})
 
 

@@ -20,7 +20,7 @@ class Access(Enum):
     """What a caller must be allowed to do."""
 
     PROBE = "probe"
-    """Nothing: it shows no key or value, and is answered under any name and any load."""
+    """It shows no key or value, and is answered under any name and any load. With TLS, metrics are for readers."""
     READ = "read"
     WRITE = "write"
     ADMINISTER = "administer"

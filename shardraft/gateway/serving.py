@@ -17,13 +17,18 @@ import httptools
 import uvicorn
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
 
+from shardraft.errors import ProtocolError
+from shardraft.gateway.admission import TLS_SESSION, DoorPolicy
 from shardraft.gateway.app import Gateway
 from shardraft.gateway.exchange import Problem
+from shardraft.gateway.https import TlsTransport
 from shardraft.gateway.limits import GatewayLimits
 
 STOP_SECONDS_MAX: Final = 3
 """Requests that are under way when the gateway is told to stop get this long."""
 _LINGER_SECONDS: Final = 1.0
+_TICKS_PER_LOOK: Final = 50
+"""uvicorn ticks ten times a second; so often certificates are looked at."""
 _ACCEPTED_AT_ONCE: Final = 64
 _OTHER_FILES_MAX: Final = 128 + 4 * _ACCEPTED_AT_ONCE
 """The router's connections, and those of callers that are accepted and not counted yet."""
@@ -225,12 +230,46 @@ class BoundedProtocol(HttpToolsProtocol):
             self._head_timer = self.loop.call_later(_LINGER_SECONDS, self.transport.close)
 
 
+class TlsProtocol(BoundedProtocol):
+    """The same with TLS. A handshake counts as part of the first request's head, and so has its deadline."""
+
+    def __init__(self, policy: DoorPolicy, *bounds: Any, **uvicorns: Any) -> None:
+        super().__init__(*bounds, **uvicorns)
+        self._policy = policy
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        assert self._policy.credentials is not None
+        self._tls = TlsTransport(transport, self._policy.credentials)
+        super().connection_made(cast("asyncio.Transport", self._tls))
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_deaf:
+            return
+        try:
+            plain = self._tls.open(data)
+        except ProtocolError as error:
+            self._policy.refusals.record(self.client, str(error))
+            self._refuse(Problem(403, "permission_denied", str(error)))
+        else:
+            super().data_received(plain)
+
+    def on_message_begin(self) -> None:
+        super().on_message_begin()
+        cast("dict[str, Any]", self.scope)[TLS_SESSION] = self._tls.session
+
+    def end_if_outdated(self) -> None:
+        if self._tls.session is not None and (reason := self._tls.session.why_outdated()):
+            self._policy.refusals.record(self.client, reason)
+            self.transport.abort()
+
+
 class GatewayServer(uvicorn.Server):
     """Serves ``gateway`` on the sockets given to ``run``, until a signal comes or ``should_exit`` is set."""
 
     def __init__(self, gateway: Gateway) -> None:
         limits = gateway.limits
-        protocol: Any = partial(BoundedProtocol, limits, _fit_open_files(limits.connections_max), {})
+        kind: Any = BoundedProtocol if gateway.policy.credentials is None else partial(TlsProtocol, gateway.policy)
+        protocol: Any = partial(kind, limits, _fit_open_files(limits.connections_max), {})
         # Loop and protocols are named, since uvicorn otherwise takes whatever else is installed.
         config = uvicorn.Config(
             gateway,
@@ -257,6 +296,14 @@ class GatewayServer(uvicorn.Server):
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES_MAX)
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, self._gateway.limits.unread_ms_max)
+
+    async def on_tick(self, counter: int) -> bool:
+        credentials = self._gateway.policy.credentials
+        if credentials is not None and not counter % _TICKS_PER_LOOK:
+            credentials.refresh()
+            for connection in list(self.server_state.connections):
+                cast("TlsProtocol", connection).end_if_outdated()
+        return await super().on_tick(counter)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         self._gateway.end_streams()

@@ -45,6 +45,8 @@ class Counters:
         self.write_requests = 0
         self.read_requests = 0
         self.flushes = 0
+        self.of_tls: dict[str, int] = {}
+        """Gauges that the server sets, where it has certificates."""
         self._sync_us = 0
         self._syncs = [0] * (SYNC_BUCKETS + 1)
         self._rare = dict.fromkeys([*_EVENTS.values(), *_REFUSALS.values(), _OTHER_REFUSAL], 0)
@@ -79,4 +81,5 @@ class Counters:
             named[f"log_sync_us_le_{SYNC_US_FIRST << bucket}"] = sum(self._syncs[: bucket + 1])
         named.update(self._rare)
         named.update(gauges)
+        named.update(self.of_tls)
         return tuple(named.items())

@@ -18,6 +18,7 @@ from shardraft.config import HostConfig
 from shardraft.errors import InvalidArgument, StorageError
 from shardraft.host.ports import Recovered
 from shardraft.server.boot import is_first_start, open_joining_store, open_learner_store, open_voter_store
+from shardraft.server.certificates import check_certificates
 from shardraft.server.disk import as_storage_error
 from shardraft.server.gateway_process import GatewayProcess, gateway_arguments, wait_for_port
 from shardraft.server.joining import hear_cluster_id, hear_shard_map
@@ -145,7 +146,7 @@ class ServerProcess:
     async def _listen(self) -> list[trio.SocketListener]:
         options = self._options
         try:
-            return await open_listeners(options.listen, insecure=options.insecure)
+            return await open_listeners(options.listen, insecure=options.may_listen_anywhere)
         except OSError as error:
             raise PortRefused(f"cannot listen on {options.listen}: {why_not_connected(error)}") from error
 
@@ -212,9 +213,10 @@ def run(options: ServerOptions) -> int:
     sys.setswitchinterval(_SWITCH_SECONDS)
     telemetry = Telemetry(options.host)
     try:
-        check_listen_address(options.listen.host, insecure=options.insecure)
+        check_certificates(options)
+        check_listen_address(options.listen.host, insecure=options.may_listen_anywhere)
         if options.http is not None:
-            check_listen_address(options.http.host, insecure=options.insecure)
+            check_listen_address(options.http.host, insecure=options.may_listen_anywhere)
     except InvalidArgument as error:
         telemetry.fail(error)
         return EXIT_USAGE

@@ -11,14 +11,16 @@ import attrs
 from shardraft.errors import Conflict, ErrorCode, ProtocolError, ShardraftError
 from shardraft.host.events import (
     ConnectionClosed,
+    Event,
     HostMet,
+    LinkFrameReceived,
     PeerConnected,
     PeerDisconnected,
 )
 from shardraft.host.host import Host
 from shardraft.host.messages import LevelNotice
 from shardraft.host.met_starts import Start
-from shardraft.requests import ErrorReply, PlaceRequest
+from shardraft.requests import ClientRequest, ErrorReply, PlaceRequest
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import ClientIntake, Gate, LinkIntake, PeerIntake
 from shardraft.server.joining import PlaceChecks
@@ -26,9 +28,11 @@ from shardraft.server.peer_book import PeerBook
 from shardraft.server.turns import Network
 from shardraft.shards.rescue import BarRequest, RescueReply
 from shardraft.storage.log.clock import now_us
+from shardraft.tls.roles import Principal
 from shardraft.transport.connection import Connection
 from shardraft.transport.flow import nothing
 from shardraft.transport.handshake import check_cluster
+from shardraft.transport.notes import Record, RequestDenied
 from shardraft.types import Endpoint, HostId, Identity
 from shardraft.wire.client import encode_reply
 from shardraft.wire.hello import Hello, HelloReply, Role
@@ -56,6 +60,7 @@ class Connections:
         inbox: Inbox,
         network: Network,
         place_checks: PlaceChecks,
+        record: Record = lambda note: None,
     ) -> None:
         self._host = host
         self._identity = identity
@@ -63,6 +68,7 @@ class Connections:
         self._inbox = inbox
         self._network = network
         self._place_checks = place_checks
+        self._record = record
         self.gate = Gate()
         self._numbers = 0
         self._peer_links: dict[HostId, Connection] = {}
@@ -167,7 +173,18 @@ class Connections:
             elif not connection.send(encode_reply(self._bar(request))):
                 connection.close()
 
-        intake = ClientIntake(self._inbox.put, number, self.gate, refuse, check)
+        def permits(principal: Principal, request: ClientRequest) -> bool:
+            shard_map = self._host.clients.shard_map if principal.prefix else None
+            try:
+                principal.check_request(request, None if shard_map is None else shard_map.partitioning.slot_bytes)
+            except ShardraftError as error:
+                self._record(RequestDenied(connection.remote, str(error)))
+                refuse(request.request_id, error)
+                return False
+            return True
+
+        guard = None if connection.tls is None else partial(permits, connection.tls.principal)
+        intake = ClientIntake(self._inbox.put, number, self.gate, refuse, check, guard)
         await connection.serve_frames(intake.take, self._inbox)
 
     def _bar(self, request: BarRequest) -> RescueReply | ErrorReply:
@@ -184,8 +201,15 @@ class Connections:
 
     async def _serve_child(self, connection: Connection, number: int, hello: Hello) -> None:
         heartbeat_ms = self._host.config.raft.heartbeat_ms
-        intake = LinkIntake(self._inbox.put, number, heartbeat_ms, _answering(connection, hello))
+        put = self._inbox.put if connection.tls is None else partial(self._put_permitted, connection.tls.principal)
+        intake = LinkIntake(put, number, heartbeat_ms, _answering(connection, hello))
         await connection.serve_frames(intake.take, self._inbox, intake.hear)
+
+    def _put_permitted(self, child: Principal, event: Event) -> None:
+        if isinstance(event, LinkFrameReceived):
+            for message in event.messages:
+                child.check_message(message)
+        self._inbox.put(event)
 
     def judge(self, reply: HelloReply, expected: HostId) -> None:
         """Judge the voter host that a dialer reached, as ``admit`` judges one that connects."""

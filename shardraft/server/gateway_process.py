@@ -6,6 +6,7 @@ The parent holds the listening socket, so callers only wait while the child star
 from __future__ import annotations
 
 import errno
+import os
 import socket
 import subprocess
 import sys
@@ -52,6 +53,9 @@ def gateway_arguments(options: ServerOptions) -> list[str]:
     others = [*(place for host, place in options.peers if host != options.host), *options.join, *options.parents]
     arguments = ["--http", str(options.http), "--near", str(near), "--log-format", options.log_format]
     arguments += ["--endpoint", ",".join(map(str, [near, *others]))]
+    if options.dialing is not None:
+        arguments += ["--certificates", str(options.http_certificates)]
+        arguments += ["--tls", "allow" if options.takes_plain else "require"]
     return arguments + [f"--http-allow-host={name}" for name in (options.place.host, *options.http_allowed_hosts)]
 
 
@@ -99,6 +103,7 @@ class GatewayProcess:
                 stdout=subprocess.DEVNULL,
                 pass_fds=[self._listener.fileno()],
                 start_new_session=True,
+                env={**os.environ, "SHARDRAFT_CERTIFICATES": ""},  # Those are the operator's own.
             )
         except OSError as error:
             self._warn(f"the HTTP gateway cannot be started: {error}")

@@ -19,7 +19,7 @@ from shardraft.host.events import (
     RequestReceived,
 )
 from shardraft.host.silence import ANSWER_US
-from shardraft.requests import PlaceRequest
+from shardraft.requests import ClientRequest, PlaceRequest
 from shardraft.shards.rescue import BarRequest
 from shardraft.storage.log.clock import now_us
 from shardraft.types import HostId
@@ -129,7 +129,8 @@ class ClientIntake:
     """The requests of one client; ``refuse`` answers those that go no further. ``take`` raises ``ProtocolError``.
 
     ``check`` gets what says where a host listens: it goes on only once that host was found there. It also gets who
-    is barred, which concerns connections alone.
+    is barred, which concerns connections alone. On a connection with a certificate, ``permits`` sees each request
+    first, and answers those that it does not let on.
     """
 
     def __init__(
@@ -139,12 +140,14 @@ class ClientIntake:
         gate: Gate,
         refuse: Callable[[int, ShardraftError], None],
         check: Callable[[PlaceRequest | BarRequest], None],
+        permits: Callable[[ClientRequest], bool] | None,
     ) -> None:
         self._put = put
         self._number = number
         self._gate = gate
         self._refuse = refuse
         self._check = check
+        self._permits = permits
 
     def take(self, frames: list[bytes]) -> None:
         time_us = now_us()
@@ -153,6 +156,8 @@ class ClientIntake:
                 request = decode_request(frame)
             except UnknownRequest as unknown:
                 self._refuse(unknown.request_id, refusal_of(unknown))
+                continue
+            if self._permits is not None and not self._permits(request):
                 continue
             if self._gate.is_closed:
                 self._refuse(request.request_id, Unavailable("this host is stopping"))

@@ -15,6 +15,7 @@ from shardraft.server.options import ServerOptions
 from shardraft.server.telemetry import Telemetry
 from shardraft.shards.shard_map import ShardMap
 from shardraft.storage.log.clock import now_us
+from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import shake_hands_as_client
 from shardraft.transport.notes import ConnectFailed, ConnectionRefused
@@ -76,7 +77,7 @@ async def _ask_in_turn(
         attempt += 1
         for endpoint in endpoints:
             try:
-                return await converse_once(endpoint, frame_bytes_max, ask, options.config)
+                return await converse_once(endpoint, frame_bytes_max, ask, options.config, options.dialing)
             except ProtocolError as error:
                 telemetry.record_transport(ConnectionRefused(str(endpoint), error.code, str(error)))
             except (OSError, trio.TooSlowError) as error:
@@ -90,6 +91,7 @@ async def converse_once(
     frame_bytes_max: int,
     ask: Callable[[Connection], Awaitable[Heard]],
     config: HostConfig,
+    credentials: Credentials | None,
 ) -> Heard:
     """What ``ask`` learns on a connection of its own.
 
@@ -109,6 +111,7 @@ async def converse_once(
             outbox_bytes_max=config.limits.outbox_bytes_max,
             timing=timing,
             remote=str(endpoint),
+            dialing=credentials,
         )
         await connection.run(converse)
     if not heard:
@@ -124,7 +127,14 @@ class PlaceChecks:
     Lets a ``PlaceRequest`` on to the host, by ``put``, once it proved true; ``run`` carries the checks.
     """
 
-    def __init__(self, identity: Identity, config: HostConfig, put: Callable[[Event], None]) -> None:
+    def __init__(
+        self,
+        identity: Identity,
+        config: HostConfig,
+        put: Callable[[Event], None],
+        credentials: Credentials | None = None,
+    ) -> None:
+        self._credentials = credentials
         self._identity = identity
         self._config = config
         self._put = put
@@ -166,7 +176,7 @@ class PlaceChecks:
 
         try:
             with trio.fail_after(ANSWER_SECONDS_MAX):
-                reply = await converse_once(endpoint, HELLO_BYTES_MAX, ask, self._config)
+                reply = await converse_once(endpoint, HELLO_BYTES_MAX, ask, self._config, self._credentials)
         except ProtocolError as error:
             raise Conflict(f"no host of this cluster answers at {endpoint}: {error}") from error
         except (OSError, trio.TooSlowError) as error:

@@ -21,6 +21,7 @@ from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
 from shardraft.shards.shard_map import HostPlace
 from shardraft.storage.log.clock import now_us
+from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection, Readers
 from shardraft.transport.dialer import Caller, Dialer
 from shardraft.transport.flow import nothing
@@ -41,6 +42,7 @@ class Surroundings:
     config: HostConfig
     random: Random
     telemetry: Telemetry
+    credentials: Credentials | None = None
 
     def dialer(
         self, endpoint: Endpoint, caller: Caller, greeting: Callable[[], Hello], record: Record, readers: Readers
@@ -56,6 +58,7 @@ class Surroundings:
             timing=config.transport,
             record=record,
             readers=readers,
+            credentials=self.credentials,
         )
 
 
@@ -92,6 +95,7 @@ class Watch:
     def look(self, received: int) -> None:
         """So much has come back since the connection was made, counted in whatever unit."""
         connection, silence = self._connection, self._silence
+        connection.end_if_outdated()
         if silence is None:
             connection.end_if_cut_off()
         elif silence.is_too_long(connection.bytes_sent, received, is_sending=connection.outbox_bytes > 0):

@@ -8,6 +8,7 @@ import attrs
 
 from shardraft.config import HostConfig
 from shardraft.shards.shard_map import Partitioning
+from shardraft.tls.credentials import Credentials
 from shardraft.types import LEVEL_NOT_HELD, Endpoint, HostId
 
 
@@ -22,6 +23,7 @@ class ServerOptions:
     first. One of the three is given. ``shards``, ``partitioning`` and
     ``cluster_token`` matter when a cluster is made and must not differ between its hosts: the
     cluster's id comes from the token. ``insecure`` allows to listen off loopback without TLS.
+    With ``credentials``, ``tls`` is "allow" (takes both, dials plain), "prefer" (dials TLS) or "require".
     ``http`` is where the process's HTTP gateway listens, if it has one.
     ``domain`` names what this host fails together with; without one, that is its address.
     ``level_hold`` is the feature level above which this process does not raise its data directory.
@@ -43,11 +45,27 @@ class ServerOptions:
     http_allowed_hosts: tuple[str, ...] = ()
     domain: str = ""
     insecure: bool = False
+    credentials: Credentials | None = None
+    tls: str = "require"
+    http_certificates: Path | None = None
     log_level: str = "info"
     log_format: str = "text"
     level_hold: int = LEVEL_NOT_HELD
     exit_with_parent: bool = False
     config: HostConfig = attrs.field(factory=HostConfig)
+
+    @property
+    def dialing(self) -> Credentials | None:
+        """What this process connects to others with; None for plain text."""
+        return None if self.tls == "allow" else self.credentials
+
+    @property
+    def takes_plain(self) -> bool:
+        return self.credentials is None or self.tls != "require"
+
+    @property
+    def may_listen_anywhere(self) -> bool:
+        return self.insecure or not self.takes_plain
 
     @property
     def place(self) -> Endpoint:

@@ -15,6 +15,7 @@ from shardraft.host.host import Host
 from shardraft.host.ports import Recovered
 from shardraft.host.silence import LOOK_US
 from shardraft.host.turn import Room
+from shardraft.server.certificates import CertificateWatch
 from shardraft.server.collector import spare_the_collector
 from shardraft.server.connections import Connections, hello_of
 from shardraft.server.driver import Driver
@@ -28,6 +29,7 @@ from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
 from shardraft.storage.log.clock import now_us
 from shardraft.storage.store import DiskStore
+from shardraft.transport.handshake import TlsAcceptor
 from shardraft.transport.listener import Listener
 from shardraft.transport.notes import HandlerFailed, TransportNote
 from shardraft.types import NO_HOST, HostId, ReplicaId, ShardId
@@ -78,9 +80,9 @@ class Running:
             level_hold=options.level_hold,
         )
         telemetry.host_of = self._host_of
-        self._place_checks = PlaceChecks(self._identity, config, self._inbox.put)
+        self._place_checks = PlaceChecks(self._identity, config, self._inbox.put, options.dialing)
         self._connections = Connections(
-            self._host, self._identity, book, self._inbox, self._network, self._place_checks
+            self._host, self._identity, book, self._inbox, self._network, self._place_checks, self._record
         )
         self._peer_links = PeerLinks(self._surroundings(), self._disk_is_stale)
         self._parent_links = ParentLinks(self._surroundings())
@@ -96,10 +98,21 @@ class Running:
             self._tell_levels,
             self._parent_links.dial,
         )
-        admit, serve = self._connections.admit, self._connections.serve
-        self._listener = Listener(admit, serve, limits=config.limits, timing=config.transport, record=self._record)
+        self._listener = self._make_listener()
+        self._certificates = None if options.credentials is None else CertificateWatch(options.credentials, telemetry)
         self._stewardship = Stewardship(self._host, options, telemetry)
         self._links = trio.CancelScope()
+
+    def _make_listener(self) -> Listener:
+        options, credentials = self._options, self._options.credentials
+        return Listener(
+            self._connections.admit,
+            self._connections.serve,
+            limits=options.config.limits,
+            timing=options.config.transport,
+            record=self._record,
+            tls=None if credentials is None else TlsAcceptor(credentials, takes_plain=options.takes_plain),
+        )
 
     def request_stop(self) -> None:
         """Let ``serve`` come to its graceful end."""
@@ -175,6 +188,7 @@ class Running:
             config=self._options.config,
             random=self._random,
             telemetry=self._telemetry,
+            credentials=self._options.dialing,
         )
 
     def _greeting(self) -> Hello:
@@ -204,6 +218,8 @@ class Running:
     async def _keep_looking(self) -> None:
         """Look after the disk and the links to other hosts, with one wake-up for both."""
         while self._look_at_disk():
+            if self._certificates is not None:
+                self._host.outbox.counters.of_tls = self._certificates.look(self._listener.plain_connections)
             self._peer_links.look()
             self._parent_links.look()
             self._stewardship.look()

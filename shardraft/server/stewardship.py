@@ -41,6 +41,7 @@ class Stewardship:
     def __init__(self, host: Host, options: ServerOptions, telemetry: Telemetry) -> None:
         self._host = host
         self._listen = options.listen
+        self._credentials = options.dialing
         host.surveys.domain = options.domain
         host.surveys.disk_bytes = shutil.disk_usage(options.data_dir).total
         self._telemetry = telemetry
@@ -121,7 +122,7 @@ class Stewardship:
         # What a host advertises may be out of its own reach.
         endpoint = self._listen if host == self._host.host else Endpoint.of(place.endpoint)
         try:
-            return await converse_once(endpoint, config.limits.frame_bytes_max, ask, config)
+            return await converse_once(endpoint, config.limits.frame_bytes_max, ask, config, self._credentials)
         except (ProtocolError, OSError, trio.TooSlowError):
             return b""
 

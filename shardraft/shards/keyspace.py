@@ -21,6 +21,8 @@ from shardraft.octets.functions import are_within, tag_crc16
 SLOT_BYTES: Final = 2
 SLOTS_MAX: Final = 1 << (8 * SLOT_BYTES)
 """More slots than this do not fit the two bytes of a routing key."""
+LOCKS: Final = b".locks/"
+"""What the keys of locks begin with; with range partitioning it follows the lock's name."""
 
 
 class Partitioning(IntEnum):

@@ -44,11 +44,13 @@ def cluster(
     learners: int | Sequence[int] = 0,
     partitioning: Literal["hash", "range"] = "hash",
     config: Tables | None = None,
+    tls: bool = False,
 ) -> _Starting:
     """An empty cluster that works, for ``async with`` (trio, asyncio) or ``with``; nothing of it is left afterwards.
 
     ``learners``: how many, or how many in each tier. ``config``: the tables of a configuration file, as
     ``{"limits": {"value_bytes_max": 2 << 20}}``. Raises ``InvalidArgument`` for a cluster that cannot be.
+    With ``tls`` it lets in only routers that have its ``certificates``.
     """
     try:
         check_host_count(hosts)
@@ -59,7 +61,7 @@ def cluster(
         raise InvalidArgument(f"a cluster has 1 to {SHARDS_MAX} shards, not {shards}")
     if partitioning not in ("hash", "range"):
         raise InvalidArgument(f'partitioning is "hash" or "range", not {partitioning!r}')
-    return _Starting(Wish(hosts, shards, counts, None, partitioning), config or {})
+    return _Starting(Wish(hosts, shards, counts, None, partitioning), config or {}, tls)
 
 
 class _Processes:
@@ -80,6 +82,12 @@ class _Processes:
     def endpoint(self) -> str:
         """The same as one text, for ``SHARDRAFT_ENDPOINT`` and ``--endpoint``."""
         return ",".join(self.endpoints)
+
+    @property
+    def certificates(self) -> Path | Literal[False]:
+        """An administrator's, for ``open_router``; the CA is in the folder above. False without TLS."""
+        folder = self.data_dir / "certificates" / "admin"
+        return folder if folder.exists() else False
 
     @property
     def pids(self) -> dict[HostId, int]:
@@ -151,6 +159,8 @@ class BlockingCluster(_Processes):
 
     def _launch(self, host: HostId) -> None:
         command = self._layout.command_of(self._place(host), self.data_dir)
+        if self.certificates:
+            command += ("--certificates", str(self.certificates.with_name(self._place(host).name)))
         with self._log_path(host).open("ab") as log:
             config = str(self.data_dir / "config.toml")
             self._forks[host] = FORK_SERVER.start([*command, "--config", config], log.fileno())
@@ -171,11 +181,11 @@ class BlockingCluster(_Processes):
         return Unavailable("\n".join([what, *lines]))
 
     def _status(self) -> list[StatusReply]:
-        with open_router(self.endpoints, timeout_seconds=ASK_SECONDS_MAX) as router:
+        with open_router(self.endpoints, timeout_seconds=ASK_SECONDS_MAX, certificates=self.certificates) as router:
             return [answer for answer in router.status() if isinstance(answer, StatusReply)]
 
     def _shard_of(self, key: bytes) -> ShardId:
-        with open_router(self.endpoints) as router:
+        with open_router(self.endpoints, certificates=self.certificates) as router:
             return router.admin.shard_of(key)
 
 
@@ -202,7 +212,8 @@ class AsyncCluster(_Processes):
 class _Starting:
     """The context of both kinds."""
 
-    def __init__(self, wish: Wish, config: Tables) -> None:
+    def __init__(self, wish: Wish, config: Tables, tls: bool) -> None:
+        self._tls = tls
         self._wish = wish
         self._config = config
         self._forks: dict[HostId, Fork] = {}
@@ -229,6 +240,10 @@ class _Starting:
             (data_dir / "config.toml").write_text(_toml_of(self._config))
             read_config(data_dir / "config.toml")
             started = BlockingCluster(data_dir, settle(data_dir, self._wish), self._forks)
+            if self._tls:
+                from shardraft.cli.certificates import certify_local_cluster
+
+                certify_local_cluster(data_dir / "certificates", started._layout)
             started._start()
         except BaseException:
             self.__exit__()

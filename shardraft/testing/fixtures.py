@@ -24,4 +24,5 @@ def shardraft_cluster(
     marker = request.node.get_closest_marker("shardraft")
     with testing.cluster(**(marker.kwargs if marker else {})) as cluster:
         monkeypatch.setenv("SHARDRAFT_ENDPOINT", cluster.endpoint)
+        monkeypatch.setenv("SHARDRAFT_CERTIFICATES", str(cluster.certificates or ""))
         yield cluster

@@ -12,6 +12,8 @@ from trio.abc import HalfCloseableStream, Stream
 
 from shardraft.config import TransportConfig
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.tls.credentials import Credentials
+from shardraft.tls.session import TlsSession, begins_tls
 from shardraft.transport.at_once import read_at_once
 from shardraft.transport.flow import NO_SOCKET, RECEIVE_BYTES, Flow, Reading, nothing
 from shardraft.transport.sockets import is_cut_off
@@ -42,6 +44,7 @@ class Connection:
     """Frames over any stream. One task receives, ``run`` sends; any task may ``send`` and ``close``.
 
     ``remote`` names the other side for a person. ``send`` queues whole frames and never waits: see ``Flow.send``.
+    With ``dialing`` it speaks TLS, as the side that connected.
     """
 
     def __init__(
@@ -52,6 +55,7 @@ class Connection:
         outbox_bytes_max: int,
         timing: TransportConfig | None = None,
         remote: str = "",
+        dialing: Credentials | None = None,
     ) -> None:
         self.remote = remote
         self._stream = stream
@@ -59,6 +63,8 @@ class Connection:
         fd = NO_SOCKET if self._socket is None else self._socket.fileno()
         self._wakeup = trio.lowlevel.ParkingLot()
         self._flow = Flow(fd, frame_bytes_max, outbox_bytes_max, trio.current_time, self._wakeup.unpark)
+        if dialing is not None:
+            self._flow.tls = TlsSession(dialing)
         self.send = self._flow.send
         self.timing = timing or TransportConfig()
         self._linger_seconds = self.timing.linger_ms / 1000
@@ -93,6 +99,37 @@ class Connection:
     def closing(self) -> bool:
         """Whether nothing more is accepted by ``send``."""
         return self._flow.is_closing
+
+    @property
+    def tls(self) -> TlsSession | None:
+        """None on a plain connection."""
+        return self._flow.tls
+
+    async def accept_tls(self, credentials: Credentials, turn: Callable[[bytes], Awaitable[None]]) -> None:
+        """Shake hands if the other side begins so; ``turn`` is awaited with its first bytes before each step.
+
+        Raises ``ProtocolError``.
+        """
+        first = data = await self._receive_more()
+        if begins_tls(first):
+            await turn(first)
+            self._flow.tls = TlsSession(credentials, accepts=True)
+        self._unread = self._flow.complete(data) or []
+        while self.tls is not None and not self.tls.is_established:
+            data = await self._receive_more()
+            await turn(first)
+            self._unread = self._flow.complete(data) or []
+
+    async def _receive_more(self) -> bytes:
+        with suppress(*_GONE):
+            if data := await self._receive():
+                return data
+        raise ProtocolError(ErrorCode.UNAVAILABLE, "closed before it said hello")
+
+    def end_if_outdated(self) -> None:
+        """Close if the other side's certificate might not be let in any more; it connects again if it is."""
+        if self.tls is not None and (reason := self.tls.why_outdated()):
+            self.fail(ProtocolError(ErrorCode.UNAVAILABLE, reason))
 
     def set_frame_bytes_max(self, frame_bytes_max: int) -> None:
         """The largest frame accepted from here on; small until the hello is over."""

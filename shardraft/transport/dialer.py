@@ -10,6 +10,7 @@ import trio
 
 from shardraft.config import Limits, TransportConfig
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection, Readers
 from shardraft.transport.handshake import shake_hands_as_client
 from shardraft.transport.notes import ConnectFailed, ConnectionRefused, HandlerFailed, Record
@@ -61,6 +62,7 @@ class Dialer:
         record: Record,
         readers: Readers,
         connect: Connect = connect_tcp,
+        credentials: Credentials | None = None,
     ) -> None:
         self.endpoint = endpoint
         self._greeting = greeting
@@ -71,6 +73,7 @@ class Dialer:
         self._record = record
         self._readers = readers
         self._connect = connect
+        self._credentials = credentials
         self._connection: Connection | None = None
         self._failures = 0
 
@@ -113,6 +116,7 @@ class Dialer:
             outbox_bytes_max=self._limits.outbox_bytes_max,
             timing=self._timing,
             remote=remote,
+            dialing=self._credentials,
         )
         self._failures += 1
         try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from shardraft.tls.session import TlsSession
 from shardraft.transport.at_once import read_at_once, write_at_once
 from shardraft.wire.framing import FrameDecoder
 
@@ -37,6 +38,7 @@ class Flow:
         self._clock = clock
         self._on_queued = on_queued
         self.decoder = FrameDecoder(frame_bytes_max)
+        self.tls: TlsSession | None = None
         self.bytes_received = 0
         self.bytes_sent = 0
         self.incomplete_since: float | None = None
@@ -61,13 +63,22 @@ class Flow:
             self.incomplete_since = None
             return None
         self.bytes_received += len(data)
-        frames = self.decoder.feed(data)
+        tls = self.tls
+        frames = self.decoder.feed(data if tls is None else self._open(tls, data))
         if not self.decoder.pending_bytes:
             self.incomplete_since = None
         elif frames or self.incomplete_since is None or self.bytes_received >= self._progress_due:
             self.incomplete_since = self._clock()
             self._progress_due = self.bytes_received + PROGRESS_BYTES
         return frames
+
+    def _open(self, tls: TlsSession, data: bytes) -> bytes:
+        if tls.is_established:
+            return tls.open(data)
+        try:
+            return tls.open(data)
+        finally:
+            self.send(b"")  # The next step of the handshake, or why it failed.
 
     def read(self) -> list[bytes] | None:
         """What ``complete`` says of one read of the socket, which does not wait."""
@@ -82,6 +93,9 @@ class Flow:
         """
         if self.is_closing or self.outbox_bytes + len(data) > self.outbox_bytes_max:
             return False
+        tls = self.tls
+        if tls is not None:
+            data = tls.seal(data)  # Only now that there is room: what is sealed cannot be dropped.
         if not self.outbox_bytes and self._fd != NO_SOCKET:
             sent = self._send_at_once(data)
             if sent == len(data):

@@ -8,11 +8,13 @@ timeout around them.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias
+from typing import Final, NoReturn, TypeAlias
 
 import attrs
+import trio
 
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.tls.credentials import HOST_PROTOCOL, Credentials
 from shardraft.transport.connection import Connection
 from shardraft.wire.hello import (
     Hello,
@@ -28,20 +30,66 @@ from shardraft.wire.hello import (
 Admission: TypeAlias = Callable[[Hello], HelloReply]
 """Decides about a hello whose version is fine; refuses with a ``ProtocolError``. The version is filled in after it."""
 
+STEPS_PER_TURN: Final = 4
+"""Steps of TLS handshakes, about a millisecond each, between two turns of the main loop; the others wait."""
+TURN_SECONDS: Final = 0.005
 
-async def shake_hands_as_server(connection: Connection, admit: Admission) -> Hello:
+
+class TlsAcceptor:
+    """Lets connections in by TLS, so few at a time that heartbeats go on however many come. ``run`` gives the turns.
+
+    Hosts go first. Of the others the newest does: in a rush, those who waited longest have given up already.
+    """
+
+    def __init__(self, credentials: Credentials, *, takes_plain: bool) -> None:
+        self._credentials = credentials
+        self._takes_plain = takes_plain
+        self._hosts: dict[trio.Event, None] = {}
+        self._clients: dict[trio.Event, None] = {}
+        self._idle = trio.lowlevel.ParkingLot()
+
+    async def accept(self, connection: Connection) -> None:
+        """Raises ``ProtocolError``."""
+        await connection.accept_tls(self._credentials, self.turn)
+        if connection.tls is None and not self._takes_plain:
+            text = "this port requires TLS and got plain text: connect with --certificates or SHARDRAFT_CERTIFICATES"
+            raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
+
+    async def turn(self, first_bytes: bytes) -> None:
+        line, called = self._hosts if HOST_PROTOCOL.encode() in first_bytes else self._clients, trio.Event()
+        line[called] = None
+        self._idle.unpark()
+        try:
+            await called.wait()
+        finally:
+            line.pop(called, None)
+
+    async def run(self) -> NoReturn:
+        while True:
+            for _ in range(STEPS_PER_TURN):
+                while not (line := self._hosts or self._clients):
+                    await self._idle.park()
+                line.popitem()[0].set()
+            await trio.sleep(TURN_SECONDS)
+
+
+async def shake_hands_as_server(connection: Connection, admit: Admission, tls: TlsAcceptor | None = None) -> Hello:
     """Receive a hello and answer it.
 
     Raises ``ProtocolError`` when the other side closed, sent anything else, or was refused; a refusal has
     then been queued for it.
     """
     try:
+        if tls is not None:
+            await tls.accept(connection)
         frames = await connection.receive_frames()
         if not frames:
             raise ProtocolError(ErrorCode.UNAVAILABLE, "closed before it said hello")
         hello = decode_hello(frames[0])
         if len(frames) > 1:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "it spoke on before its hello was answered")
+        if connection.tls is not None:
+            connection.tls.principal.check_hello(hello)
         version = choose_version(hello)
         reply = attrs.evolve(admit(hello), version=version)
     except ProtocolError as error:
@@ -62,6 +110,8 @@ async def shake_hands_as_client(connection: Connection, hello: Hello) -> HelloRe
     if not frames:
         raise ProtocolError(ErrorCode.UNAVAILABLE, "closed before it answered the hello")
     reply = decode_hello_reply(frames[0])
+    if connection.tls is not None:
+        connection.tls.principal.check_answer(reply, hello.role)
     if reply.error is not None:
         raise ProtocolError(reply.error.code, f"refused the hello: {reply.error.text}")
     if not hello.version_min <= reply.version <= hello.version_max:

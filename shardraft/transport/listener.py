@@ -15,8 +15,8 @@ from shardraft.config import Limits, TransportConfig
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.requests import ErrorReply
 from shardraft.transport.connection import Connection
-from shardraft.transport.handshake import Admission, refuse, shake_hands_as_server
-from shardraft.transport.notes import ConnectionRefused, HandlerFailed, Record
+from shardraft.transport.handshake import Admission, TlsAcceptor, refuse, shake_hands_as_server
+from shardraft.transport.notes import ClientCertificateEnds, ConnectionRefused, HandlerFailed, Record
 from shardraft.transport.sockets import remote_name, tune
 from shardraft.wire.client import encode_reply, refusal_of
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role
@@ -34,9 +34,17 @@ class Listener:
     """
 
     def __init__(
-        self, admit: Admission, handle: Handler, *, limits: Limits, timing: TransportConfig, record: Record
+        self,
+        admit: Admission,
+        handle: Handler,
+        *,
+        limits: Limits,
+        timing: TransportConfig,
+        record: Record,
+        tls: TlsAcceptor | None = None,
     ) -> None:
         self._admit = admit
+        self._tls = tls
         self._handle = handle
         self._limits = limits
         self._timing = timing
@@ -52,6 +60,11 @@ class Listener:
         """Connections being served."""
         return len(self._connections)
 
+    @property
+    def plain_connections(self) -> int:
+        """Those of them that speak without TLS."""
+        return sum(each.tls is None and each.bytes_received > 0 for each in self._connections.values())
+
     async def serve(
         self,
         listeners: list[trio.abc.Listener[trio.abc.Stream]],
@@ -62,6 +75,8 @@ class Listener:
             with self._accepting:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._keep_looking)
+                    if self._tls is not None:
+                        nursery.start_soon(self._tls.run)
                     accept = partial(trio.serve_listeners, handler_nursery=handlers)
                     await nursery.start(accept, self.serve_stream, listeners)
                     task_status.started()
@@ -107,6 +122,9 @@ class Listener:
 
     async def _converse(self, connection: Connection) -> None:
         hello = await self._hello(connection)
+        peer = None if connection.tls is None else connection.tls.peer
+        if peer is not None and not peer.principal.host and (warning := peer.warning()):
+            self._record(ClientCertificateEnds(connection.remote, warning))
         connection.set_frame_bytes_max(self._limits.frame_bytes_max)
         if hello.role is Role.CLIENT:
             self._clients.add(connection)
@@ -123,7 +141,7 @@ class Listener:
         seconds = self._timing.handshake_timeout_ms / 1000
         try:
             with trio.fail_after(seconds):
-                return await shake_hands_as_server(connection, self._admit)
+                return await shake_hands_as_server(connection, self._admit, self._tls)
         except trio.TooSlowError:
             error = ProtocolError(ErrorCode.DEADLINE_EXCEEDED, f"said no hello within {seconds:g} s")
             refuse(connection, error)
@@ -163,6 +181,7 @@ class Listener:
             connection.fail(fault, _last_words(fault) if connection in self._clients else b"")
         else:
             connection.end_if_cut_off()
+            connection.end_if_outdated()
 
 
 def _last_words(fault: ProtocolError) -> bytes:

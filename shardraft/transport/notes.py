@@ -36,5 +36,21 @@ class ConnectFailed:
     text: str
 
 
-TransportNote: TypeAlias = ConnectionRefused | HandlerFailed | ConnectFailed
+@attrs.frozen(slots=True)
+class RequestDenied:
+    """The certificate of ``remote`` does not allow what it asked for; its connection goes on."""
+
+    remote: str
+    text: str
+
+
+@attrs.frozen(slots=True)
+class ClientCertificateEnds:
+    """``remote`` was let in with a certificate that is due for renewal."""
+
+    remote: str
+    text: str
+
+
+TransportNote: TypeAlias = ConnectionRefused | HandlerFailed | ConnectFailed | RequestDenied | ClientCertificateEnds
 Record: TypeAlias = Callable[[TransportNote], None]

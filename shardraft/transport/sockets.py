@@ -34,8 +34,8 @@ def check_listen_address(host: str, *, insecure: bool) -> None:
     if insecure or _is_loopback(host):
         return
     raise InvalidArgument(
-        f"refusing to listen on {host or 'every address'}: anybody who can reach it could read and write everything, "
-        "for there is no TLS yet; listen on 127.0.0.1, or say --insecure on a network that you trust"
+        f"refusing to listen on {host or 'every address'}: anybody who can reach it could read and write everything; "
+        "require TLS with --certificates (see shardraft certificates), or say --insecure on a network that you trust"
     )
 
 

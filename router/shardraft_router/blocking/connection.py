@@ -11,11 +11,13 @@ import select
 import socket
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from enum import Enum
 from typing import Any
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ProtocolError
+from shardraft.tls.session import TlsSession
 from shardraft.types import NEVER_US, Endpoint
 from shardraft.wire.client import decode_reply
 from shardraft.wire.framing import FrameDecoder
@@ -74,6 +76,7 @@ class PolledConnection:
         self._wake = wake
         self._progress = _Progress.DOWN
         self._failures = 0
+        self._tls: TlsSession | None = None
         self._lookup: _NameLookup | None = None
         self._addresses: list[Any] = []
         self._unsent = bytearray()
@@ -87,6 +90,8 @@ class PolledConnection:
 
     def send(self, frames: bytes, now_us: int) -> None:
         assert self._progress is _Progress.UP, f"{self.endpoint} is not connected"
+        if self._tls is not None:
+            frames = self._tls.seal(frames)
         self._unsent += frames
         self._queue.sent(len(frames), now_us)
         try:
@@ -158,15 +163,25 @@ class PolledConnection:
             raise ConnectionError("the host closed the connection")
         return bytes(self._buffer[:size])
 
+    def _open(self, tls: TlsSession, data: bytes) -> bytes:
+        self._addresses = []  # This one answers; that the next does not would hide why a certificate was refused.
+        try:
+            return tls.open(data)
+        finally:
+            if step := tls.output():
+                self._unsent += step
+                with suppress(OSError):
+                    self._write()
+
     def _heard(self, data: bytes) -> None:
-        frames = self._decoder.feed(data)
+        frames = self._decoder.feed(data if self._tls is None else self._open(self._tls, data))
         if self._progress is _Progress.UP:
             if frames:
                 self._driver.received(self, [decode_reply(frame) for frame in frames])
             else:
                 self._driver.heard(self)
         elif frames:
-            host, tier = greeted_by(frames[0])
+            host, tier = greeted_by(frames[0], self._tls)
             self._progress, self.due_us, self._failures = _Progress.UP, NEVER_US, 0
             self._decoder, self._queue = FrameDecoder(CLIENT_FRAME_BYTES_MAX), SendQueue()
             self._driver.connected(self, host, tier)
@@ -176,7 +191,8 @@ class PolledConnection:
         self.close()
         self._progress, self.due_us = _Progress.GREETING, now_us() + round(CONNECT_SECONDS_MAX * 1e6)
         self._decoder = FrameDecoder(HELLO_BYTES_MAX)
-        self._unsent += self._driver.hello()
+        tls = self._tls = self._driver.begin_tls()
+        self._unsent += self._driver.hello() if tls is None else tls.seal(self._driver.hello())
         try:
             self.socket = socket.socket(family, kind, protocol)
             self.socket.setblocking(False)

@@ -26,7 +26,7 @@ import shardraft_router as original
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.driver import Settings
-from shardraft_router.endpoints import find_endpoints
+from shardraft_router.endpoints import Certificates, find_credentials, find_endpoints
 from shardraft_router.waiting import Signal
 
 __all__ = ["open_router", "Router", "Admin", "Scan", "Watch", "Transaction", "Lease"]
@@ -44,13 +44,15 @@ def open_router(
     timeout_seconds: float = 10.0,
     in_flight_max: int = 4096,
     zone: str | None = None,
+    certificates: Certificates = None,
 ) -> BlockingRouter:
     """A router for all threads of this process and of its forks; arguments as ``shardraft_router.open_router``.
 
     Nothing is connected before the first call, so it may be a module's global. ``with`` or ``close`` closes it, and so
     does the end of the program.
     """
-    opened = _Opened(Settings(find_endpoints(endpoints), timeout_seconds, in_flight_max, zone))
+    credentials = find_credentials(certificates)
+    opened = _Opened(Settings(find_endpoints(endpoints), timeout_seconds, in_flight_max, zone, credentials=credentials))
     return BlockingRouter(opened, opened.current)
 
 

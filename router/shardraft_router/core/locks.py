@@ -14,7 +14,7 @@ import attrs
 from shardraft.errors import Conflict, InvalidArgument, LeaseLost, LockHeld, ShardraftError, Unavailable
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency
-from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range
+from shardraft.shards.keyspace import LOCKS, KeyRange, Partitioning, prefix_range
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, Revision
 from shardraft_router.core.calls import AtomicCall, Call, PageCall, WriteCall
@@ -26,8 +26,6 @@ from shardraft_router.core.tasks import CoreTasks, Steps
 from shardraft_router.core.watches import Watches
 from shardraft_router.core.writes import WriteLane
 
-LOCKS: Final = b".locks/"
-"""What the keys of locks begin with; with range partitioning it follows the lock's name."""
 _ID_BYTES: Final = 2 * SESSION_BYTES
 _RENEWALS: Final = 3
 """Keeps within one time to live."""

@@ -5,7 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from shardraft.errors import Compacted, Conflict, ErrorCode, Overloaded, ProtocolError, ShardraftError, Unavailable
+from shardraft.errors import (
+    Compacted,
+    Conflict,
+    ErrorCode,
+    Overloaded,
+    PermissionDenied,
+    ProtocolError,
+    ShardraftError,
+    Unavailable,
+)
 from shardraft.requests import (
     ChangesReply,
     ChangesRequest,
@@ -264,6 +273,8 @@ class Poller:
                 self._pass_over(cursor, link, f"{link.endpoint} does not serve its keys")
 
     def refused(self, attempt: PollAttempt, link: Link, error: ShardraftError, now_us: int) -> None:
+        if isinstance(error, PermissionDenied) and attempt.cohort in self._cohorts:
+            self._single_out(self._dissolve(attempt.cohort), error)
         for cursor in attempt.cursors:
             if not self._settle(attempt, cursor):
                 continue
@@ -272,6 +283,14 @@ class Poller:
                 self._pass_over(cursor, link, str(error))
             if isinstance(error, Overloaded):
                 self._source(cursor.shard).resume_us = now_us + error.retry_after_ms * 1000
+
+    def _single_out(self, watchers: list[Watcher], error: PermissionDenied) -> None:
+        """One of them watches what the certificate does not allow, and the others must go on."""
+        if len(watchers) == 1:
+            watchers[0].fail(error)
+        else:
+            self._form(watchers[::2])
+            self._form(watchers[1::2])
 
     def _settle(self, attempt: PollAttempt, cursor: CohortCursor) -> bool:
         """Whether ``cursor`` still waited for this poll; it needs another then."""

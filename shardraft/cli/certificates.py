@@ -1,0 +1,110 @@
+"""``shardraft certificates``: a CA, and a folder of certificates for each host and client."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from pathlib import Path
+
+import click
+
+from shardraft.cli.common import print_done, print_json
+from shardraft.cli.failures import EXIT_REFUSED
+from shardraft.cli.layout import LOOPBACK, Layout
+from shardraft.tls.authority import CA_KEY, Authority
+from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of
+
+_DAYS = click.IntRange(1, 36_500)
+_FOLDER = click.Path(file_okay=False, path_type=Path)
+_folder_option = click.option(
+    "--dir", "folder", type=_FOLDER, default="certificates", show_default=True, metavar="DIR", help="The CA's folder."
+)
+_days_option = click.option("--days", type=_DAYS, default=365, show_default=True, help="How long it is valid.")
+
+
+@click.group("certificates")
+def certificates_command() -> None:
+    """Make a CA and certificates for mutual TLS.
+
+    Each host and client gets a folder, which it is given with --certificates. The same command again renews it.
+
+    \b
+    shardraft certificates init
+    shardraft certificates host 1 2 3
+    shardraft certificates client shop --role write --prefix shop/
+    """
+
+
+@certificates_command.command("init")
+@click.option("--cluster", default="shardraft", show_default=True, metavar="NAME", help="Named in each certificate.")
+@click.option("--days", type=_DAYS, default=3650, show_default=True, help="How long the CA is valid.")
+@_folder_option
+def init_command(cluster: str, days: int, folder: Path) -> None:
+    """Make the CA."""
+    Authority.create(folder, cluster, days)
+    print_done(f"made the CA of cluster {cluster}; keep {folder / CA_KEY} safe, and off the hosts")
+
+
+@certificates_command.command("host")
+@click.argument("hosts", type=click.IntRange(1, 2**32 - 1), nargs=-1, required=True, metavar="ID...")
+@click.option("--learner", is_flag=True, help="For learners instead of voter hosts.")
+@_days_option
+@_folder_option
+def host_command(hosts: tuple[int, ...], learner: bool, days: int, folder: Path) -> None:
+    """Make the certificates of hosts or learners."""
+    authority, role = Authority(folder), "learner" if learner else "host"
+    for host in hosts:
+        print_done(_line_of(authority.issue(f"{role}-{host}", role, host=host, days=days)))
+
+
+@certificates_command.command("client")
+@click.argument("name")
+@click.option("--role", type=click.Choice(["read", "write", "admin"]), default="read", show_default=True)
+@click.option("--prefix", help="Only keys and locks that begin with this.")
+@click.option(
+    "--serves", multiple=True, metavar="NAME", help="For an HTTP gateway: a name or address of it; may be repeated."
+)
+@_days_option
+@_folder_option
+def client_command(name: str, role: str, prefix: str | None, serves: tuple[str, ...], days: int, folder: Path) -> None:
+    """Make the certificate of a program, a person or a gateway."""
+    if prefix == "":
+        raise click.UsageError("--prefix is empty; leave it out to allow all keys")
+    if re.fullmatch(r"(host|learner)-\d+", name):
+        raise click.UsageError(f"{name} is the folder of a host's certificate; choose another name")
+    print_done(
+        _line_of(Authority(folder).issue(name, role, prefix=os.fsencode(prefix or ""), serves=serves, days=days))
+    )
+
+
+@certificates_command.command("show")
+@click.argument("folder", type=_FOLDER, default="certificates", metavar="[DIR]")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON, a line for each.")
+def show_command(folder: Path, as_json: bool) -> int:
+    """Show roles and ends; exit code 1 if one ends soon."""
+    exit_code = 0
+    for each in sorted(path.parent for path in folder.glob(f"[!.]*/{CERTIFICATE}")) or [folder]:
+        certificate = Credentials(each).certificate
+        if as_json:
+            print_json({"folder": str(each), "name": str(certificate.principal), "ends": certificate.ends})
+        else:
+            print(_line_of(each))
+        if warning := certificate.warning():
+            print(f"warning: {each}: {warning}", file=sys.stderr)
+            exit_code = EXIT_REFUSED
+    return exit_code
+
+
+def _line_of(folder: Path) -> str:
+    certificate = Credentials(folder).certificate
+    return f"{folder}: {certificate.principal}, until {date_of(certificate.ends)}"
+
+
+def certify_local_cluster(folder: Path, layout: Layout) -> None:
+    """Fresh certificates for each process, for ``gateway`` and for ``admin``; a CA that is there stays."""
+    authority = Authority(folder) if (folder / CA_KEY).exists() else Authority.create(folder, "dev")
+    for place in layout.places:
+        authority.issue(place.name, "learner" if place.tier else "host", host=place.host)
+    authority.issue("gateway", "write", serves=(LOOPBACK, "::1", "localhost"))
+    authority.issue("admin", "admin")

@@ -1,0 +1,59 @@
+"""A host's own certificates: whether they fit it, and what operators are told of them while it runs."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from shardraft.errors import InvalidArgument
+from shardraft.server.options import ServerOptions
+from shardraft.server.telemetry import Telemetry
+from shardraft.tls.credentials import Credentials, date_of
+
+WARNING_REPEATS_SECONDS: Final = 3600
+
+
+def check_certificates(options: ServerOptions) -> None:
+    """Raises ``InvalidArgument`` where they are somebody else's, or the gateway has none of its own."""
+    if options.credentials is None:
+        return
+    principal, role = options.credentials.certificate.principal, "learner" if options.parents else "host"
+    if (principal.role, principal.host) != (role, options.host):
+        raise InvalidArgument(f"--certificates: the certificate {principal} is not that of {role} {options.host}")
+    if options.http is not None and options.dialing is not None:
+        folder = options.http_certificates
+        if folder is None or Credentials(folder).certificate.principal.host:
+            raise InvalidArgument(
+                "with TLS, --http needs a client's certificate in --http-certificates: "
+                "shardraft certificates client gateway --role write --serves ADDRESS"
+            )
+
+
+class CertificateWatch:
+    """``look`` is called about once a second: it takes up new files, warns, and returns gauges for the status."""
+
+    def __init__(self, credentials: Credentials, telemetry: Telemetry) -> None:
+        self._credentials = credentials
+        self._telemetry = telemetry
+        self._context: object = None
+        self._warning = ""
+        self._warned = 0.0
+
+    def look(self, plain_connections: int) -> dict[str, int]:
+        credentials = self._credentials
+        credentials.refresh()
+        certificate = credentials.certificate
+        if credentials.accepting is not self._context:
+            self._context = credentials.accepting
+            name, ends = str(certificate.principal), date_of(certificate.ends)
+            self._telemetry.say("certificates-loaded", name=name, ends=ends, trusted_cas=len(credentials.trusted))
+        warning = "; ".join(filter(None, (credentials.fault, certificate.warning())))
+        if warning and (warning != self._warning or time.monotonic() > self._warned + WARNING_REPEATS_SECONDS):
+            self._warned = time.monotonic()
+            self._telemetry.warn("certificate-warning", reason=warning)
+        self._warning = warning
+        return {
+            "certificate_end_timestamp_seconds": certificate.ends,
+            "certificate_warning": int(bool(warning)),
+            "plain_connections": plain_connections,
+        }

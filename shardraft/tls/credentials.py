@@ -1,0 +1,140 @@
+"""A folder with a certificate, its key and the CAs to trust, read anew whenever it changes."""
+
+from __future__ import annotations
+
+import ssl
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+import attrs
+
+from shardraft.errors import InvalidArgument
+from shardraft.tls.roles import Principal
+
+TRUSTED: Final = "ca.crt"
+CERTIFICATE: Final = "tls.crt"
+KEY: Final = "tls.key"
+"""The names in a Kubernetes secret, which can so be mounted as it is."""
+HOST_PROTOCOL: Final = "shardraft-host"
+"""Hosts and learners offer it by ALPN, and their handshakes go first. It grants nothing."""
+WARNING_SECONDS: Final = 30 * 86_400
+"""So long before its end a certificate is warned of; a short-lived one in the last fifth of its life."""
+
+
+def date_of(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))
+
+
+@attrs.frozen(slots=True)
+class Certificate:
+    """What matters of one: times are seconds since 1970, and ``names`` its DNS names."""
+
+    principal: Principal
+    begins: int
+    ends: int
+    names: tuple[str, ...]
+
+    @classmethod
+    def of(cls, decoded: Mapping[str, Any]) -> Certificate:
+        """From what ``getpeercert`` returns. Raises ``InvalidArgument``."""
+        names = decoded.get("subjectAltName", ())
+        return cls(
+            Principal.named(name for kind, name in names if kind == "URI"),
+            ssl.cert_time_to_seconds(decoded["notBefore"]),
+            ssl.cert_time_to_seconds(decoded["notAfter"]),
+            tuple(name for kind, name in names if kind == "DNS"),
+        )
+
+    def warning(self) -> str:
+        """What is wrong with its dates, or soon will be; empty when nothing is."""
+        now, subject = time.time(), f"the certificate {self.principal}"
+        if now < self.begins:
+            return f"{subject} is not yet valid: it begins on {date_of(self.begins)}"
+        if now > self.ends:
+            return f"{subject} has expired, on {date_of(self.ends)}"
+        if self.ends - now < min(WARNING_SECONDS, (self.ends - self.begins) / 5):
+            return f"{subject} ends on {date_of(self.ends)}: renew it"
+        return ""
+
+
+class Credentials:
+    """Raises ``InvalidArgument`` for a folder that cannot be used.
+
+    When it becomes so later, as in the middle of a renewal, what was read before stays, and ``fault`` says why.
+    ``for_http``: callers may come without a certificate.
+    """
+
+    def __init__(self, folder: Path, *, for_http: bool = False) -> None:
+        self.folder = folder.absolute()
+        self.fault = ""
+        self._for_http = for_http
+        self._stamp = self._stamp_now()
+        self._load(None)
+
+    def refresh(self) -> None:
+        stamp = self._stamp_now()
+        if stamp != self._stamp or self.fault:
+            self._stamp = stamp
+            try:
+                self._load(self.certificate.principal)
+                self.fault = ""
+            except InvalidArgument as error:
+                self.fault = str(error)
+
+    def _stamp_now(self) -> list[tuple[int, int, int]]:
+        try:
+            found = [(self.folder / name).stat() for name in (TRUSTED, CERTIFICATE, KEY)]
+        except OSError:
+            return []
+        return [(each.st_ino, each.st_ctime_ns, each.st_size) for each in found]
+
+    def _load(self, former: Principal | None) -> None:
+        try:
+            for name in (TRUSTED, CERTIFICATE, KEY):
+                (self.folder / name).open("rb").close()  # OpenSSL would not say which file it is.
+            dialing, accepting = self._context(ssl.PROTOCOL_TLS_CLIENT), self._context(ssl.PROTOCOL_TLS_SERVER)
+            # The standard library has no other way to read one's own certificate, and clients are to need no more.
+            decoded = ssl._ssl._test_decode_cert(str(self.folder / CERTIFICATE))  # type: ignore[attr-defined]
+            certificate = Certificate.of(decoded)
+        except (OSError, InvalidArgument) as error:
+            raise InvalidArgument(f"the certificates in {self.folder} cannot be used: {_why(error)}") from None
+        principal = certificate.principal
+        if former is not None and (former.host or principal.host) and principal != former:
+            raise InvalidArgument(f"the certificate in {self.folder} is now {principal}, and this is {former}")
+        if principal.host:
+            dialing.set_alpn_protocols([HOST_PROTOCOL])
+        if self._for_http:
+            accepting.verify_mode = ssl.CERT_OPTIONAL
+        accepting.num_tickets = 0  # A resumed session would not be verified again.
+        issuers = [each for each in dialing.get_ca_certs() if each["subject"] == decoded["issuer"]]
+        ends = max((ssl.cert_time_to_seconds(str(each["notAfter"])) for each in issuers), default=certificate.ends)
+        self.certificate: Certificate = attrs.evolve(certificate, ends=min(ends, certificate.ends))
+        self.trusted = frozenset(dialing.get_ca_certs(binary_form=True))
+        self.dialing, self.accepting = dialing, accepting
+
+    def _context(self, protocol: int) -> ssl.SSLContext:
+        """A new one each time, since a context never forgets a CA. The default one refuses many ordinary CAs."""
+        context = ssl.SSLContext(protocol)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.check_hostname = False  # Hosts move; who answers is told by the URI name.
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.load_verify_locations(self.folder / TRUSTED)
+        context.load_cert_chain(self.folder / CERTIFICATE, self.folder / KEY, _no_password)
+        return context
+
+
+def _no_password() -> NoReturn:
+    raise InvalidArgument(f"{KEY} needs a password; store it without one")
+
+
+def _why(error: Exception) -> str:
+    if isinstance(error, ssl.SSLError):
+        if "MISMATCH" in str(error):
+            return f"{KEY} is not the key of {CERTIFICATE}"
+        return f"{TRUSTED}, {CERTIFICATE} and {KEY} must be whole PEM files ({error})"
+    if isinstance(error, OSError):
+        return f"{Path(error.filename or '').name}: {error.strerror}"
+    return str(error)

@@ -1,0 +1,185 @@
+"""Who a certificate names, and all that it may do. What no table here allows is refused."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from typing import Final
+from urllib.parse import quote, unquote_to_bytes
+
+import attrs
+
+from shardraft import requests
+from shardraft.errors import ErrorCode, InvalidArgument, PermissionDenied, ProtocolError, Unavailable
+from shardraft.shards import rescue, survey
+from shardraft.shards.keyspace import LOCKS, KeyRange, prefix_range
+from shardraft.types import NO_HOST, HostId
+from shardraft.wire.batch import CapnpBatchCodec
+from shardraft.wire.hello import Hello, HelloReply, Role
+
+SCHEME: Final = "shardraft://"
+CLUSTER_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}"
+_URI: Final = re.compile(
+    rf"{SCHEME}({CLUSTER_NAME})/(?:(host|learner)/([1-9][0-9]{{0,9}})|(read|write|admin)(?:\?prefix=([^&#\s]+))?)"
+)
+_CODEC: Final = CapnpBatchCodec()
+
+
+class Right(Enum):
+    MAP = "ask for the shard map"
+    READ = "read"
+    WRITE = "write"
+    PLAN = "survey hosts or move replicas"
+    ADMINISTER = "administer"
+    COPY = "back up or recover whole shards"
+    VOTE = "speak as a voter host"
+    FOLLOW = "follow as a learner"
+
+
+RIGHTS: Final = {
+    "host": (Right.MAP, Right.PLAN, Right.VOTE),
+    "learner": (Right.MAP, Right.FOLLOW),
+    "read": (Right.MAP, Right.READ),
+    "write": (Right.MAP, Right.READ, Right.WRITE),
+    "admin": (Right.MAP, Right.READ, Right.WRITE, Right.PLAN, Right.ADMINISTER, Right.COPY),
+}
+NEEDED: Final[dict[type, Right]] = {
+    requests.MapRequest: Right.MAP,
+    requests.StatusRequest: Right.READ,
+    requests.ReadRequest: Right.READ,
+    requests.ScanRequest: Right.READ,
+    requests.ChangesRequest: Right.READ,
+    requests.WriteRequest: Right.WRITE,
+    survey.SurveyRequest: Right.PLAN,
+    survey.TellMapRequest: Right.PLAN,
+    survey.MoveRequest: Right.PLAN,
+    requests.TransferRequest: Right.ADMINISTER,
+    requests.SnapshotRequest: Right.ADMINISTER,
+    requests.ChangeMembersRequest: Right.ADMINISTER,
+    requests.PlaceRequest: Right.ADMINISTER,
+    requests.HoldLevelRequest: Right.ADMINISTER,
+    rescue.InventoryRequest: Right.COPY,
+    rescue.FetchRequest: Right.COPY,
+    rescue.BarRequest: Right.COPY,
+    rescue.StageRequest: Right.COPY,
+    rescue.ReviveRequest: Right.COPY,
+}
+_TO_CONNECT: Final = {Role.CLIENT: Right.MAP, Role.PEER: Right.VOTE, Role.LEARNER: Right.FOLLOW}
+_TO_PARENTS: Final = frozenset({"ChildHello", "Attach", "Detach", "FeedAck", "CopyReply", "Ask"})
+"""What a learner may send upwards. By name, since a client's installation does not have these classes."""
+
+
+@attrs.frozen(slots=True)
+class Principal:
+    """The holder of a certificate. ``role`` is a key of ``RIGHTS``; only a client has a ``prefix``, and no ``host``."""
+
+    cluster: str
+    role: str
+    host: HostId = NO_HOST
+    prefix: bytes = b""
+
+    @classmethod
+    def named(cls, uris: Iterable[str]) -> Principal:
+        """From the URI names of a certificate. Raises ``InvalidArgument`` unless exactly one of them is ours."""
+        ours = [uri for uri in uris if uri.startswith(SCHEME)]
+        found = _URI.fullmatch(ours[0]) if len(ours) == 1 else None
+        if found is None:
+            raise InvalidArgument(
+                f"the certificate names no role: it needs exactly one URI name such as {SCHEME}CLUSTER/host/1 or "
+                f"{SCHEME}CLUSTER/write, and has {ours or 'none'}"
+            )
+        prefix = unquote_to_bytes(found[5] or "")
+        if prefix and LOCKS.startswith(prefix):
+            raise InvalidArgument(f"the prefix {prefix!r} would take in everybody's locks")
+        return cls(found[1], found[2] or found[4], int(found[3] or NO_HOST), prefix)
+
+    def __str__(self) -> str:
+        tail = f"/{self.host}" if self.host else f"?prefix={quote(self.prefix)}" if self.prefix else ""
+        return f"{SCHEME}{self.cluster}/{self.role}{tail}"
+
+    def check(self, right: Right, keys: Iterable[KeyRange] = ()) -> None:
+        """The one check, for hosts and gateways: ``PermissionDenied`` unless it has ``right`` on these user keys."""
+        if right not in RIGHTS[self.role] or (self.prefix and right is Right.COPY):
+            raise PermissionDenied(f"the role of the certificate {self} may not {right.value}")
+        if self.prefix and not all(map(self._covers, keys)):
+            raise PermissionDenied(f"the certificate {self} may not {right.value} outside its prefix")
+
+    def _covers(self, keys: KeyRange) -> bool:
+        prefix, first = self.prefix, keys.start
+        heads = [prefix, LOCKS + prefix, LOCKS + b"{" + prefix]
+        name = first.partition(b"}")[0]
+        if name.startswith(b"{" + prefix):  # With range partitioning a lock's name comes first.
+            heads.append(name + b"}" + LOCKS)
+        return any(first.startswith(head) and keys.overlap(prefix_range(head)) == keys for head in heads)
+
+    def check_request(self, request: requests.ClientRequest, slot_bytes: int | None) -> None:
+        """Raises a ``ShardraftError``. ``slot_bytes`` is that of the cluster's partitioning, if that is known."""
+        right = NEEDED.get(type(request))
+        if right is None:
+            raise PermissionDenied(f"no role may send a {type(request).__name__}")
+        if isinstance(request, requests.PlaceRequest) and self.host and request.host == self.host and request.endpoint:
+            right = Right.VOTE
+        self.check(right, _keys_of(request, slot_bytes) if self.prefix else ())
+
+    def check_hello(self, hello: Hello) -> None:
+        """Whether it may connect as that, and so send that kind of frames. Raises ``ProtocolError``."""
+        try:
+            self.check(_TO_CONNECT[hello.role])
+        except PermissionDenied as error:
+            raise ProtocolError(error.code, str(error)) from None
+        if hello.role is not Role.CLIENT:
+            self._check_is("host" if hello.role is Role.PEER else "learner", hello.host)
+
+    def check_answer(self, reply: HelloReply, asked_as: Role = Role.CLIENT) -> None:
+        """Whether it may answer a hello so. Raises ``ProtocolError``.
+
+        A host believes a voter that calls its disk stale, so even a refusal must come from one.
+        """
+        if asked_as is Role.PEER:
+            self._check_is("host", self.host)
+        if reply.error is None:
+            self._check_is("learner" if reply.tier else "host", reply.host)
+
+    def check_message(self, message: object) -> None:
+        """Whether it may say this to its parent in the read tree. Raises ``ProtocolError``."""
+        name = type(message).__name__
+        if name not in _TO_PARENTS:
+            raise ProtocolError(ErrorCode.PERMISSION_DENIED, f"the certificate {self} may not send {name} to a parent")
+        self._check_is("learner", getattr(message, "child", self.host))
+
+    def _check_is(self, role: str, host: HostId) -> None:
+        if (role, host) != (self.role, self.host):
+            raise ProtocolError(ErrorCode.PERMISSION_DENIED, f"the certificate {self} is not that of {role} {host}")
+
+
+def only(key: bytes) -> KeyRange:
+    return KeyRange(key, key + b"\0")
+
+
+def _keys_of(request: requests.ClientRequest, slot_bytes: int | None) -> Iterator[KeyRange]:
+    """The user keys that a request can touch; all of them where that cannot be told."""
+    if NEEDED[type(request)] not in (Right.READ, Right.WRITE) or isinstance(request, requests.StatusRequest):
+        return
+    if slot_bytes is None:
+        raise Unavailable("this learner has not heard the shard map yet")
+    if isinstance(request, requests.WriteRequest):
+        yield from (only(key[slot_bytes:]) for key in _CODEC.decode_batch(request.payload).keys)
+    elif isinstance(request, requests.ReadRequest):
+        yield from (only(key[slot_bytes:]) for key in request.keys)
+    elif isinstance(request, requests.ScanRequest):
+        if request.within != requests.NO_KEYS:
+            yield _scanned(request, slot_bytes)
+    elif isinstance(request, requests.ChangesRequest) and request.slot_bytes == slot_bytes:
+        # Without bounds it goes on with those that were checked on the same connection.
+        yield from (KeyRange(*request.bounds[start : start + 2]) for start in range(0, len(request.bounds), 2))
+    else:
+        yield KeyRange()
+
+
+def _scanned(request: requests.ScanRequest, slot_bytes: int) -> KeyRange:
+    if slot_bytes and request.within is not None:
+        return request.within
+    if request.start[:slot_bytes] != request.end[:slot_bytes]:
+        return KeyRange()
+    return KeyRange(request.start[slot_bytes:], request.end[slot_bytes:])

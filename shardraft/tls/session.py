@@ -1,0 +1,162 @@
+"""One side of a TLS connection, in memory: whoever has the socket moves the bytes."""
+
+from __future__ import annotations
+
+import ssl
+import time
+from contextlib import suppress
+from typing import Final
+
+from shardraft.errors import ErrorCode, InvalidArgument, ProtocolError
+from shardraft.tls.credentials import TRUSTED, Certificate, Credentials
+from shardraft.tls.roles import Principal
+from shardraft.wire.hello import decode_hello_reply
+
+HANDSHAKE_BYTES_MAX: Final = 64 << 10
+"""A handshake that is not over after so many bytes ends its connection."""
+_RECORD_BYTES: Final = 16 << 10
+_PIECE_BYTES: Final = 64 << 10
+"""So much is sealed at once, since OpenSSL's buffer keeps the largest size that it ever had."""
+
+_UNTRUSTED: Final = f"is signed by a CA that is not in {TRUSTED} here"
+_VERDICTS: Final = {
+    9: "is not yet valid: compare the clocks",
+    10: "has expired",
+    **dict.fromkeys((2, 7, 18, 19, 20, 21), _UNTRUSTED),
+}
+"""By OpenSSL's ``X509_V_ERR`` numbers."""
+_REASONS: Final = {
+    "UNKNOWN_CA": f"this side's certificate is signed by a CA that is not in the other side's {TRUSTED}",
+    "CERTIFICATE_EXPIRED": "the other side says that this side's certificate has expired",
+    "BAD_CERTIFICATE": "the other side says that this side's certificate is not yet valid, or malformed",
+    "UNSUPPORTED_CERTIFICATE": "this side's certificate lacks the extended key usage clientAuth or serverAuth",
+    "DID_NOT_RETURN_A_CERTIFICATE": "the other side showed no certificate",
+    "UNSUPPORTED_PROTOCOL": "the other side does not speak TLS 1.3",
+}
+
+
+def begins_tls(data: bytes) -> bool:
+    """Whether the first bytes of a connection are a handshake or an alert; neither a hello nor HTTP begins so."""
+    return data.startswith((b"\x16", b"\x15"))
+
+
+class TlsSession:
+    """Send what ``seal`` returns, all of it and in order, and give all that arrives to ``open``.
+
+    During the handshake also send ``output()`` after each ``open``, even one that raised: it tells the other side why.
+    What is sealed meanwhile is held back until the other side has proved who it is.
+    """
+
+    def __init__(self, credentials: Credentials, *, accepts: bool = False) -> None:
+        credentials.refresh()
+        self.is_established = False
+        self.is_over = False
+        self.peer: Certificate | None = None
+        self._credentials = credentials
+        self._trusted = credentials.trusted
+        self._accepts = accepts
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        context = credentials.accepting if accepts else credentials.dialing
+        self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side=accepts)
+        self._held = b""
+        self._handshake_bytes = 0
+        if not accepts:
+            with suppress(ssl.SSLWantReadError):
+                self._ssl.do_handshake()
+
+    @property
+    def principal(self) -> Principal:
+        """Who the other side is. Raises ``ProtocolError`` if it has not proved that."""
+        if self.peer is None:
+            raise _denied("the other side showed no certificate")
+        return self.peer.principal
+
+    def why_outdated(self) -> str:
+        """Why the handshake proves nothing any more, so that the connection is to be made anew; else empty."""
+        if self.peer is not None and time.time() > self.peer.ends:
+            return self.peer.warning()
+        return "" if self._trusted <= self._credentials.trusted else f"a CA was taken out of {TRUSTED}"
+
+    def output(self) -> bytes:
+        return self._outgoing.read()
+
+    def seal(self, data: bytes) -> bytes:
+        if len(data) > _PIECE_BYTES:
+            return b"".join([self.seal(data[at : at + _PIECE_BYTES]) for at in range(0, len(data), _PIECE_BYTES)])
+        if not self.is_established:
+            self._held += data
+        elif data and not self.is_over:
+            self._ssl.write(data)
+        return self._outgoing.read()
+
+    def open(self, data: bytes) -> bytes:
+        """All plain text that ``data`` completes, maybe none. Raises ``ProtocolError``, which names the cause."""
+        if self.is_over:
+            return b""
+        incoming = self._incoming
+        incoming.write(data)
+        pieces = []
+        try:
+            if not self.is_established:
+                self._shake_hands(data)
+            while incoming.pending and not self.is_over:
+                pieces.append(self._ssl.read(_RECORD_BYTES))
+                self.is_over = not pieces[-1]
+        except ssl.SSLWantReadError:
+            if not self.is_established and self._handshake_bytes > HANDSHAKE_BYTES_MAX:
+                self.is_over = True
+                raise _denied(f"the TLS handshake is not over after {HANDSHAKE_BYTES_MAX} bytes") from None
+        except ssl.SSLError as error:
+            self.is_over = True
+            raise _denied(_cause_of(error)) from None
+        return b"".join(pieces)
+
+    def close(self) -> bytes:
+        """What says that nothing follows. Frames need none; an HTTP answer that ends with its connection does."""
+        self.is_over = True
+        with suppress(ssl.SSLError):
+            self._ssl.unwrap()
+        return self.output()
+
+    def _shake_hands(self, data: bytes) -> None:
+        if not self._handshake_bytes and not begins_tls(data):
+            raise _plain_answer(data)
+        self._handshake_bytes += len(data)
+        self._ssl.do_handshake()
+        self.is_established = self._accepts  # Who accepts may now say why it refuses; who dials says nothing yet.
+        if decoded := self._ssl.getpeercert():
+            try:
+                peer = Certificate.of(decoded)
+            except InvalidArgument as error:
+                raise _denied(str(error)) from None
+            cluster = self._credentials.certificate.principal.cluster
+            if peer.principal.cluster != cluster:
+                raise _denied(f"the certificate {peer.principal} is of another cluster than {cluster}")
+            if not self._accepts and not peer.principal.host:
+                raise _denied(f"what answers has a client's certificate, {peer.principal}: is it an HTTP gateway?")
+            self.peer = peer
+        self.is_established = True
+        if self._held:
+            self._ssl.write(self._held)
+            self._held = b""
+
+
+def _denied(text: str) -> ProtocolError:
+    return ProtocolError(ErrorCode.PERMISSION_DENIED, text)
+
+
+def _plain_answer(data: bytes) -> ProtocolError:
+    """A host that is full says so without a handshake. Anybody may have sent it, so its words are not passed on."""
+    with suppress(ProtocolError):
+        refusal = decode_hello_reply(data).error
+        if refusal is not None and refusal.code is ErrorCode.OVERLOADED:
+            return ProtocolError(ErrorCode.OVERLOADED, "the host has its limit of connections")
+    return _denied("that port speaks no TLS, and this side was given certificates")
+
+
+def _cause_of(error: ssl.SSLError) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"the other side's certificate {_VERDICTS.get(error.verify_code, f'is refused: {error.verify_message}')}"
+    reason = error.reason or str(error)
+    known = (text for name, text in _REASONS.items() if reason.endswith(name))
+    return next(known, f"TLS failed: {reason.lower().replace('_', ' ')}")

@@ -1,0 +1,141 @@
+"""Every request, message and route by every role. The expectations are written out, not taken from the product."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any, get_args
+
+import pytest
+
+from shardraft import requests as r
+from shardraft import testing
+from shardraft.cli.inventory import HostLine
+from shardraft.errors import InvalidArgument, PermissionDenied, ProtocolError, ShardraftError
+from shardraft.host.messages import LinkMessage
+from shardraft.learner.messages import ChildHello
+from shardraft.shards import rescue, survey
+from shardraft.shards.keyspace import KeyRange, prefix_range
+from shardraft.tls.authority import Authority
+from shardraft.tls.roles import NEEDED, Principal, Right, only
+from shardraft.types import LEVEL_NOT_HELD
+from shardraft.wire.hello import Hello, HelloReply, Role
+from tests.wire import samples
+
+ROLES = {"host": 7, "learner": 7, "read": 0, "write": 0, "admin": 0}
+READERS = "read write admin"
+NOWHERE = 99
+TABLE: list[tuple[Any, str]] = [
+    (r.MapRequest(1), "host learner read write admin"),
+    (r.StatusRequest(1), READERS),
+    (r.ReadRequest(1, NOWHERE, 1, 100, r.STALE, [b"..k"]), READERS),
+    (r.ScanRequest(1, NOWHERE, 1, 100, r.STALE, b"", b"", 1), READERS),
+    (r.ChangesRequest(1, 1, [b"k"], 2, (), 1, 0, 0), READERS),
+    (r.WriteRequest(1, NOWHERE, 1, 100, samples.CODEC.encode_batch(samples.BATCH)), "write admin"),
+    (survey.SurveyRequest(1), "host admin"),
+    (survey.TellMapRequest(1, samples.SHARD_MAP), "host admin"),
+    (survey.MoveRequest(1, NOWHERE, 100, 1, lead=1), "host admin"),
+    (r.TransferRequest(1, NOWHERE, 100, 1), "admin"),
+    (r.SnapshotRequest(1, NOWHERE, 100), "admin"),
+    (r.ChangeMembersRequest(1, NOWHERE, 100, 2, 0), "admin"),
+    (r.PlaceRequest(1, 7, "no address"), "host admin"),
+    (r.PlaceRequest(1, 8, "no address"), "admin"),
+    (r.PlaceRequest(1, 7, ""), "admin"),
+    (r.HoldLevelRequest(1, LEVEL_NOT_HELD), "admin"),
+    (rescue.InventoryRequest(1), "admin"),
+    (rescue.FetchRequest(1, NOWHERE, 0), "admin"),
+    (rescue.BarRequest(1, (9,), True), "admin"),
+    (rescue.StageRequest(1, NOWHERE, 0, b"x"), "admin"),
+    (rescue.ReviveRequest(1, NOWHERE, 0, 1, 1, 1), "admin"),
+]
+SHOP = Principal("c", "admin", prefix=b"shop/")
+
+
+def passes(check: Callable[..., object], *arguments: object) -> bool:
+    try:
+        check(*arguments)
+    except (PermissionDenied, ProtocolError):
+        return False
+    return True
+
+
+def test_no_request_is_missing_and_an_unknown_one_is_refused() -> None:
+    kinds = {each.__name__ for kind in get_args(r.ClientRequest) for each in kind.__subclasses__() or [kind]}
+    assert kinds == {kind.__name__ for kind in NEEDED} == {type(request).__name__ for request, _ in TABLE}
+    assert not passes(Principal("c", "admin").check_request, rescue.RescueRequest(1), 2)
+
+
+def test_a_host_answers_each_request_of_each_role_as_the_table_says(monkeypatch: pytest.MonkeyPatch) -> None:
+    with testing.cluster(hosts=1, shards=1, tls=True) as cluster:
+        authority = Authority(cluster.data_dir / "certificates")
+        own_map = None  # The sample's hosts must never be dialed.
+        for role, host in ROLES.items():
+            monkeypatch.setenv("SHARDRAFT_CERTIFICATES", str(authority.issue("guest", role, host=host)))
+            with closing(HostLine(cluster.endpoint, 30)) as line:
+                own_map = own_map or survey.TellMapRequest(1, line.ask(r.MapRequest(1), r.MapReply).shard_map)
+                for request, allowed in TABLE:
+                    try:
+                        answer = line.ask(own_map if isinstance(request, survey.TellMapRequest) else request, object)
+                    except ShardraftError as error:
+                        answer = error
+                    assert isinstance(answer, PermissionDenied) == (role not in allowed.split()), (role, request)
+                line.ask(r.MapRequest(1), r.MapReply)
+        assert "shardraft://dev/host/7 may not read" in cluster.log_of(1)
+
+
+@pytest.mark.parametrize("role", ROLES)
+def test_who_may_connect_answer_and_speak_as_a_host_or_learner(role: str) -> None:
+    """All messages between voters travel on connections that began with a peer's hello, and on no other."""
+    principal = Principal("c", role, ROLES[role])
+    assert passes(principal.check_hello, Hello(role=Role.CLIENT))
+    for host in (0, 7, 8):
+        for claim, tier, needed in ((Role.PEER, 0, "host"), (Role.LEARNER, 1, "learner")):
+            is_so = (role, host) == (needed, 7)
+            assert passes(principal.check_hello, Hello(role=claim, host=host)) == is_so
+            assert passes(principal.check_answer, HelloReply(host=host, tier=tier)) == is_so
+    assert not passes(principal.check_answer, HelloReply(host=7, tier=1), Role.PEER)
+    given = (*samples.LINK_MESSAGES, *samples.HEALING, *samples.PROOFS, *samples.LEVEL_NOTICES, ChildHello(7, "", ()))
+    messages = {type(each): each for each in given}
+    assert set(messages) == set(get_args(LinkMessage))
+    upwards = {"ChildHello", "Attach", "Detach", "FeedAck", "CopyReply", "Ask"} if role == "learner" else set()
+    assert {kind.__name__ for kind, each in messages.items() if passes(principal.check_message, each)} == upwards
+    assert not passes(principal.check_message, ChildHello(8, "", ()))
+
+
+def test_a_prefix_covers_its_keys_and_those_of_its_locks() -> None:
+    inside = [b"shop/", b"shop/\xff", b".locks/{shop/a}/1", b".locks/shop/{a}/1", b"{shop/a}.locks/1"]
+    outside = [b"", b"shop", b"shop0", b".locks/", b".locks/{bank}/1", b"{shop/a}", b"{shop/a}x", b"{b}.locks/shop/"]
+    for keys in (only, prefix_range):
+        assert [key for key in inside + outside if passes(SHOP.check, Right.READ, [keys(key)])] == inside
+    assert not passes(SHOP.check, Right.COPY)
+
+
+def test_no_scan_or_poll_reaches_beyond_a_prefix() -> None:
+    def scans(slot_bytes: int, start: bytes, end: bytes, within: KeyRange | None = None) -> bool:
+        return passes(SHOP.check_request, r.ScanRequest(1, 1, 1, 1, r.STALE, start, end, 1, within=within), slot_bytes)
+
+    def polls(slot_bytes: int, *bounds: bytes) -> bool:
+        return passes(SHOP.check_request, r.ChangesRequest(1, 1, bounds, slot_bytes, (), 1, 0, 0), 2)
+
+    assert scans(2, b"aashop/", b"aashop0")
+    assert not scans(2, b"aashop/", b"abshop0")
+    assert not scans(0, b"shop/", b"")
+    assert scans(2, b"", b"", prefix_range(b"shop/"))
+    assert not scans(0, b"", b"", prefix_range(b"shop/"))
+    assert polls(2, b"shop/", b"shop0")
+    assert not polls(3, b"shop/", b"shop0")
+    assert not polls(2, b"shop/a", b"shop/b", b"shop/c")
+
+
+@pytest.mark.parametrize(
+    "tails",
+    ["", "root", "host", "host/0", "host/1?prefix=a", "read?prefix=", "read?prefx=a", "read?prefix=.", "read admin"],
+)
+def test_a_name_that_is_not_quite_a_role_grants_nothing(tails: str) -> None:
+    with pytest.raises(InvalidArgument):
+        Principal.named(["spiffe://c/admin", *(f"shardraft://c/{tail}" for tail in tails.split())])
+
+
+def test_any_prefix_survives_its_name() -> None:
+    principal = Principal("c", "read", prefix=bytes(range(256)))
+    assert Principal.named([str(principal)]) == principal
