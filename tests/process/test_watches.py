@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 import signal
 import subprocess
 import sys
@@ -144,6 +145,14 @@ async def test_the_command_prints_changes_and_the_token_that_resumes_it(hosts: B
     token = said.partition("--token ")[2].split()[0]
     record = json.loads((await anyio.run_process([*command, "--token", token, "--limit", "1", "--json"])).stdout)
     assert (record["key"], record["deleted"], record["revision"]) == ("c/a", True, revision)
+
+
+async def test_a_change_can_be_handed_to_another_process(router: Router) -> None:
+    async with router.watch(key=b"handed") as changes:
+        await router.put(b"handed", b"on")
+        change = await anext(changes)
+    handed = pickle.loads(pickle.dumps(change))
+    assert (repr(handed), handed.token) == (repr(change), change.token)
 
 
 async def test_scans_and_reads_tell_revisions_page_by_page(router: Router) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from shardraft.errors import ShardraftError
 from shardraft.requests import ShardChanges
@@ -27,11 +27,16 @@ class ChangeOrigin:
 
     __slots__ = ("_cluster_id", "_keys", "_known", "_shard")
 
-    def __init__(self, watcher: Watcher, known: Sequence[WatchPosition], shard: KeyRange | None) -> None:
-        self._cluster_id = watcher.cluster_id
-        self._keys = watcher.keys
+    def __init__(
+        self, cluster_id: bytes, keys: KeyRange, known: Sequence[WatchPosition], shard: KeyRange | None
+    ) -> None:
+        self._cluster_id = cluster_id
+        self._keys = keys
         self._known = known
         self._shard = shard
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ChangeOrigin, (self._cluster_id, self._keys, self._known, self._shard)
 
     def token_after(self, revision: Revision) -> str:
         if not self._known:
@@ -62,6 +67,10 @@ class Change:
     def token(self) -> str:
         """Resumes a watch of the same keys right after this change, in any router of the cluster."""
         return self._origin.token_after(self.revision)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Without this, a compiled class can be neither copied nor pickled."""
+        return Change, (self.key, self.value, self.revision, self._origin)
 
     def __repr__(self) -> str:
         return f"Change(key={self.key!r}, value={self.value!r}, revision={self.revision})"
@@ -107,6 +116,9 @@ class Watcher:
             return self.backlog[0]._origin.token_before(self.backlog[0].revision)
         position = self.floor if self.cohort is None else self.floor.joined(self.cohort.position())
         return encode_token(self.cluster_id, self.keys, position)
+
+    def origin(self, known: Sequence[WatchPosition], shard: KeyRange | None) -> ChangeOrigin:
+        return ChangeOrigin(self.cluster_id, self.keys, known, shard)
 
     def push(self, change: Change) -> None:
         self.backlog.append(change)
@@ -229,7 +241,7 @@ class Cohort:
                     if revision <= watcher.floor.at(routing_key):
                         continue
                     if watcher not in origins:
-                        origins[watcher] = ChangeOrigin(watcher, (watcher.floor, self.position()), cursor.key_range)
+                        origins[watcher] = watcher.origin((watcher.floor, self.position()), cursor.key_range)
                     watcher.push(Change(key, value, revision, origins[watcher]))
         if page.revision > cursor.after:
             cursor.after, self._position = page.revision, None

@@ -13,7 +13,7 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, Revision
 from shardraft_router.core.calls import PageCall
-from shardraft_router.core.cohorts import Change, ChangeOrigin, Watcher
+from shardraft_router.core.cohorts import Change, Watcher
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.freshness import Demand
 from shardraft_router.core.polling import Poller
@@ -205,7 +205,7 @@ class Watches:
         keys = [key for key in known if key not in found] + [key for key in found if known.get(key) != found[key][1]]
         keys.sort()
         # Only the last of them has a position: to resume from any other would skip the rest.
-        midway, last = ChangeOrigin(watcher, (), None), ChangeOrigin(watcher, (position,), None)
+        midway, last = watcher.origin((), None), watcher.origin((position,), None)
         for key in keys:
             origin = last if key == keys[-1] else midway
             if key in found:
