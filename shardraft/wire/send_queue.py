@@ -21,7 +21,7 @@ def unsent_bytes(descriptor: int) -> int:
     """How many bytes that a TCP socket took have not reached the other machine's kernel; 0 where nobody can tell."""
     try:
         return int.from_bytes(fcntl.ioctl(descriptor, _ASKED, _ROOM), sys.byteorder)
-    except OSError:
+    except (OSError, ValueError):  # The latter: asyncio has closed a broken socket before its reader has heard of it.
         return 0
 
 

@@ -57,3 +57,9 @@ def test_what_left_between_two_looks_was_not_held_up() -> None:
     for number in range(10):
         queue.sent(100, 100 * number)
         assert queue.look(0, 100 * number + 50) is None
+
+
+def test_a_socket_that_its_event_loop_has_closed_holds_nothing() -> None:
+    closed = socket.socket()
+    closed.close()
+    assert unsent_bytes(closed.fileno()) == 0
