@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
+import socket
 import statistics
+import threading
 import time
-from functools import partial
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import trio
 
 from shardraft import testing
-from shardraft.config import HostConfig
-from shardraft.errors import ProtocolError
 from shardraft.requests import StatusReply
-from shardraft.server.joining import converse_once
 from shardraft.tls.credentials import Credentials
-from shardraft.transport.handshake import shake_hands_as_client
 from shardraft.types import Endpoint
-from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role
+from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role, decode_hello_reply, encode_hello
 from shardraft_router import Router, open_router
 from shardraft_router.driver import CONNECT_SECONDS_MAX, RETRY_SECONDS_MIN
 
@@ -26,6 +25,7 @@ IN_FLIGHT: Final = 64
 ROUNDS: Final = 7
 ROUND_SECONDS: Final = 1.5
 CLIENTS: Final = 500
+ATTEMPTS_MAX: Final = 15
 
 
 async def put_rate(router: Router) -> float:
@@ -49,24 +49,32 @@ async def campaigns(router: Router) -> int:
     return sum(dict(reply.counters)["raft_campaigns_total"] for reply in replies)
 
 
-async def rush(endpoint: str, certificates: Path) -> None:
-    """Until each client was let in; they give up and try again as routers do."""
-    credentials, config = Credentials(certificates), HostConfig()
-    greet = partial(shake_hands_as_client, hello=Hello(role=Role.CLIENT))
+def rush(endpoint: Endpoint, certificates: Path) -> int:
+    """How many attempts it took until each client was let in; they give up and try again as routers do.
 
-    async def come() -> None:
-        while True:
-            try:
-                with trio.fail_after(CONNECT_SECONDS_MAX):
-                    await converse_once(Endpoint.of(endpoint), HELLO_BYTES_MAX, greet, config, credentials)
-                return
-            except (trio.TooSlowError, ProtocolError):
-                await trio.sleep(RETRY_SECONDS_MIN)
+    Threads, since the tasks of one busy event loop would move in step and all miss their deadline together.
+    """
+    context, hello = Credentials(certificates).dialing, encode_hello(Hello(role=Role.CLIENT))
+    start = threading.Barrier(CLIENTS)
 
-    with trio.fail_after(60):
-        async with trio.open_nursery() as nursery:
-            for _ in range(CLIENTS):
-                nursery.start_soon(come)
+    def come(_: int) -> int:
+        start.wait()
+        for attempt in range(1, ATTEMPTS_MAX + 1):
+            deadline = time.monotonic() + CONNECT_SECONDS_MAX
+            with (
+                suppress(OSError),
+                socket.create_connection((endpoint.host, endpoint.port), CONNECT_SECONDS_MAX) as tcp,
+                context.wrap_socket(tcp) as line,
+            ):
+                line.settimeout(max(0.001, deadline - time.monotonic()))
+                line.sendall(hello)
+                if (frame := line.recv(HELLO_BYTES_MAX)) and decode_hello_reply(frame).error is None:
+                    return attempt
+            time.sleep(RETRY_SECONDS_MIN)
+        raise TimeoutError(f"a client was not let in after {ATTEMPTS_MAX} attempts")
+
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        return sum(pool.map(come, range(CLIENTS)))
 
 
 async def main() -> None:
@@ -84,9 +92,9 @@ async def main() -> None:
         print(f"TLS keeps {statistics.median(ratios):.2f} of the rate (median)")
         assert secure.certificates
         leader, earlier, began = await secure.leader(), await campaigns(router), time.monotonic()
-        await rush(secure.endpoint_of(leader), secure.certificates)
+        attempts = await trio.to_thread.run_sync(rush, Endpoint.of(secure.endpoint_of(leader)), secure.certificates)
         seconds, caused = time.monotonic() - began, await campaigns(router) - earlier
-        print(f"{CLIENTS} clients were let in by a leader in {seconds:.1f} s; campaigns meanwhile: {caused}")
+        print(f"{CLIENTS} clients got in at a leader in {seconds:.1f} s, {attempts} attempts; campaigns: {caused}")
 
 
 if __name__ == "__main__":

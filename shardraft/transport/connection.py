@@ -105,19 +105,23 @@ class Connection:
         """None on a plain connection."""
         return self._flow.tls
 
-    async def accept_tls(self, credentials: Credentials, turn: Callable[[bytes], Awaitable[None]]) -> None:
-        """Shake hands if the other side begins so; ``turn`` is awaited with its first bytes before each step.
+    async def accept_tls(self, credentials: Credentials, turn: Callable[[bytes, bool], Awaitable[None]]) -> None:
+        """Shake hands if the other side begins so. Raises ``ProtocolError``.
 
-        Raises ``ProtocolError``.
+        Before each step ``turn`` is awaited, with the first bytes and whether these were answered already.
         """
         first = data = await self._receive_more()
         if begins_tls(first):
-            await turn(first)
+            await turn(first, False)
+            more = None if self._socket is None else read_at_once(self._socket.fileno())
+            if more == b"":
+                raise ProtocolError(ErrorCode.UNAVAILABLE, "closed while its TLS handshake waited")
+            data += more or b""
             self._flow.tls = TlsSession(credentials, accepts=True)
         self._unread = self._flow.complete(data) or []
         while self.tls is not None and not self.tls.is_established:
             data = await self._receive_more()
-            await turn(first)
+            await turn(first, self.bytes_sent > 0)
             self._unread = self._flow.complete(data) or []
 
     async def _receive_more(self) -> bytes:

@@ -38,13 +38,15 @@ TURN_SECONDS: Final = 0.005
 class TlsAcceptor:
     """Lets connections in by TLS, so few at a time that heartbeats go on however many come. ``run`` gives the turns.
 
-    Hosts go first. Of the others the newest does: in a rush, those who waited longest have given up already.
+    Hosts go first, then handshakes that are half done. Of the others the newest does: in a rush, those who waited
+    longest have given up already.
     """
 
     def __init__(self, credentials: Credentials, *, takes_plain: bool) -> None:
         self._credentials = credentials
         self._takes_plain = takes_plain
         self._hosts: dict[trio.Event, None] = {}
+        self._half_done: dict[trio.Event, None] = {}
         self._clients: dict[trio.Event, None] = {}
         self._idle = trio.lowlevel.ParkingLot()
 
@@ -55,8 +57,9 @@ class TlsAcceptor:
             text = "this port requires TLS and got plain text: connect with --certificates or SHARDRAFT_CERTIFICATES"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
 
-    async def turn(self, first_bytes: bytes) -> None:
-        line, called = self._hosts if HOST_PROTOCOL.encode() in first_bytes else self._clients, trio.Event()
+    async def turn(self, first_bytes: bytes, is_half_done: bool = False) -> None:
+        clients = self._half_done if is_half_done else self._clients
+        line, called = self._hosts if HOST_PROTOCOL.encode() in first_bytes else clients, trio.Event()
         line[called] = None
         self._idle.unpark()
         try:
@@ -67,7 +70,7 @@ class TlsAcceptor:
     async def run(self) -> NoReturn:
         while True:
             for _ in range(STEPS_PER_TURN):
-                while not (line := self._hosts or self._clients):
+                while not (line := self._hosts or self._half_done or self._clients):
                     await self._idle.park()
                 line.popitem()[0].set()
             await trio.sleep(TURN_SECONDS)

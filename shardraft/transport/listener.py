@@ -17,7 +17,7 @@ from shardraft.requests import ErrorReply
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import Admission, TlsAcceptor, refuse, shake_hands_as_server
 from shardraft.transport.notes import ClientCertificateEnds, ConnectionRefused, HandlerFailed, Record
-from shardraft.transport.sockets import remote_name, tune
+from shardraft.transport.sockets import EagerListener, remote_name, tune
 from shardraft.wire.client import encode_reply, refusal_of
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role
 
@@ -77,6 +77,9 @@ class Listener:
                     nursery.start_soon(self._keep_looking)
                     if self._tls is not None:
                         nursery.start_soon(self._tls.run)
+                        listeners = [
+                            EagerListener(each) if isinstance(each, trio.SocketListener) else each for each in listeners
+                        ]
                     accept = partial(trio.serve_listeners, handler_nursery=handlers)
                     await nursery.start(accept, self.serve_stream, listeners)
                     task_status.started()

@@ -15,6 +15,8 @@ import trio
 from shardraft.errors import InvalidArgument
 from shardraft.types import Endpoint
 
+ACCEPTS_PER_PASS: Final = 16
+"""Further connections wait in the kernel for the next pass of the event loop."""
 _KEEPALIVE_IDLE_SECONDS: Final = 30
 _KEEPALIVE_INTERVAL_SECONDS: Final = 5
 _KEEPALIVE_PROBES_MAX: Final = 3
@@ -55,6 +57,32 @@ async def open_listeners(endpoint: Endpoint, *, insecure: bool = False) -> list[
     """
     check_listen_address(endpoint.host, insecure=insecure)
     return await trio.open_tcp_listeners(endpoint.port, host=endpoint.host or None)
+
+
+class EagerListener(trio.abc.Listener[trio.SocketStream]):
+    """Accepts several connections in one pass of the event loop, where trio's own takes one.
+
+    Handshakes make passes long. The kernel's queue is first in, first out: once it takes longer than clients wait,
+    only those who have given up come out of it, and their next attempts keep it so.
+    """
+
+    def __init__(self, listener: trio.SocketListener) -> None:
+        self._listener = listener
+        self._socket = socket.socket(fileno=os.dup(listener.socket.fileno()))
+        self._socket.setblocking(False)
+        self._left = 0
+
+    async def accept(self) -> trio.SocketStream:
+        if self._left:
+            self._left -= 1
+            with suppress(OSError):  # Nobody is there, or it is an error that trio knows how to take.
+                return trio.SocketStream(trio.socket.from_stdlib_socket(self._socket.accept()[0]))
+        self._left = ACCEPTS_PER_PASS - 1
+        return await self._listener.accept()
+
+    async def aclose(self) -> None:
+        self._socket.close()
+        await self._listener.aclose()
 
 
 def bound_endpoint(listener: trio.SocketListener) -> Endpoint:

@@ -220,3 +220,15 @@ def test_three_rolling_restarts_move_a_cluster_to_tls(tmp_path: Path, monkeypatc
         assert total == 9
         with blocking.open_router(cluster.endpoints) as router:
             eventually(lambda: all("requires TLS" in str(each) for each in router.status()))
+
+
+def test_the_steward_and_a_recovery_speak_tls() -> None:
+    with testing.cluster(shards=1, tls=True, config={"planner": {"settle_ms": 100}}) as cluster:
+        target = [f"--endpoint={cluster.endpoint}", f"--certificates={cluster.certificates}", "--timeout=60"]
+        assert run(["away", str(cluster.leader()), "--for", "10m", *target]) == 0
+        eventually(lambda: any("planner-step " in cluster.log_of(number) for number in cluster.pids))
+        lost = sorted({1, 2, 3} - {cluster.leader()})
+        for number in lost:
+            cluster.kill(number)
+        eventually(lambda: run(["recover", "--lost", ",".join(map(str, lost)), *target]) == 0)
+        assert run(["put", "after", "1", *target]) == 0

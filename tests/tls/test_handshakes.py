@@ -20,6 +20,7 @@ from shardraft.tls.session import HANDSHAKE_BYTES_MAX, TlsSession
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import STEPS_PER_TURN, TlsAcceptor, shake_hands_as_client
 from shardraft.transport.listener import Listener
+from shardraft.transport.sockets import ACCEPTS_PER_PASS, EagerListener
 from shardraft.wire.hello import Hello, HelloReply, Role
 
 CLIENT = Hello(role=Role.CLIENT)
@@ -192,12 +193,12 @@ def test_of_500_clients_a_few_go_in_each_turn_and_a_host_before_them(host: Crede
     assert HOST_PROTOCOL.encode() in of_a_host
 
     async def come(first: bytes) -> None:
-        await acceptor.turn(first)
+        await acceptor.turn(first, first == b"half done")
         turns.setdefault(trio.current_time(), []).append(first)
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            for first in [b""] * 250 + [of_a_host] + [b""] * 250:
+            for first in [b""] * 250 + [of_a_host, b"half done"] + [b""] * 250:
                 nursery.start_soon(come, first)
             await trio.testing.wait_all_tasks_blocked()
             with trio.move_on_after(1):
@@ -205,4 +206,25 @@ def test_of_500_clients_a_few_go_in_each_turn_and_a_host_before_them(host: Crede
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert max(map(len, turns.values())) == STEPS_PER_TURN
-    assert of_a_host in turns[min(turns)]
+    assert {of_a_host, b"half done"} <= set(turns[min(turns)])
+
+
+@pytest.mark.trio
+async def test_a_rush_leaves_the_kernel_in_batches_and_who_gave_up_costs_no_handshake(host: Credentials) -> None:
+    async def until_it_left(*_: object) -> None:
+        await trio.lowlevel.wait_readable(streams[0].socket)
+
+    (plain,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    async with EagerListener(plain) as listener:
+        for _ in range(ACCEPTS_PER_PASS + 1):
+            async with await trio.testing.open_stream_to_socket_listener(plain) as guest:
+                await guest.send_all(TlsSession(host).output())
+        streams = [await listener.accept()]
+        with trio.testing.assert_no_checkpoints():
+            streams += [await listener.accept() for _ in range(ACCEPTS_PER_PASS - 1)]
+        with trio.testing.assert_checkpoints():
+            streams.append(await listener.accept())
+    with pytest.raises(ProtocolError, match="closed while its TLS handshake waited"):
+        await Connection(streams[0], frame_bytes_max=4096, outbox_bytes_max=4096).accept_tls(host, until_it_left)
+    for stream in streams:
+        await stream.aclose()
