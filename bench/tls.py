@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import socket
 import statistics
 import threading
@@ -19,7 +20,7 @@ from shardraft.tls.credentials import Credentials
 from shardraft.types import Endpoint
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role, decode_hello_reply, encode_hello
 from shardraft_router import Router, open_router
-from shardraft_router.driver import CONNECT_SECONDS_MAX, RETRY_SECONDS_MIN
+from shardraft_router.driver import CONNECT_SECONDS_MAX, RETRY_SECONDS_MAX, RETRY_SECONDS_MIN
 
 IN_FLIGHT: Final = 64
 ROUNDS: Final = 7
@@ -70,7 +71,7 @@ def rush(endpoint: Endpoint, certificates: Path) -> int:
                 line.sendall(hello)
                 if (frame := line.recv(HELLO_BYTES_MAX)) and decode_hello_reply(frame).error is None:
                     return attempt
-            time.sleep(RETRY_SECONDS_MIN)
+            time.sleep(min(RETRY_SECONDS_MIN * 2 ** (attempt - 1), RETRY_SECONDS_MAX) * random.uniform(0.5, 1))
         raise TimeoutError(f"a client was not let in after {ATTEMPTS_MAX} attempts")
 
     with ThreadPoolExecutor(CLIENTS) as pool:

@@ -149,8 +149,8 @@ def _plain_answer(data: bytes) -> ProtocolError:
     """A host that is full says so without a handshake. Anybody may have sent it, so its words are not passed on."""
     with suppress(ProtocolError):
         refusal = decode_hello_reply(data).error
-        if refusal is not None and refusal.code is ErrorCode.OVERLOADED:
-            return ProtocolError(ErrorCode.OVERLOADED, "the host has its limit of connections")
+        if refusal is not None and refusal.code in (ErrorCode.OVERLOADED, ErrorCode.DEADLINE_EXCEEDED):
+            return ProtocolError(ErrorCode.OVERLOADED, "the host has too many connections or handshakes")
     return _denied("that port speaks no TLS, and this side was given certificates")
 
 

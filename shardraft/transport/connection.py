@@ -115,6 +115,7 @@ class Connection:
             await turn(first, False)
             more = None if self._socket is None else read_at_once(self._socket.fileno())
             if more == b"":
+                self._flow.has_ended = self._flow.is_closing = True  # Nobody to tell, or to wait for.
                 raise ProtocolError(ErrorCode.UNAVAILABLE, "closed while its TLS handshake waited")
             data += more or b""
             self._flow.tls = TlsSession(credentials, accepts=True)

@@ -13,7 +13,7 @@ import trio
 import trio.testing
 
 from shardraft.config import Limits, TransportConfig
-from shardraft.errors import ProtocolError
+from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import HOST_PROTOCOL, Credentials
 from shardraft.tls.session import HANDSHAKE_BYTES_MAX, TlsSession
@@ -21,7 +21,7 @@ from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import STEPS_PER_TURN, TlsAcceptor, shake_hands_as_client
 from shardraft.transport.listener import Listener
 from shardraft.transport.sockets import ACCEPTS_PER_PASS, EagerListener
-from shardraft.wire.hello import Hello, HelloReply, Role
+from shardraft.wire.hello import Hello, HelloRefused, HelloReply, Role, encode_hello_reply
 
 CLIENT = Hello(role=Role.CLIENT)
 
@@ -228,3 +228,10 @@ async def test_a_rush_leaves_the_kernel_in_batches_and_who_gave_up_costs_no_hand
         await Connection(streams[0], frame_bytes_max=4096, outbox_bytes_max=4096).accept_tls(host, until_it_left)
     for stream in streams:
         await stream.aclose()
+
+
+@pytest.mark.parametrize("code", [ErrorCode.OVERLOADED, ErrorCode.DEADLINE_EXCEEDED, ErrorCode.STALE_DISK])
+def test_of_a_refusal_in_plain_text_only_overload_is_believed(host: Credentials, code: ErrorCode) -> None:
+    with pytest.raises(ProtocolError) as refused:
+        TlsSession(host).open(encode_hello_reply(HelloReply(error=HelloRefused(code, "no"))))
+    assert refused.value.code is (ErrorCode.PERMISSION_DENIED if code is ErrorCode.STALE_DISK else ErrorCode.OVERLOADED)
