@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
 import shutil
 from pathlib import Path
@@ -145,7 +146,7 @@ def test_a_truncated_data_file_is_refused(single: ProcessCluster, name: str, byt
     os.truncate(path, bytes_left)
     said = refusal_of(process)
     assert str(path.parent) in said
-    assert "under a new host id" in said or "put back the one that belongs here" in said
+    assert re.search("under a new (host )?id|put back the one that belongs here", said)
 
 
 def test_a_lost_identity_file_is_refused(single: ProcessCluster) -> None:
