@@ -192,8 +192,11 @@ def _decode_map(request_id: int, reader: Any) -> ClientReply:
 def _encode_status(reply: StatusReply) -> bytes:
     places = sum(48 + 4 * len(child.endpoint) for child in reply.children)
     members = sum(32 * len(shard.membership.members) + 32 * len(shard.followers) for shard in reply.shards)
-    members += 4 * len(reply.level.awaited) + sum(24 + len(name) for name, _ in reply.counters)
-    message = _begin(reply.request_id, 40 * len(reply.shards) + (places + members) // 8)
+    members += 4 * len(reply.level.awaited)
+    texts = [reply.version, reply.room.reason, *[name for name, _ in reply.counters]]
+    texts += [shard.role + shard.following for shard in reply.shards]
+    size = places + members + sum([32 + 4 * len(text) for text in texts])
+    message = _begin(reply.request_id, 16 + 40 * len(reply.shards) + size // 8)
     status = message.init("status")
     status.host = reply.host
     status.version = reply.version
