@@ -29,7 +29,7 @@ SAY_SECONDS = 10.0
 MOVES = ("give number twice", "remove beside stopped", "replace all others", "return unheard")
 LINKS = ("forget connections", "narrow link")
 """Only worlds that name these kinds of faults have them."""
-MEANWHILE = ("crash any", "crash leader", "isolate", "cut one way", "flap", "pause", "transfer leadership")
+MEANWHILE = ("crash any", "crash leader", "isolate", "cut one way", "flap", "pause")
 
 Failed = tuple[SimulationOptions, str]
 
@@ -47,7 +47,7 @@ def world_of(seed: int) -> SimulationOptions:
         upgrades=random.choice((False, False, False, True)),
     )
     spares = random.choice((0, 0, 2, 3)) if hosts == 3 else 0
-    stories = (*MOVES, *MEANWHILE) if spares else (*LINKS, *MEANWHILE)
+    stories = (*MOVES, *MEANWHILE, "transfer leadership") if spares else (*LINKS, *MEANWHILE)
     kinds = random.choice((None, stories))
     options = attrs.evolve(options, readers=random.choice((0, 0, 2)))
     options = attrs.evolve(options, locks=options.seed % 4 == 0)

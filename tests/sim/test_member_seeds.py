@@ -52,7 +52,7 @@ def test_every_world_with_spares_may_see_every_kind_of_change() -> None:
 
 @pytest.mark.parametrize("kind", MOVES)
 def test_everybody_finds_everybody_again_after_voters_moved_unheard(kind: str) -> None:
-    for kinds in ((kind,), (*MOVES, *MEANWHILE)):
+    for kinds in ((kind,), (*MOVES, *MEANWHILE, "transfer leadership")):
         options = SimulationOptions(seed=MOVES.index(kind), spares=3, learners=(), seconds=10.0, kinds=kinds)
         report = Simulation(options).run()
         assert report.acknowledged > 0

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from shardraft.sim.options import SimulationOptions
-from shardraft.sim.run import simulate
+from shardraft.sim.run import Simulation, simulate
 from tests.sim.kept import DIRECTORY, load, save
 from tests.sim.soak import Soak, world_of
 
@@ -51,3 +51,8 @@ def test_a_soak_counts_and_keeps_what_fails(tmp_path: Path) -> None:
     assert (soak.done, soak.failed) == (2, 1)
     (path,) = tmp_path.glob("*.json")
     assert load(path) == world_of(2)
+
+
+def test_every_world_of_a_soak_can_begin() -> None:
+    for seed in range(40):
+        assert Simulation(world_of(seed)).world.processes
