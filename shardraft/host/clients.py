@@ -40,7 +40,6 @@ from shardraft.requests import (
     TransferRequest,
     WriteRequest,
 )
-from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.survey import MoveRequest, SurveyRequest, TellMapRequest
 from shardraft.types import HostId, ShardId
 
@@ -83,10 +82,7 @@ class _AgeProbes:
 
 
 class Clients:
-    """Answers what can be answered at once and lets the rest wait at its replica.
-
-    ``shard_map`` is the one that this host knows (None on a learner that never heard one); the host sets it.
-    """
+    """Answers what can be answered at once and lets the rest wait at its replica."""
 
     def __init__(
         self,
@@ -105,11 +101,9 @@ class Clients:
         room: RoomWatch,
         surveys: Surveys,
         touch: Callable[[Voter], None],
-        shard_map: ShardMap | None,
         value_bytes_max: int,
         now_us: int,
     ) -> None:
-        self.shard_map = shard_map
         self._value_bytes_max = value_bytes_max
         self._host = host
         self._voters = voters
@@ -181,7 +175,7 @@ class Clients:
 
     def _unknown_shard(self, shard: int) -> ShardraftError:
         """A shard of the map that is not here is on other hosts, and its range is no other than the client believes."""
-        shard_map = self.shard_map
+        shard_map = self._places.shard_map
         if shard_map is not None and any(known.shard == shard for known in shard_map.shards):
             leader = self._places.whom_to_ask(shard, self._lifecycle.leader_hint(shard))
             return NotLeader("this host does not hold the shard", leader=leader, shard=shard)
@@ -218,7 +212,7 @@ class Clients:
         return lineage_refusal(replica, request.index_min) if request.index_min else None
 
     def _map(self, connection: int, request: MapRequest, now_us: int) -> None:
-        shard_map = self._places.present or self.shard_map
+        shard_map = self._places.present or self._places.shard_map
         if shard_map is None:
             error = Unavailable("this learner has not heard the shard map yet")
             self._pending.refuse(connection, request, error)

@@ -102,9 +102,12 @@ class Host:
         known_map = recovered.shard_map
         self.tree = self._make_tree(known_map, endpoint, parents if is_learner else None, feature_level)
         self.replicas: dict[ShardId, Replica] = {}
+        voters_map = None if is_learner else known_map
+        self.places = Places(self.host, voters_map, self.voters, config.limits, self.outbox, self.tree.tell_map)
+        self.places.followed_map = known_map if is_learner else None
         self.lifecycle = ReplicaLifecycle(
             self.host, self.voters, self.replicas, self._maker, self.outbox, self.flushing, self.tree, self.touch,
-            known_map,
+            self.places,
         )  # fmt: skip
         self._begin(recovered, is_learner, now_us)
         self._make_services(recovered, store, disk_watch, feature_level, level_hold, now_us)
@@ -124,8 +127,6 @@ class Host:
         self.administration = Administration(
             self.host, self.voters, self.replicas, self.pending, self.flushing, on_request, config.raft, self.touch
         )
-        voters_map = recovered.shard_map if self.tree.learner is None else None
-        self.places = Places(self.host, voters_map, self.voters, config.limits, self.outbox, self.tree.tell_map)
         self.levels = self._make_levels(recovered, level, level_hold)
         self.copying.use_level(self.levels.in_use)
         self.room = RoomWatch(self.host, config.limits, self.voters, self.outbox, self.touch)
@@ -134,7 +135,7 @@ class Host:
         )
         self.polls = Polls(self.replicas, self.proofs, self.outbox, config.limits)
         self.surveys = self._make_surveys(store, now_us)
-        self.clients = self._open_door(recovered.shard_map, now_us)
+        self.clients = self._open_door(now_us)
         self.departure = Departure(self.voters, self.touch)
         self.backups, self.recovery = self._make_rescue(store, first_number)
         self._steps = self._step_table()
@@ -177,7 +178,7 @@ class Host:
             self.touch,
         )
 
-    def _open_door(self, shard_map: ShardMap | None, now_us: int) -> Clients:
+    def _open_door(self, now_us: int) -> Clients:
         return Clients(
             self.host,
             self.voters,
@@ -194,7 +195,6 @@ class Host:
             self.room,
             self.surveys,
             self.touch,
-            shard_map,
             self.config.limits.value_bytes_max,
             now_us,
         )
@@ -338,7 +338,7 @@ class Host:
         if self.tree.learner is None:
             self.places.kept(event)
             return
-        self.clients.shard_map = event.shard_map
+        self.places.followed_map = event.shard_map
         for shard in event.shard_map.shards:
             if shard.shard not in self.replicas:
                 state = first_state(shard, event.shard_map.epoch)

@@ -16,6 +16,7 @@ from shardraft.host.flushing import Flushing
 from shardraft.host.making import ReplicaMaker
 from shardraft.host.messages import CopyChunk, RemovalNotice
 from shardraft.host.outbox import Outbox
+from shardraft.host.places import Places
 from shardraft.host.ports import Recovered, RecoveredShard
 from shardraft.host.replica import Replica
 from shardraft.host.tree import Tree
@@ -47,10 +48,9 @@ class ReplicaLifecycle:
         flushing: Flushing,
         tree: Tree,
         touch: Callable[[Voter], None],
-        shard_map: ShardMap | None,
+        places: Places,
     ) -> None:
-        self.shard_map = shard_map
-        """Ranges and partitioning of shards that may come to this host."""
+        self._places = places
         self.former_leaders: dict[ShardId, HostId] = {}
         """Of shards that were removed from here: who led them then, or is likely to know."""
         self._host = host
@@ -81,13 +81,13 @@ class ReplicaLifecycle:
 
     @property
     def _slot_bytes(self) -> int:
-        assert self.shard_map is not None, "a voter host starts from a shard map"
-        return self.shard_map.partitioning.slot_bytes
+        assert self._places.shard_map is not None, "a voter host starts from a shard map"
+        return self._places.shard_map.partitioning.slot_bytes
 
     def _shard_of(self, shard: ShardId) -> Shard | None:
-        if self.shard_map is None:
+        if self._places.shard_map is None:
             return None
-        return next((found for found in self.shard_map.shards if found.shard == shard), None)
+        return next((found for found in self._places.shard_map.shards if found.shard == shard), None)
 
     def _settle(self, voter: Voter) -> None:
         self._voters[voter.shard] = self._replicas[voter.shard] = voter
@@ -119,8 +119,8 @@ class ReplicaLifecycle:
             else:
                 self._ask(voter, host, message.from_replica)
         else:
-            assert self.shard_map is not None, "the shard is in the map"
-            state = MachineState(shard, place.key_range, self.shard_map.epoch)
+            assert self._places.shard_map is not None, "the shard is in the map"
+            state = MachineState(shard, place.key_range, self._places.shard_map.epoch)
             self._creating[shard] = command = CreateReplica(replica, state)
             self._commands.append(command)
 
@@ -138,7 +138,7 @@ class ReplicaLifecycle:
 
     def empty_state(self, shard: ShardId) -> MachineState | None:
         """What a new replica of ``shard`` begins with; None if there can be none here."""
-        place, shard_map = self._shard_of(shard), self.shard_map
+        place, shard_map = self._shard_of(shard), self._places.shard_map
         if place is None or shard_map is None or shard_map.host_by_id(self._host) is None:
             return None
         return MachineState(shard, place.key_range, shard_map.epoch)

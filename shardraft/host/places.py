@@ -40,6 +40,8 @@ class Places:
     ) -> None:
         self._host = host
         self._map = shard_map
+        self.followed_map: ShardMap | None = None
+        """On a learner, which changes no map: the one that it heard from a parent and keeps."""
         self._voters = voters
         self._hosts_max = limits.hosts_max
         self._outbox = outbox
@@ -195,6 +197,11 @@ class Places:
         self._on_change(present)
 
     # What comes of it.
+
+    @property
+    def shard_map(self) -> ShardMap | None:
+        """The map of this process, which all its parts ask for here. None on a learner that never heard one."""
+        return self._map or self.followed_map
 
     def take_map(self) -> ShardMap | None:
         """The map to keep, once per change."""

@@ -174,7 +174,7 @@ class Connections:
                 connection.close()
 
         def permits(principal: Principal, request: ClientRequest) -> bool:
-            shard_map = self._host.clients.shard_map if principal.prefix else None
+            shard_map = self._host.places.shard_map if principal.prefix else None
             try:
                 principal.check_request(request, None if shard_map is None else shard_map.partitioning.slot_bytes)
             except ShardraftError as error:
