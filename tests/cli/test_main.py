@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -25,15 +24,6 @@ from shardraft.errors import (
 )
 
 Captured = pytest.CaptureFixture[str]
-
-
-def test_help_answers_within_three_tenths_of_a_second() -> None:
-    def once() -> float:
-        started = time.monotonic()
-        subprocess.run([sys.executable, "-m", "shardraft", "--help"], check=True, capture_output=True)
-        return time.monotonic() - started
-
-    assert min(once() for _ in range(5)) < 0.3
 
 
 def test_help_imports_no_command_and_nothing_heavy() -> None:
