@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 
 import attrs
 import pytest
@@ -10,11 +11,12 @@ import pytest
 from shardraft.host.messages import LevelNotice
 from shardraft.learner.messages import Attach, ChildHello, FeedAck
 from shardraft.raft.entry import EntryKind, encode_entry
-from shardraft.raft.messages import AppendEntries, Heartbeat, RequestVote, ShardMessage
+from shardraft.raft.messages import AppendEntries, Heartbeat, RequestVote
 from shardraft.types import TERM_MAX, HostId
 from shardraft.wire.client import encode_request
 from shardraft.wire.hello import Hello, Role
 from shardraft.wire.peer import decode_link_frame, encode_link_frame, encode_peer_frame
+from tests.eventually import eventually
 from tests.process.attack import KEY, SHARD, batch, others_unharmed, write
 from tests.process.cluster import ProcessCluster
 from tests.process.wire_client import WireClient
@@ -30,9 +32,18 @@ class Impostor:
     target: HostId
     host: HostId
     term: int
+    hello: Hello
 
-    def send(self, *messages: ShardMessage) -> None:
-        self.client.send(encode_peer_frame(messages))
+    def send_until_logged(self, cluster: ProcessCluster, frame: bytes, event: str, **fields: str) -> None:
+        """The real host connects anew at any moment, and that ends the impostor's connection unread."""
+
+        def attempt() -> object:
+            with suppress(OSError), WireClient(cluster.endpoints[self.target]) as client:
+                assert client.say_hello(self.hello).error is None
+                client.send(frame)
+            return cluster.processes[self.target]._find(event, fields)
+
+        eventually(attempt)
 
 
 @pytest.fixture
@@ -44,8 +55,9 @@ def impostor(attacked: ProcessCluster) -> Iterator[Impostor]:
         shown = real.say_hello(Hello(role=Role.CLIENT))
     with others_unharmed(attacked, target), WireClient(attacked.endpoints[target]) as client:
         hello = Hello(role=Role.PEER, host=host, incarnation=shown.incarnation, boot_nonce=shown.boot_nonce)
-        assert client.say_hello(attrs.evolve(hello, cluster_id=shown.cluster_id)).error is None
-        yield Impostor(client, target, host, attacked.shard_status(leader, SHARD).term)
+        hello, term = attrs.evolve(hello, cluster_id=shown.cluster_id), attacked.shard_status(leader, SHARD).term
+        assert client.say_hello(hello).error is None
+        yield Impostor(client, target, host, term, hello)
 
 
 @pytest.mark.parametrize(
@@ -63,17 +75,17 @@ def impostor(attacked: ProcessCluster) -> Iterator[Impostor]:
 def test_an_impossible_message_changes_nothing_and_is_noted(
     attacked: ProcessCluster, impostor: Impostor, message, reason: str
 ) -> None:
-    impostor.send(message(impostor))
-    attacked.processes[impostor.target].heard("refused", reason=reason)
+    impostor.send_until_logged(attacked, encode_peer_frame((message(impostor),)), "refused", reason=reason)
 
 
 def test_an_entry_with_a_wrong_checksum_ends_the_connection(impostor: Impostor, attacked: ProcessCluster) -> None:
     entry = encode_entry(SHARD, 1, 1, EntryKind.NOOP, 1, b"")
     frame = encode_peer_frame((AppendEntries(SHARD, impostor.term, impostor.host, impostor.target, 0, 0, 0, (entry,)),))
     place = frame.index(entry.encoded) + 8
-    impostor.client.send(frame[:place] + bytes([frame[place] ^ 1]) + frame[place + 1 :])
+    damaged = frame[:place] + bytes([frame[place] ^ 1]) + frame[place + 1 :]
+    impostor.client.send(damaged)
     assert impostor.client.is_closed()
-    attacked.processes[impostor.target].heard("connection-refused", code="invalid_argument")
+    impostor.send_until_logged(attacked, damaged, "connection-refused", code="invalid_argument")
 
 
 @pytest.mark.parametrize(

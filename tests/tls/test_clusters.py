@@ -225,8 +225,14 @@ def test_three_rolling_restarts_move_a_cluster_to_tls(tmp_path: Path, monkeypatc
 def test_the_steward_and_a_recovery_speak_tls() -> None:
     with testing.cluster(shards=1, tls=True, config={"planner": {"settle_ms": 100}}) as cluster:
         target = [f"--endpoint={cluster.endpoint}", f"--certificates={cluster.certificates}", "--timeout=60"]
-        assert run(["away", str(cluster.leader()), "--for", "10m", *target]) == 0
-        eventually(lambda: any("planner-step " in cluster.log_of(number) for number in cluster.pids))
+
+        def has_stepped() -> bool:
+            return any("planner-step " in cluster.log_of(number) for number in cluster.pids)
+
+        # Also the preferred leader, to which the shard may return without a step of the planner.
+        for number in sorted({1, cluster.leader()}):
+            assert run(["away", str(number), "--for", "10m", *target]) == 0
+        eventually(has_stepped, within_seconds=120)
         lost = sorted({1, 2, 3} - {cluster.leader()})
         for number in lost:
             cluster.kill(number)
