@@ -153,6 +153,12 @@ class Inventory:
         return [place.host for place in self.shard_map.hosts if place.host not in self.processes]
 
     @property
+    def silent_learners(self) -> list[HostId]:
+        """The learners that somebody names and that do not answer."""
+        named = {place.host for each in self.processes.values() for place in each.told.learners}
+        return sorted(named - self.processes.keys())
+
+    @property
     def outdated(self) -> list[HostId]:
         """The voter hosts whose program knows neither backups nor recovery."""
         return [host for host in self.hosts if self.processes[host].holdings is None]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -71,6 +72,9 @@ def recover_command(
     backup = None if path is None else checked_backup(path)
     found = take_inventory(target)
     revivals = _plan(found, backup)
+    if revivals and found.silent_learners:
+        silent = _listed(found.silent_learners)
+        print(f"learners {silent} do not answer and may hold more: start them first, if you can", file=sys.stderr)
     if not revivals:
         advice = "; shardraft member replaces a host that is gone" if found.silent else ""
         report.say(f"every shard has its majority, so nothing is recovered{advice}")

@@ -16,6 +16,7 @@ from shardraft.cli.common import Target
 from shardraft.cli.inventory import Inventory, take_inventory
 from shardraft.cli.recover import recover_command
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
+from shardraft.requests import LearnerPlace
 from shardraft.shards.lineage import NUMBERS_GAP
 from shardraft.shards.rescue import BarRequest, RescueReply
 from shardraft.testing import BlockingCluster, cluster
@@ -82,7 +83,8 @@ def wait_until_equal(hosts: BlockingCluster) -> None:
 
 def without_the_learner(target: Target) -> Inventory:
     found = take_inventory(target)
-    return attrs.evolve(found, processes={host: found.processes[host] for host in found.hosts})
+    told = attrs.evolve(found.processes[3].told, learners=(LearnerPlace(101, found.processes[101].endpoint, 1, 3),))
+    return attrs.evolve(found, processes={3: attrs.evolve(found.processes[3], told=told)})
 
 
 def wait_for_line(hosts: BlockingCluster, host: int, text: str) -> None:
@@ -156,6 +158,8 @@ def test_the_last_host_goes_on_with_what_a_learner_holds_and_lost_hosts_stay_out
             patch.setattr("shardraft.cli.recover.take_inventory", lambda target: next(inventories)(target))
             with pytest.raises(Unavailable, match="learner 101 fell silent"):
                 run("recover", "--lost", "1,2", "--allow-empty", *there)
+            patch.setattr("shardraft.cli.recover.take_inventory", without_the_learner)
+            assert "learners 101 do not answer" in CliRunner().invoke(recover_command, there).stderr
 
         assert [each["source"] for each in run("recover", "--lost", "1,2", *there)["done"]] == ["learner 101"] * 2
         assert run("recover", "--lost", "1,2", *there)["done"] == []
