@@ -6,6 +6,8 @@ try:
     from shardraft.octets.native import (
         are_within,
         crc32,
+        digest_page,
+        digest_rows,
         find_row,
         is_all,
         measure,
@@ -25,6 +27,8 @@ except ModuleNotFoundError:  # A source tree has none; those that are there and 
     from shardraft.octets.plain import (
         are_within,
         crc32,
+        digest_page,
+        digest_rows,
         find_row,
         is_all,
         measure,
@@ -44,6 +48,8 @@ except ModuleNotFoundError:  # A source tree has none; those that are there and 
 __all__ = [
     "are_within",
     "crc32",
+    "digest_page",
+    "digest_rows",
     "find_row",
     "is_all",
     "measure",

@@ -13,3 +13,5 @@ ITEMS_MAX: Final = 65_535
 """Items of one list or column of operations: numbers of operations are 16 bits wide where they are stored."""
 RECORD_HEADER_BYTES: Final = 12
 """What stands before the value of a record: its checksum u32 and its number u64."""
+DIGEST_OF_A_ROW: Final = 1 << 64
+"""What a row adds to a digest beside its checksum: so one number holds both count and sum."""

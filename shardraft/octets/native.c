@@ -1,4 +1,4 @@
-/* The functions of plain.py, which says what each means, in C: records, messages, and leaves.
+/* The functions of plain.py, which says what each means, in C: records, messages, leaves, and digests.
 
    A sequence is read where no object is made that could wake the collector, so no Python code runs, and nobody changes
    it, meanwhile; what is read while objects are made is held by tuples. All numbers are little-endian, and so is every
@@ -1013,6 +1013,78 @@ static PyObject *octets_merge_leaves(PyObject *module, PyObject *args) {
     return rows != NULL || PyErr_Occurred() ? rows : PyErr_NoMemory();
 }
 
+/* DIGESTS of rows, in memory or on a page of LMDB. A page comes from a disk, so nothing that it says is believed. */
+
+#define PAGE_HEADER_BYTES 16
+#define PAGE_ROW_BYTES 8
+
+static size_t read_u16(const char *from) {
+    uint16_t number;
+    memcpy(&number, from, sizeof number);
+    return number;
+}
+
+static PyObject *make_digest(uint64_t rows, uint64_t sum) {
+    char digits[33];
+    snprintf(digits, sizeof digits, "%llx%016llx", (unsigned long long)rows, (unsigned long long)sum);
+    return PyLong_FromString(digits, NULL, 16);
+}
+
+static PyObject *octets_digest_rows(PyObject *module, PyObject *given) {
+    PyObject *rows = PySequence_Tuple(given);
+    if (rows == NULL)
+        return NULL;
+    uint64_t counted = 0, sum = 0;
+    for (Py_ssize_t number = 0; number < PyTuple_GET_SIZE(rows); number++) {
+        PyObject *row = PyTuple_GET_ITEM(rows, number);
+        Py_buffer record;
+        if (!PyTuple_Check(row) || PyTuple_GET_SIZE(row) != 2) {
+            PyErr_SetString(PyExc_TypeError, "a row is a key and a record");
+            break;
+        }
+        if (PyObject_GetBuffer(PyTuple_GET_ITEM(row, 1), &record, PyBUF_SIMPLE) < 0)
+            break;
+        if (record.len >= 4) {
+            counted++;
+            sum += read_u32(record.buf);
+        }
+        PyBuffer_Release(&record);
+    }
+    Py_DECREF(rows);
+    return PyErr_Occurred() ? NULL : make_digest(counted, sum);
+}
+
+static PyObject *octets_digest_page(PyObject *module, PyObject *given) {
+    char *page;
+    Py_ssize_t size;
+    if (PyBytes_AsStringAndSize(given, &page, &size) < 0)
+        return NULL;
+    if (size < PAGE_HEADER_BYTES)
+        Py_RETURN_NONE;
+    size_t lower = read_u16(page + 12), upper = read_u16(page + 14), end = (size_t)size;
+    if (lower % 2 || upper % 2 || lower <= PAGE_HEADER_BYTES || lower > upper || upper >= end)
+        Py_RETURN_NONE;
+    /* Instead of sorting: each row must be named by an offset, and there must be no more offsets than rows. */
+    unsigned char is_named[(UINT16_MAX + 1) / 8] = {0};
+    for (size_t at = PAGE_HEADER_BYTES; at < lower; at += 2)
+        is_named[read_u16(page + at) / 8] |= 1u << read_u16(page + at) % 8;
+    uint64_t rows = 0, sum = 0;
+    for (size_t at = upper; at < end; rows++) {
+        if (at > UINT16_MAX || !(is_named[at / 8] >> at % 8 & 1) || at + PAGE_ROW_BYTES > end)
+            Py_RETURN_NONE;
+        size_t record_bytes = read_u32(page + at), key_bytes = read_u16(page + at + 6), key = at + PAGE_ROW_BYTES;
+        size_t next = (key + key_bytes + record_bytes + 1) & ~(size_t)1;
+        if (read_u16(page + at + 4) || key_bytes < 4 || record_bytes < 4 || next > end ||
+            memcmp(page + key, page + upper + PAGE_ROW_BYTES, 4))
+            Py_RETURN_NONE;
+        sum += read_u32(page + key + key_bytes);
+        at = next;
+    }
+    if (rows != (lower - PAGE_HEADER_BYTES) / 2)
+        Py_RETURN_NONE;
+    return Py_BuildValue("y#N", page + upper + PAGE_ROW_BYTES, (Py_ssize_t)4, make_digest(rows, sum));
+}
+
 static PyMethodDef functions[] = {
     {"crc32", (PyCFunction)(void (*)(void))octets_crc32, METH_FASTCALL, NULL},
     {"tag_crc16", octets_tag_crc16, METH_O, NULL},
@@ -1030,6 +1102,8 @@ static PyMethodDef functions[] = {
     {"pack_leaves", octets_pack_leaves, METH_VARARGS, NULL},
     {"find_row", (PyCFunction)(void (*)(void))octets_find_row, METH_FASTCALL, NULL},
     {"merge_leaves", octets_merge_leaves, METH_VARARGS, NULL},
+    {"digest_rows", octets_digest_rows, METH_O, NULL},
+    {"digest_page", octets_digest_page, METH_O, NULL},
     {NULL, NULL, 0, NULL},
 };
 

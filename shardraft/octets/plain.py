@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from operator import add, itemgetter
 from typing import Any, Final
 
-from shardraft.octets.layouts import IN_BYTES, ITEMS_MAX, OF_POINTERS, RECORD_HEADER_BYTES
+from shardraft.octets.layouts import DIGEST_OF_A_ROW, IN_BYTES, ITEMS_MAX, OF_POINTERS, RECORD_HEADER_BYTES
 
 _TABLE: Final = struct.Struct("<2I 2I")
 """Segment table; root pointer."""
@@ -33,6 +33,8 @@ _NUMBER_MAX: Final = (1 << 64) - 1
 _HALF: Final = struct.Struct("<I")
 _ENDS: Final = struct.Struct("<2I")
 _ROW: Final = struct.Struct("<3I")
+_PAGE: Final = struct.Struct("<12xHH")
+_PAGE_ROW: Final = struct.Struct("<IHH4s")
 _LEAF_BYTES_MAX: Final = (1 << 31) - 1
 _MIX_PRIME: Final = 0x100000001B3
 """That of the 64-bit FNV hash."""
@@ -377,3 +379,36 @@ def _rows_in(leaf: bytes) -> Iterator[tuple[bytes, bytes]]:
             raise ValueError("these bytes are no leaf")
         yield leaf[begin : content + key_end], leaf[content + key_end : content + end]
         begin = content + end
+
+
+def digest_rows(rows: Sequence[tuple[bytes, bytes | memoryview]], /) -> int:
+    """The sum, over all records that begin with a checksum u32, of that checksum and ``DIGEST_OF_A_ROW``."""
+    checksums = [_HALF.unpack_from(record)[0] for _, record in rows if len(record) >= _CHECKSUM_BYTES]
+    total: int = sum(checksums)
+    return len(checksums) * DIGEST_OF_A_ROW + total
+
+
+def digest_page(page: bytes, /) -> tuple[bytes, int] | None:
+    """The four bytes that all keys of an ordinary leaf page of LMDB begin with, and ``digest_rows`` of its rows.
+
+    Ordinary: it has rows, they fill it without gap or overlap, none has flags, and keys and records have four bytes or
+    more. None for any other bytes. Little-endian, and each row begins at an even offset::
+
+        12 bytes | end of the offsets u16 | start of the rows u16 | for each row: offset u16 | free |
+        for each row: bytes of the record u32, flags u16, bytes of the key u16, key, record
+    """
+    try:
+        lower, end = _PAGE.unpack_from(page)
+        if lower % 2 or not _PAGE.size < lower <= end < len(page):
+            return None
+        offsets = sorted(array("H", page[_PAGE.size : lower]))
+        prefix, total = _PAGE_ROW.unpack_from(page, end)[3], 0
+        for offset in offsets:
+            size, flags, key_bytes, begin = _PAGE_ROW.unpack_from(page, offset)
+            if offset != end or offset % 2 or flags or begin != prefix or key_bytes < 4 or size < _CHECKSUM_BYTES:
+                return None
+            total += _HALF.unpack_from(page, offset + 8 + key_bytes)[0]
+            end = (offset + 9 + key_bytes + size) & ~1
+    except struct.error:
+        return None
+    return (prefix, len(offsets) * DIGEST_OF_A_ROW + total) if end == len(page) else None

@@ -7,7 +7,8 @@ import os
 import resource
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -41,6 +42,9 @@ STOP_SECONDS_MAX: Final = 10.0
 EXIT_FAILED: Final = 1
 EXIT_SIGNAL: Final = 128
 """Added to the number of a signal that cut a graceful stop short, as shells do."""
+
+LONG_CHECK_BYTES_MIN: Final = 256 << 20
+"""A start that has to read a state of this size says so."""
 
 OTHER_FILES_MAX: Final = 128
 """Environments, the newest files of the log and some older ones, copies on their way, links to other hosts, the event
@@ -132,7 +136,8 @@ class ServerProcess:
         if self._options.http is not None:
             # Before the log is read, which may take long: /healthz must answer meanwhile.
             await background.start((await self._gateway_at(self._options.http)).run)
-        store, recovered = await self._open_store()
+        with self._long_check():
+            store, recovered = await self._open_store()
         running = self._running = Running(
             self._options, store, recovered, self._telemetry, on_failure=self._disk_failed
         )
@@ -157,6 +162,27 @@ class ServerProcess:
             raise PortRefused(f"cannot listen for HTTP on {http}: {why_not_connected(error)}") from error
         arguments = gateway_arguments(self._options)
         return GatewayProcess(listener, arguments, lambda text: self._telemetry.warn("gateway-ended", reason=text))
+
+    @contextmanager
+    def _long_check(self) -> Iterator[None]:
+        """A start reads the whole state while no task runs. Where that takes long, say so and end at a signal."""
+        path = DataDirectory(self._options.data_dir).state / DATA_NAME
+        size_bytes = os.path.getsize(path) if os.path.isfile(path) else 0
+        if size_bytes < LONG_CHECK_BYTES_MIN:
+            yield
+            return
+
+        def stop(number: int, _frame: object) -> None:
+            self._telemetry.say("stopped", signal=signal.Signals(number).name)
+            os._exit(0)  # A start may end anywhere.
+
+        handlers = {number: signal.signal(number, stop) for number in (signal.SIGTERM, signal.SIGINT)}
+        self._telemetry.say("checking-state", mib=size_bytes >> 20)
+        try:
+            yield
+        finally:
+            for number, handler in handlers.items():
+                signal.signal(number, handler)
 
     async def _open_store(self) -> tuple[DiskStore, Recovered]:
         options = self._options

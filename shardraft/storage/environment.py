@@ -31,6 +31,7 @@ PUT_RECORDS_MAX: Final = 1024
 _SPARE_TRANSACTIONS: Final = 8
 _DISK_FULL_BYTES: Final = 1 << 20
 KEPT: Final = "what was acknowledged before is kept"
+CHANGED: Final = "the disk changed it; replace this host under a new id and check the disk"
 
 
 class Environment:

@@ -2,7 +2,7 @@
 
 State environment::
 
-    meta         b"format", b"identity", b"shard_map", b"runs", b"level_hold", b"next_home"
+    meta         b"format", b"identity", b"shard_map", b"runs", b"digests", b"level_hold", b"next_home"
                  b"replica" | shard u32 BE    -> this host's replica of the shard, or its tombstone
     machines     shard u32 BE                     -> ``wire.stored`` machine state
     keys         home u32 BE | routing key        -> the key's record (``kv.records``)
@@ -24,12 +24,13 @@ with a CRC-32, because LMDB does not notice a flipped byte.
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
 from typing import Final, TypeAlias
+
+import attrs
 
 from shardraft.errors import StorageError
 from shardraft.octets.functions import crc32
-from shardraft.types import FEATURE_LEVEL, Index, ReplicaId, Term
+from shardraft.types import FEATURE_LEVEL, Index, ReplicaId, ShardId, Term
 
 FORMAT_VERSION: Final = 1
 
@@ -37,6 +38,7 @@ FORMAT_KEY: Final = b"format"
 IDENTITY_KEY: Final = b"identity"
 SHARD_MAP_KEY: Final = b"shard_map"
 RUNS_KEY: Final = b"runs"
+DIGESTS_KEY: Final = b"digests"
 LEVEL_HOLD_KEY: Final = b"level_hold"
 NEXT_HOME_KEY: Final = b"next_home"
 REPLICA_PREFIX: Final = b"replica"
@@ -58,6 +60,7 @@ _RUNS_KIND: Final = 18
 _REPLICA_KIND: Final = 19
 _LEVEL_HOLD_KIND: Final = 20
 _NEXT_HOME_KIND: Final = 21
+_DIGESTS_KIND: Final = 22
 _BASE_BODY: Final = struct.Struct("<BBHQQ")
 _BASE: Final = struct.Struct("<IBBHQQ")
 _FORMAT_BODY: Final = struct.Struct("<BBH8s")
@@ -68,7 +71,7 @@ _RUNS_AT: Final = _CHECKSUM.size + _RUNS_HEAD.size
 _RUNS_FORMAT: Final = 3
 """Lists of formats 1 and 2 are of runs of rows (``runs.take_over_runs``), and at least so many bytes long."""
 _SUMMED_RUNS_FORMAT: Final = 4
-"""From feature level 1 on the list tells of each run, behind all their numbers, how many leaves it has and a digest."""
+"""Only read: a list with the sum of each run behind all their numbers. Sums are written with the ``Digests``."""
 _RUN_SUM: Final = struct.Struct("<II")
 _FORMER_RUNS_BYTES_MIN: Final = 8
 _REPLICA_BODY: Final = struct.Struct("<BBHI")
@@ -77,10 +80,17 @@ _LEVEL_HOLD_BODY: Final = struct.Struct("<BBH")
 _LEVEL_HOLD: Final = struct.Struct("<IBBH")
 _NEXT_HOME_BODY: Final = struct.Struct("<BBHI")
 _NEXT_HOME: Final = struct.Struct("<IBBHI")
+_DIGESTS_HEAD: Final = struct.Struct("<BBHIIII")
+"""Behind format and kind: the number of runs, the start, the numbers of shards and of homes in each tree."""
+_DIGESTED_RUN: Final = struct.Struct("<BII")
+_DIGESTED_SHARD: Final = struct.Struct("<IQ")
+_DIGESTED_HOME: Final = struct.Struct("<4s16s")
 
+HomeDigests: TypeAlias = dict[bytes, int]
+"""``octets.digest_rows`` of each home that has rows in a tree, by its prefix."""
 RunSum: TypeAlias = tuple[int, int]
 """How many leaves a run has, and the CRC-32 over the keys and leaves of all of them."""
-UNKNOWN_SUM: Final[RunSum] = (0, 0)
+EMPTY_SUM: Final[RunSum] = (0, 0)
 
 shard_key = SHARD_KEY.pack
 
@@ -126,11 +136,9 @@ def check_format(record: bytes, purpose: bytes) -> int:
     return level
 
 
-def encode_runs(runs: tuple[int, ...], sums: Mapping[int, RunSum] | None = None) -> bytes:
-    """Which runs hold flushed records, the newest first (``storage.runs``), from feature level 1 on with their sums."""
-    body = _RUNS_HEAD.pack(_RUNS_FORMAT if sums is None else _SUMMED_RUNS_FORMAT, _RUNS_KIND, len(runs)) + bytes(runs)
-    if sums is not None:
-        body += b"".join([_RUN_SUM.pack(*sums.get(run, UNKNOWN_SUM)) for run in runs])
+def encode_runs(runs: tuple[int, ...]) -> bytes:
+    """Which runs hold flushed records, the newest first (``storage.runs``)."""
+    body = _RUNS_HEAD.pack(_RUNS_FORMAT, _RUNS_KIND, len(runs)) + bytes(runs)
     return _CHECKSUM.pack(crc32(body)) + body
 
 
@@ -157,6 +165,52 @@ def decode_run_sums(record: bytes | None) -> dict[int, RunSum]:
 def are_former_runs(record: bytes | None) -> bool:
     """Whether the runs of ``decode_runs`` consist of rows."""
     return record is not None and record[4] < _RUNS_FORMAT
+
+
+@attrs.define(slots=True)
+class Digests:
+    """What the state holds when each shard is at its index in ``indexes`` (``storage.digests``).
+
+    ``runs`` has the newest first. ``start`` is the CRC-32 of the identity that was stored beside them. Each start
+    changes that, so digests are known to be outdated after a program that does not keep them.
+    """
+
+    start: int
+    indexes: dict[ShardId, Index]
+    runs: dict[int, RunSum]
+    keys: HomeDigests
+    expiries: HomeDigests
+
+
+def encode_digests(digests: Digests) -> bytes:
+    """One record, so that a disk cannot keep a part of it."""
+    counts = len(digests.indexes), len(digests.keys), len(digests.expiries)
+    parts = [_DIGESTS_HEAD.pack(FORMAT_VERSION, _DIGESTS_KIND, len(digests.runs), digests.start, *counts)]
+    parts += [_DIGESTED_RUN.pack(run, leaves, digest) for run, (leaves, digest) in digests.runs.items()]
+    parts += [_DIGESTED_SHARD.pack(shard, index) for shard, index in digests.indexes.items()]
+    for homes in (digests.keys, digests.expiries):
+        # Signed: deleting a row that a disk brought back takes away more than was added.
+        parts += [_DIGESTED_HOME.pack(home, of.to_bytes(16, "little", signed=True)) for home, of in homes.items()]
+    body = b"".join(parts)
+    return _CHECKSUM.pack(crc32(body)) + body
+
+
+def decode_digests(record: bytes) -> Digests:
+    """What ``encode_digests`` was given; raises ``StorageError``."""
+    runs_at = _CHECKSUM.size + _DIGESTS_HEAD.size
+    _, _, runs, start, shards, keys, expiries = _DIGESTS_HEAD.unpack_from(record.ljust(runs_at), _CHECKSUM.size)
+    shards_at = runs_at + runs * _DIGESTED_RUN.size
+    homes_at = shards_at + shards * _DIGESTED_SHARD.size
+    _check(record, homes_at + (keys + expiries) * _DIGESTED_HOME.size, _DIGESTS_KIND, "record of digests")
+    stored_homes = _DIGESTED_HOME.iter_unpack(record[homes_at:])
+    homes = [(home, int.from_bytes(digest, "little", signed=True)) for home, digest in stored_homes]
+    return Digests(
+        start,
+        dict(_DIGESTED_SHARD.iter_unpack(record[shards_at:homes_at])),
+        {run: (leaves, digest) for run, leaves, digest in _DIGESTED_RUN.iter_unpack(record[runs_at:shards_at])},
+        dict(homes[:keys]),
+        dict(homes[keys:]),
+    )
 
 
 def encode_replica(replica: ReplicaId, *, is_removed: bool) -> bytes:

@@ -32,7 +32,7 @@ from shardraft.storage.copies import (
 from shardraft.storage.environment import Transaction
 from shardraft.storage.homes import Home
 from shardraft.storage.pacing import LoopPace
-from shardraft.storage.state import KEYS, StateEnvironment
+from shardraft.storage.reading import KEYS, StateReader
 from shardraft.types import Index, ShardId, Term
 from shardraft.wire.stored import encode_machine_state
 
@@ -49,7 +49,7 @@ class OutgoingCopies:
     def __init__(
         self,
         directory: Path,
-        state: StateEnvironment,
+        state: StateReader,
         room_bytes: RoomBytes,
         chunk_bytes: int,
         frame_bytes_max: int,
@@ -66,7 +66,7 @@ class OutgoingCopies:
         """Write the flushed state of a shard to a file, from one read transaction; its index, term and chunks.
 
         Whoever knows the feature ``level`` can read it. Raises ``CopyFailed`` where there is no room for it or the file
-        cannot be written, and ``StorageError`` when a record on the way is damaged: damage is not passed on.
+        cannot be written, and ``StorageError`` when a record is damaged or missing: damage is not passed on.
         """
         assert copy_id not in self._copies, "a copy id is used once"
         file = ChunkFile(self._directory / f"outgoing-{copy_id}")
@@ -86,6 +86,7 @@ class OutgoingCopies:
                 raise CopyFailed(f"{self._state.path} holds no shard {shard}, so it cannot be copied")
             state, home = found
             self._check_room(transaction, shard, home)
+            self._state.check_home(transaction, home, self._pace.give_way)
             machine = encode_machine_state(attrs.evolve(state, history=b""))
             state_chunks = list(encode_state(machine, self._chunk_bytes)) if level else []
             records = _checked(self._state.records(transaction, home))

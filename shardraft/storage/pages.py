@@ -1,4 +1,4 @@
-"""Checks what LMDB keeps around the records: page headers, the offsets of rows, and page numbers.
+"""Reads a state's file at a start: digests its rows, and checks page headers, offsets of rows and page numbers.
 
 None of these has a checksum, but each is redundant. The rows of a page fill it from a stated offset to its end, without
 gap or overlap. A tree has as many rows as its root record says. A page is either free or used in one place, so a
@@ -11,51 +11,46 @@ from __future__ import annotations
 import os
 import struct
 from array import array
-from collections.abc import Generator, Iterator
+from collections.abc import Collection, Iterator
+from itertools import compress, count
 from pathlib import Path
 from typing import Final
 
 from shardraft.errors import StorageError
-
-START_LEAF_BYTES_MAX: Final = 1 << 30
-"""Of a tree with more bytes of leaves, a start reads only the branches; its leaves wait until the host rests."""
-STEP_PAGES: Final = 256
-"""Pages that are read at a time, in a few milliseconds."""
+from shardraft.octets.functions import digest_page, digest_rows
+from shardraft.octets.layouts import DIGEST_OF_A_ROW
+from shardraft.storage.environment import CHANGED
+from shardraft.storage.layout import SHARD_KEY, HomeDigests
 
 _META: Final = struct.Struct("<40x48s48sQQ")  # tree of free pages, tree of trees, last page, transaction
-_TREE: Final = struct.Struct("<4xHH8xQ8xQQ")  # flags, depth, leaves, rows, root
+_TREE: Final = struct.Struct("<4xHH24xQQ")  # flags, depth, rows, root
 _HEADER: Final = struct.Struct("<Q2xHHH")  # number, kind, end of the offsets, start of the rows
 _ROW: Final = struct.Struct("<IHH")  # bytes of the record and flags (in a branch: a page number), bytes of the key
 _NUMBER: Final = struct.Struct("<Q")
+_CHECKSUM_BYTES: Final = 4
 _BRANCH: Final = 1
 _LEAF: Final = 2
 _OVERFLOWS: Final = 1
 _IS_TREE: Final = 2
-_SORTED_PAGES_MAX: Final = 1 << 18
-"""Pages are read in the order of the file, so many at a time: sorting takes 40 bytes for each."""
+_SORTED_PAGES_MAX: Final = 1 << 16
 
 
-def check_pages(environment: Path, leaf_bytes_max: int | None = None) -> None:
-    """Raise ``StorageError`` unless the pages of an environment that nobody writes fit together."""
-    for _ in walk_pages(environment, leaf_bytes_max):
-        pass
+def check_pages(environment: Path, digested: Collection[bytes] = ()) -> dict[bytes, HomeDigests]:
+    """The digests of the trees so named, in an environment that nobody writes.
 
-
-def walk_pages(environment: Path, leaf_bytes_max: int | None = None) -> Generator[bool, None, None]:
-    """The same in steps. A write to the environment outdates the walk, which must not go on then."""
+    Raises ``StorageError`` unless all its pages fit together.
+    """
     path = environment / "data.mdb"
     try:
         with path.open("rb", buffering=0) as file:
-            yield from _PageWalk(file.fileno()).steps(leaf_bytes_max)
+            return _PageWalk(file.fileno()).walk(digested)
     except OSError as error:
         raise StorageError(
             f"{path} cannot be read ({error.strerror}): replace this host under a new id and check the disk"
         ) from error
     except (ValueError, struct.error) as error:
         reason = error if isinstance(error, ValueError) else "a page points beyond its end"
-        raise StorageError(
-            f"{path} is damaged ({reason}): the disk changed it; replace this host under a new id and check the disk"
-        ) from error
+        raise StorageError(f"{path} is damaged ({reason}): {CHANGED}") from error
 
 
 class _PageWalk:
@@ -67,46 +62,65 @@ class _PageWalk:
         self._is_used = bytearray(os.fstat(descriptor).st_size // self._page_bytes)
         self._use(0, 2)
 
-    def steps(self, leaf_bytes_max: int | None) -> Iterator[bool]:
+    def walk(self, digested: Collection[bytes]) -> dict[bytes, HomeDigests]:
         metas = [_META.unpack(os.pread(self._descriptor, _META.size, at)) for at in (0, self._page_bytes)]
         free, main, last_page, _ = max(metas, key=lambda meta: meta[3])
         del self._is_used[last_page + 1 :]
-        trees: list[bytes] = []
-        free_lists: list[bytes] = []
-        yield from self._tree(main, trees)
-        yield from self._tree(free, free_lists)
-        for tree in trees:
+        digests: dict[bytes, HomeDigests] = {name: {} for name in digested}
+        for name, tree in self._records(main):
             if _TREE.unpack(tree)[0]:
                 raise ValueError("a tree is sorted in another way")
-            yield from self._tree(tree, None, leaf_bytes_max)
-        for free_list in free_lists:
+            self._digest(tree, digests.get(name))
+        for _, free_list in self._records(free):
             numbers = array("Q", free_list)
             for number in numbers[1 : 1 + _NUMBER.unpack_from(free_list)[0]]:
                 # A page that was freed before it was written may lie beyond the end of the file.
                 if number < len(self._is_used) and self._is_used[number]:
                     raise ValueError(f"page {number} is both free and in use")
+        return digests
 
-    def _tree(self, tree: bytes, records: list[bytes] | None, leaf_bytes_max: int | None = None) -> Iterator[bool]:
-        """Level by level; its records are added to ``records``."""
-        _, depth, leaves, rows, root = _TREE.unpack(tree)
+    def _records(self, tree: bytes) -> list[tuple[bytes, bytes]]:
+        """All rows of one of LMDB's own trees."""
+        rows = [row for number in self._leaves(tree) for row in self._rows(number, self._read(number, _LEAF), None)]
+        _check_count(tree, len(rows))
+        return rows
+
+    def _digest(self, tree: bytes, digests: HomeDigests | None) -> None:
+        """Check the leaves of a tree, and add its rows to ``digests``."""
+        found = 0
+        for number in self._leaves(tree):
+            page = self._read(number, _LEAF)
+            if digests is None:
+                found += len(self._rows(number, page, 0))
+            elif (ordinary := digest_page(page)) is not None:
+                prefix, digest = ordinary
+                digests[prefix] = digests.get(prefix, 0) + digest
+                found += digest // DIGEST_OF_A_ROW
+            else:
+                for row in self._rows(number, page, _CHECKSUM_BYTES):
+                    prefix = row[0][: SHARD_KEY.size]
+                    digests[prefix] = digests.get(prefix, 0) + digest_rows([row])
+                    found += 1
+        _check_count(tree, found)
+
+    def _leaves(self, tree: bytes) -> Iterator[int]:
+        """The numbers of a tree's leaves, found level by level."""
+        _, depth, _, root = _TREE.unpack(tree)
         level = array("Q")
         if root != 2**64 - 1:
             level.append(self._use(root))
         for _ in range(depth - 1 if level else 0):
-            branches, level = level, array("Q")
-            for count, number in enumerate(_in_file_order(branches), 1):
-                level.extend(self._children(number))
-                if not count % STEP_PAGES:
-                    yield True
-        if leaf_bytes_max is not None and len(level) == leaves and leaves * self._page_bytes > leaf_bytes_max:
-            return
-        found = 0
-        for count, number in enumerate(_in_file_order(level), 1):
-            found += self._rows_in(number, records)
-            if not count % STEP_PAGES:
-                yield True
-        if found != rows:
-            raise ValueError(f"a tree has {found} rows and should have {rows}")
+            level = array("Q", (child for number in self._in_file_order(level) for child in self._children(number)))
+        return self._in_file_order(level)
+
+    def _in_file_order(self, numbers: array[int]) -> Iterator[int]:
+        """So the kernel reads ahead. A byte for each page of the file is less than ``sorted`` would take for many."""
+        if len(numbers) <= _SORTED_PAGES_MAX:
+            return iter(sorted(numbers))
+        is_among = bytearray(len(self._is_used))
+        for number in numbers:
+            is_among[number] = 1
+        return compress(count(), is_among)
 
     def _use(self, number: int, pages: int = 1) -> int:
         if number + pages > len(self._is_used) or self._is_used.find(1, number, number + pages) >= 0:
@@ -114,16 +128,16 @@ class _PageWalk:
         self._is_used[number : number + pages] = b"\1" * pages
         return number
 
-    def _read(self, number: int, kind: int) -> tuple[bytes, int, list[int]]:
-        """A page, where its rows begin, and the offset of each, ascending."""
+    def _read(self, number: int, kind: int) -> bytes:
         page = os.pread(self._descriptor, self._page_bytes, number * self._page_bytes)
         own_number, own_kind, lower, upper = _HEADER.unpack_from(page)
         if own_number != number or own_kind != kind or lower % 2 or not _HEADER.size <= lower <= upper:
             raise ValueError(f"page {number} has a wrong header")
-        return page, upper, sorted(array("H", page[_HEADER.size : lower]))
+        return page
 
     def _children(self, number: int) -> Iterator[int]:
-        page, end, offsets = self._read(number, _BRANCH)
+        page = self._read(number, _BRANCH)
+        end, offsets = _offsets_of(page)
         for offset in offsets:
             if offset != end:
                 raise _misplaced(number)
@@ -133,32 +147,38 @@ class _PageWalk:
         if end != len(page):
             raise _misplaced(number)
 
-    def _rows_in(self, number: int, records: list[bytes] | None) -> int:
-        page, end, offsets = self._read(number, _LEAF)
-        unpack, head_bytes = _ROW.unpack_from, _ROW.size
+    def _rows(self, number: int, page: bytes, wanted_bytes: int | None) -> list[tuple[bytes, bytes]]:
+        """The rows of a leaf. Of records on pages of their own only ``wanted_bytes``; None: a tree of LMDB's own."""
+        end, offsets = _offsets_of(page)
+        rows = []
         for offset in offsets:
-            if offset != end:
+            size, flags, key_bytes = _ROW.unpack_from(page, offset)
+            if offset != end or flags not in (0, _OVERFLOWS, _IS_TREE if wanted_bytes is None else 0):
                 raise _misplaced(number)
-            size, flags, key_bytes = unpack(page, offset)
-            at = offset + head_bytes + key_bytes
+            at = offset + _ROW.size + key_bytes
+            record = page[at : at + size]
             if flags == _OVERFLOWS:
                 first = self._use(_NUMBER.unpack_from(page, at)[0], 1 + (_HEADER.size + size - 1) // len(page))
-                if records is not None:
-                    records.append(os.pread(self._descriptor, size, first * len(page) + _HEADER.size))
+                wanted = size if wanted_bytes is None else wanted_bytes
+                record = os.pread(self._descriptor, wanted, first * len(page) + _HEADER.size) if wanted else b""
                 size = _NUMBER.size
-            elif records is not None and flags in (0, _IS_TREE):
-                records.append(page[at : at + size])
-            elif flags:
-                raise _misplaced(number)
+            rows.append((page[at - key_bytes : at], record))
             end = (at + size + 1) & ~1
         if end != len(page):
             raise _misplaced(number)
-        return len(offsets)
+        return rows
 
 
-def _in_file_order(numbers: array[int]) -> Iterator[int]:
-    for start in range(0, len(numbers), _SORTED_PAGES_MAX):
-        yield from sorted(numbers[start : start + _SORTED_PAGES_MAX])
+def _offsets_of(page: bytes) -> tuple[int, list[int]]:
+    """Where the rows of a page begin, and the offset of each, ascending."""
+    _, _, lower, upper = _HEADER.unpack_from(page)
+    return upper, sorted(array("H", page[_HEADER.size : lower]))
+
+
+def _check_count(tree: bytes, found: int) -> None:
+    rows = _TREE.unpack(tree)[2]
+    if found != rows:
+        raise ValueError(f"a tree has {found} rows and should have {rows}")
 
 
 def _misplaced(number: int) -> ValueError:

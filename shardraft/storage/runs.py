@@ -29,8 +29,8 @@ from shardraft.errors import StorageError
 from shardraft.kv.records import Record
 from shardraft.octets.functions import crc32, merge_leaves, pack_leaves, sort_places
 from shardraft.octets.plain import first_row
-from shardraft.storage.environment import META, PUT_RECORDS_MAX, Cursor, Database, Environment
-from shardraft.storage.layout import RUNS_KEY, UNKNOWN_SUM, RunSum, encode_runs
+from shardraft.storage.environment import CHANGED, META, PUT_RECORDS_MAX, Cursor, Database, Environment
+from shardraft.storage.layout import EMPTY_SUM, RUNS_KEY, RunSum, encode_runs
 
 Lending: TypeAlias = "lmdb.Transaction[memoryview]"
 """A read transaction whose keys and records are borrowed from it (``buffers``)."""
@@ -54,8 +54,6 @@ _key_of = itemgetter(0)
 
 PART_BYTES: Final = 1 << 20
 """Records that are merged at a time, bytes, and one record more."""
-
-_key_of = itemgetter(0)
 
 
 def leaves_of(prefix: bytes, changes: Mapping[bytes, Record | None], bytes_max: int) -> Iterator[list[Leaf]]:
@@ -118,15 +116,13 @@ def add_to_sum(found: RunSum, leaves: Iterable[tuple[bytes | memoryview, bytes |
     return count, digest
 
 
-def check_run(transaction: Lending, run: Database, expected: RunSum) -> None:
-    """Raise ``StorageError`` unless all leaves are there as they were written, and searches find them."""
+def check_run(transaction: Lending, run: Database, expected: RunSum | None) -> RunSum:
+    """The sum of a run. Raises ``StorageError`` unless that is the one expected, and searches find all leaves."""
     cursor = transaction.cursor(run)
-    found = add_to_sum(UNKNOWN_SUM, cursor)
-    if found != expected or not all(map(cursor.set_key, list(cursor.iternext(keys=True, values=False)))):
-        raise StorageError(
-            f"a run of flushed keys is damaged ({found[0]} leaves of {expected[0]}): the disk changed it; replace this "
-            "host under a new id and check the disk"
-        )
+    found = add_to_sum(EMPTY_SUM, cursor)
+    if expected not in (None, found) or not all(map(cursor.set_key, list(cursor.iternext(keys=True, values=False)))):
+        raise StorageError(f"a run of flushed keys is damaged ({found[0]} leaves are there): {CHANGED}")
+    return found
 
 
 def newest_rows(sources: Sequence[Iterable[Row]]) -> Iterator[Row]:
@@ -167,10 +163,7 @@ def _merged(
 
 def damaged_leaf(key: bytes) -> StorageError:
     """What to raise when bytes in a run, near ``key``, are no leaf."""
-    return StorageError(
-        f"a leaf of a run near key {key[:64]!r} is damaged: the disk changed it; replace this host under a new id and "
-        "check the disk"
-    )
+    return StorageError(f"a leaf of a run near key {key[:64]!r} is damaged: {CHANGED}")
 
 
 def put_rows(cursor: Cursor, rows: Sequence[Row]) -> None:
@@ -187,9 +180,8 @@ def take_over_runs(environment: Environment, runs: Sequence[Database], keys: Dat
     """Takes over runs that an earlier 0.1.0 filled with rows instead of leaves: once, when an environment is opened.
 
     They are merged into the keys, a transaction at a time. Until the last one says that there are none, they hide
-    the keys for whoever reads the list, so a start that a crash cut short begins again.
-
-    Merge ``runs`` of rows, the newest first, into ``keys``. Raises ``StorageError``.
+    the keys for whoever reads the list, so a start that a crash cut short begins again. ``runs`` has the newest first.
+    Raises ``StorageError``.
     """
     rows: list[Row] = []
     while True:

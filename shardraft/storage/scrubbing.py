@@ -1,25 +1,20 @@
 """Finds damage that hides keys: beside each key that is not found, and in all keys once a day while the host rests.
 
-Each row must be whole, lie behind the one before, and be found by a search. If nothing was written from the first to
-the last, their number must be the one that LMDB has counted. Then the pages are checked as at a start (``pages``).
+Each row must be whole, lie behind the one before, and be found by a search; all together must have their digests.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
-from itertools import islice
+from collections.abc import Callable
 from typing import Any, Final
 
 from shardraft.errors import StorageError
 from shardraft.kv.records import HEADER_BYTES, check_record
-from shardraft.storage.environment import Database, Environment
+from shardraft.storage.digests import DigestedTree, read_rows
+from shardraft.storage.environment import Environment
 from shardraft.storage.layout import SHARD_KEY
-from shardraft.storage.pages import walk_pages
 
-ROWS_MAX: Final = 1024
-"""Rows that are read at a time, in a few milliseconds, if they have no more than ``BYTES_MAX`` bytes."""
-BYTES_MAX: Final = 4 << 20
 SECONDS_BETWEEN: Final = 86_400.0
 
 CHECKED_BYTES_MAX: Final = 64 << 10
@@ -40,7 +35,7 @@ def check_absent(cursor: Any, place: bytes) -> None:
     key or separator breaks one of these wherever in the tree it is: a search that ends in the wrong place has
     compared the changed key last, or stands where the order of the rows contradicts it.
 
-    What this cannot see is a page that lost rows at its end, or was exchanged for another one. ``pages`` finds those.
+    What this cannot see is a page that lost rows at its end, or was exchanged for another one. Digests show those.
     """
     if _is_at(cursor, place):
         raise misled(place)
@@ -87,67 +82,43 @@ def misled(place: bytes) -> StorageError:
 
 
 class Scrubbing:
-    """One pass after the other over ``keys``. Belongs to the state's thread; ``clock`` is in seconds."""
+    """One pass after the other over both trees. Belongs to the state's thread; ``clock`` is in seconds."""
 
-    def __init__(self, environment: Environment, keys: Database, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        environment: Environment,
+        keys: DigestedTree,
+        expiries: DigestedTree,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
         self._environment = environment
         self._keys = keys
+        self._expiries = expiries
+        self._tree = keys
         self._clock = clock
         self._next_seconds = 0.0
-        self._place = b""
-        """The last one that was read."""
-        self._rows = 0
-        """How many were read since the first, or -1 where rows came or went meanwhile."""
-        self._written = 0
-        """The last transaction before the first row, or the first page, was read."""
-        self._pages: Iterator[bool] | None = None
-        """What is left to do once all rows are read."""
 
     def step(self) -> bool:
-        """Read the next rows or pages; False when all were read lately. Raises ``StorageError`` for damage."""
+        """Read the next rows; False when all were read lately. Raises ``StorageError`` for damage."""
         if self._clock() < self._next_seconds:
             return False
-        written = self._environment.lmdb.info()["last_txnid"]
-        if self._pages is None:
-            if self._read_rows(written):
-                return True
-            self._pages, self._written = walk_pages(self._environment.path), written
-        # A walk that a write outdates waits for the next day: begun anew each time, it might never end.
-        if written == self._written and next(self._pages, False):
+        if self._audit(self._tree):
             return True
-        self._next_seconds = self._clock() + SECONDS_BETWEEN
-        self._place, self._pages = b"", None
+        if self._tree is self._keys:
+            self._tree = self._expiries
+            return True
+        self._tree, self._next_seconds = self._keys, self._clock() + SECONDS_BETWEEN
         return False
 
-    def _read_rows(self, written: int) -> bool:
-        if not self._place:
-            self._rows, self._written = 0, written
-        elif written != self._written:
-            self._rows = -1
-        with self._environment.lmdb.begin(self._keys, buffers=True) as transaction:
-            cursor = transaction.cursor()
-            places: list[bytes] = []
-            left = BYTES_MAX
-            for key, record in islice(cursor if cursor.set_range(self._place + b"\0") else (), ROWS_MAX):
-                place = bytes(key)
-                if place <= self._place:
+    def _audit(self, tree: DigestedTree) -> bool:
+        with self._environment.reading(tree.name) as transaction, self._environment.naming(tree.name.decode()):
+            cursor, last = transaction.cursor(), tree.audited_to
+            rows = read_rows(cursor, last + b"\0")
+            for place, record in rows:
+                if tree is self._keys:
+                    check_record(place[SHARD_KEY.size :], record)
+                if place <= last or not cursor.set_key(place):
                     raise misled(place)
-                check_record(place[SHARD_KEY.size :], bytes(record))
-                places.append(place)
-                self._place = place
-                left -= len(record)
-                if left < 0:
-                    break
-            if not all(map(cursor.set_key, places)):
-                raise misled(self._place)
-            entries = transaction.stat(self._keys)["entries"]
-        if self._rows >= 0:
-            self._rows += len(places)
-        if places:
-            return True
-        if self._rows not in (-1, entries):
-            raise StorageError(
-                f"{self._environment.path} has {self._rows} keys and should have {entries}: the disk changed it; "
-                "replace this host under a new id and check the disk"
-            )
-        return False
+                last = place
+            tree.audit(rows)
+        return bool(rows)

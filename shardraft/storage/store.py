@@ -30,7 +30,6 @@ from shardraft.storage.inspection import REPLACE_HOST, drop_cached, dry_run, ins
 from shardraft.storage.log.former import take_over
 from shardraft.storage.log.log import SegmentedLog, StoredLog
 from shardraft.storage.outgoing import OutgoingCopies
-from shardraft.storage.pages import START_LEAF_BYTES_MAX, check_pages
 from shardraft.storage.state import StateEnvironment
 from shardraft.types import NO_REPLICA, HostId, Identity, Index, ReplicaId, ShardId, Term
 
@@ -73,7 +72,6 @@ def open_store(
         state_is_long = inspect_data_file(places.state)
         if not state_is_long:
             dry_run(places.state)
-        check_pages(places.state, START_LEAF_BYTES_MAX)
         nonce = boot_nonce if boot_nonce is not None else 1 + secrets.randbits(63)
         return _open(places, lock, current, map_bytes, nonce, limits)
     except (OSError, lmdb.Error) as error:
@@ -98,7 +96,6 @@ def shrink_state(directory: Path, limits: Limits) -> tuple[int, int]:
         _clear_copies(places)
         if not inspect_data_file(places.state):
             dry_run(places.state)
-        check_pages(places.state)  # In the copy, a wrong page would look right.
         before = old.stat()
         _copy_compactly(places, limits)
         with new.open("rb") as file:

@@ -87,7 +87,7 @@ EXPIRING = {b"\x00\x03": Expiring(4, b"for a while", 1_700_000_060_000)}
 DUE = [(1_700_000_030_000, b"\x00\x03"), (1_700_000_060_000, b"\x00\x03")]
 
 
-@pytest.fixture(params=["v1", "v2", "v3", "v4", "v5"])
+@pytest.fixture(params=["v1", "v2", "v3", "v4", "v5", "v6"])
 def directory(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
     """A copy of a directory of each format."""
     return shutil.copytree(HERE / request.param, tmp_path / "directory")
@@ -138,7 +138,7 @@ def test_a_directory_is_written_on(directory: Path) -> None:
 
 def test_the_kept_directories_are_small_and_hold_no_lock_files() -> None:
     in_segments = ["log/identity", "log/segment-00000001"]
-    logs = {"v1": ["log/data.mdb"], **dict.fromkeys(("v2", "v3", "v4", "v5"), in_segments)}
+    logs = {"v1": ["log/data.mdb"], **dict.fromkeys(("v2", "v3", "v4", "v5", "v6"), in_segments)}
     for name in logs:
         files = [path for path in (HERE / name).rglob("*") if path.is_file()]
         assert sum(path.stat().st_size for path in files) <= DIRECTORY_BYTES_MAX

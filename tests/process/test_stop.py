@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from pathlib import Path
 
 import pytest
 
 from shardraft.host.ports import RecoveredShard
+from shardraft.server.app import LONG_CHECK_BYTES_MIN
 from shardraft.storage.store import open_store
 from tests.process.cluster import ProcessCluster, process_cluster
 from tests.process.server_process import ServerProcess
@@ -51,6 +53,24 @@ def test_the_next_start_has_nothing_to_replay(tmp_path: Path) -> None:
             assert process.exit_code() == 0
             for shard in stored_shards(process):
                 assert shard.state.last_applied >= max(applied[host][shard.shard], shard.hard_state.commit_index)
+
+
+def test_the_check_of_a_large_state_is_announced_and_can_be_stopped(tmp_path: Path) -> None:
+    with process_cluster(tmp_path, hosts=1) as cluster:
+        process = cluster.processes[1]
+        assert process.stop() == 0
+        os.truncate(process.data_dir / "state" / "data.mdb", LONG_CHECK_BYTES_MIN)
+        book = process.data_dir / "peers.json"
+        kept = book.rename(tmp_path / "book")
+        os.mkfifo(book)  # Reading it takes for ever.
+        process.start()
+        process.heard("checking-state", mib=LONG_CHECK_BYTES_MIN >> 20)
+        assert process.stop() == 0
+        kept.rename(book)
+        process.start()
+        cluster.wait_until_ready()
+        assert process.stop() == 0
+        process.heard("stopping")
 
 
 def test_a_second_signal_does_not_wait(tmp_path: Path) -> None:

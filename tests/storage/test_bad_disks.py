@@ -218,9 +218,9 @@ def test_a_short_file_whose_missing_pages_are_free_is_whole(disk_world: DiskWorl
     state = store.directory / "state"
     with store._state.writing() as transaction:
         for number in range(2000):
-            transaction.put(b"%08d" % number, b"x" * 300, db=store._state.database(b"keys"))
+            transaction.put(b"%08d" % number, b"x" * 300, db=store._state.database(b"run0"))
         for number in reversed(range(20, 2000)):
-            transaction.delete(b"%08d" % number, db=store._state.database(b"keys"))
+            transaction.delete(b"%08d" % number, db=store._state.database(b"run0"))
     directory = disk_world.close(store)
     assert not inspect_data_file(state)
     disk_world.open(directory)

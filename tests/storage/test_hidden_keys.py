@@ -93,9 +93,7 @@ def test_a_scan_that_would_begin_too_late_is_noticed(directory: Path, disk_world
     assert 0 < found < len(KEYS)
 
 
-def test_rows_that_a_page_of_a_large_tree_lost_are_missed_at_rest(
-    directory: Path, disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rows_that_a_page_lost_are_missed_at_rest_and_at_a_start(directory: Path, disk_world: DiskWorld) -> None:
     """Their neighbours are whole, so that only the count tells."""
 
     def shorten_a_page(data: bytearray) -> None:
@@ -103,12 +101,12 @@ def test_rows_that_a_page_of_a_large_tree_lost_are_missed_at_rest(
         end = struct.unpack_from("<H", data, page + 12)[0]
         struct.pack_into("<H", data, page + 12, end - 2)
 
-    monkeypatch.setattr("shardraft.storage.store.START_LEAF_BYTES_MAX", PAGE_BYTES)
-    change(directory, shorten_a_page)
     store = disk_world.open(directory)
-    store.recover()
+    change(directory, shorten_a_page)
     with pytest.raises(StorageError, match=f"has {len(KEYS) - 1} keys and should have {len(KEYS)}"):
         rest(store)
+    with pytest.raises(StorageError, match="do not fit it"):
+        disk_world.reopen(store)
 
 
 def test_keys_are_looked_at_once_a_day(directory: Path, disk_world: DiskWorld) -> None:
@@ -128,9 +126,10 @@ def test_keys_are_looked_at_once_a_day(directory: Path, disk_world: DiskWorld) -
     rest(store)
 
 
-def test_a_run_that_lost_a_leaf_is_noticed_at_the_start_and_at_rest(disk_world: DiskWorld) -> None:
+@pytest.mark.parametrize("level", [0, 1])
+def test_a_run_that_lost_a_leaf_is_noticed_at_the_start_and_at_rest(disk_world: DiskWorld, level: int) -> None:
     """What is missing there would bring back older values."""
-    disk_world.level = 1
+    disk_world.level = level
     store = disk_world.make_store()
     store.save_shard_map(SHARD_MAP)
     store.recover()
@@ -176,9 +175,9 @@ def test_each_flipped_bit_of_headers_offsets_and_page_numbers_is_noticed(disk_wo
             for bit in range(8):
                 os.pwrite(file.fileno(), bytes([data[at] ^ 1 << bit]), at)
                 with pytest.raises(StorageError, match="the disk changed it"):
-                    check_pages(state)
+                    check_pages(state, [b"keys"])
             os.pwrite(file.fileno(), data[at : at + 1], at)
-    check_pages(state)
+    check_pages(state, [b"keys"])
 
 
 def test_an_earlier_version_of_a_page_is_noticed(disk_world: DiskWorld) -> None:
@@ -188,15 +187,13 @@ def test_an_earlier_version_of_a_page_is_noticed(disk_world: DiskWorld) -> None:
     earlier = next(number for number, page in pages.items() if b"j/00001" in page and b"oldold" in page)
     with (store.directory / "state" / "data.mdb").open("r+b") as file:
         os.pwrite(file.fileno(), struct.pack("<I", earlier), rows_of(data, root)[0])
-    with pytest.raises(StorageError, match="both free and in use"):
+    with pytest.raises(StorageError, match="not those that were written"):
         rest(store)
     directory = disk_world.close(store)
     with pytest.raises(StorageError, match="both free and in use"):
         disk_world.open(directory)
     with pytest.raises(StorageError, match="both free and in use"):
         shrink_state(directory, Limits())
-    with pytest.raises(StorageError, match="both free and in use"):
-        check_pages(directory / "state", leaf_bytes_max=0)
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -218,7 +215,7 @@ def test_no_page_that_lmdb_wrote_is_taken_for_damaged(tmp_path: Path, seed: int)
                     transaction.drop(tree, delete=False)
             if number == 20:
                 reader.abort()
-            check_pages(tmp_path)
+            check_pages(tmp_path, [b"one"])
 
 
 def test_the_changed_key_of_a_large_value_is_not_absent(disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -107,7 +107,8 @@ def test_rows_of_keys_that_expire_are_swept_with_their_home(store: DiskStore) ->
         store.commit_state(StateBatch(2 + shard, (attrs.evolve(image, expiries=rows),)))
     store.remove_replica(1, 1)
     rest(store)
-    assert store._state._count(store._state._expiries) == 20
+    with store._state.reading(b"expiries") as transaction:
+        assert len(list(transaction.cursor())) == 20
     assert store.due(2, 5, 3) == [(0, b"z"), (1, b"z"), (2, b"z")]
 
 

@@ -11,6 +11,7 @@ import pytest
 from shardraft.errors import StorageError
 from shardraft.kv.commands import Stored
 from shardraft.kv.records import decode_record
+from shardraft.storage import digests, reading
 from shardraft.storage import runs as runs_module
 from shardraft.storage import state as state_module
 from shardraft.storage.layout import are_former_runs, decode_runs, encode_runs, shard_key
@@ -180,13 +181,13 @@ def test_a_large_flush_is_many_transactions_and_visible_with_the_last(
 def test_records_are_merged_by_their_size(store: DiskStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_module, "TRANSACTION_BYTES_MAX", 64 << 10)
     merged = []
-    put_rows = state_module.put_rows
+    put_rows = digests.put_rows
 
     def counting(cursor: Any, rows: list[tuple[bytes, bytes]]) -> None:
         merged.append(sum(len(record) for _, record in rows))
         put_rows(cursor, rows)
 
-    monkeypatch.setattr(state_module, "put_rows", counting)
+    monkeypatch.setattr(digests, "put_rows", counting)
     for index in range(MERGED_RUNS):
         flush(store, state_at(1, index), {b"%d %d" % (index, n): Stored(1, b"v" * 30_000) for n in range(8)})
     assert merged
@@ -238,7 +239,7 @@ def test_every_run_is_read_when_an_environment_is_verified(
     assert len(store._state._runs) == RUNS_MAX
     state = store._state
     with state.reading(b"meta") as transaction:
-        names = [b"meta", *state_module.DATABASES, *state_module.RUN_NAMES]
+        names = [b"meta", *reading.DATABASES, *state_module.RUN_NAMES]
         records = sum(transaction.stat(state.database(name))["entries"] for name in names)
     assert len(names) <= DATABASES_MAX
     assert records > RUNS_MAX, "each run has a leaf"

@@ -1,0 +1,171 @@
+"""Digests notice what whole records cannot: dropped writes and missing rows. They never accuse a healthy disk."""
+
+import os
+import random
+import shutil
+
+import attrs
+import pytest
+
+from shardraft.errors import StorageError
+from shardraft.host.turn import StateBatch
+from shardraft.kv.commands import Stored
+from shardraft.kv.records import encode_record
+from shardraft.storage.layout import RUNS_KEY, shard_key
+from shardraft.storage.pages import check_pages
+from shardraft.wire.stored import encode_machine_state
+from tests.contracts.store_world import SHARD_MAP, flush, image_of, scanned, state_at
+from tests.storage.test_hidden_keys import PAGE_BYTES, rest
+
+KEYS = [b"%03d" % number for number in range(40)]
+
+
+def begun(disk_world, level=1):
+    disk_world.level = level
+    store = disk_world.make_store()
+    store.save_shard_map(SHARD_MAP)
+    store.recover()
+    return store
+
+
+def write_all(store, index):
+    flush(store, state_at(1, index), dict.fromkeys(KEYS, Stored(index, b"%3d" % index * 80)), index)
+
+
+def put_behind_its_back(store, key, stored):
+    state = store._state
+    with state.writing() as transaction:
+        transaction.put(state.homes[1].prefix + key, encode_record(key, stored), db=state._keys)
+
+
+@pytest.mark.parametrize("in_runs", [False, True])
+def test_no_dropped_write_of_a_page_brings_back_older_values(disk_world, monkeypatch, in_runs):
+    """LMDB uses a few pages in turn, so what stays in place is often an earlier version of the same page."""
+    monkeypatch.setattr("shardraft.storage.state.SMALL_FLUSH_RECORDS_MAX", 10 if in_runs else 100)
+    store = begun(disk_world)
+    path = store.directory / "state" / "data.mdb"
+    noticed = 0
+    for index in range(1, 10):
+        before = path.read_bytes()
+        write_all(store, index)
+    after = path.read_bytes()
+    for at in range(2 * PAGE_BYTES, len(before), PAGE_BYTES):
+        if before[at : at + PAGE_BYTES] == after[at : at + PAGE_BYTES]:
+            continue
+        directory = shutil.copytree(store.directory, disk_world.next_directory())
+        with (directory / "state" / "data.mdb").open("r+b") as file:
+            os.pwrite(file.fileno(), before[at : at + PAGE_BYTES], at)
+        try:
+            again = disk_world.open(directory)
+            assert again.recover().shards[0].state.last_applied == 9
+            assert dict(scanned(again, 1)) == dict(scanned(store, 1))
+        except StorageError:
+            noticed += 1
+    assert noticed >= 3
+
+
+@pytest.mark.parametrize("level", [0, 1])
+@pytest.mark.parametrize("is_overwritten", [False, True])
+def test_an_older_record_is_neither_copied_nor_started_from(disk_world, level, is_overwritten):
+    """Also once it is gone: a condition may have been judged by it."""
+    store = begun(disk_world, level)
+    write_all(store, 2)
+    put_behind_its_back(store, KEYS[3], Stored(1, b"older"))
+    if is_overwritten:
+        write_all(store, 3)
+    store.spool_copy(2, 1)
+    for check in (lambda: store.spool_copy(1, 2), lambda: rest(store), lambda: disk_world.crash(store)):
+        with pytest.raises(StorageError, match="has 40 keys and not those that were written: the disk changed it"):
+            check()
+
+
+def test_digests_say_up_to_which_index_they_hold(disk_world):
+    store = begun(disk_world, 0)
+    write_all(store, 7)
+    with store._state.writing() as transaction:
+        transaction.put(shard_key(1), encode_machine_state(state_at(1, 5)), db=store._state._machines)
+    with pytest.raises(StorageError, match="shard 1 is at index 5, its digests hold up to 7"):
+        disk_world.reopen(store)
+
+
+def test_a_lost_list_of_runs_is_noticed(disk_world, monkeypatch):
+    monkeypatch.setattr("shardraft.storage.state.SMALL_FLUSH_RECORDS_MAX", 10)
+    store = begun(disk_world)
+    write_all(store, 1)
+    with store._state.writing() as transaction:
+        assert transaction.delete(RUNS_KEY, db=store._state.database(b"meta"))
+    with pytest.raises(StorageError, match="a run of flushed keys is damaged or missing"):
+        disk_world.reopen(store)
+
+
+def test_a_key_that_would_never_expire_is_noticed(disk_world):
+    store = begun(disk_world)
+    store.commit_state(StateBatch(1, (attrs.evolve(image_of(state_at(1, 1), {}), expiries={(5, b"a"): True}),)))
+    with store._state.writing() as transaction:
+        transaction.drop(store._state._expiries, delete=False)
+    for check in (lambda: store.spool_copy(1, 2), lambda: rest(store), lambda: disk_world.crash(store)):
+        with pytest.raises(StorageError, match="has 0 expiries and should have 1"):
+            check()
+
+
+def test_digests_are_made_anew_after_a_program_that_keeps_none(disk_world, monkeypatch):
+    store = begun(disk_world)
+    write_all(store, 1)
+    with monkeypatch.context() as older:
+        older.delattr("shardraft.storage.state.StateEnvironment.write_identity")
+        store = disk_world.reopen(store)
+    put_behind_its_back(store, b"a", Stored(2, b"by the older program"))
+    store = disk_world.reopen(store)
+    assert store.get(1, b"a") == Stored(2, b"by the older program")
+    put_behind_its_back(store, b"b", Stored(3, b"by the disk"))
+    with pytest.raises(StorageError, match="has 42 keys and should have 41"):
+        disk_world.reopen(store)
+
+
+def test_a_replica_that_is_cut_out_of_a_run_leaves_it_whole(disk_world, monkeypatch):
+    monkeypatch.setattr("shardraft.storage.state.SMALL_FLUSH_RECORDS_MAX", 10)
+    store = begun(disk_world, 0)
+    write_all(store, 1)
+    flush(store, state_at(2, 1), {b"z": Stored(1, b"stays")})
+    store.remove_replica(1, 1)
+    assert disk_world.crash(store).get(2, b"z") == Stored(1, b"stays")
+    rest(store)
+
+
+def test_large_values_are_swept_by_their_size(disk_world, monkeypatch):
+    monkeypatch.setattr("shardraft.storage.digests.STEP_BYTES_MAX", 1000)
+    monkeypatch.setattr("shardraft.storage.digests.DELETED_BYTES_MAX", 2000)
+    store = begun(disk_world)
+    write_all(store, 1)
+    store.remove_replica(1, 1)
+    assert len(list(iter(store.sweep, False))) == 5
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_digests_follow_whatever_is_written_also_during_an_audit(disk_world, monkeypatch, seed):
+    for name, value in (("state.SMALL_FLUSH_RECORDS", 20), ("state.MERGE_RECORDS", 16), ("digests.STEP_ROWS", 25)):
+        monkeypatch.setattr(f"shardraft.storage.{name}_MAX", value)
+    monkeypatch.setattr("shardraft.storage.scrubbing.SECONDS_BETWEEN", 0)
+    monkeypatch.setattr("shardraft.storage.pages._SORTED_PAGES_MAX", 3)
+    draw, level = random.Random(seed), seed % 2
+    store, audits = begun(disk_world, level), 0
+    for index in range(1, 60):
+        shard, letter = draw.choice(((1, b"a"), (2, b"z")))
+        keys = [letter + key for key in draw.sample(KEYS, draw.choice((1, 9, 30)))]
+        changes = {key: draw.choice([None, *(Stored(index, bytes(size)) for size in (0, 99, 5000))]) for key in keys}
+        expiries = {(1, key): draw.random() < 0.6 for key in keys if level}
+        image = attrs.evolve(image_of(state_at(shard, index), changes), expiries=expiries)
+        store.commit_state(StateBatch(index, (image,)))
+        for _ in range(draw.randrange(6)):
+            store._state.merge_at_rest()
+        audits += not store._state.scrub()
+        if draw.random() < 0.1:
+            at, term, chunks = store.spool_copy(shard, index, level)
+            for number in range(chunks):
+                store.stage_chunk(shard, number, store.read_chunk(index, number))
+            store.install_copy(shard, at, term)
+        if draw.random() < 0.05:
+            store = disk_world.crash(store)
+        kept = {b"keys": store._state._digests.keys, b"expiries": store._state._digests.expiries}
+        assert check_pages(store.directory / "state", kept) == kept
+    assert audits
