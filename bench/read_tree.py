@@ -5,7 +5,8 @@
 "Visible" is the time from the acknowledgement of a write to the answer of the first read that sees it; reads follow
 each other without a pause. So it includes one read through that system's Python client, which "read" shows alone.
 "Age" is what a shardraft reading proves when it may be 100 ms old. The load comes from a process of its own. Our
-first tier follows a follower, which is the longer way. At the end parents are killed in a tree of twelve learners.
+first tier follows the leader, as those of etcd and Redis do; in the rows "follower" it follows a follower. The systems
+take turns. At the end parents are killed in a tree of twelve learners.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ import random
 import signal
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +42,7 @@ KEY = b"probe"
 VALUE = b"v" * 100
 BOUND = Bounded(0.1)
 WAIT_SECONDS_MAX = 60
+ROUNDS = 5
 
 
 @attrs.frozen
@@ -53,7 +56,7 @@ class Door:
 
 @asynccontextmanager
 async def door_to(system: str, endpoint: str) -> AsyncIterator[Door]:
-    if system == "shardraft":
+    if system in ("shardraft", "follower"):
         async with open_router([endpoint]) as router:
             router.prefer(endpoint)
 
@@ -85,10 +88,10 @@ async def door_to(system: str, endpoint: str) -> AsyncIterator[Door]:
 
 
 @asynccontextmanager
-async def shardraft_chain(_directory: Path) -> AsyncIterator[list[str]]:
+async def shardraft_chain(_directory: Path, *, by_follower: bool = False) -> AsyncIterator[list[str]]:
     async with cluster(shards=1, learners=(1, 1, 1)) as running, open_router(running.endpoints) as router:
         learners = await router.learners()
-        await router.admin.transfer(1, learners[0].parent % 3 + 1)
+        await router.admin.transfer(1, learners[0].parent % 3 + 1 if by_follower else learners[0].parent)
         yield [running.endpoint, *(learner.endpoint for learner in learners)]
 
 
@@ -128,7 +131,12 @@ async def redis_chain(directory: Path) -> AsyncIterator[list[str]]:
         servers.stop()
 
 
-SYSTEMS = {"shardraft": shardraft_chain, "etcd": etcd_with_learner, "redis": redis_chain}
+SYSTEMS: dict[str, Callable[[Path], AbstractAsyncContextManager[list[str]]]] = {
+    "shardraft": shardraft_chain,
+    "follower": lambda directory: shardraft_chain(directory, by_follower=True),
+    "etcd": etcd_with_learner,
+    "redis": redis_chain,
+}
 
 
 # From acknowledged to visible.
@@ -204,22 +212,34 @@ def row(*cells: object) -> None:
     print(f"{cells[0]:10}" + "".join(f"{cell:>13}" for cell in cells[1:]), flush=True)
 
 
-async def measure(system: str, rate: int, seconds: float) -> None:
+async def measure(systems: Sequence[str], rate: int, seconds: float) -> None:
     async with AsyncExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="read-tree-")))
-        endpoints = await stack.enter_async_context(SYSTEMS[system](directory))
-        writer, *replicas = [await stack.enter_async_context(door_to(system, each)) for each in endpoints]
-        for replica in replicas:
-            await probe(writer, replica)
+        chains = {}
+        for system in systems:
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="read-tree-")))
+            endpoints = await stack.enter_async_context(SYSTEMS[system](directory))
+            doors = [await stack.enter_async_context(door_to(system, each)) for each in endpoints]
+            for replica in doors[1:]:
+                await probe(doors[0], replica)
+            chains[system] = endpoints[0], doors
         for writes in (0, rate):
-            async with load(system, endpoints[0], writes) as achieved:
-                for tier, replica in enumerate(replicas, 1):
-                    samples, end = [], time.perf_counter() + seconds
-                    while time.perf_counter() < end:
-                        samples.append(await probe(writer, replica))
-                    visible, read, age = zip(*samples, strict=True)
-                    figures = ((visible, 0.5), (visible, 0.95), (read, 0.5), (age, 0.5), (age, 0.95))
-                    row(system, tier, f"{achieved():.0f}", *itertools.starmap(quantile_ms, figures))
+            await take_turns(chains, writes, seconds)
+
+
+async def take_turns(chains: dict[str, tuple[str, list[Door]]], writes: int, seconds: float) -> None:
+    samples = defaultdict(list)
+    rates = dict.fromkeys(chains, 0.0)
+    for system, (endpoint, (writer, *replicas)) in list(chains.items()) * ROUNDS:
+        async with load(system, endpoint, writes) as achieved:
+            for tier, replica in enumerate(replicas, 1):
+                end = time.perf_counter() + seconds / ROUNDS
+                while time.perf_counter() < end:
+                    samples[system, tier].append(await probe(writer, replica))
+            rates[system] += achieved() / ROUNDS
+    for (system, tier), probes in samples.items():
+        visible, read, age = zip(*probes, strict=True)
+        figures = ((visible, 0.5), (visible, 0.95), (read, 0.5), (age, 0.5), (age, 0.95))
+        row(system, tier, f"{rates[system]:.0f}", *itertools.starmap(quantile_ms, figures))
 
 
 # Healing.
@@ -262,15 +282,14 @@ async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--systems", nargs="*", choices=SYSTEMS, default=list(SYSTEMS))
     parser.add_argument("--rate", type=int, default=1_000, help="writes a second under load (default: %(default)s)")
-    parser.add_argument("--seconds", type=float, default=1.5, help="for each row (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, default=3.0, help="for each row (default: %(default)s)")
     arguments = parser.parse_args()
     missing = {"etcd": Etcd().missing(), "redis": Redis().missing()}
     row("ms", "tier", "writes/s", "visible p50", "visible p95", "read p50", "age p50", "age p95")
     for system in arguments.systems:
         if missing.get(system):
             print(f"{system} is skipped: {missing[system]}")
-        else:
-            await measure(system, arguments.rate, arguments.seconds)
+    await measure([system for system in arguments.systems if not missing.get(system)], arguments.rate, arguments.seconds)
     await heal()
 
 
