@@ -35,10 +35,6 @@ class Consistency(IntEnum):
     """Not before ``index_min``."""
 
 
-STALE: Final = Consistency.STALE
-"""Each read is compared with it, and a member that is looked up on its class costs five times a constant."""
-
-
 @attrs.frozen(slots=True)
 class WriteRequest:
     """``payload`` is an encoded ``Batch``; it becomes the log entry's payload as it is."""

@@ -129,7 +129,7 @@ class Clients:
             TransferRequest: administration.transfer,
             SnapshotRequest: administration.snapshot,
             ChangeMembersRequest: administration.change_members,
-            MoveRequest: administration.move,
+            MoveRequest: administration.change_members,
             SurveyRequest: surveys.asked,
             TellMapRequest: surveys.told,
             PlaceRequest: places.asked,

@@ -16,8 +16,7 @@ from shardraft.host.copies.copying import Copying
 from shardraft.host.copies.outbound import OutboundCopies
 from shardraft.host.flushing import Flushing
 from shardraft.host.levels import Levels
-from shardraft.host.lifecycle import ReplicaLifecycle
-from shardraft.host.making import ReplicaMaker
+from shardraft.host.lifecycle import ReplicaLifecycle, ReplicaMaker
 from shardraft.host.messages import (
     Ask,
     CopyChunk,

@@ -94,9 +94,7 @@ class Piggybacking:
     ``commit_push_ms`` for entries of its own group (``raft.leader``), and meanwhile takes any frame that passes: an
     acknowledgement, or entries of another group.
 
-    The leaders of this host whose followers do not know all that is committed, in the order of their deadlines.
-
-    All wait equally long, so the order is that in which they began, and none needs a place in a heap.
+    All leaders wait equally long, so their deadlines come in the order in which they began and need no heap.
     """
 
     __slots__ = ("_outbox", "_released_to", "_voters")

@@ -192,16 +192,14 @@ def level_of(batch: Batch) -> int:
 def check_batch(
     batch: Batch, limits: Limits, shard: ShardId, key_range: KeyRange, epoch: int, slot_bytes: int = 0
 ) -> None:
-    """The door: what a decoded batch must be before it may be appended.
+    """Refuse a batch that must not be appended; it is then certainly not applied.
 
-    A batch that passes can be applied by every replica for ever; one that does not would crash them all, or outgrow
-    a limit. Checks are over whole columns, since every batch pays for them.
-
-    Refuse what must not be appended. Refused means certainly not applied.
+    A batch that passes can be applied by every replica for ever; one that does not would crash them all, or outgrow a
+    limit. Checks are over whole columns, since every batch pays for them.
 
     ``slot_bytes``: how many leading bytes of each key are not the user's (2 with hash partitioning). Raises
-    ``InvalidArgument``, ``TooLarge``, and ``WrongShard`` when not one of the keys lies in ``key_range``; a single
-    key outside is that operation's own outcome.
+    ``InvalidArgument``, ``TooLarge``, and ``WrongShard`` when not one of the keys lies in ``key_range``; a single key
+    outside is that operation's own outcome.
     """
     try:
         _check_shape(batch, limits)

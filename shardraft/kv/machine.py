@@ -384,12 +384,10 @@ class Machine:
 def evaluate(
     batch: Batch, first_revision: Revision, key_range: KeyRange, read: Read, time_us: int
 ) -> tuple[BatchResult, Changes, Mapping[Expiry, bool]]:
-    """What the operations of a batch do to a state: outcomes and changed keys, with nothing changed yet.
+    """The result of ``batch`` at the log's time ``time_us``, the keys it changes (None: deleted), and their expiries.
 
-    Operations are taken in order and each sees the earlier ones. An unconditional put reads nothing, and a batch of
-    nothing else (``only_puts``) needs no evaluation.
-
-    The result of ``batch`` at the log's time ``time_us``, the keys it changes (None: deleted), and their expiries.
+    Nothing is changed yet. Operations are taken in order and each sees the earlier ones. An unconditional put reads
+    nothing, and a batch of nothing else (``only_puts``) needs no evaluation.
 
     An operation whose key ``key_range`` does not hold is WRONG_SHARD (docs/protocol.md, "Keys and shards"). In an
     atomic batch that comes first of all, so that it does not depend on values the shard holds.

@@ -20,7 +20,7 @@ from typing import Final, TypeAlias
 from shardraft.errors import StorageError
 from shardraft.kv.commands import Expiring, Stored
 from shardraft.octets.functions import crc32, open_record
-from shardraft.octets.layouts import RECORD_HEADER_BYTES
+from shardraft.octets.plain import RECORD_HEADER_BYTES
 from shardraft.types import Revision
 
 Record: TypeAlias = bytes

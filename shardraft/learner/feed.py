@@ -38,8 +38,15 @@ from shardraft.learner.messages import (
     Referral,
     ReferralReason,
 )
-from shardraft.learner.ports import CommittedLog
-from shardraft.learner.ready import NOTHING_TO_FEED, WHOLE_LINK, ChildShardStatus, ChildStatus, FeedReady, LearnerNote
+from shardraft.learner.ready import (
+    NOTHING_TO_FEED,
+    WHOLE_LINK,
+    ChildShardStatus,
+    ChildStatus,
+    CommittedLog,
+    FeedReady,
+    LearnerNote,
+)
 from shardraft.learner.shard_feed import Cursor, CursorState, HashAt, Link, ShardFeed
 from shardraft.types import HostId, Index, ShardId
 

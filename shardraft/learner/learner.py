@@ -37,8 +37,14 @@ from shardraft.learner.messages import (
     ReferralReason,
 )
 from shardraft.learner.parents import Parents, Uplink
-from shardraft.learner.ports import LearnerShard
-from shardraft.learner.ready import NOTHING_TO_SAY, WHOLE_LINK, FollowedShardStatus, Following, LearnerReady
+from shardraft.learner.ready import (
+    NOTHING_TO_SAY,
+    WHOLE_LINK,
+    FollowedShardStatus,
+    Following,
+    LearnerReady,
+    LearnerShard,
+)
 from shardraft.learner.sources import Followed, Sources
 from shardraft.raft.entry import Entry
 from shardraft.shards.shard_map import ShardMap

@@ -23,7 +23,7 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.learner.messages import Attach, AttachOutcome, AttachReply, DescendantPlace, FeedEntries, LearnerMessage
-from shardraft.learner.ports import CommittedLog
+from shardraft.learner.ready import CommittedLog
 from shardraft.types import TERM_MAX, HostId, Index, ShardId, Term
 
 HashAt = Callable[[Index], int | None]

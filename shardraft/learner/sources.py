@@ -21,8 +21,7 @@ import attrs
 from shardraft.config import Limits
 from shardraft.learner.messages import HEALING_LEVEL, Attach, AttachOutcome, AttachReply, Detach
 from shardraft.learner.parents import Parents, Reach, Uplink
-from shardraft.learner.ports import LearnerShard
-from shardraft.learner.ready import PROBE, Following, LearnerNote
+from shardraft.learner.ready import PROBE, Following, LearnerNote, LearnerShard
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId, Index, ShardId
 

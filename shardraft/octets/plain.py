@@ -15,8 +15,17 @@ from collections.abc import Iterator, Sequence
 from operator import add, itemgetter
 from typing import Any, Final
 
-from shardraft.octets.layouts import DIGEST_OF_A_ROW, IN_BYTES, ITEMS_MAX, OF_POINTERS, RECORD_HEADER_BYTES
-
+IN_BYTES: Final = 2
+OF_POINTERS: Final = 6
+"""What the items of a list are: of bytes (``Data``), or of pointers to bytes (``List(Data)``)."""
+OF_OTHERS: Final = 0
+"""A field that is neither."""
+ITEMS_MAX: Final = 65_535
+"""Items of one list or column of operations: numbers of operations are 16 bits wide where they are stored."""
+RECORD_HEADER_BYTES: Final = 12
+"""What stands before the value of a record: its checksum u32 and its number u64."""
+DIGEST_OF_A_ROW: Final = 1 << 64
+"""What a row adds to a digest beside its checksum: so one number holds both count and sum."""
 _TABLE: Final = struct.Struct("<2I 2I")
 """Segment table; root pointer."""
 _POINTER: Final = struct.Struct("<iI")

@@ -85,13 +85,10 @@ class ReadIndex:
 class Lease:
     """A leader's lease: for how long a round that a quorum acknowledged answers reads (thesis 6.4.1).
 
-    See docs/protocol.md, "Leases".
-
-    Whoever acknowledges a round gives no vote for ``lease_ms`` of its own clock, so nobody else can be elected
-    before that has passed since the round was *sent*. Nothing is known of when the round arrived, and both clocks
-    may be off by rho, each in its own direction: hence the lease runs from the sending and is shortened by both.
-
-    The lease of one leader in one term; times are its own clock's, in microseconds.
+    Whoever acknowledges a round gives no vote for ``lease_ms`` of its own clock, so nobody else can be elected before
+    that has passed since the round was *sent*. Nothing is known of when the round arrived, and both clocks may be off
+    by rho, each in its own direction: hence the lease runs from the sending and is shortened by both. Times are those
+    of the leader's clock. See docs/protocol.md, "Leases".
     """
 
     __slots__ = ("_duration_us", "_ended", "_expires_us", "_rounds")

@@ -56,13 +56,11 @@ _kept: list[Any] = []
 
 
 def end_with_a_word(environment: Path, line_of: Callable[[StorageError], bytes], exit_code: int) -> None:
-    """What a host says whose state lies on a sector that cannot be read any more.
+    """From now on, have a bad sector under the file of ``environment`` end the process with a line that says so.
 
     LMDB maps its file, so the system answers such a read with a signal, SIGBUS, which ends a process without a word.
-    The read cannot go on, and Python's own handlers run only after it: a host with one would hang. A handler that
-    the system calls itself can still write one line and end the process.
-
-    From now on, have a bad sector under the file of ``environment`` end the process with a line that says so.
+    The read cannot go on, and Python's own handlers run only after it: a host with one would hang. A handler that the
+    system calls itself can still write one line and end the process.
 
     ``line_of`` makes the line; it is called in the middle of anything, and may neither wait nor take a lock.
     """

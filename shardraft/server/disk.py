@@ -3,7 +3,7 @@
 See docs/storage.md, "Threads".
 
 LMDB's write transactions stay on the thread that began them, so the state has exactly one. Most commits of the log need
-no thread of Python: ``log_commits``.
+no thread of Python: ``storage.log.commits``.
 """
 
 from __future__ import annotations

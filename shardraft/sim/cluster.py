@@ -25,7 +25,7 @@ from shardraft.config import HostConfig
 from shardraft.host.host import Host
 from shardraft.kv.commands import ANY_REVISION, DELETE, PUT
 from shardraft.requests import ClientReply, Consistency, ErrorReply
-from shardraft.sim.checks.settled import is_settled
+from shardraft.sim.checks.invariants import is_settled
 from shardraft.sim.client import SimClient
 from shardraft.sim.network import Node
 from shardraft.sim.options import SimulationOptions

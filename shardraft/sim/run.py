@@ -278,14 +278,11 @@ class Shrunk:
 
 
 def shrink(options: SimulationOptions, tried: Callable[[int, int], None] | None = None) -> Shrunk | None:
-    """From a world that breaks a promise to one that does so with as few faults as can be found (delta debugging).
+    """Look for fewer faults with which ``options`` still break a promise; None when they keep every promise.
 
-    Every fault draws from randomness of its own, so that one that is left out changes nothing about the others but
-    what follows from it.
-
-    Look for fewer faults with which ``options`` still break a promise; None when they keep every promise.
-
-    ``tried`` hears after each world how many were tried, and how many faults are left.
+    This is delta debugging. Every fault draws from randomness of its own, so that one that is left out changes nothing
+    about the others but what follows from it. ``tried`` hears after each world how many were tried, and how many faults
+    are left.
     """
     search = _Search(options, tried)
     failure = search.fails(options)

@@ -31,8 +31,7 @@ from shardraft.host.turn import Turn
 from shardraft.raft.ready import BecameLeader, Role
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.sim.checks.elections import Leases
-from shardraft.sim.checks.invariants import Invariants, Judge
-from shardraft.sim.checks.settled import is_caught_up, is_settled
+from shardraft.sim.checks.invariants import Invariants, Judge, is_caught_up, is_settled
 from shardraft.sim.client import Crowd, SimClient
 from shardraft.sim.clock import Agenda, DriftingClock
 from shardraft.sim.codec import PlainCodec

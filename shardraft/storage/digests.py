@@ -16,7 +16,7 @@ from typing import Final
 
 from shardraft.errors import StorageError
 from shardraft.octets.functions import digest_rows
-from shardraft.octets.layouts import DIGEST_OF_A_ROW
+from shardraft.octets.plain import DIGEST_OF_A_ROW
 from shardraft.storage.environment import CHANGED, Cursor, Environment, Transaction
 from shardraft.storage.homes import BEHIND_ALL
 from shardraft.storage.layout import SHARD_KEY, Digests, HomeDigests

@@ -99,13 +99,10 @@ def read_replica(transaction: Transaction, meta: Database, shard: ShardId) -> Ke
 
 
 def read_replicas(transaction: Transaction, meta: Database) -> dict[ShardId, KeptReplica]:
-    """Under which number a host holds a shard, and which numbers it held before: small records in the state
-    environment.
+    """This host's replica numbers and tombstones, by shard. Raises ``StorageError``.
 
-    A number that was removed is never used again (docs/protocol.md, "Members"): its record becomes a tombstone,
-    which covers every lower number too, since a host holds one replica of a shard at a time and numbers only rise.
-
-    All of them by shard. Raises ``StorageError``.
+    A number that was removed is never used again (docs/protocol.md, "Members"): its record becomes a tombstone, which
+    covers every lower number too, since a host holds one replica of a shard at a time and numbers only rise.
     """
     found: dict[ShardId, KeptReplica] = {}
     cursor = transaction.cursor(meta)

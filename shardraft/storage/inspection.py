@@ -129,17 +129,15 @@ def dry_run(environment: Path) -> None:
 
 
 def drop_cached(*directories: Path) -> None:
-    """Has a start read what the disk holds, and not what the kernel remembers of it.
+    """Sync every file that lies in these directories, and their names, and have the next reads come from the disk.
 
     A page that could not be written stays in the page cache and is marked clean. The sync that failed says so once;
     after that reads show the page, syncs succeed, and on ext4 even what is written to it later may never reach the
     disk. All of that ends when the page cache lets go of the file, so a start has it do that before it believes
     anything.
 
-    Sync every file that lies in these directories, and their names, and have the next reads come from the disk.
-
-    For whoever holds the lock, before anything is read that counts. What cannot be opened is skipped: whoever reads
-    it next says why. Raises ``StorageError`` when a sync fails.
+    For whoever holds the lock, before anything is read that counts. What cannot be opened is skipped: whoever reads it
+    next says why. Raises ``StorageError`` when a sync fails.
     """
     for directory in directories:
         try:

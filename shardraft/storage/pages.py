@@ -18,7 +18,7 @@ from typing import Final
 
 from shardraft.errors import StorageError
 from shardraft.octets.functions import digest_page, digest_rows
-from shardraft.octets.layouts import DIGEST_OF_A_ROW
+from shardraft.octets.plain import DIGEST_OF_A_ROW
 from shardraft.storage.environment import CHANGED
 from shardraft.storage.layout import SHARD_KEY, HomeDigests
 

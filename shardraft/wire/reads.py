@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from shardraft.octets.functions import pack_items, unpack_items
-from shardraft.octets.layouts import IN_BYTES, OF_POINTERS
+from shardraft.octets.plain import IN_BYTES, OF_POINTERS
 from shardraft.requests import Consistency, ReadReply, ReadRequest
 from shardraft.types import INTEGER_MAX
 from shardraft.wire.schema import pack_numbers

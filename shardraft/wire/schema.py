@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import capnp
 
-from shardraft.octets.layouts import ITEMS_MAX
+from shardraft.octets.plain import ITEMS_MAX
 
 capnp.remove_import_hook()
 

@@ -19,7 +19,7 @@ from typing import Any, Final
 import attrs
 
 from shardraft.octets.functions import pack_columns, take_columns
-from shardraft.octets.layouts import IN_BYTES, ITEMS_MAX, OF_OTHERS, OF_POINTERS
+from shardraft.octets.plain import IN_BYTES, ITEMS_MAX, OF_OTHERS, OF_POINTERS
 from shardraft.wire.schema import data_list
 
 PADDING: Final = tuple(bytes(count) for count in range(8))
@@ -32,7 +32,7 @@ class OtherLayout(Exception):
 
 @attrs.frozen(slots=True)
 class Layout:
-    """What a struct's pointers are (``octets.layouts``), a byte each, and which of them belongs to each field."""
+    """What a struct's pointers are (``octets.plain``), a byte each, and which of them belongs to each field."""
 
     kinds: bytes
     places: dict[str, int]

@@ -11,7 +11,7 @@ import struct
 from typing import Final
 
 from shardraft.kv.commands import BatchResult
-from shardraft.octets.layouts import IN_BYTES
+from shardraft.octets.plain import IN_BYTES
 from shardraft.requests import WriteReply, WriteRequest
 from shardraft.wire.schema import pack_numbers
 from shardraft.wire.words import PADDING

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from shardraft.errors import Compacted
-from shardraft.learner.ports import CommittedLog
+from shardraft.learner.ready import CommittedLog
 from shardraft.raft.entry import Entry
 from shardraft.raft.log import RaftLog
 from shardraft.raft.ready import LogSummary

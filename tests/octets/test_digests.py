@@ -5,7 +5,7 @@ import struct
 import pytest
 
 from shardraft.octets import plain
-from shardraft.octets.layouts import DIGEST_OF_A_ROW
+from shardraft.octets.plain import DIGEST_OF_A_ROW
 from tests.octets.test_functions import BOTH
 
 ROWS = [(b"home", b"\xff\xff\xff\xff"), (b"home1", b"\2\0\0\0value!"), (b"home22", b"\3\0\0\0..")]

@@ -16,7 +16,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from shardraft.octets import functions, plain
-from shardraft.octets.layouts import IN_BYTES, ITEMS_MAX, OF_OTHERS, OF_POINTERS
+from shardraft.octets.plain import IN_BYTES, ITEMS_MAX, OF_OTHERS, OF_POINTERS
 
 IN_C = "shardraft.octets.native"
 

@@ -15,7 +15,7 @@ import pytest
 from shardraft.errors import ErrorCode, InvalidArgument, ProtocolError, StorageError, UnknownRequest
 from shardraft.host.messages import CopyOrderOutcome, CopyOrderReply
 from shardraft.kv.commands import DELETE, PUT, Batch, BatchResult
-from shardraft.octets.layouts import ITEMS_MAX
+from shardraft.octets.plain import ITEMS_MAX
 from shardraft.requests import Consistency, ScanRequest, WriteReply
 from shardraft.wire.client import CapnpBatchCodec, decode_reply, decode_request
 from shardraft.wire.peer import decode_peer_frame, encode_peer_frame

@@ -14,7 +14,7 @@ from shardraft.errors import InvalidArgument, ProtocolError
 from shardraft.kv.commands import DELETE, PUT, Batch, BatchResult
 from shardraft.learner.messages import ChildHello, ParentHello, Referral
 from shardraft.octets.functions import take_columns
-from shardraft.octets.layouts import IN_BYTES, ITEMS_MAX, OF_POINTERS
+from shardraft.octets.plain import IN_BYTES, ITEMS_MAX, OF_POINTERS
 from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.messages import AppendEntries, AppendEntriesReply
 from shardraft.requests import WriteReply, WriteRequest

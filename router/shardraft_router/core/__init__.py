@@ -48,8 +48,7 @@ copies, if any, are refused by the shard as soon as a later batch has told it so
 
 A map: ``core`` the machine; ``calls`` what is waited for; ``lanes`` queues per shard (``writes`` and
 ``batches``, ``reads``, ``scans``); ``pacing`` when they may send; ``route`` the way to a leader, ``replicas``
-to learners, ``links`` the connections, ``map_source`` and ``host_calls`` questions; ``sessions`` numbers;
-``exchange`` what they share.
+to learners, ``links`` the connections, ``host_calls`` questions; ``exchange`` what they share, and how calls end.
 """
 
 from shardraft.types import NEVER_US

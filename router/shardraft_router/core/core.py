@@ -8,10 +8,10 @@ from typing import Final
 
 from shardraft.errors import InvalidArgument, ProtocolError, TooLarge, Unavailable
 from shardraft.kv.commands import BatchCodec
-from shardraft.requests import STALE, ClientReply, LearnerPlace, MapReply
+from shardraft.requests import ClientReply, Consistency, LearnerPlace, MapReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId
-from shardraft_router.core.batches import FrozenBatch
+from shardraft_router.core.batches import FrozenBatch, SessionSource
 from shardraft_router.core.calls import (
     AtomicCall,
     Call,
@@ -25,19 +25,17 @@ from shardraft_router.core.calls import (
     WriteCall,
     WriteGroup,
 )
-from shardraft_router.core.exchange import Exchange, Output
+from shardraft_router.core.exchange import Exchange, Output, expire_batch, expire_calls
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.host_calls import HostCalls, MapSource
 from shardraft_router.core.lanes import Lanes, to_routing_keys
 from shardraft_router.core.limits import Given, RouterLimits, check_key, check_keys, check_puts, check_value
 from shardraft_router.core.links import Link, Links, LinkState
 from shardraft_router.core.locks import Locks
-from shardraft_router.core.outcomes import expire_batch, expire_calls
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.polling import PollAttempt
 from shardraft_router.core.replicas import Replicas
 from shardraft_router.core.scans import Scan, plan_scan, wanted_range
-from shardraft_router.core.sessions import SessionSource
 from shardraft_router.core.tasks import CoreTasks
 from shardraft_router.core.transactions import Additions
 from shardraft_router.core.watches import Watches
@@ -161,7 +159,7 @@ class RouterCore:
         """Read one key. Raises TypeError or InvalidArgument for what is no key."""
         if not isinstance(key, bytes) or not 0 < len(key) <= self.limits.key_bytes_max:
             check_key(key, self.limits)
-        if consistency is STALE:
+        if consistency is Consistency.STALE:
             self._replicas.need()
         lanes = self._lanes
         if deadline_us < self._exchange.expiry_us:
@@ -258,7 +256,7 @@ class RouterCore:
 
     def _start(self, call: Call) -> None:
         self._note_deadline(call.deadline_us)
-        if isinstance(call, PageCall | ReadCall | ReadGroup) and call.consistency is STALE:
+        if isinstance(call, PageCall | ReadCall | ReadGroup) and call.consistency is Consistency.STALE:
             self._replicas.need()
         if self._lanes is None:
             self._unmapped.append(call)

@@ -22,9 +22,8 @@ from shardraft.requests import (
 from shardraft.shards.survey import SurveyReply
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Certainty, HostCall
-from shardraft_router.core.exchange import Exchange, deadline_exceeded
+from shardraft_router.core.exchange import Exchange, deadline_exceeded, refusal
 from shardraft_router.core.links import Link, Links, LinkState
-from shardraft_router.core.outcomes import refusal
 
 _ANSWERS: Final = (
     WriteReply,  # To the batch that closes a session.

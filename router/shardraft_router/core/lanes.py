@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 from shardraft.errors import InvalidArgument
 from shardraft.kv.commands import ANY_REVISION, PUT_EXPIRING, with_ttl
-from shardraft.requests import STALE, Consistency
+from shardraft.requests import Consistency
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import Index, ShardId
-from shardraft_router.core.batches import FrozenBatch, regroup, singles
+from shardraft_router.core.batches import FrozenBatch, SessionSource, regroup, singles
 from shardraft_router.core.calls import (
     AtomicCall,
     Call,
@@ -28,7 +28,6 @@ from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.reads import DemandLane, ReadLane, ReplicaLane, ReplicaTarget
 from shardraft_router.core.replicas import Replicas
 from shardraft_router.core.route import LeaderTarget, ShardRoute
-from shardraft_router.core.sessions import SessionSource
 from shardraft_router.core.writes import WriteLane
 
 NOT_ONE_SHARD = "the keys of a batch must lie in one shard: give them one {tag}"
@@ -109,7 +108,7 @@ class Lanes:
     def read_lane(self, shard: ShardId, consistency: Freshness) -> ReadLane:
         if isinstance(consistency, Demand):
             return self._lane_for(shard, consistency)
-        return (self.stale_reads if consistency is STALE else self.reads)[shard]
+        return (self.stale_reads if consistency is Consistency.STALE else self.reads)[shard]
 
     def _lane_for(self, shard: ShardId, demand: Demand) -> ReadLane:
         key = (shard, demand.age_us_max, demand.indexes.get(shard, 0), demand.cluster, demand.is_causal)

@@ -17,11 +17,10 @@ from shardraft.requests import Consistency
 from shardraft.shards.keyspace import LOCKS, KeyRange, Partitioning, prefix_range
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, Revision
+from shardraft_router.core.batches import SESSION_BYTES, SessionSource
 from shardraft_router.core.calls import AtomicCall, Call, PageCall, WriteCall
-from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.exchange import FINAL_ERRORS, Exchange
 from shardraft_router.core.limits import Given, check_value, not_bytes
-from shardraft_router.core.outcomes import FINAL_ERRORS
-from shardraft_router.core.sessions import SESSION_BYTES, SessionSource
 from shardraft_router.core.tasks import CoreTasks, Steps
 from shardraft_router.core.watches import Watches
 from shardraft_router.core.writes import WriteLane

@@ -18,10 +18,9 @@ from shardraft.errors import (
 from shardraft.requests import ClientReply, Consistency, ErrorReply, ReadReply, ReadRequest, ScanReply, ScanRequest
 from shardraft.types import NEVER_US, Index
 from shardraft_router.core.calls import UNPROVED_US, PageCall, ReadCall, ReadGroup
-from shardraft_router.core.exchange import Exchange, deadline_exceeded
+from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded, may_concern_one, refusal
 from shardraft_router.core.freshness import FOREIGN_TOKEN, Demand
 from shardraft_router.core.links import Link
-from shardraft_router.core.outcomes import FINAL_ERRORS, may_concern_one, refusal
 from shardraft_router.core.pacing import Pace, Pacing
 from shardraft_router.core.replicas import DemandTarget, Replicas
 from shardraft_router.core.route import ShardRoute

@@ -21,9 +21,8 @@ from shardraft.kv.commands import (
 from shardraft.requests import Consistency
 from shardraft.types import NEVER_US, Revision
 from shardraft_router.core.calls import Call, ReadCall, WriteCall
-from shardraft_router.core.exchange import Exchange, deadline_exceeded
+from shardraft_router.core.exchange import Exchange, deadline_exceeded, refusal
 from shardraft_router.core.limits import Given, check_key
-from shardraft_router.core.outcomes import refusal
 from shardraft_router.core.tasks import CoreTasks, Steps
 
 Operation: TypeAlias = tuple[int, bytes, bytes, int]

@@ -15,12 +15,20 @@ from shardraft.errors import (
 )
 from shardraft.kv.commands import ANY_REVISION, KEEP, LEVEL_NOT_IN_USE, Batch, BatchResult, Outcome
 from shardraft.requests import ClientReply, ErrorReply, WriteReply, WriteRequest
-from shardraft_router.core.batches import BatchCalls, FrozenBatch, freeze, halve, part_by_level, singles
+from shardraft_router.core.batches import (
+    BatchCalls,
+    FrozenBatch,
+    Session,
+    SessionSource,
+    freeze,
+    halve,
+    part_by_level,
+    singles,
+)
 from shardraft_router.core.calls import AtomicCall, PutsCall, Question, WriteCall
-from shardraft_router.core.exchange import Exchange
-from shardraft_router.core.links import Link
-from shardraft_router.core.outcomes import (
+from shardraft_router.core.exchange import (
     FINAL_ERRORS,
+    Exchange,
     check_result,
     complete_all,
     expire_batch,
@@ -28,9 +36,9 @@ from shardraft_router.core.outcomes import (
     may_concern_one,
     refusal,
 )
+from shardraft_router.core.links import Link
 from shardraft_router.core.pacing import Pace
 from shardraft_router.core.route import LeaderTarget, ShardRoute
-from shardraft_router.core.sessions import Session, SessionSource
 
 _LARGE_BYTES: Final = 64 << 10
 """A smaller batch is not what a slow link is busy with."""

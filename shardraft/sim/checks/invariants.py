@@ -53,14 +53,11 @@ _Place: TypeAlias = tuple[HostId, ShardId, ReplicaId]
 
 
 class FlushedState:
-    """What lies on disks as applied state: exactly what was committed up to its last_applied, and no further than the
-    log.
+    """Compares the disks in ``stores`` with the committed history. Every ``check_*`` raises ``SimulationFailure``.
 
     docs/protocol.md, "Applied state": every state commit equals exactly the state at its ``last_applied``, and none
-    goes past what is persisted in the log. A replica that is up does not show a mistake here, for it reads its
-    memory first; the next one that starts from this disk does.
-
-    Compares the disks in ``stores`` with the committed history. Every ``check_*`` raises ``SimulationFailure``.
+    goes past what is persisted in the log. A replica that is up does not show a mistake here, for it reads its memory
+    first; the next one that starts from this disk does.
     """
 
     def __init__(self, stores: Mapping[HostId, SimStore], oracle: Callable[[ShardId], ShardOracle]) -> None:
@@ -482,3 +479,33 @@ class Judge:
                 f"a read of {key!r} saw revision {revision} at index {applied_index}, where it was"
                 f" {oracle.at(routing, applied_index)[0]}"
             )
+
+
+def is_caught_up(process: Process, shard_map: ShardMap, invariants: Invariants) -> bool:
+    """Has the process exactly the replicas that it should, and have they applied everything that is committed?
+
+    One that was made in vain, and never became a voter, may stay: it is in nobody's way. One that a fault has
+    stopped waits for an operator.
+    """
+    host = process.host
+    if host is None:
+        return False
+    for shard in shard_map.shards:
+        replica = host.replicas.get(shard.shard)
+        if shard.shard in process.stopped:
+            continue
+        if not _belongs(process, shard.shard, invariants):
+            if isinstance(replica, Voter) and replica.raft.may_stand():
+                return False
+        elif replica is None or replica.machine.last_applied != invariants.commit_index(shard.shard):
+            return False
+    return True
+
+
+def _belongs(process: Process, shard: ShardId, invariants: Invariants) -> bool:
+    return process.is_learner or invariants.members.committed(shard).replica_on(process.node) != 0
+
+
+def is_settled(leader: Process | None, shard: ShardId) -> bool:
+    """Has the shard a leader, and is no change of its members under way?"""
+    return leader is not None and leader.host is not None and leader.host.voters[shard].raft.membership_settled

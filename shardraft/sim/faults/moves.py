@@ -11,7 +11,7 @@ from typing import Final
 
 from shardraft.host.events import PeerFrameReceived
 from shardraft.host.messages import HashCheck
-from shardraft.sim.checks.settled import is_settled
+from shardraft.sim.checks.invariants import is_settled
 from shardraft.sim.faults.disks import Schedule
 from shardraft.sim.network import Node, both_ways
 from shardraft.sim.process import Process

@@ -66,12 +66,14 @@ class _OpenLog:
 
 
 class SegmentedLog:
-    """Several threads use it, one at a time: ``begin_commit`` and ``end_commit`` on the loop, with blocks under way
+    """The log of all shards of a host.
+
+    Several threads use it, one at a time: ``begin_commit`` and ``end_commit`` on the loop, with blocks under way
     between; ``commit``, ``reset`` and ``remove`` on the log's thread, while none is. ``read_entries`` may be called on
     any.
 
-    After the first write that failed every later one is refused with the same error: after a failed sync a later
-    one says that all is well (fsyncgate).
+    After the first write that failed every later one is refused with the same error: after a failed sync a later one
+    says that all is well (fsyncgate).
     """
 
     def __init__(self, path: Path) -> None:

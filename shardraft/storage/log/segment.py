@@ -1,7 +1,7 @@
 """One file of the log: made at its full size, then written block by block, each synced as it is written.
 
 A file of its full size makes a sync one write: nothing but the block itself has to reach the disk. What was not
-written yet is zeros, by which a block that a crash tore is told from one that the disk damaged (``log_start``).
+written yet is zeros, by which a block that a crash tore is told from one that the disk damaged (``log.start``).
 """
 
 from __future__ import annotations
@@ -37,15 +37,13 @@ _SPARE_NAME: Final = "spare"
 class Spare:
     """A segment of zeros that is made before it is needed, piece by piece, beside the commits.
 
-    So a commit that needs a new segment waits for one synced write, its own. A file system remembers of reserved
-    room that nothing was written to it, and a synced write has to change that in its journal too. Where zeros were
-    written a sync is one write. They are written a piece at a time, so that no commit waits for more than one of
-    them (docs/storage.md, "The log").
+    So a commit that needs a new segment waits for one synced write, its own. A file system remembers of reserved room
+    that nothing was written to it, and a synced write has to change that in its journal too. Where zeros were written a
+    sync is one write. They are written a piece at a time, so that no commit waits for more than one of them
+    (docs/storage.md, "The log"). If anything goes wrong with it, there is none.
 
-    The segment that comes next, or nothing. Whatever goes wrong with it, there is none, and nobody needs it.
-
-    It gets its name as soon as it is whole; a start deletes a last segment that nothing was written to. ``begin``
-    may be called on any thread while ``go_on`` and ``take`` are not at work, which belong to one.
+    It gets its name as soon as it is whole; a start deletes a last segment that nothing was written to. ``begin`` may
+    be called on any thread while ``go_on`` and ``take`` are not at work, which belong to one.
     """
 
     def __init__(self, directory: Path, clock: Callable[[], float] = time.monotonic) -> None:

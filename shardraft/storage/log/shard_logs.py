@@ -189,7 +189,7 @@ class ShardLogs:
 
     def _take_other(self, kind: int, segment: int, begin: int, body: bytes, start: int, end: int) -> None:
         if kind in _OF_SEGMENTS:
-            return  # Heard by those who read segments (``log_start``).
+            return  # Heard by those who read segments (``log.start``).
         if kind == ItemKind.MOVED_ENTRY:
             self._take_moved(segment, begin + start, body, start, end)
         elif kind in _OF_A_LOG:
