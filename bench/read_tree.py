@@ -185,10 +185,11 @@ async def load(system: str, endpoint: str, rate: int) -> AsyncIterator[Callable[
         process.join()
 
 
-async def probe(writer: Door, replica: Door) -> tuple[float, float, float | None]:
-    """Seconds until a write is visible, those of a read alone, and the age."""
+async def probe(writer: Door, replica: Door) -> tuple[float, float, float, float | None]:
+    """Seconds of a write, from there until it is visible, those of a read alone, and the age."""
     value = os.urandom(16)
     async with asyncio.timeout(WAIT_SECONDS_MAX):
+        sent = time.perf_counter()
         await writer.put(KEY, value)
         acknowledged = time.perf_counter()
         while await replica.get() != value:
@@ -200,7 +201,7 @@ async def probe(writer: Door, replica: Door) -> tuple[float, float, float | None
     read = time.perf_counter() - began
     age = None if replica.router is None else (await replica.router.read(KEY, policy=BOUND)).age_seconds
     await asyncio.sleep(random.uniform(0.002, 0.01))
-    return visible, read, age
+    return acknowledged - sent, visible, read, age
 
 
 def quantile_ms(seconds: Sequence[float | None], share: float) -> str:
@@ -237,8 +238,8 @@ async def take_turns(chains: dict[str, tuple[str, list[Door]]], writes: int, sec
                     samples[system, tier].append(await probe(writer, replica))
             rates[system] += achieved() / ROUNDS
     for (system, tier), probes in samples.items():
-        visible, read, age = zip(*probes, strict=True)
-        figures = ((visible, 0.5), (visible, 0.95), (read, 0.5), (age, 0.5), (age, 0.95))
+        put, visible, read, age = zip(*probes, strict=True)
+        figures = ((put, 0.5), (visible, 0.5), (visible, 0.95), (read, 0.5), (age, 0.5), (age, 0.95))
         row(system, tier, f"{rates[system]:.0f}", *itertools.starmap(quantile_ms, figures))
 
 
@@ -285,11 +286,11 @@ async def main() -> None:
     parser.add_argument("--seconds", type=float, default=3.0, help="for each row (default: %(default)s)")
     arguments = parser.parse_args()
     missing = {"etcd": Etcd().missing(), "redis": Redis().missing()}
-    row("ms", "tier", "writes/s", "visible p50", "visible p95", "read p50", "age p50", "age p95")
+    row("ms", "tier", "writes/s", "put p50", "visible p50", "visible p95", "read p50", "age p50", "age p95")
     for system in arguments.systems:
         if missing.get(system):
             print(f"{system} is skipped: {missing[system]}")
-    await measure([system for system in arguments.systems if not missing.get(system)], arguments.rate, arguments.seconds)
+    await measure([each for each in arguments.systems if not missing.get(each)], arguments.rate, arguments.seconds)
     await heal()
 
 

@@ -84,6 +84,7 @@ class Dispatcher:
         self._check_caller = waiting.check_caller
         self._wait = waiting.wait
         self._wake = waiting.wake
+        self._abandon: Callable[[Call], None] = self.abandon
 
     # --- on the way in
 
@@ -122,7 +123,7 @@ class Dispatcher:
         self.places.free -= 1
         if not self.flush_scheduled:
             self.flush_soon()
-        return self._wait(call, self.abandon)
+        return self._wait(call, self._abandon)
 
     def flush_soon(self) -> None:
         """Send what was submitted, together with all that is submitted before the loop comes round."""

@@ -9,6 +9,7 @@ when it is ready. Under asyncio its transport does so already.
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import sys
 from collections.abc import Awaitable, Callable
@@ -42,18 +43,23 @@ class Channel(Protocol):
 
 
 class StreamChannel:
-    """Any stream over a socket: nothing goes at once."""
+    """A stream of asyncio's. It buffers nothing between two sends, so what goes at once may go past it."""
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
         self._socket: socket.socket = stream.extra(SocketAttribute.raw_socket)
         self._waiting = 0
+        # Other loops may go on naming a descriptor that they have closed, and that another file has by now.
+        self._may_write = isinstance(asyncio.get_running_loop(), asyncio.SelectorEventLoop)
 
     async def receive(self) -> bytes:
         return await self._stream.receive(RECEIVE_BYTES)
 
     def send_at_once(self, data: bytes) -> bytes:
-        return data
+        try:
+            return data[os.write(self._socket.fileno(), data) :] if self._may_write else data
+        except OSError:
+            return data  # It takes nothing, or is broken: the sending task finds out which.
 
     async def send(self, data: bytes) -> None:
         self._waiting = len(data)

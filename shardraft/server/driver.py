@@ -46,7 +46,7 @@ from shardraft.server.inbox import Inbox
 from shardraft.server.turns import Network, Turns
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.storage.log.clock import now_us
-from shardraft.storage.log.commits import LogCommits, LogStore, nothing
+from shardraft.storage.log.commits import LEARNER_LINGER_US, LogCommits, LogStore, nothing
 from shardraft.storage.log.writers import make_writer
 from shardraft.storage.pacing import LoopPace
 
@@ -97,7 +97,10 @@ class Driver:
         self._on_dial = on_dial
         self._log_thread = DiskThread("shardraft-log", on_failure, inbox.call_soon)
         self._writer = make_writer()
-        self._log = LogCommits(store, self._writer, self._log_thread.submit, self._log_committed, on_failure)
+        linger_us = LEARNER_LINGER_US if host.tier else 0
+        self._log = LogCommits(
+            store, self._writer, self._log_thread.submit, self._log_committed, on_failure, linger_us=linger_us
+        )
         inbox.add(self._writer.fileno(), self._log.hear)
         self._state = DiskThread(
             "shardraft-state", on_failure, inbox.call_soon, at_rest=store.merge_at_rest, niceness=STATE_NICENESS

@@ -109,14 +109,10 @@ async def test_what_the_other_side_does_not_take_has_not_left() -> None:
             tasks.cancel_scope.cancel()
 
 
-async def test_under_trio_a_frame_goes_without_any_task(anyio_backend_name: str) -> None:
+async def test_a_frame_goes_without_any_task() -> None:
     async with connected() as (channel, other):
-        rest = channel.send_at_once(b"frame")
-        if anyio_backend_name == "trio":
-            assert rest == b""
-            assert await other.receive() == b"frame"
-        else:
-            assert rest == b"frame"
+        assert channel.send_at_once(b"frame") == b""
+        assert await other.receive() == b"frame"
 
 
 async def test_a_large_reply_comes_in_parts_that_are_kept() -> None:

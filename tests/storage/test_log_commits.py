@@ -263,3 +263,16 @@ def test_a_block_of_its_own_frees_what_nobody_needs_once_nothing_else_waits(disk
     disk.finish(0)
     assert disk.committed == [1, 2]
     assert disk.did == ["begin 1", "begin 1", "begin 0"]
+
+
+def test_a_learners_batches_linger_and_later_ones_do_not_prolong_that(disk: Disk) -> None:
+    commits = LogCommits(disk, disk, disk.jobs.append, disk.committed.extend, disk._failed, lambda: disk.now_us, 3_000)
+    disk.commits, due_us = commits, disk.now_us + 3_000
+    for number in (1, 2):
+        commits.commit(number, a_batch(number))
+        assert (disk.did, commits.due_us) == ([], due_us)
+        disk.now_us += 1_500
+    commits.go_on()
+    assert (disk.did, disk.committed, commits.due_us) == (["begin 2"], [], NEVER_US)
+    disk.finish(0)
+    assert disk.committed == [1, 2]

@@ -1,4 +1,4 @@
-"""What all parts of the core share: where requests and finished calls go, and when to look again."""
+"""What all parts of the core share: where requests go, how calls end, and when to look again."""
 
 from __future__ import annotations
 

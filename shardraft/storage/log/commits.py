@@ -23,6 +23,9 @@ from shardraft.types import NEVER_US
 
 SPACING_US: Final = 500
 """Blocks that are under way together were begun so far apart: a disk whose syncs are quicker gets one at a time."""
+LEARNER_LINGER_US: Final = 3_000
+"""A learner's batch waits so long for others. No answer rests on it, and a sync at once would compete with the reads
+and the children that wait for its entries."""
 
 Job = Callable[[], Callable[[], None]]
 """Runs on the log's thread; what it returns runs on the loop."""
@@ -65,7 +68,8 @@ class LogCommits:
     """The one owner of what waits for the log; all of it runs on the loop.
 
     ``on_committed`` hears which turns are durable, in order. ``on_failure`` hears why nothing is written any
-    more; no further block is begun then. ``to_thread`` has a job run on the log's thread.
+    more; no further block is begun then. ``to_thread`` has a job run on the log's thread. A batch waits at least
+    ``linger_us``, or joins one that waits.
     """
 
     def __init__(
@@ -76,6 +80,7 @@ class LogCommits:
         on_committed: Callable[[list[int]], None],
         on_failure: Callable[[BaseException], None],
         clock: Callable[[], int] = now_us,
+        linger_us: int = 0,
     ) -> None:
         self.due_us = NEVER_US
         """When ``go_on`` is to be called, if nothing else happens before."""
@@ -87,6 +92,8 @@ class LogCommits:
         self._clock = clock
         self._waiting: deque[_Waiting] = deque()
         self._under_way: deque[_UnderWay] = deque()
+        self._linger_us = linger_us
+        self._lingers_until_us = 0
         self._begun_us = 0
         self._is_thread_at_work = False
         self._is_for_thread = False
@@ -96,6 +103,8 @@ class LogCommits:
 
     def commit(self, number: int, batch: LogBatch) -> None:
         """Commit the batch of a turn."""
+        if self._linger_us and not self._waiting:
+            self._lingers_until_us = self._clock() + self._linger_us
         self._waiting.append(_Waiting(number, batch, None))
         self.go_on()
 
@@ -115,6 +124,9 @@ class LogCommits:
         """Begin what may be begun now."""
         self.due_us = NEVER_US
         while self._waiting and not self._is_thread_at_work and not self._has_failed:
+            if self._linger_us and self._clock() < self._lingers_until_us:
+                self.due_us = self._lingers_until_us
+                return
             if self._under_way and not self._may_follow():
                 return
             if self._waiting[0].job is not None:
