@@ -12,7 +12,7 @@ from typing import Final
 ANSWER_US: Final = 1_000_000
 """Whoever receives answers once in so long at most."""
 LOOK_US: Final = 1_000_000
-"""Who sends looks no more often than this."""
+"""Who sends looks once in so long, on average."""
 
 
 class Silence:

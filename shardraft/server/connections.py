@@ -70,6 +70,8 @@ class Connections:
         self._place_checks = place_checks
         self._record = record
         self.gate = Gate()
+        self.on_peer: Callable[[HostId], None] = lambda host: None
+        """Hears of each voter host that connects."""
         self._numbers = 0
         self._peer_links: dict[HostId, Connection] = {}
         self._others: dict[Connection, Hello] = {}
@@ -151,6 +153,7 @@ class Connections:
         if self._host.places.lacks(host):
             self._inbox.put(HostMet(now_us(), host, hello.endpoint))
         self._inbox.put(PeerConnected(now_us(), host))
+        self.on_peer(host)
 
         heartbeat_ms = self._host.config.raft.heartbeat_ms
         intake = PeerIntake(self._inbox.put, host, heartbeat_ms, _answering(connection, hello))

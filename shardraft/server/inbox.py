@@ -10,6 +10,7 @@ import trio
 
 from shardraft.server.arrivals import Arrivals
 from shardraft.storage.log.clock import now_us
+from shardraft.types import NEVER_US
 
 OTHERS_WAIT_US_MAX: Final = 5_000
 """The other tasks of the process run about this often, however busy the loop is; a turn is never cut short for them."""
@@ -37,12 +38,21 @@ class Inbox:
         """How often in a row events came soon after the ones before."""
         self._timer: trio.CancelScope | None = None
         self._timer_due = False
+        self._dozing = trio.CancelScope()
+        self._dozes_until_us = NEVER_US
 
     async def room(self) -> None:
         """Wait while the inbox is full."""
         while not self.arrivals.has_room():
             self.arrivals.is_room_wanted = True
             await self._room.park()
+
+    async def doze(self, earliest_us: int, latest_us: int) -> None:
+        """Sleep until the loop wakes anyway between the two times, or else until the latter. For one task."""
+        self._dozes_until_us = earliest_us
+        with trio.CancelScope() as self._dozing:
+            await trio.sleep(max(0, latest_us - self._clock()) / 1e6)
+        self._dozes_until_us = NEVER_US
 
     async def wait(self, deadline_us: int) -> None:
         """Return when something has arrived, at the deadline, or when somebody said ``wake``; ``arrivals`` has it."""
@@ -66,6 +76,8 @@ class Inbox:
             await trio.lowlevel.checkpoint()
         self._timer_due = False
         ended_us = self._clock()
+        if ended_us >= self._dozes_until_us:
+            self._dozing.cancel()
         self._short_waits = self._short_waits + 1 if ended_us - begun_us < OTHERS_WAIT_US_MAX else 0
         is_busy = self._short_waits >= SHORT_WAITS_OF_A_BUSY_LOOP
         arrivals.others_due_us = ended_us + OTHERS_WAIT_US_MAX if is_busy else 0

@@ -128,6 +128,7 @@ class PeerLink:
         self._reader = PatientReader(surroundings.inbox)
         self._dialer = surroundings.dialer(endpoint, self, self._greeting, self._note, self._reader)
         self.run = self._dialer.run
+        self.hurry = self._dialer.hurry
 
     def connected(self, connection: Connection, reply: HelloReply) -> None:
         self._answered = True
@@ -206,6 +207,12 @@ class PeerLinks:
         """Connect anew where nothing comes back; called about once a second."""
         for link in self._links.values():
             link.look()
+
+    def call_back(self, host: HostId) -> None:
+        """``host`` has connected, and hears nothing from here until this host has connected too."""
+        for place, link in self._links.items():
+            if place.host == host:
+                link.hurry()
 
     def connect_to(self, places: tuple[HostPlace, ...]) -> None:
         """These are all the other hosts from now on; links to hosts, or places, that are gone end."""

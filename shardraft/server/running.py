@@ -40,7 +40,8 @@ _HAND_OVER_SECONDS_MAX: Final = 2.0
 """Leaderships that are not handed over by then (twice a handover's own limit) are left to an election."""
 _ANSWER_SECONDS_MAX: Final = 2.0
 """Requests under way when a stop is asked for may take this long; what becomes of later ones is then unknown."""
-_LOOK_SECONDS: Final = LOOK_US / 1e6
+_LOOK_SLACK_US: Final = LOOK_US // 5
+"""A look waits so long for the next round between hosts, to share its wake-up."""
 
 
 class Running:
@@ -85,6 +86,7 @@ class Running:
             self._host, self._identity, book, self._inbox, self._network, self._place_checks, self._record
         )
         self._peer_links = PeerLinks(self._surroundings(), self._disk_is_stale)
+        self._connections.on_peer = self._peer_links.call_back
         self._parent_links = ParentLinks(self._surroundings())
         self._driver = Driver(
             self._host,
@@ -216,14 +218,17 @@ class Running:
             self._on_failure(StorageError(text))
 
     async def _keep_looking(self) -> None:
-        """Look after the disk and the links to other hosts, with one wake-up for both."""
+        """Look after the disk and the links to other hosts."""
+        due_us = now_us()
         while self._look_at_disk():
             if self._certificates is not None:
                 self._host.outbox.counters.of_tls = self._certificates.look(self._listener.plain_connections)
             self._peer_links.look()
             self._parent_links.look()
             self._stewardship.look()
-            await trio.sleep(_LOOK_SECONDS)
+            # Links count looks as seconds, so they keep their rate, and none is made up for after a pause.
+            due_us = max(due_us, now_us() - _LOOK_SLACK_US) + LOOK_US
+            await self._inbox.doze(due_us, due_us + _LOOK_SLACK_US)
 
     def _look_at_disk(self) -> bool:
         """Tell the host how much room the disk has; False when it cannot be asked."""

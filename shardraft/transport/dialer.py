@@ -76,6 +76,7 @@ class Dialer:
         self._credentials = credentials
         self._connection: Connection | None = None
         self._failures = 0
+        self._is_up = trio.Event()
 
     @property
     def connected(self) -> bool:
@@ -90,14 +91,22 @@ class Dialer:
     async def run(self) -> NoReturn:
         """Connect again and again until cancelled."""
         while True:
-            await self.run_once()
-            await trio.sleep(self._wait_seconds())
+            self._is_up = trio.Event()
+            was_reached = await self.run_once()
+            with trio.move_on_after(self._wait_seconds()):
+                # Two that reach and refuse each other must not hurry each other on.
+                await (trio.sleep_forever() if was_reached else self._is_up.wait())
 
-    async def run_once(self) -> None:
-        """Make one attempt, and serve the connection until it ends."""
+    def hurry(self) -> None:
+        """The other side is known to be up: if it could not be reached, try again without the rest of the wait."""
+        self._is_up.set()
+
+    async def run_once(self) -> bool:
+        """Make one attempt, and serve the connection until it ends; whether anybody listened there."""
         stream = await self._open()
         if stream is not None:
             await self._serve(stream)
+        return stream is not None
 
     async def _open(self) -> trio.abc.Stream | None:
         try:

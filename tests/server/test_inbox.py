@@ -204,3 +204,17 @@ async def test_a_busy_loop_that_nothing_happens_to_sleeps_with_all_others(inbox:
 
         await wait_all_tasks_blocked()  # It would not be blocked in a selector of its own.
         inbox.put(Tick(2))
+
+
+async def test_who_dozes_wakes_with_the_loop_once_it_is_time(still: Inbox, clock: Clock) -> None:
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(still.doze, 100, NEVER_US)
+        for clock.now_us in (99, 100):
+            await wait_all_tasks_blocked()
+            assert nursery.child_tasks
+            await still.wait(0)
+
+
+async def test_who_dozes_wakes_without_the_loop_at_the_latest(still: Inbox, autojump_clock: MockClock) -> None:
+    await still.doze(1_000_001, 2_000_001)
+    assert trio.current_time() == 2

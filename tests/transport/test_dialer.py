@@ -266,3 +266,20 @@ async def test_an_impossible_host_name_is_a_failed_attempt(autojump_clock: MockC
             await trio.lowlevel.checkpoint()
         nursery.cancel_scope.cancel()
     assert isinstance(notes[0], ConnectFailed)
+
+
+async def test_it_is_hurried_where_nobody_listened_and_not_where_it_was_turned_away(mock_clock: MockClock) -> None:
+    it = line(Network(refusals=2))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(it.dialer.run)
+        for attempts in (1, 2):
+            await wait_all_tasks_blocked()
+            assert len(it.network.attempts) == attempts
+            it.dialer.hurry()
+        await wait_all_tasks_blocked()
+        await it.network.accepted[0].aclose()
+        await wait_all_tasks_blocked()
+        it.dialer.hurry()
+        await wait_all_tasks_blocked()
+        assert it.network.attempts == [0, 0, 0]
+        nursery.cancel_scope.cancel()
