@@ -54,7 +54,7 @@ async def list_keys(request: HttpRequest) -> HttpResponse:
         }
         for item in page.items
     ]
-    return json_response({"items": items, "cursor": page.cursor})
+    return json_response({"items": items, "cursor": page.cursor}, headers=_age_header(page.age_seconds))
 
 
 async def put_key(request: HttpRequest) -> HttpResponse:
@@ -135,6 +135,8 @@ def _revision_headers(revision: int) -> list[tuple[bytes, bytes]]:
 
 def _provenance(reading: Reading) -> list[tuple[bytes, bytes]]:
     headers = [(b"shardraft-index", b"%d" % reading.applied_index), (b"shardraft-tier", b"%d" % reading.tier)]
-    if reading.age_seconds is not None:
-        headers.append((b"shardraft-age", b"%.6f" % reading.age_seconds))
-    return headers
+    return headers + _age_header(reading.age_seconds)
+
+
+def _age_header(age_seconds: float | None) -> list[tuple[bytes, bytes]]:
+    return [] if age_seconds is None else [(b"shardraft-age", b"%.6f" % age_seconds)]

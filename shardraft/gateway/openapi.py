@@ -107,7 +107,7 @@ ANSWERS: Final = {
     "Value": _answer("The value, byte for byte.", _BINARY, *_REVISION, *_PROVENANCE, media_type=OCTETS),
     "Written": _answer("A majority has it on disk.", _named("Written"), *_REVISION, "Shardraft-Token"),
     "Deleted": _answer("The key is gone; `deleted` says whether it was there.", _named("Deleted"), "Shardraft-Token"),
-    "Page": _answer("Keys in order; `cursor` is null on the last page.", _named("Page")),
+    "Page": _answer("Keys in order; `cursor` is null on the last page.", _named("Page"), "Shardraft-Age"),
     "Kept": _answer("The key lives so long from now.", _object({"ttl_seconds": _NUMBER})),
     "Total": _answer(
         "The number right after the addition.", _object({"value": {"type": "integer"}}), "Shardraft-Token"

@@ -61,6 +61,7 @@ def test_a_learner_answers_every_policy_at_its_own_tier(cluster: BlockingCluster
                     return read.headers["shardraft-tier"] == str(tier) and "shardraft-age" in read.headers
 
                 eventually(is_own)
+            assert float(near("GET", "/v1/kv?prefix=tiers&max_age=30").headers["shardraft-age"]) > 0
 
 
 def test_a_key_expires_unless_it_is_kept(call: Caller) -> None:
