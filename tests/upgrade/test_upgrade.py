@@ -30,7 +30,9 @@ SHORT_LOGS = """
 log_bytes_max = 20000
 log_held_bytes_max = 20000
 flush_age_ms_max = 100
-copy_chunk_bytes = 4096
+copy_chunk_bytes = 16384
+copy_keep_ms = 500
+log_hold_ms_max = 2000
 """
 """Whoever was away for a moment needs a full copy."""
 HELD = ("--hold-feature-level", "0")
@@ -103,7 +105,13 @@ class Upgrade:
         """Returns once all clients have written on, and nobody lags."""
         for client in self.clients:
             client.wait_for_more()
-        self.cluster.wait_until_ready(BEHIND_UNDER_LOAD_MAX)
+        cluster = self.cluster
+        cluster.wait_until_ready(BEHIND_UNDER_LOAD_MAX)
+        # A host that lacks only a few entries may still be waiting for a copy, and then is no part of a majority.
+        for shard in (1, 2):
+            index = max(cluster.shard_status(host, shard).applied_index for host in cluster.hosts)
+            for host in cluster.hosts:
+                eventually(lambda: cluster.shard_status(host, shard).applied_index > index)  # noqa: B023
 
     def change_program(self, host: HostId, program: Path | None, *arguments: str, kill: bool = False) -> None:
         """Start a process anew, with the released program or today's."""
