@@ -47,7 +47,7 @@ demo: $(VENV)/running
 # "make test TESTS=tests/cli" runs a part of them.
 TESTS ?= tests
 test: $(VENV)/developing
-	$(BIN)/python -m pytest -n 2 --dist worksteal -m "not seeds and not planted" $(TESTS)
+	$(BIN)/python -m pytest -n 2 --dist worksteal --durations 10 -m "not seeds and not planted" $(TESTS)
 
 test-planted: $(VENV)/developing
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m planted tests/planted

@@ -172,20 +172,25 @@ def reachable(start: str, modules: dict[str, Module]) -> dict[str, str]:
         module = modules.get(name := waiting.pop())
         if module is None:
             continue
-        quiet = {
-            inner
-            for node in ast.walk(module.tree)
-            if isinstance(node, ast.If) and ast.unparse(node.test).endswith("TYPE_CHECKING")
-            for inner in range(node.body[0].lineno, (node.body[-1].end_lineno or 0) + 1)
-        }
-        for line, target in imports_of(module):
+        for target in _loaded_by(module):
             known = [".".join(target.split(".")[:end]) for end in range(1, target.count(".") + 2)]
             ours = [each for each in known if each in modules]
             for each in ours or known[:1]:
-                if line not in quiet and each not in found:
+                if each not in found:
                     found[each] = name
                     waiting.append(each)
     return found
+
+
+@cache
+def _loaded_by(module: Module) -> list[str]:
+    quiet = {
+        inner
+        for node in ast.walk(module.tree)
+        if isinstance(node, ast.If) and ast.unparse(node.test).endswith("TYPE_CHECKING")
+        for inner in range(node.body[0].lineno, (node.body[-1].end_lineno or 0) + 1)
+    }
+    return [target for line, target in imports_of(module) if line not in quiet]
 
 
 def too_long(name: str, text: str) -> list[tuple[str, int]]:

@@ -31,6 +31,13 @@ MAY_SLEEP = {
 }
 
 
+@pytest.fixture(scope="module", autouse=True)
+def syntax_trees():
+    """Kept for later tests, their million objects would slow down each collection of garbage."""
+    yield
+    rules._parse.cache_clear()
+
+
 def test_imports_only_point_down() -> None:
     assert [problem for module in PRODUCT for problem in rules.upward_imports(module)] == []
 

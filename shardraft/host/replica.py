@@ -45,7 +45,7 @@ class UnknownEntryKind(Exception):
 class Replica:
     """What a voter's and a learner's replica of one shard have in common.
 
-    ``tier`` is its place in the read tree (0: voter). ``decodes`` counts batches decoded at apply.
+    ``tier`` is its place in the read tree (0: voter).
     """
 
     def __init__(

@@ -11,7 +11,7 @@ from shardraft.config import Limits
 from shardraft.host.scans import scan_page
 from shardraft.kv.commands import PUT, Batch
 from shardraft.kv.machine import Machine, MachineState
-from shardraft.requests import NO_KEYS, STALE, ScanRequest
+from shardraft.requests import NO_KEYS, Consistency, ScanRequest
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.sim.store import SimStore
@@ -27,7 +27,7 @@ def machine_with(keys: Iterable[bytes], end: bytes = b"") -> Machine:
 
 
 def request(start: bytes, within: KeyRange | None, limit: int = 100) -> ScanRequest:
-    return ScanRequest(1, 1, 1, 1000, STALE, start, b"", limit, within=within)
+    return ScanRequest(1, 1, 1, 1000, Consistency.STALE, start, b"", limit, within=within)
 
 
 WORDS = [b"\0", b"\0\0", b"a", b"a\0", b"aa", b"a\xff", b"\xff", b"\xff\xff"]

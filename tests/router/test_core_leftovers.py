@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 
-from shardraft.requests import STALE, Consistency
+from shardraft.requests import Consistency
 from shardraft_router.core.calls import Call
 from tests.router.cluster import FakeCluster, World
 
@@ -32,7 +32,7 @@ def calls(others: Sequence[Call] = ()) -> list[Call]:
     [
         lambda seen: seen.core.put_many(KEYS, KEYS, seen.deadline()),
         lambda seen: seen.core.read_many(KEYS, Consistency.LINEARIZABLE, seen.deadline()),
-        lambda seen: seen.core.read_many(KEYS, STALE, seen.deadline()),
+        lambda seen: seen.core.read_many(KEYS, Consistency.STALE, seen.deadline()),
     ],
 )
 @pytest.mark.parametrize("is_cancelled", [False, True])

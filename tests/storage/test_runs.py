@@ -239,7 +239,7 @@ def test_every_run_is_read_when_an_environment_is_verified(
     assert len(store._state._runs) == RUNS_MAX
     state = store._state
     with state.reading(b"meta") as transaction:
-        names = [b"meta", *reading.DATABASES, *state_module.RUN_NAMES]
+        names = [b"meta", *reading.DATABASES, *reading.RUN_NAMES]
         records = sum(transaction.stat(state.database(name))["entries"] for name in names)
     assert len(names) <= DATABASES_MAX
     assert records > RUNS_MAX, "each run has a leaf"

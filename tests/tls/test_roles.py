@@ -28,8 +28,8 @@ NOWHERE = 99
 TABLE: list[tuple[Any, str]] = [
     (r.MapRequest(1), "host learner read write admin"),
     (r.StatusRequest(1), READERS),
-    (r.ReadRequest(1, NOWHERE, 1, 100, r.STALE, [b"..k"]), READERS),
-    (r.ScanRequest(1, NOWHERE, 1, 100, r.STALE, b"", b"", 1), READERS),
+    (r.ReadRequest(1, NOWHERE, 1, 100, r.Consistency.STALE, [b"..k"]), READERS),
+    (r.ScanRequest(1, NOWHERE, 1, 100, r.Consistency.STALE, b"", b"", 1), READERS),
     (r.ChangesRequest(1, 1, [b"k"], 2, (), 1, 0, 0), READERS),
     (r.WriteRequest(1, NOWHERE, 1, 100, samples.CODEC.encode_batch(samples.BATCH)), "write admin"),
     (survey.SurveyRequest(1), "host admin"),
@@ -112,7 +112,8 @@ def test_a_prefix_covers_its_keys_and_those_of_its_locks() -> None:
 
 def test_no_scan_or_poll_reaches_beyond_a_prefix() -> None:
     def scans(slot_bytes: int, start: bytes, end: bytes, within: KeyRange | None = None) -> bool:
-        return passes(SHOP.check_request, r.ScanRequest(1, 1, 1, 1, r.STALE, start, end, 1, within=within), slot_bytes)
+        scan = r.ScanRequest(1, 1, 1, 1, r.Consistency.STALE, start, end, 1, within=within)
+        return passes(SHOP.check_request, scan, slot_bytes)
 
     def polls(slot_bytes: int, *bounds: bytes) -> bool:
         return passes(SHOP.check_request, r.ChangesRequest(1, 1, bounds, slot_bytes, (), 1, 0, 0), 2)

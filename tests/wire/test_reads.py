@@ -8,7 +8,7 @@ from typing import Any
 from hypothesis import given
 
 from shardraft.errors import ProtocolError
-from shardraft.requests import STALE, ClientReply, ClientRequest, Consistency, ReadReply, ReadRequest
+from shardraft.requests import ClientReply, ClientRequest, Consistency, ReadReply, ReadRequest
 from shardraft.types import INTEGER_MAX
 from shardraft.wire.client import decode_reply, decode_request, encode_reply, encode_request
 from shardraft.wire.reads import decode_read_reply, decode_read_request
@@ -17,7 +17,7 @@ from tests.wire import strategies
 
 ROOM = 4096
 FLIPS = 4_000
-REQUEST = ReadRequest(7, 3, 9, 500, STALE, [b"\0\1key", b"", b"\0\2longer key"])
+REQUEST = ReadRequest(7, 3, 9, 500, Consistency.STALE, [b"\0\1key", b"", b"\0\2longer key"])
 REPLY = ReadReply(7, 12, None, 1, [b"value", None, b"12345678"], (5, 0, 6))
 
 
@@ -99,7 +99,7 @@ def test_a_message_of_several_segments_is_left_to_the_library() -> None:
     message = load("client").Request.new_message(1)
     message.requestId, message.shard, message.epoch, message.timeoutMs = 7, 3, 9, 500
     read = message.init("read")
-    read.consistency = int(STALE)
+    read.consistency = int(Consistency.STALE)
     read.keys = list(REQUEST.keys)
     frame = message.to_bytes()
     assert frame[0] > 0

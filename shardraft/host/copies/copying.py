@@ -1,7 +1,7 @@
 """Copies of whole shards, as the host sees them: who needs one, who is receiving one, and when it is installed.
 
 ``outbound`` and ``copy`` hold the transfers; ``orders``, ``ordered`` and ``admission`` are a leader's, a source's and a
-target's side of those that a leader lets others send (docs/protocol.md, "Full copies"); ``retries`` says when a
+target's side of those that a leader lets others send (docs/protocol.md, "Full copies"); ``CopyRetries`` says when a
 follower gets another after one that failed. This file ties them to Raft, to the feed, to the flush of applied state and
 to the outbox.
 """

@@ -1,7 +1,7 @@
 """Who the members of each group are, by what is committed, and whether enough of them hold an entry (section 6).
 
 An entry that counts as committed must be held by a majority, and no host that lacks it may be able to win an
-election: that is *leader completeness*, foreseen (``electable``). Nothing else shows an entry of an earlier term
+election: that is *leader completeness*, foreseen. Nothing else shows an entry of an earlier term
 that was committed by counting, or a majority of a configuration that another one does not overlap, until
 everything that has to go wrong afterwards has gone wrong.
 """
