@@ -47,6 +47,7 @@ class CompactionOnRequest:
 
     def cut(self, replica: Replica, now_us: int) -> None:
         """Drop every entry that is flushed here and held by all live followers, and by all children."""
+        self._copying.drop_kept(replica.shard, now_us)
         compaction = compaction_at(replica, min([replica.machine.flushed_index, *self._held(replica, now_us)]))
         if compaction is not None:
             replica.compact(compaction[1])

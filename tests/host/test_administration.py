@@ -283,3 +283,13 @@ def test_a_follower_that_is_gone_is_silent(cluster: Cluster) -> None:
     silent = {each.replica: each.silent_ms for each in status(cluster, cluster.processes[1], 50).followers}
     assert silent[2] <= BETWEEN_ROUNDS_MS
     assert silent[3] >= 3_900
+
+
+def test_a_snapshot_keeps_nothing_for_a_copy_that_is_installed(cluster: Cluster) -> None:
+    put(cluster, 1)
+    snapshot(cluster, cluster.processes[1], 50)
+    cluster.add_learner(101, parent=1)
+    cluster.run(0.5)
+    put(cluster, 2)
+    cluster.run(0.5)
+    assert snapshot(cluster, cluster.processes[1], 51).log_bytes == 0

@@ -141,6 +141,10 @@ class Copying:
         """Entries above this index are or may be asked for by those who receive a copy of this host, or just did."""
         return self._outbound.needed_above(shard)
 
+    def drop_kept(self, shard: ShardId, now_us: int) -> None:
+        """Keep neither snapshots nor entries for receivers that may yet come."""
+        self._outbound.drop_kept(shard, now_us)
+
     def index_on_its_way_to(self, shard: ShardId, replica: ReplicaId) -> Index:
         """The index of the copy that is on its way to that follower; 0 while it is not known."""
         if self.orders.has_given(shard, replica):

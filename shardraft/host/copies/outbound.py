@@ -177,13 +177,17 @@ class OutboundCopies:
     def leave(self, shard: ShardId, now_us: int) -> bool:
         """``shard`` leaves this host: nothing of it is sent any more. False while a snapshot of it is being spooled."""
         self._forget(lambda key: key[0] == shard, now_us)
-        for snapshot in tuple(self._snapshots.values()):
-            if snapshot.shard == shard:
-                snapshot.is_current = False
-                self._drop_if_unused(snapshot, now_us)
+        self.drop_kept(shard, now_us)
         self._failures.pop(shard, None)
         self._let_copy(shard)
         return not self.is_spooling(shard)
+
+    def drop_kept(self, shard: ShardId, now_us: int) -> None:
+        """Give up the snapshots of ``shard`` that nobody receives."""
+        for snapshot in tuple(self._snapshots.values()):
+            if snapshot.shard == shard and not snapshot.senders:
+                snapshot.is_current = False
+                self._drop_if_unused(snapshot, now_us)
 
     def _let_copy(self, shard: ShardId) -> None:
         if self._not_before_us.pop(shard, None) is not None:
