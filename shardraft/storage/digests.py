@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from itertools import islice, repeat
 from operator import itemgetter
 from typing import Final
 
@@ -29,6 +29,7 @@ DELETED_BYTES_MAX: Final = 32 << 20
 """What is deleted has to be read for its checksums: so much in one transaction, and the rest in the next."""
 
 _place_of: Final = itemgetter(0)
+_checksum_in: Final = itemgetter(slice(4))
 
 
 class DigestedTree:
@@ -52,10 +53,11 @@ class DigestedTree:
         put_rows(transaction.cursor(self.database), rows)
         self._count(rows, 1)
         if transaction.stat(self.database)["entries"] < entries + len(rows):
-            # Only then was anything replaced. A reader still finds it, and borrows it without a copy.
-            with self._environment.lmdb.begin(self.database, buffers=True) as before:
-                replaced = [(place, before.get(place, b"")) for place, _ in rows]
-                self._count(replaced, -1)
+            # Only then was anything replaced, and a reader still finds it.
+            with self._environment.reading(self.name) as before:
+                places = list(map(_place_of, rows))
+                checksums = map(_checksum_in, map(before.cursor().get, places, repeat(b"")))
+                self._count(list(zip(places, checksums, strict=True)), -1)
 
     def fill(self, transaction: Transaction, rows: Sequence[Row]) -> None:
         """Write ascending rows at places that have none."""
@@ -77,7 +79,7 @@ class DigestedTree:
             deleted += len(rows)
         return deleted
 
-    def _count(self, rows: Sequence[tuple[bytes, bytes | memoryview]], sign: int) -> None:
+    def _count(self, rows: Sequence[Row], sign: int) -> None:
         _add(self.digests, rows, sign)
         if self.audited_to:
             _add(self._audited, rows[: bisect_right(rows, self.audited_to, key=_place_of)], sign)
@@ -141,7 +143,7 @@ def _compare_homes(name: bytes, found: HomeDigests, kept: HomeDigests) -> None:
             raise StorageError(f"home {prefix.hex()} has {rows} {name.decode()} and {instead}: {CHANGED}")
 
 
-def _add(digests: HomeDigests, rows: Sequence[tuple[bytes, bytes | memoryview]], sign: int) -> None:
+def _add(digests: HomeDigests, rows: Sequence[Row], sign: int) -> None:
     """Add ascending rows to the digests of their homes, or take them away. An empty home has no digest."""
     start = 0
     while start < len(rows):

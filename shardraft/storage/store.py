@@ -38,6 +38,8 @@ MAP_OF_STATE: Final = 2
 inside may lie in pieces that are too small, and what was taken before the state was full is yet to be written."""
 MAP_BYTES_MIN: Final = 1 << 30
 """The same for a small state: what waits in memory is no smaller."""
+SMALL_DISK_BYTES: Final = 1 << 30
+"""Of a smaller disk, copies and merges leave a quarter free at most: the whole reserve might leave them nothing."""
 MERGE_FREE_BYTES_MIN: Final = 32 << 20
 """A merge that is to make room stops so far above the reserve for deletes: it takes room before it gives any."""
 
@@ -191,6 +193,8 @@ class DiskStore:
         self._outgoing = OutgoingCopies(places.copies, state, self.room_for_copies, chunk_bytes, frame_bytes_max)
         self._limits = limits
         self._disk_free_bytes_min = limits.disk_free_bytes_min
+        if (disk_bytes := shutil.disk_usage(places.path).total) < SMALL_DISK_BYTES:
+            self._disk_free_bytes_min = min(limits.disk_free_bytes_min, disk_bytes // 4)
         self._incoming = IncomingCopies(
             places.copies, state, self.room_for_copies, self.room_for_state, chunk_bytes, frame_bytes_max
         )

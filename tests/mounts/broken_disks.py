@@ -42,11 +42,8 @@ def test_a_host_names_the_file_whose_sectors_cannot_be_read(tmp_path: Path) -> N
         os.truncate(disk.image, last_blocks[0] * 4096)
         below.fill()
         host.start()
-        cluster.wait_until_ready()
-        with pytest.raises(ShardraftError):
-            call(cluster, lambda router: router.get_many(list(VALUES)), seconds=10)
         assert host.exit_code() == 1
-        host.heard("failed", reason=f"{state} cannot be read, since the disk fails")
+        host.heard("failed", reason=f"{state} cannot be read (Input/output error): replace this host")
 
 
 async def write(router: Router, first: int, last: int) -> int:

@@ -80,7 +80,9 @@ def test_a_snapshot_frees_the_files_of_the_log(tmp_path: Path) -> None:
     with process_cluster(tmp_path, hosts=1, shards=2) as cluster:
         call(cluster, write_and_cut)
         log = cluster.processes[1].data_dir / "log"
-        eventually(lambda: sum(path.stat().st_size for path in log.glob("segment-*")) < 12_000_000, within_seconds=5)
+        # The newest stays, whatever its size; so do the spare, and one in which a session was closed.
+        eventually(lambda: len(list(log.glob("segment-*"))) <= 3, within_seconds=5)
+        assert not (log / "segment-00000001").exists()
 
 
 def test_a_learner_that_needs_more_than_there_is_room_for_ends_no_voter(tmp_path: Path) -> None:

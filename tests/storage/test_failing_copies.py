@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -116,3 +117,10 @@ def test_the_install_of_a_copy_with_a_bad_chunk_says_what_was_bad(used: Path, di
             store.stage_chunk(1, number, chunk)
     with pytest.raises(CopyRefused, match="chunk 1 of a copy is damaged"):
         store.install_copy(1, index, term)
+
+
+@pytest.mark.parametrize(("disk_mib", "room_mib"), [(128, 96), (1020, 765), (2048, 1792)])
+def test_the_reserve_leaves_a_small_disk_room_for_copies(disk_world, monkeypatch, disk_mib, room_mib):
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=disk_mib << 20))
+    monkeypatch.setattr("shardraft.storage.directory.DataDirectory.free_bytes", lambda _: disk_mib << 20)
+    assert disk_world.make_store().room_for_copies() == room_mib << 20
