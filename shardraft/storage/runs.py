@@ -51,6 +51,7 @@ _LEAVES_AT_ONCE: Final = 12
 DELETED: Final = b""
 
 _key_of = itemgetter(0)
+_record_of = itemgetter(1)
 
 PART_BYTES: Final = 1 << 20
 """Records that are merged at a time, bytes, and one record more."""
@@ -170,10 +171,11 @@ def put_rows(cursor: Cursor, rows: Sequence[Row]) -> None:
     """Merge ascending rows into the keys."""
     for start in range(0, len(rows), PUT_RECORDS_MAX):
         some = rows[start : start + PUT_RECORDS_MAX]
-        cursor.putmulti([row for row in some if row[1]])
-        for key, record in some:
-            if not record and cursor.set_key(key):
-                cursor.delete()
+        _, written = cursor.putmulti(filter(_record_of, some))
+        if written < len(some):
+            for key, record in some:
+                if not record and cursor.set_key(key):
+                    cursor.delete()
 
 
 def take_over_runs(environment: Environment, runs: Sequence[Database], keys: Database) -> None:

@@ -6,7 +6,8 @@ shard's keys are always exactly those of its machine state's ``last_applied`` (`
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice
 from operator import itemgetter
@@ -98,6 +99,8 @@ SMALL_FLUSH_RECORDS_MAX: Final = 4096
 """A flush of so few records goes into the keys where there is no run, and else joins the newest run if it is small."""
 SWEPT_ROWS_MAX: Final = 4096
 """Rows that belong to nobody are deleted so many in one transaction: they lie side by side, on few pages."""
+CACHED_SECONDS: Final = 60.0
+"""A flush merges a younger run unchecked: the check would read the page cache, and say nothing of the disk."""
 _SLICE_BYTES: Final = 128 << 10
 """Leaves made in one call, in some 50 us."""
 
@@ -129,6 +132,7 @@ class StateEnvironment(StateReader):
         """Homes with rows that will belong to a shard."""
         self._checked: set[int] = set()
         """Runs that were read whole before they are merged."""
+        self._filled_at: dict[int, float] = {}
         self._scrubbing = Scrubbing(self, self._key_tree, self._expiry_tree)
         self._pace = Pace()
         self._merging: RunNumbers = ()
@@ -171,7 +175,7 @@ class StateEnvironment(StateReader):
         with self.lmdb.begin(buffers=True) as lending, self.naming("runs"):
             return check_run(lending, self._run_databases[run], expected)
 
-    def _check_one_of(self, runs: RunNumbers) -> bool:
+    def _check_one_of(self, runs: Iterable[int]) -> bool:
         """Check a run before it is passed on, since damage would then look right; False when all are checked."""
         run = next((run for run in runs if run not in self._checked), None)
         if run is not None:
@@ -221,8 +225,8 @@ class StateEnvironment(StateReader):
         budget = records + records // 4
         while budget > 0 and self._has_to_merge():
             self._pace.begin_transaction()
-            # Under pressure a run is seconds old, and has not left the page cache.
-            if self._pace.is_pressed or not self._check_one_of(self._merging):
+            cached_since = time.monotonic() - CACHED_SECONDS
+            if not self._check_one_of(run for run in self._merging if self._filled_at.get(run, 0) < cached_since):
                 budget -= self._merge(MERGED_UNDER_PRESSURE if self._pace.is_pressed else 1)
         self.sweep()
 
@@ -293,6 +297,7 @@ class StateEnvironment(StateReader):
                     size += sum(map(len, map(_leaf_in, leaves)))
                     is_all = not leaves
         self._checked.discard(number)
+        self._filled_at[number] = time.monotonic()
         return found
 
     def _run_to_fill(self) -> int:

@@ -98,6 +98,17 @@ def test_a_lost_list_of_runs_is_noticed(disk_world, monkeypatch):
         disk_world.reopen(store)
 
 
+def test_a_host_that_never_rests_checks_old_runs_before_it_merges_them(disk_world, monkeypatch):
+    for name, value in (("SMALL_FLUSH_RECORDS_MAX", 10), ("MERGED_RUNS", 2), ("CACHED_SECONDS", -1)):
+        monkeypatch.setattr(f"shardraft.storage.state.{name}", value)
+    store = begun(disk_world)
+    write_all(store, 1)
+    with store._state.writing() as transaction:
+        transaction.drop(store._state._run_databases[0], delete=False)
+    with pytest.raises(StorageError, match="a run of flushed keys is damaged"):
+        write_all(store, 2)
+
+
 def test_a_key_that_would_never_expire_is_noticed(disk_world):
     store = begun(disk_world)
     store.commit_state(StateBatch(1, (attrs.evolve(image_of(state_at(1, 1), {}), expiries={(5, b"a"): True}),)))
