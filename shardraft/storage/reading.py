@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice, takewhile
@@ -39,8 +40,10 @@ from shardraft.storage.layout import (
     shard_key,
 )
 from shardraft.storage.runs import (
+    CACHED_SECONDS,
     RUN_NAMES,
     Row,
+    check_run,
     damaged_leaf,
     newest_rows,
     rows_of_run,
@@ -71,6 +74,8 @@ class StateReader(Environment):
         self._expiries: Database = self.database(EXPIRIES)
         self._run_databases = [self.database(name) for name in RUN_NAMES]
         self._runs_to_read: Sequence[Database] = ()
+        self._copied_runs: dict[int, float] = {}
+        """When each was last checked for a copy: the copies of a thousand shards share one check."""
         self.homes = Homes(self._read_home)
 
     def _read_home(self, shard: ShardId) -> Home | None:
@@ -175,11 +180,16 @@ class StateReader(Environment):
         return expiries_of(transaction.cursor(self._expiries), home)
 
     def check_home(self, transaction: Transaction, home: Home, pause: Callable[[], None]) -> None:
-        """Raise ``StorageError`` unless a read transaction has all that was merged into a home. For any thread."""
+        """Raise ``StorageError`` unless a read transaction has all that was flushed to a home. For copies."""
         with self.naming("digests"):
             kept = decode_digests(transaction.get(DIGESTS_KEY, b"", db=self.database(META)))
             for name, digests in ((KEYS, kept.keys), (EXPIRIES, kept.expiries)):
                 check_home(transaction.cursor(self.database(name)), name, home.prefix, digests, pause)
+            for run, expected in kept.runs.items():
+                if run not in self._copied_runs or time.monotonic() - self._copied_runs[run] > CACHED_SECONDS:
+                    check_run(transaction, self._run_databases[run], expected)
+                    self._copied_runs[run] = time.monotonic()
+                    pause()
 
     def read_machine(self, transaction: Transaction, shard: ShardId) -> tuple[MachineState, Home] | None:
         """A shard's machine state and home in a read transaction; None when the host does not hold the shard."""

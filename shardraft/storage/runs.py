@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import merge
 from itertools import islice
 from operator import itemgetter
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import lmdb
 
@@ -44,6 +44,8 @@ RUN_NAMES: Final = tuple(b"run%d" % number for number in range(RUNS_MAX))
 MERGED_RUNS: Final = 8
 """So many runs are merged together: each page of the keys that they change then takes up as many of their records as
 there are. Every read of an old key looks into all runs, so they are few."""
+CACHED_SECONDS: Final = 60.0
+"""For so long after a run was written or read, a check would read the page cache and say nothing of the disk."""
 LEAF_BYTES_MAX: Final = 4_080
 """What fits a page beside its header. A row that is larger has a leaf of its own."""
 _LEAVES_AT_ONCE: Final = 12
@@ -117,7 +119,7 @@ def add_to_sum(found: RunSum, leaves: Iterable[tuple[bytes | memoryview, bytes |
     return count, digest
 
 
-def check_run(transaction: Lending, run: Database, expected: RunSum | None) -> RunSum:
+def check_run(transaction: lmdb.Transaction[Any], run: Database, expected: RunSum | None) -> RunSum:
     """The sum of a run. Raises ``StorageError`` unless that is the one expected, and searches find all leaves."""
     cursor = transaction.cursor(run)
     found = add_to_sum(EMPTY_SUM, cursor)

@@ -64,6 +64,7 @@ from shardraft.storage.pacing import Pace
 from shardraft.storage.pages import check_pages
 from shardraft.storage.reading import EXPIRIES, KEYS, MACHINES, StateReader
 from shardraft.storage.runs import (
+    CACHED_SECONDS,
     DELETED,
     MERGED_RUNS,
     RUNS_MAX,
@@ -99,8 +100,6 @@ SMALL_FLUSH_RECORDS_MAX: Final = 4096
 """A flush of so few records goes into the keys where there is no run, and else joins the newest run if it is small."""
 SWEPT_ROWS_MAX: Final = 4096
 """Rows that belong to nobody are deleted so many in one transaction: they lie side by side, on few pages."""
-CACHED_SECONDS: Final = 60.0
-"""A flush merges a younger run unchecked: the check would read the page cache, and say nothing of the disk."""
 _SLICE_BYTES: Final = 128 << 10
 """Leaves made in one call, in some 50 us."""
 

@@ -109,6 +109,21 @@ def test_a_host_that_never_rests_checks_old_runs_before_it_merges_them(disk_worl
         write_all(store, 2)
 
 
+@pytest.mark.parametrize("was_copied", [False, True])
+def test_a_run_that_lost_its_rows_is_not_copied(disk_world, monkeypatch, was_copied):
+    store = begun(disk_world)
+    write_all(store, 1)
+    monkeypatch.setattr("shardraft.storage.state.SMALL_FLUSH_RECORDS_MAX", 10)
+    write_all(store, 2)
+    if was_copied:
+        store.spool_copy(1, 1)
+        monkeypatch.setattr("shardraft.storage.reading.CACHED_SECONDS", -1)
+    with store._state.writing() as transaction:
+        transaction.drop(store._state._run_databases[0], delete=False)
+    with pytest.raises(StorageError, match="a run of flushed keys is damaged"):
+        store.spool_copy(1, 2)
+
+
 def test_a_key_that_would_never_expire_is_noticed(disk_world):
     store = begun(disk_world)
     store.commit_state(StateBatch(1, (attrs.evolve(image_of(state_at(1, 1), {}), expiries={(5, b"a"): True}),)))
