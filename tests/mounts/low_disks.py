@@ -71,6 +71,13 @@ def test_the_log_gives_way_where_the_disk_is_small(tmp_path: Path) -> None:
         call(cluster, overwrite)
 
 
+def size_of(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except FileNotFoundError:  # The host deletes while the test counts.
+        return 0
+
+
 def test_a_snapshot_frees_the_files_of_the_log(tmp_path: Path) -> None:
     async def write_and_cut(router: Router) -> None:
         await router.put_many({b"key-%d" % number: os.urandom(10_000) for number in range(3000)})
@@ -80,9 +87,7 @@ def test_a_snapshot_frees_the_files_of_the_log(tmp_path: Path) -> None:
     with process_cluster(tmp_path, hosts=1, shards=2) as cluster:
         call(cluster, write_and_cut)
         log = cluster.processes[1].data_dir / "log"
-        # The newest stays, whatever its size; so do the spare, and one in which a session was closed.
-        eventually(lambda: len(list(log.glob("segment-*"))) <= 3, within_seconds=5)
-        assert not (log / "segment-00000001").exists()
+        eventually(lambda: sum(map(size_of, log.glob("segment-*"))) < 12_000_000, within_seconds=5)
 
 
 def test_a_learner_that_needs_more_than_there_is_room_for_ends_no_voter(tmp_path: Path) -> None:

@@ -50,3 +50,14 @@ def test_a_process_that_missed_compacted_entries_gets_a_copy(tmp_path: Path, beh
 
 def is_installed(event: dict[str, object]) -> bool:
     return event["event"] == "copy" and str(event["what"]).startswith("installed a copy at index")
+
+
+def test_a_host_that_starts_late_is_called_back_without_the_wait(tmp_path):
+    cluster = ProcessCluster(tmp_path, limits="[transport]\nreconnect_ms_min = 600000\nreconnect_ms_max = 600000\n")
+    try:
+        cluster.start(1)
+        cluster.processes[1].heard("connect-failed")
+        cluster.start(2)
+        cluster.processes[1].heard("peer-connected", peer=2)
+    finally:
+        cluster.abolish()
