@@ -1,0 +1,181 @@
+"""Lists the names that users depend on, one line each.
+
+``python -m tests.interface.names`` adds the current ones to the pinned files. It never removes a line.
+"""
+
+from __future__ import annotations
+
+import ast
+import enum
+import importlib
+import inspect
+import json
+import tempfile
+import typing
+import urllib.request
+from pathlib import Path
+
+import attrs
+import click
+
+from shardraft.cli.main import group
+from shardraft.config import HostConfig
+from shardraft.gateway.metrics import TLS_GAUGES
+from shardraft.gateway.routes import ROUTES
+from shardraft.host.turn import HostNote
+from shardraft.server.telemetry import _event_name
+from shardraft.transport.notes import TransportNote
+from tests.dev_cluster import dev_cluster
+from tests.rules import ROOT
+
+PINNED = Path(__file__).parent / "pinned"
+CLUSTER = ("--shards", "2", "--learners", "1,1")
+
+PUBLIC_MODULES = {
+    "shardraft": ("build", "open_router"),
+    "shardraft.cli.layout": ("LOOPBACK", "free_ports"),
+    "shardraft.errors": None,
+    "shardraft.gateway": None,
+    "shardraft.meta.planner": ("Action", "Step", "describe", "plan"),
+    "shardraft.meta.state": ("ClusterState", "HostState", "ShardState", "state_of"),
+    "shardraft.requests": None,
+    "shardraft.shards.keyspace": ("Partitioning", "routing_key", "split_evenly"),
+    "shardraft.testing": None,
+    "shardraft_router": None,
+    "shardraft_router.blocking": None,
+}
+"""The public names of each module; None stands for ``__all__``, or for every class that the module defines."""
+
+JSON_COMMANDS = (
+    "put k v --token", "get k", "scan k", "delete k --token", "status", "tree", "hosts", "shards", "plan",
+    "level --release", "transfer --shard 1 --to 2", "away 3 --for 1s", "away 3 --undo", "snapshot",
+    "backup {folder}/backup",
+)  # fmt: skip
+JSON_ROUTES = ("PUT /v1/kv/k", "GET /v1/kv", "POST /v1/add/n", "GET /v1/status", "GET /v1/tree", "DELETE /v1/kv/k")
+
+
+def python_names():
+    for module_name, names in PUBLIC_MODULES.items():
+        module = importlib.import_module(module_name)
+        defined = [name for name, each in vars(module).items() if getattr(each, "__module__", "") == module_name]
+        for name in names or getattr(module, "__all__", defined):
+            if not name.startswith("_"):
+                yield from _describe(f"{module_name}.{name}", getattr(module, name))
+
+
+def _describe(path, value):
+    yield path
+    if inspect.isfunction(value):
+        yield from _parameters(path, value)
+    elif isinstance(value, enum.EnumMeta):
+        yield from (f"{path}.{member.name} = {member.value!r}" for member in value)
+    elif inspect.isclass(value):
+        if attrs.has(value):
+            yield from _parameters(path, value)
+        ours = [base for base in value.__mro__ if base.__module__.startswith("shardraft")]
+        for name in {name for base in ours for name in vars(base) if not name.startswith("_")}:
+            yield f"{path}.{name}"
+            if inspect.isfunction(member := getattr(value, name, None)):
+                yield from _parameters(f"{path}.{name}", member)
+
+
+def _parameters(path, function):
+    parameters = [each for each in inspect.signature(function).parameters.values() if each.name != "self"]
+    for position, each in enumerate(parameters):
+        if each.kind not in (each.VAR_KEYWORD, each.VAR_POSITIONAL):
+            yield f"{path}({each.name})" if each.kind is each.KEYWORD_ONLY else f"{path}({position}: {each.name})"
+
+
+def command_names(command=group, path="shardraft"):
+    yield path
+    for parameter in command.params:
+        if isinstance(parameter, click.Option):
+            yield from (f"{path} {flag}" for flag in parameter.opts + parameter.secondary_opts)
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from command_names(command.get_command(context, name), f"{path} {name}")
+
+
+def setting_names():
+    return [f"{table}.{name}" for table, settings in attrs.asdict(HostConfig()).items() for name in settings]
+
+
+def route_names():
+    for route in ROUTES:
+        yield f"{route.method} {route.path}"
+        yield from (f"{route.method} {route.path} {parameter.name}" for parameter in route.parameters)
+
+
+def log_event_names():
+    for event in typing.get_args(HostNote) + typing.get_args(TransportNote):
+        yield (name := _event_name(event.__name__))
+        yield from (f"{name} {field.name}" for field in attrs.fields(event))
+    for path in (ROOT / "shardraft" / "server").rglob("*.py"):
+        for call in ast.walk(ast.parse(path.read_text())):
+            is_logging = isinstance(call, ast.Call) and ast.unparse(call.func).split(".")[-1] in ("say", "warn")
+            if is_logging and call.args and isinstance(call.args[0], ast.Constant):
+                yield (name := call.args[0].value)
+                yield from (f"{name} {keyword.arg}" for keyword in call.keywords if keyword.arg)
+
+
+def metric_names(cluster):
+    yield from (f"shardraft_{name} gauge" for name in TLS_GAUGES)
+    for line in _fetch(cluster, "GET /metrics").splitlines():
+        if line.startswith("# TYPE "):
+            yield line.removeprefix("# TYPE ")
+
+
+def json_names(cluster):
+    yield from _fields("ready file ", cluster.places)
+    for route in JSON_ROUTES:
+        yield from _fields(f"{route} ", json.loads(_fetch(cluster, route)))
+    for command in JSON_COMMANDS:
+        ran = cluster.shardraft(*[word.format(folder=cluster.directory) for word in command.split()], "--json")
+        assert ran.returncode == 0, (command, ran.stderr)
+        for line in ran.stdout.splitlines():
+            yield from _fields(f"{command.split()[0]} ", json.loads(line))
+
+
+def _fields(path, value):
+    if isinstance(value, dict):
+        for name, inner in value.items():
+            yield (field := f"{path}.{'N' if name.isdecimal() else name}")
+            yield from _fields(field, inner)
+    elif isinstance(value, list):
+        for inner in value:
+            yield from _fields(f"{path}[]", inner)
+
+
+def _fetch(cluster, route):
+    method, path = route.split()
+    request = urllib.request.Request(f"http://{cluster.places['http']}{path}", method=method)
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as response:
+        return response.read().decode()
+
+
+FROM_CODE = {
+    "python": python_names,
+    "commands": command_names,
+    "settings": setting_names,
+    "routes": route_names,
+    "log_events": log_event_names,
+}
+FROM_CLUSTER = {"metrics": metric_names, "json": json_names}
+
+
+def pinned(kind):
+    return set((PINNED / f"{kind}.txt").read_text().splitlines())
+
+
+def _pin(kind, names):
+    lines = sorted(pinned(kind) | set(names))
+    (PINNED / f"{kind}.txt").write_text("".join(f"{line}\n" for line in lines))
+
+
+if __name__ == "__main__":
+    for kind, list_names in FROM_CODE.items():
+        _pin(kind, list_names())
+    with tempfile.TemporaryDirectory() as folder, dev_cluster(Path(folder), *CLUSTER) as running:
+        for kind, list_names in FROM_CLUSTER.items():
+            _pin(kind, list_names(running))
