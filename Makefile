@@ -65,6 +65,7 @@ test-metrics: $(VENV)/developing
 
 check: $(VENV)/developing
 	$(BIN)/ruff check .
+	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
 # Wheels are compiled, so that is what is measured. The rest of the tree is found after it.

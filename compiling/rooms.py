@@ -14,7 +14,7 @@ SCHEMA: Final = Path("schema")
 ROOMS: Final = (
     "shardraft/types.py",
     "shardraft/config.py",
-    "shardraft/requests.py",
+    "shardraft/requests",
     "shardraft/raft",
     "shardraft/kv",
     "shardraft/shards",

@@ -180,7 +180,6 @@ async def tell(places: dict[str, Any], files: dict[bytes, bytes]) -> int:
     pids = {host["id"]: host["pid"] for host in places["hosts"]}
     console.print(f"{len(pids)} hosts, {places['shards']} shards and {len(places['learners'])} learners are up")
     async with open_router([host["endpoint"] for host in places["hosts"]], timeout_seconds=30.0) as router:
-
         done = Imported(Gaps(places["shards"], time.perf_counter()))
 
         async def kill_busiest() -> None:

@@ -20,9 +20,9 @@ from pathlib import Path
 
 import trio
 
-from shardraft.cli.layout import LOOPBACK, free_ports
-from shardraft.meta.planner import plan
-from shardraft.meta.state import ClusterState, state_of
+from shardraft.local.layout import LOOPBACK, free_ports
+from shardraft.placement.planner import plan
+from shardraft.placement.state import ClusterState, state_of
 from shardraft_router import Router, open_router
 
 SHARDS = 20

@@ -79,7 +79,7 @@ struct MachineState {
   splits @19 :Data;
   # What the shard has to know of the splits that it came from or went through; empty: of none.
   history @20 :Data;
-  # For watchers, of the last entries that took revisions (shardraft/host/history.py); empty in copies:
+  # For watchers, of the last entries that took revisions (shardraft/host/reads/history.py); empty in copies:
   #     revision u64 | entries u32 | an index u64 each | the revision before it u64 each
   # and then any number of notes: index u64 | length u32 | bytes.
 }

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from compiling.client import make_wheel
-from shardraft.cli.layout import port_is_free
+from shardraft.local.layout import port_is_free
 from shardraft.testing import cluster
 from tests.eventually import eventually
 from tests.rules import ROOT

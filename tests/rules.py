@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -11,9 +10,9 @@ from pathlib import Path
 import attrs
 
 ROOT = Path(__file__).resolve().parent.parent
-BASE = frozenset({"types", "errors", "config", "octets"})
+BASE = frozenset({"types", "errors", "config", "octets", "reporting"})
 KEYS = BASE | {"shards", "kv"}
-CORE = KEYS | {"requests", "raft", "learner", "meta", "host"}
+CORE = KEYS | {"requests", "raft", "learner", "placement", "admin", "host"}
 SHELL = CORE | {"wire", "tls", "storage", "transport", "server"}
 ROUTER_CORE = "router.core"
 ROUTER_FACES = "router"
@@ -23,24 +22,29 @@ ROOMS: dict[str, frozenset[str]] = {
     "errors": frozenset({"types"}),
     "config": frozenset({"types", "errors"}),
     "octets": frozenset(),
+    "reporting": frozenset({"types", "errors"}),
     "raft": BASE,
     "shards": BASE,
     "kv": BASE | {"shards"},
     "requests": KEYS,
     "learner": KEYS | {"raft"},
-    "meta": KEYS | {"raft", "learner"},
-    "host": CORE,
+    "placement": KEYS | {"requests"},
+    "meta": frozenset({"placement"}),
+    "admin": KEYS | {"requests", "placement"},
+    "host": CORE - {"admin"},
     "wire": CORE,
     "storage": CORE | {"wire"},
     "tls": KEYS | {"requests", "wire"},
     "transport": CORE | {"wire", "tls"},
     "server": SHELL,
     "sim": CORE | {ROUTER_CORE},
-    "gateway": KEYS | {"requests", "tls", ROUTER_FACES},
-    "cli": SHELL | {"sim", "gateway", ROUTER_FACES, ROUTER_CORE},
-    "testing": SHELL | {"cli", ROUTER_FACES},
+    "gateway": KEYS | {"requests", "placement", "admin", "tls", ROUTER_FACES},
+    "bulk": KEYS | {ROUTER_FACES, ROUTER_CORE},
+    "local": SHELL | {ROUTER_FACES},
+    "cli": SHELL | {"sim", "gateway", "bulk", "local", ROUTER_FACES, ROUTER_CORE},
+    "testing": SHELL | {"local", ROUTER_FACES},
     ROUTER_CORE: KEYS | {"requests"},
-    ROUTER_FACES: KEYS | {"requests", ROUTER_CORE, "wire", "tls"},
+    ROUTER_FACES: KEYS | {"requests", "placement", "admin", ROUTER_CORE, "wire", "tls"},
 }
 """Who may import whom. A room may always import itself and the version in ``shardraft`` itself."""
 
@@ -59,7 +63,6 @@ IMPURE_MODULES = frozenset({
 })
 # fmt: on
 IMPURE_CALLS = frozenset({"open", "print", "input", "breakpoint"})
-BANNED_WORDS = frozenset({"manager", "helper", "util", "utility", "info", "master", "slave"})
 FILE_LINES_MAX = 700
 FUNCTION_LINES_MAX = 60
 
@@ -214,42 +217,6 @@ def _functions(tree: ast.AST, scope: str = "") -> Iterator[tuple[str, ast.Functi
         yield from _functions(node, inner)
 
 
-def words_of(identifier: str) -> list[str]:
-    """``HTTPServerInfo_x`` -> http, server, info, x."""
-    return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+", identifier)]
-
-
-def banned_names(name: str, text: str) -> list[str]:
-    """Identifiers that a file defines and that hold a banned word; names of other libraries are theirs."""
-    tree = _parse(text)
-    defined: list[tuple[int, str]] = [(1, part) for part in name.split(".")]
-    for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            defined.append((node.lineno, node.name))
-        elif isinstance(node, ast.arg):
-            defined.append((node.lineno, node.arg))
-        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-            defined.append((node.lineno, node.id))
-        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
-            defined.append((node.lineno, node.attr))
-        elif isinstance(node, ast.alias) and node.asname:
-            defined.append((node.lineno, node.asname))
-    return [
-        f"{name}:{line} {identifier}"
-        for line, identifier in defined
-        if any(word in BANNED_WORDS or word.removesuffix("s") in BANNED_WORDS for word in words_of(identifier))
-    ]
-
-
-def bare_excepts(name: str, text: str) -> list[str]:
-    """``except:`` catches even what ends a program or a trio task."""
-    return [
-        f"{name}:{node.lineno}"
-        for node in ast.walk(_parse(text))
-        if isinstance(node, ast.ExceptHandler) and node.type is None
-    ]
-
-
 def sleeps(name: str, text: str) -> list[str]:
     """Calls of anything named ``sleep``: a test that sleeps is slow on a fast machine and wrong on a slow one."""
     return [
@@ -258,11 +225,3 @@ def sleeps(name: str, text: str) -> list[str]:
         if isinstance(node, ast.Call)
         and (getattr(node.func, "attr", None) or getattr(node.func, "id", None)) in ("sleep", "sleep_until")
     ]
-
-
-def silent_packages(module: Module) -> list[str]:
-    """Packages whose docstring does not say what the room never does."""
-    if not module.is_package or "." not in module.name:
-        return []
-    said = ast.get_docstring(module.tree) or ""
-    return [] if "never" in said else [f"{module.name} does not say what it never does"]

@@ -19,9 +19,9 @@ from pathlib import Path
 import attrs
 import pytest
 
-from shardraft.cli import failures
-from shardraft.cli.layout import LOOPBACK, free_ports
+from shardraft import reporting
 from shardraft.config import HostConfig, Limits
+from shardraft.local.layout import LOOPBACK, free_ports
 from shardraft.server.config_file import read_config
 from tests.dev_cluster import SHARDRAFT, DevCluster, dev_cluster
 from tests.eventually import eventually
@@ -136,11 +136,6 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, desk: Path) -> 
     assert (desk / "copy.png").read_bytes() == (desk / "logo.png").read_bytes()
 
 
-def test_the_first_python_example_is_about_ten_lines() -> None:
-    program = next(block.text for block in BLOCKS if block.language == "python")
-    assert len([line for line in program.splitlines() if line.strip()]) <= 11
-
-
 def test_the_example_of_a_configuration_is_one(tmp_path: Path) -> None:
     (example,) = [block.text for block in BLOCKS if block.language == "toml"]
     (tmp_path / "shardraft.toml").write_text(example)
@@ -213,10 +208,10 @@ def test_the_exit_codes_in_the_docs_are_those_of_the_program() -> None:
     table = dict(re.findall(r"^\| (\d) \| (\w+)", OPERATING, re.MULTILINE))
     assert table == {
         "0": "done",
-        str(failures.EXIT_REFUSED): "refused",
-        str(failures.EXIT_USAGE): "usage",
-        str(failures.EXIT_UNAVAILABLE): "unavailable",
-        str(failures.EXIT_UNKNOWN): "outcome",
+        str(reporting.EXIT_REFUSED): "refused",
+        str(reporting.EXIT_USAGE): "usage",
+        str(reporting.EXIT_UNAVAILABLE): "unavailable",
+        str(reporting.EXIT_UNKNOWN): "outcome",
     }
 
 

@@ -15,7 +15,7 @@ from bench.harness.ports import Servers
 from bench.harness.rows import SIMULATED, Cluster, Kind
 from bench.systems.slow_sync import slower_disk
 from shardraft import __version__, build
-from shardraft.cli.view import ClusterView, view_of
+from shardraft.admin.view import ClusterView, view_of
 from shardraft.errors import ShardraftError
 from shardraft.requests import StatusReply
 from shardraft_router import Put, Router, Stale, open_router

@@ -32,9 +32,9 @@ from shardraft.requests import (
     TransferReply,
     TransferRequest,
 )
+from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_of, map_to_tell
 from shardraft.shards.marks import AWAY_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
-from shardraft.shards.survey import SurveyReply, SurveyRequest, TellMapRequest, map_of, map_to_tell
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
 from shardraft_router.core import Question
 from shardraft_router.core.limits import check_key
@@ -157,7 +157,7 @@ class Admin:
         return tuple(untold)
 
     async def survey(self, *, timeout_seconds: float | None = None) -> tuple[SurveyReply, ...]:
-        """The reports of all voter hosts that answer, at least one; ``shardraft.meta.state.state_of`` joins them.
+        """The reports of all voter hosts that answer, at least one; ``shardraft.placement.state.state_of`` joins them.
 
         Raises ``Conflict`` until feature level 1 is in use.
         """

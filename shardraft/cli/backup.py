@@ -13,12 +13,12 @@ from typing import Any, Final
 import click
 
 from shardraft.cli.common import Target, host_count, json_of, peer, print_done, target_of, target_options
-from shardraft.cli.failures import line_of
 from shardraft.cli.inventory import Inventory, take_inventory
-from shardraft.cli.layout import Wish, settle
 from shardraft.cli.terminal import progress
 from shardraft.config import Limits
 from shardraft.errors import ShardraftError, StorageError, Unavailable, Unimplemented
+from shardraft.local.layout import Wish, settle
+from shardraft.reporting import line_of
 from shardraft.requests import Consistency, ReadReply, ReadRequest
 from shardraft.server.config_file import read_config
 from shardraft.shards.shard_map import HostPlace, Shard

@@ -10,8 +10,7 @@ from pathlib import Path
 import click
 
 from shardraft.cli.common import print_done, print_json
-from shardraft.cli.failures import EXIT_REFUSED
-from shardraft.cli.layout import LOOPBACK, Layout
+from shardraft.reporting import EXIT_REFUSED
 from shardraft.tls.authority import CA_KEY, Authority
 from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of
 
@@ -99,12 +98,3 @@ def show_command(folder: Path, as_json: bool) -> int:
 def _line_of(folder: Path) -> str:
     certificate = Credentials(folder).certificate
     return f"{folder}: {certificate.principal}, until {date_of(certificate.ends)}"
-
-
-def certify_local_cluster(folder: Path, layout: Layout) -> None:
-    """Fresh certificates for each process, for ``gateway`` and for ``admin``; a CA that is there stays."""
-    authority = Authority(folder) if (folder / CA_KEY).exists() else Authority.create(folder, "dev")
-    for place in layout.places:
-        authority.issue(place.name, "learner" if place.tier else "host", host=place.host)
-    authority.issue("gateway", "write", serves=(LOOPBACK, "::1", "localhost"))
-    authority.issue("admin", "admin")

@@ -15,6 +15,7 @@ import attrs
 import click
 
 from shardraft.cli.failures import discard_output, leaf_of
+from shardraft.local.sizes import check_host_count
 from shardraft.types import Endpoint, HostId
 from shardraft_router.endpoints import CERTIFICATES_VARIABLE, local_endpoints
 
@@ -23,12 +24,6 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
-
-VOTERS = (1, 3, 5)
-"""How many voters a group may have."""
-SHARDS_MAX = 1024
-"""Hash partitioning has this many slots, and a shard has at least one."""
-LEARNERS_PER_TIER_MAX = 99
 
 
 def endpoint(text: str | Endpoint) -> Endpoint:
@@ -55,29 +50,10 @@ def host_count(text: str) -> int:
     return int(text)
 
 
-def check_host_count(count: int) -> None:
-    """Every host holds every shard, so there are as many hosts as a group may have voters."""
-    if count not in VOTERS:
-        raise click.BadParameter(f"a group has 1, 3 or 5 voters, so a cluster has 1, 3 or 5 hosts, not {count}")
-
-
 def insist_on_assertions(who: str) -> None:
     """Assertions state what must be true for a promise to hold; without them a bug would go on and spoil data."""
     if not __debug__:
         raise click.UsageError(f"{who} needs its assertions: start it without python -O and with PYTHONOPTIMIZE unset")
-
-
-def tiers(text: str) -> tuple[int, ...]:
-    """The type of ``--learners``: how many in tier 1, in tier 2 and so on; 0 for none."""
-    parts = [part.strip() for part in text.split(",")]
-    if not all(part.isdecimal() and int(part) <= LEARNERS_PER_TIER_MAX for part in parts):
-        raise click.BadParameter(f"{text} is not a list of numbers up to {LEARNERS_PER_TIER_MAX}, one per tier, as 2,2")
-    counts = tuple(int(part) for part in parts)
-    while counts and counts[-1] == 0:
-        counts = counts[:-1]
-    if 0 in counts:
-        raise click.BadParameter(f"{text}: a tier below an empty tier has no parents")
-    return counts
 
 
 def parse_endpoint(text: str) -> Endpoint:
@@ -181,12 +157,6 @@ def bytes_of(text: str, *, is_base64: bool) -> bytes:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
         raise click.UsageError(f"not base64: {text}") from None
-
-
-def shown(data: bytes) -> str:
-    """``data`` for a person, on one line: text where it is text, escapes where it is not."""
-    text = data.decode("utf-8", "backslashreplace")
-    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
 
 
 def standard_output() -> BinaryIO:

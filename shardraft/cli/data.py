@@ -10,19 +10,18 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from shardraft.bulk.records import fields_of, record_line
 from shardraft.cli.common import (
     bytes_of,
     json_of,
     print_done,
     print_json,
-    shown,
     standard_output,
     target_of,
     target_options,
     with_router,
 )
-from shardraft.cli.failures import EXIT_REFUSED
-from shardraft.cli.records import fields_of, record_line
+from shardraft.reporting import EXIT_REFUSED, shown
 
 if TYPE_CHECKING:
     from shardraft_router import Reading, ReadPolicy, Router

@@ -17,9 +17,10 @@ import attrs
 import click
 import trio
 
-from shardraft.cli.common import SHARDS_MAX, endpoint, host_count, tiers
-from shardraft.cli.failures import EXIT_REFUSED
-from shardraft.cli.layout import (
+from shardraft.cli.common import endpoint, host_count
+from shardraft.cli.serve import config_of
+from shardraft.errors import InvalidArgument, ShardraftError
+from shardraft.local.layout import (
     ASK_SECONDS_MAX,
     DEFAULT_LEARNERS,
     LOOPBACK,
@@ -33,9 +34,9 @@ from shardraft.cli.layout import (
     settle,
     write_atomically,
 )
-from shardraft.cli.serve import config_of
-from shardraft.cli.supervisor import LEVELS, ChildCommand, Supervisor, take_lock
-from shardraft.errors import InvalidArgument, ShardraftError
+from shardraft.local.sizes import SHARDS_MAX, tiers
+from shardraft.local.supervisor import LEVELS, ChildCommand, Supervisor, take_lock
+from shardraft.reporting import EXIT_REFUSED
 from shardraft.requests import StatusReply
 from shardraft.server.gateway_process import GatewayProcess, listen_for_http
 from shardraft.transport.sockets import check_listen_address, why_not_connected
@@ -169,7 +170,7 @@ async def _dev(options: DevOptions) -> int:
                 found.clear()
             dev = Dev(options, settle(data_dir, options.wish), lock, listener)
             if options.tls:
-                from shardraft.cli.certificates import certify_local_cluster
+                from shardraft.local.certificates import certify_local_cluster
 
                 certify_local_cluster(data_dir / "certificates", dev.layout)
             return await dev.run()

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import trio
 
-from shardraft.cli.failures import line_of
-from shardraft.cli.view import ClusterView, ShardView, view_of
+from shardraft.admin.view import ClusterView, ShardView, view_of
 from shardraft.errors import DeadlineExceeded, ShardraftError
+from shardraft.reporting import line_of
 from shardraft.requests import StatusReply
 from shardraft.types import NO_HOST
 

@@ -1,41 +1,17 @@
-"""Errors as a person or a script meets them: one line of text and an exit code."""
+"""How a command ends when its output is closed, or when several of its tasks fail at once."""
 
 from __future__ import annotations
 
 import os
 from typing import Final
 
-from shardraft.errors import PartialWrite, ShardraftError
+from shardraft.errors import ShardraftError
+from shardraft.reporting import (
+    EXIT_REFUSED,
+    exit_code_of,
+)
 
-EXIT_REFUSED: Final = 1
-"""The cluster, or the operating system, said no; nothing was applied."""
-EXIT_USAGE: Final = 2
-"""The command line or its input makes no sense."""
-EXIT_UNAVAILABLE: Final = 3
-"""No host that could answer was reached in time; nothing was applied."""
-EXIT_UNKNOWN: Final = 4
-"""It is unknown whether a write was applied."""
-EXIT_INTERRUPTED: Final = 130
 _STDOUT: Final = 1
-
-
-def exit_code_of(error: ShardraftError) -> int:
-    """The exit code of ``error``: an unknown outcome counts for more than its cause."""
-    if error.applied == "unknown":
-        return EXIT_UNKNOWN
-    if isinstance(error, PartialWrite):
-        return max((exit_code_of(each) for each in error.not_applied.values()), default=EXIT_REFUSED)
-    return error.exit_code
-
-
-def line_of(error: BaseException) -> str:
-    """``error`` in one line; an unknown outcome is said, because a caller must not guess it."""
-    text = " ".join(str(error).split()) or type(error).__name__
-    if isinstance(error, OSError) and not isinstance(error, ShardraftError) and error.strerror:
-        text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
-    if isinstance(error, ShardraftError) and error.applied == "unknown" and "unknown" not in text:
-        text += " (outcome unknown: it may have been applied)"
-    return text
 
 
 def discard_output() -> None:

@@ -14,7 +14,7 @@ import attrs
 from shardraft.cli.common import Target
 from shardraft.errors import Conflict, ProtocolError, Unavailable, Unimplemented
 from shardraft.requests import ClientRequest, ErrorReply, MapReply, MapRequest
-from shardraft.shards.rescue import FetchRequest, Holding, InventoryRequest, RescueReply
+from shardraft.requests.recovery import FetchRequest, Holding, InventoryRequest, RescueReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.tls.session import TlsSession
 from shardraft.types import Endpoint, HostId, Index, ShardId, is_endpoint

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from shardraft.admin.view import level_in_words
 from shardraft.cli.common import target_of, target_options
-from shardraft.cli.failures import line_of
 from shardraft.cli.operating import Done, Report, operate, view
-from shardraft.cli.view import level_in_words
+from shardraft.reporting import line_of
 from shardraft.types import LEVEL_NOT_HELD
 
 if TYPE_CHECKING:

@@ -12,16 +12,9 @@ from typing import Final, NoReturn
 import click
 
 from shardraft import __version__, build
-from shardraft.cli.failures import (
-    EXIT_INTERRUPTED,
-    EXIT_REFUSED,
-    EXIT_USAGE,
-    discard_output,
-    exit_code_of,
-    leaf_of,
-    line_of,
-)
+from shardraft.cli.failures import discard_output, leaf_of
 from shardraft.errors import ShardraftError, StorageError
+from shardraft.reporting import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, exit_code_of, line_of
 
 SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Run a cluster": {
@@ -37,8 +30,8 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "delete": ("data", "Delete a key."),
         "scan": ("data", "List keys and values."),
         "watch": ("watch", "Print changes as they happen."),
-        "import": ("transfer", "Store a directory tree, JSON, CSV or TSV."),
-        "export": ("transfer", "Write all keys and values as JSON lines or a directory."),
+        "import": ("import_export", "Store a directory tree, JSON, CSV or TSV."),
+        "export": ("import_export", "Write all keys and values as JSON lines or a directory."),
         "status": ("status", "Show shards, leaders and learners."),
         "tree": ("tree", "Draw the learners, with lag and age."),
     },

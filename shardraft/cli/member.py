@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import attrs
 import click
 
+from shardraft.admin.view import ClusterView, ShardView
 from shardraft.cli.common import Target, target_of, target_options
 from shardraft.cli.common import endpoint as endpoint_type
-from shardraft.cli.failures import line_of
 from shardraft.cli.operating import Done, Report, for_each, operate, view
 from shardraft.cli.status import change_of
-from shardraft.cli.view import ClusterView, ShardView
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError
-from shardraft.meta.state import ClusterState, state_of
+from shardraft.placement.state import ClusterState, state_of
+from shardraft.reporting import line_of
 from shardraft.types import NO_HOST, Endpoint, HostId, ShardId
 
 if TYPE_CHECKING:

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import attrs
 
+from shardraft.admin.view import ClusterView, view_of
 from shardraft.cli.common import Target, json_of, print_done, with_router
-from shardraft.cli.failures import EXIT_INTERRUPTED, exit_code_of, leaf_of, line_of
-from shardraft.cli.view import ClusterView, view_of
+from shardraft.cli.failures import leaf_of
 from shardraft.errors import ShardraftError
+from shardraft.reporting import EXIT_INTERRUPTED, exit_code_of, line_of
 from shardraft.requests import StatusReply
 
 if TYPE_CHECKING:

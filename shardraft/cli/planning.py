@@ -14,8 +14,8 @@ import click
 from shardraft.cli.common import json_of, print_done, print_json, target_of, target_options, with_router
 from shardraft.cli.operating import operate
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument
-from shardraft.meta.planner import Action, admitted_drains, describe, hosts_needed, in_words, plan
-from shardraft.meta.state import ClusterState, HostState, ShardState, state_of
+from shardraft.placement.planner import Action, admitted_drains, describe, hosts_needed, in_words, plan
+from shardraft.placement.state import ClusterState, HostState, ShardState, state_of
 from shardraft.types import HostId, ShardId
 
 if TYPE_CHECKING:

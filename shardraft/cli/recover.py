@@ -10,6 +10,7 @@ from pathlib import Path
 import attrs
 import click
 
+from shardraft.admin.recover import Revival, plan_revivals
 from shardraft.cli.backup import checked_backup, taken_at, wall_us
 from shardraft.cli.common import Target, target_of, target_options
 from shardraft.cli.inventory import Inventory, take_inventory
@@ -17,8 +18,7 @@ from shardraft.cli.operating import Done, Report
 from shardraft.cli.terminal import progress
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable, Unimplemented
 from shardraft.requests import PlaceReply, PlaceRequest
-from shardraft.shards.lineage import Revival, plan_revivals
-from shardraft.shards.rescue import BarRequest, Holding, RescueReply, StageRequest
+from shardraft.requests.recovery import BarRequest, Holding, RescueReply, StageRequest
 from shardraft.storage.backup_file import Backup
 from shardraft.types import NO_HOST, HostId
 

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from shardraft.cli.common import SHARDS_MAX, check_host_count, endpoint, insist_on_assertions, peer
+from shardraft.cli.common import endpoint, insist_on_assertions, peer
 from shardraft.errors import InvalidArgument
+from shardraft.local.sizes import SHARDS_MAX, check_host_count
 from shardraft.shards.shard_map import Partitioning
 from shardraft.types import LEVEL_NOT_HELD, Endpoint, HostId
 

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 import attrs
 import click
 
-from shardraft.cli.common import SHARDS_MAX, host_count, insist_on_assertions, print_json, tiers
-from shardraft.cli.failures import EXIT_REFUSED
+from shardraft.cli.common import host_count, insist_on_assertions, print_json
 from shardraft.cli.terminal import counting, portion
+from shardraft.local.sizes import SHARDS_MAX, tiers
+from shardraft.reporting import EXIT_REFUSED
 
 if TYPE_CHECKING:
     from shardraft.sim.options import SimulationOptions

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardraft.admin.view import ClusterView, ShardView, StagingView, level_in_words, view_of
 from shardraft.cli.common import print_json, target_of, target_options, with_router
 from shardraft.cli.explaining import what_is_missing
-from shardraft.cli.failures import EXIT_UNAVAILABLE, line_of
 from shardraft.cli.tree import tree_as_value
-from shardraft.cli.view import ClusterView, ShardView, StagingView, level_in_words, view_of
+from shardraft.reporting import EXIT_UNAVAILABLE, line_of
 from shardraft.requests import StatusReply
 from shardraft.types import NO_HOST, HostId
 

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 import attrs
 import click
 
+from shardraft.admin.view import view_of
 from shardraft.cli.common import print_json, target_of, target_options, with_router
-from shardraft.cli.failures import EXIT_UNAVAILABLE, line_of
-from shardraft.cli.view import view_of
+from shardraft.reporting import EXIT_UNAVAILABLE, line_of
 from shardraft.requests import ShardStatus, StatusReply
 from shardraft.types import NO_HOST, HostId, Index, ShardId
 

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardraft.cli.common import bytes_of, shown, standard_output, target_of, target_options, with_router
+from shardraft.bulk.records import fields_of
+from shardraft.cli.common import bytes_of, standard_output, target_of, target_options, with_router
 from shardraft.cli.data import base64_option
-from shardraft.cli.records import fields_of
 from shardraft.errors import Unavailable
+from shardraft.reporting import shown
 
 if TYPE_CHECKING:
     from shardraft_router import Change, Router, Watch

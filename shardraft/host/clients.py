@@ -7,18 +7,18 @@ from typing import Final
 
 from shardraft import __version__
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
-from shardraft.host.administration import Administration
+from shardraft.host.control.administration import Administration
+from shardraft.host.control.levels import Levels
+from shardraft.host.control.places import Places
+from shardraft.host.control.surveys import Surveys
+from shardraft.host.disk_space import RoomWatch
 from shardraft.host.events import RequestReceived
-from shardraft.host.levels import Levels
 from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
-from shardraft.host.places import Places
-from shardraft.host.polls import Polls
-from shardraft.host.proofs import Proofs, lineage_refusal
+from shardraft.host.reads.polls import Polls
+from shardraft.host.reads.proofs import Proofs, lineage_refusal
 from shardraft.host.replica import Replica
-from shardraft.host.room import RoomWatch
-from shardraft.host.surveys import Surveys
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter, followers_of
 from shardraft.kv.commands import LEVEL_NOT_IN_USE
@@ -40,7 +40,7 @@ from shardraft.requests import (
     TransferRequest,
     WriteRequest,
 )
-from shardraft.shards.survey import MoveRequest, SurveyRequest, TellMapRequest
+from shardraft.requests.placement import MoveRequest, SurveyRequest, TellMapRequest
 from shardraft.types import HostId, ShardId
 
 _MEETING_US: Final = 5_000_000

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from shardraft.config import Limits
-from shardraft.host.copies.copying import Copying
 from shardraft.host.flushing import Flushing
 from shardraft.host.outbox import Outbox
 from shardraft.host.replica import Replica
+from shardraft.host.snapshots.transfers import Copying
 from shardraft.host.turn import CopyNote, Room
 from shardraft.host.voter import Voter
 from shardraft.raft.log import RaftLog

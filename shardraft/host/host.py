@@ -7,15 +7,17 @@ from random import Random
 
 from shardraft.config import HostConfig
 from shardraft.host import events
-from shardraft.host.administration import Administration, CompactionOnRequest, Departure
-from shardraft.host.backups import Backups
 from shardraft.host.clients import Clients
 from shardraft.host.commits import Commits
 from shardraft.host.compaction import Compaction
-from shardraft.host.copies.copying import Copying
-from shardraft.host.copies.outbound import OutboundCopies
+from shardraft.host.control.administration import Administration, CompactionOnRequest, Departure
+from shardraft.host.control.backups import Backups
+from shardraft.host.control.levels import Levels
+from shardraft.host.control.places import Places
+from shardraft.host.control.recovery import Recovery
+from shardraft.host.control.surveys import Surveys
+from shardraft.host.disk_space import RoomWatch
 from shardraft.host.flushing import Flushing
-from shardraft.host.levels import Levels
 from shardraft.host.lifecycle import ReplicaLifecycle, ReplicaMaker
 from shardraft.host.messages import (
     Ask,
@@ -32,15 +34,13 @@ from shardraft.host.messages import (
 )
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
-from shardraft.host.places import Places
-from shardraft.host.polls import Polls
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, first_state
-from shardraft.host.proofs import Proofs
-from shardraft.host.recovery import Recovery
+from shardraft.host.reads.polls import Polls
+from shardraft.host.reads.proofs import Proofs
 from shardraft.host.replica import AnswerableReads, Replica
-from shardraft.host.room import RoomWatch
 from shardraft.host.rounds import Rounds
-from shardraft.host.surveys import Surveys
+from shardraft.host.snapshots.outbound import OutboundCopies
+from shardraft.host.snapshots.transfers import Copying
 from shardraft.host.timing import Deadlines, DiskWatch, Piggybacking, Timing
 from shardraft.host.tree import Tree
 from shardraft.host.turn import Outcome, Turn
@@ -49,7 +49,7 @@ from shardraft.kv.expiries import NEVER_MS
 from shardraft.learner.learner import Learner
 from shardraft.raft.messages import RequestPreVote, ShardMessage
 from shardraft.raft.ready import HardState, LogSummary, Role
-from shardraft.shards.rescue import FetchRequest, InventoryRequest, ReviveRequest, StageRequest
+from shardraft.requests.recovery import FetchRequest, InventoryRequest, ReviveRequest, StageRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, NO_HOST, HostId, Index, ShardId
 

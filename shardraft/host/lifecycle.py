@@ -16,16 +16,16 @@ import attrs
 
 from shardraft.config import HostConfig
 from shardraft.host.commits import Commits
-from shardraft.host.copies.copying import Copying
+from shardraft.host.control.places import Places
 from shardraft.host.events import ReplicaCreated, ReplicaRemoved
 from shardraft.host.flushing import Flushing
 from shardraft.host.messages import CopyChunk, RemovalNotice
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
-from shardraft.host.places import Places
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, with_membership
 from shardraft.host.replica import LearnerReplica, Replica
 from shardraft.host.rounds import Rounds
+from shardraft.host.snapshots.transfers import Copying
 from shardraft.host.tree import Tree
 from shardraft.host.turn import CreateReplica, RemoveReplica, ReplicaJoined, ReplicaLeft
 from shardraft.host.voter import Voter
@@ -220,7 +220,7 @@ class ReplicaLifecycle:
         self._settle(self._maker.voter(shard, stored, event.now_us, self._slot_bytes))
         self._outbox.notes.append(ReplicaJoined(event.shard, command.replica))
 
-    # Shards begin a new life (``host.recovery``).
+    # Shards begin a new life (``host.control.recovery``).
 
     def empty_state(self, shard: ShardId) -> MachineState | None:
         """What a new replica of ``shard`` begins with; None if there can be none here."""

@@ -139,7 +139,7 @@ class RoundReply:
 
 @attrs.frozen(slots=True)
 class LevelNotice:
-    """How far the sender is with feature levels (``host.levels``): first on each link, and when it changes.
+    """How far the sender is with feature levels (``host.control.levels``): first on each link, and when it changes.
 
     It is said only to programs that know levels. ``able`` is the level to which the sender may be raised, ``agreed``
     the one to which all who share a shard with it may be, ``raised`` that of its data directory.
@@ -153,7 +153,7 @@ class LevelNotice:
 
 @attrs.frozen(slots=True)
 class Ask:
-    """To the parent or the leader: send a ``Proof`` that is at most ``age_us_max`` old (``host.proofs``)."""
+    """To the parent or the leader: send a ``Proof`` that is at most ``age_us_max`` old (``host.reads.proofs``)."""
 
     shard: ShardId
     number: int

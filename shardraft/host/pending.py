@@ -20,7 +20,7 @@ from shardraft.requests import (
     TransferRequest,
     WriteRequest,
 )
-from shardraft.shards.survey import MoveRequest
+from shardraft.requests.placement import MoveRequest
 from shardraft.types import Index, Term
 
 WaitingRequest: TypeAlias = (

@@ -14,9 +14,9 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, ShardraftError, Unavailable, WrongShard
-from shardraft.host.history import ChangeHistory
 from shardraft.host.pending import Pending, PendingRequests
-from shardraft.host.scans import scan_page
+from shardraft.host.reads.history import ChangeHistory
+from shardraft.host.reads.scans import scan_page
 from shardraft.kv.commands import ApplyResult, Batch, BatchCodec, Expiring, Stored
 from shardraft.kv.machine import HASH_CHECKS_MAX, Machine, MachineImage, MachineState
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind

@@ -8,11 +8,11 @@ from typing import Final
 
 from shardraft.config import RaftConfig
 from shardraft.host.commits import Commits
-from shardraft.host.copies.copying import Copying
 from shardraft.host.flushing import Flushing
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.rounds import Rounds
+from shardraft.host.snapshots.transfers import Copying
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter
 from shardraft.types import NEVER_US, HostId, ShardId

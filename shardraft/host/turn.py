@@ -164,7 +164,7 @@ LevelCommand: TypeAlias = RaiseLevel | HoldLevel
 
 @attrs.frozen(slots=True)
 class LevelTurn:
-    """What a turn brings for the feature level (``host.levels``).
+    """What a turn brings for the feature level (``host.control.levels``).
 
     ``notice`` is said on all links to voter hosts and children before anything else of the turn. Those whose program
     does not know the level in use are cut off instead, and those whose program knows no levels are told nothing.

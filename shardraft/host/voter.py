@@ -135,7 +135,7 @@ class Voter(Replica):
         self._asks: dict[int, int] = {}
         """The number of the ask that shares a read index, by its context."""
         self.confirmed: tuple[int, Index] | None = None
-        """The latest ask that a quorum has confirmed and its read index, until ``host.proofs`` takes them."""
+        """The latest ask that a quorum has confirmed and its read index, until ``host.reads.proofs`` takes them."""
         self._leads = False
         self.stopped = False
         """It differs from what was agreed on, or has left: it steps, votes, applies and answers nothing any more."""

@@ -92,7 +92,7 @@ class MachineState:
     lineage: bytes = b""
     splits: bytes = b""
     history: bytes = attrs.field(default=b"", eq=False, repr=False)
-    """What this host knows for watchers of the last entries (``host.history``); it differs between replicas."""
+    """What this host knows for watchers of the last entries (``host.reads.history``); it differs between replicas."""
 
 
 @attrs.frozen(slots=True)

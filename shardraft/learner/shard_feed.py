@@ -292,6 +292,4 @@ class ShardFeed:
         cursor.link.waiting.pop(self.shard, None)
         self.copies_wanted.pop(connection, None)
         if self._parked.pop(connection, None) is not None:
-            self.parked_index_min = min(
-                (parked.next_index - 1 for parked in self._parked.values()), default=TERM_MAX
-            )
+            self.parked_index_min = min((parked.next_index - 1 for parked in self._parked.values()), default=TERM_MAX)

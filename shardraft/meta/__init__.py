@@ -1,6 +1,1 @@
-"""Where replicas and leaders should be, and how they get there.
-
-``state`` puts together what hosts report, ``planner`` is a pure function from that to a few steps, and ``steward``
-turns these into requests and remembers what did not work. It never sends anything or reads a clock: whoever drives a
-host does.
-"""
+"""The former name of ``shardraft.placement``, kept for programs that import it."""

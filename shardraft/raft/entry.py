@@ -75,9 +75,7 @@ class Entry:
         return f"Entry({self.index}/{self.term} kind={self.kind} {len(self.encoded)}B)"
 
 
-def encode_entry(
-    shard: ShardId, index: Index, term: Term, kind: int, time_us: int, payload: bytes = b""
-) -> Entry:
+def encode_entry(shard: ShardId, index: Index, term: Term, kind: int, time_us: int, payload: bytes = b"") -> Entry:
     """Make an entry of one ``EntryKind``; the only place where entries are encoded."""
     checked = _CHECKSUMMED.pack(FORMAT_VERSION, kind, 0, shard, len(payload), index, term, time_us)
     checksum = crc32(payload, crc32(checked))

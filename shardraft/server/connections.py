@@ -21,12 +21,12 @@ from shardraft.host.host import Host
 from shardraft.host.messages import LevelNotice
 from shardraft.host.met_starts import Start
 from shardraft.requests import ClientRequest, ErrorReply, PlaceRequest
+from shardraft.requests.recovery import BarRequest, RescueReply
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import ClientIntake, Gate, LinkIntake, PeerIntake
 from shardraft.server.joining import PlaceChecks
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.turns import Network
-from shardraft.shards.rescue import BarRequest, RescueReply
 from shardraft.storage.log.clock import now_us
 from shardraft.tls.roles import Principal
 from shardraft.transport.connection import Connection
@@ -222,7 +222,7 @@ class Connections:
         self._check_level(reply.host, reply.feature_level)
         self._book.meet(reply.host, Start(reply.incarnation, reply.boot_nonce))
 
-    # Feature levels (``host.levels``).
+    # Feature levels (``host.control.levels``).
 
     def _check_level(self, host: HostId, known: int) -> None:
         in_use = self._host.levels.in_use

@@ -20,7 +20,7 @@ from shardraft.host.events import (
 )
 from shardraft.host.silence import ANSWER_US
 from shardraft.requests import ClientRequest, PlaceRequest
-from shardraft.shards.rescue import BarRequest
+from shardraft.requests.recovery import BarRequest
 from shardraft.storage.log.clock import now_us
 from shardraft.types import HostId
 from shardraft.wire.client import decode_request, refusal_of

@@ -16,14 +16,14 @@ import trio
 
 from shardraft.errors import ProtocolError
 from shardraft.host.host import Host
-from shardraft.meta.planner import describe
-from shardraft.meta.steward import ANSWER_MS_MAX, Decision
+from shardraft.placement.coordinator import ANSWER_MS_MAX, Decision
+from shardraft.placement.planner import describe
 from shardraft.requests import ClientReply, ClientRequest, ErrorReply
+from shardraft.requests.placement import SurveyReply, TellMapRequest
 from shardraft.server.joining import converse_once
 from shardraft.server.options import ServerOptions
 from shardraft.server.telemetry import Telemetry
 from shardraft.shards.shard_map import ShardMap
-from shardraft.shards.survey import SurveyReply, TellMapRequest
 from shardraft.storage.log.clock import now_us
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import shake_hands_as_client

@@ -13,14 +13,21 @@ from typing import Final
 
 import attrs
 
+from shardraft.admin.recover import Revival, plan_revivals
 from shardraft.errors import InvalidArgument
 from shardraft.host.replica import Replica
 from shardraft.host.turn import Turn
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.kv.machine import MachineImage
 from shardraft.raft.ready import LogWrite
-from shardraft.shards.lineage import Revival, plan_revivals
-from shardraft.shards.rescue import FetchRequest, Holding, InventoryRequest, RescueReply, RescueRequest, StageRequest
+from shardraft.requests.recovery import (
+    FetchRequest,
+    Holding,
+    InventoryRequest,
+    RescueReply,
+    RescueRequest,
+    StageRequest,
+)
 from shardraft.sim.checks.invariants import Invariants
 from shardraft.sim.faults.crash_points import CrashPoint, Point
 from shardraft.sim.process import Process

@@ -8,7 +8,7 @@ from typing import Any, Final
 import attrs
 
 from shardraft.errors import ShardraftError
-from shardraft.host.administration import next_replica
+from shardraft.host.control.administration import next_replica
 from shardraft.host.events import RequestReceived, Tick
 from shardraft.raft.membership import MembershipChange
 from shardraft.requests import ChangeMembersRequest, ClientReply, PlaceReply, PlaceRequest, TransferRequest

@@ -95,7 +95,12 @@ def vary_config(random: Random) -> HostConfig:
             rho_ppm=pick((1_000, 100_000)),
         ),
         planner=PlannerConfig(
-            dead_after_ms=3_000, calm_ms=1_000, settle_ms=300, patience_ms=1_500, avoid_ms=500, manual_ms=500,
+            dead_after_ms=3_000,
+            calm_ms=1_000,
+            settle_ms=300,
+            patience_ms=1_500,
+            avoid_ms=500,
+            manual_ms=500,
             look_ms=100,
         ),
         limits=Limits(

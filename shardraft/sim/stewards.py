@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 
 from shardraft.host.events import HostMet
-from shardraft.meta.planner import describe
-from shardraft.meta.steward import Move
+from shardraft.placement.coordinator import Move
+from shardraft.placement.planner import describe
 from shardraft.requests import ChangeMembersReply, ClientReply
+from shardraft.requests.placement import SurveyReply, TellMapRequest
 from shardraft.shards.shard_map import HostPlace
-from shardraft.shards.survey import SurveyReply, TellMapRequest
 from shardraft.sim.checks.placement import Placement
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process

@@ -18,11 +18,11 @@ import attrs
 import click
 from anyio.to_thread import run_sync
 
-from shardraft.cli.common import SHARDS_MAX, check_host_count, tiers
-from shardraft.cli.fork_server import FORK_SERVER, Fork
-from shardraft.cli.layout import ASK_SECONDS_MAX, Layout, Place, Wish, all_work, settle
-from shardraft.cli.view import view_of
+from shardraft.admin.view import view_of
 from shardraft.errors import InvalidArgument, Unavailable
+from shardraft.local.fork_server import FORK_SERVER, Fork
+from shardraft.local.layout import ASK_SECONDS_MAX, Layout, Place, Wish, all_work, settle
+from shardraft.local.sizes import SHARDS_MAX, check_host_count, tiers
 from shardraft.requests import StatusReply
 from shardraft.server.config_file import read_config
 from shardraft.types import NO_HOST, HostId, ShardId
@@ -241,7 +241,7 @@ class _Starting:
             read_config(data_dir / "config.toml")
             started = BlockingCluster(data_dir, settle(data_dir, self._wish), self._forks)
             if self._tls:
-                from shardraft.cli.certificates import certify_local_cluster
+                from shardraft.local.certificates import certify_local_cluster
 
                 certify_local_cluster(data_dir / "certificates", started._layout)
             started._start()

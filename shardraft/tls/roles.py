@@ -12,7 +12,7 @@ import attrs
 
 from shardraft import requests
 from shardraft.errors import ErrorCode, InvalidArgument, PermissionDenied, ProtocolError, Unavailable
-from shardraft.shards import rescue, survey
+from shardraft.requests import placement, recovery
 from shardraft.shards.keyspace import LOCKS, KeyRange, prefix_range
 from shardraft.types import NO_HOST, HostId
 from shardraft.wire.batch import CapnpBatchCodec
@@ -51,19 +51,19 @@ NEEDED: Final[dict[type, Right]] = {
     requests.ScanRequest: Right.READ,
     requests.ChangesRequest: Right.READ,
     requests.WriteRequest: Right.WRITE,
-    survey.SurveyRequest: Right.PLAN,
-    survey.TellMapRequest: Right.PLAN,
-    survey.MoveRequest: Right.PLAN,
+    placement.SurveyRequest: Right.PLAN,
+    placement.TellMapRequest: Right.PLAN,
+    placement.MoveRequest: Right.PLAN,
     requests.TransferRequest: Right.ADMINISTER,
     requests.SnapshotRequest: Right.ADMINISTER,
     requests.ChangeMembersRequest: Right.ADMINISTER,
     requests.PlaceRequest: Right.ADMINISTER,
     requests.HoldLevelRequest: Right.ADMINISTER,
-    rescue.InventoryRequest: Right.COPY,
-    rescue.FetchRequest: Right.COPY,
-    rescue.BarRequest: Right.COPY,
-    rescue.StageRequest: Right.COPY,
-    rescue.ReviveRequest: Right.COPY,
+    recovery.InventoryRequest: Right.COPY,
+    recovery.FetchRequest: Right.COPY,
+    recovery.BarRequest: Right.COPY,
+    recovery.StageRequest: Right.COPY,
+    recovery.ReviveRequest: Right.COPY,
 }
 _TO_CONNECT: Final = {Role.CLIENT: Right.MAP, Role.PEER: Right.VOTE, Role.LEARNER: Right.FOLLOW}
 _TO_PARENTS: Final = frozenset({"ChildHello", "Attach", "Detach", "FeedAck", "CopyReply", "Ask"})

@@ -50,8 +50,8 @@ from shardraft.requests import (
     TransferReply,
     WriteReply,
 )
-from shardraft.shards.rescue import RescueReply
-from shardraft.shards.survey import SurveyReply
+from shardraft.requests.placement import SurveyReply
+from shardraft.requests.recovery import RescueReply
 from shardraft.types import INTEGER_MAX
 from shardraft.wire.changes import decode_changes_reply, encode_changes_reply
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map

@@ -21,9 +21,9 @@ from shardraft.requests import (
     TransferRequest,
     WriteRequest,
 )
+from shardraft.requests.placement import MoveRequest, SurveyRequest, TellMapRequest
+from shardraft.requests.recovery import RescueRequest
 from shardraft.shards.keyspace import KeyRange
-from shardraft.shards.rescue import RescueRequest
-from shardraft.shards.survey import MoveRequest, SurveyRequest, TellMapRequest
 from shardraft.wire.changes import decode_changes_request, encode_changes_request
 from shardraft.wire.reads import decode_read_request, encode_read_request
 from shardraft.wire.rescue import decode_rescue_request, encode_rescue_request

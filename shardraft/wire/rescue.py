@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from shardraft.errors import UnknownRequest
 from shardraft.requests import ClientReply, ClientRequest
-from shardraft.shards.rescue import (
+from shardraft.requests.recovery import (
     BarRequest,
     FetchRequest,
     Holding,

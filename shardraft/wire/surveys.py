@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from shardraft.config import PlannerConfig
-from shardraft.shards.survey import (
+from shardraft.requests.placement import (
     Hearing,
     MoveRequest,
     ReplicaReport,

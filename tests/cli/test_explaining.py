@@ -10,7 +10,7 @@ import pytest
 from shardraft.cli.explaining import what_is_missing
 from shardraft.errors import Unavailable
 from shardraft_router import HostUnreachable, open_router
-from tests.cli.test_view import HEALTHY, process, shard
+from tests.admin.test_view import HEALTHY, process, shard
 from tests.dev_cluster import SHARDRAFT
 from tests.router.server import serving
 

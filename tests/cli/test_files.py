@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from shardraft.cli import records
-from shardraft.cli.files.formats import TITLE_LINES_MAX, records_of_file
+from shardraft.bulk import records
+from shardraft.bulk.formats import TITLE_LINES_MAX, records_of_file
+from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSource, field_roles
 from shardraft.cli.main import run
-from shardraft.cli.records import BadRecord, FileReading, Record, UnreadableSource, field_roles
 from tests.dev_cluster import DevCluster
 from tests.gateway.calling import Caller
 

@@ -10,7 +10,7 @@ import pytest
 
 from shardraft.cli import main
 from shardraft.cli.common import standard_output
-from shardraft.cli.failures import exit_code_of, leaf_of, line_of
+from shardraft.cli.failures import leaf_of
 from shardraft.errors import (
     Conflict,
     DeadlineExceeded,
@@ -22,6 +22,7 @@ from shardraft.errors import (
     TooLarge,
     Unavailable,
 )
+from shardraft.reporting import exit_code_of, line_of
 
 Captured = pytest.CaptureFixture[str]
 
@@ -78,9 +79,7 @@ def test_the_version_is_the_package_version(capsys: Captured) -> None:
         (["--nope"], "No such option"),
     ],
 )
-def test_a_wrong_command_line_is_one_line_and_exit_code_2(
-    arguments: list[str], said: str, capsys: Captured
-) -> None:
+def test_a_wrong_command_line_is_one_line_and_exit_code_2(arguments: list[str], said: str, capsys: Captured) -> None:
     assert main.run(arguments) == 2
     captured = capsys.readouterr()
     assert captured.out == ""

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 import trio
 
-from shardraft.cli.layout import free_ports
+from shardraft.admin.view import ShardView, StagingView
 from shardraft.cli.member import Look, Wish, watch
 from shardraft.cli.operating import Report
-from shardraft.cli.view import ShardView, StagingView
 from shardraft.errors import DeadlineExceeded
+from shardraft.local.layout import free_ports
 from shardraft_router import open_router
 from tests.cli.test_commands import out
 from tests.dev_cluster import SHARDRAFT, DevCluster, dev_cluster

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardraft.cli.common import shown
-from shardraft.cli.files.formats import records_of_file
-from shardraft.cli.records import BadRecord, FileReading, Record, record_line
+from shardraft.bulk.formats import records_of_file
+from shardraft.bulk.records import BadRecord, FileReading, Record, record_line
+from shardraft.reporting import shown
 
 
 def read(data: bytes) -> list[Record | BadRecord]:

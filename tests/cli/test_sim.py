@@ -110,7 +110,7 @@ def test_the_command_that_shows_a_world_again_names_its_kinds_and_its_spares(
 
     monkeypatch.setattr("shardraft.sim.run.simulate", broken)
     assert main.run(["sim", "--seed", "9", "--spares", "2", "--kinds", "crash leader,flap"]) == 1
-    command = "shardraft sim --seed 9 --hosts 3 --seconds 20 --spares 2 --kinds \"crash leader,flap\""
+    command = 'shardraft sim --seed 9 --hosts 3 --seconds 20 --spares 2 --kinds "crash leader,flap"'
     assert f"replay with: {command}" in capsys.readouterr().err
 
 

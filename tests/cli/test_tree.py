@@ -6,7 +6,7 @@ import attrs
 
 from shardraft.cli.tree import draw
 from shardraft.requests import ChildStatus, ShardStatus
-from tests.cli.test_view import process, shard
+from tests.admin.test_view import process, shard
 
 HOSTS = [process(1, shard(1, "leader"), shard(2, "leader")), process(2, shard(3, "leader"))]
 

@@ -70,9 +70,7 @@ class StoreReplicasContract(StoreStories):
         assert read(again, 2, 1, 4) == encoded(entries(2, 1, 3))
         assert again.get(2, b"p") == Stored(2, b"v")
 
-    def test_a_crash_between_the_halves_of_a_removal_is_repaired_at_start(
-        self, world: StoreWorld, used: Store
-    ) -> None:
+    def test_a_crash_between_the_halves_of_a_removal_is_repaired_at_start(self, world: StoreWorld, used: Store) -> None:
         """The tombstone stands with the state's end; what is left of the log goes at the start."""
         used.remove_replica(1, 1)
         again = started(world.crash(used))

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from shardraft.cli.layout import free_ports
+from shardraft.local.layout import free_ports
 from shardraft.server.gateway_process import EARLY_DEATHS_MAX, GatewayProcess, listen_for_http
 from shardraft.testing import BlockingCluster
 from shardraft.types import Endpoint

@@ -8,9 +8,9 @@ import attrs
 import pytest
 
 from shardraft.config import Limits
-from shardraft.host.copies.copy import CopyReceiver, CopySender, CopyTarget, Received, SenderState
 from shardraft.host.events import CopySpooled
 from shardraft.host.messages import CopyChunk, CopyReply
+from shardraft.host.snapshots.transfer import CopyReceiver, CopySender, CopyTarget, Received, SenderState
 from shardraft.host.turn import InstallCopy, StageChunk
 
 SHARD, SOURCE = 7, 1

@@ -6,8 +6,8 @@ import pytest
 
 from shardraft.config import Limits
 from shardraft.errors import CopyFailed
-from shardraft.host.copies.outbound import OutboundCopies
 from shardraft.host.events import CopyNotSpooled, CopySpooled
+from shardraft.host.snapshots.outbound import OutboundCopies
 from shardraft.host.turn import CopyImpossible, DropCopy, SpoolCopy
 from tests.host.test_outbound_copies import FIRST_ID, FOLLOWER, SECOND_US, Source, learner
 

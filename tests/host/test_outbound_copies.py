@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from shardraft.config import Limits
-from shardraft.host.copies.copy import CopyTarget
-from shardraft.host.copies.outbound import CopiesReady, OutboundCopies
 from shardraft.host.events import CopySpooled
 from shardraft.host.messages import CopyChunk, CopyReply, OrderedChunk
+from shardraft.host.snapshots.outbound import CopiesReady, OutboundCopies
+from shardraft.host.snapshots.transfer import CopyTarget
 from shardraft.host.turn import DropCopy, SpoolCopy
 from shardraft.types import Index, ShardId
 

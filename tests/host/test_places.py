@@ -7,9 +7,9 @@ import pytest
 
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError
+from shardraft.host.control.places import Places
 from shardraft.host.events import HostMet, ShardMapKept
 from shardraft.host.outbox import Outbox
-from shardraft.host.places import Places
 from shardraft.host.turn import Turn
 from shardraft.requests import (
     ChangeMembersRequest,

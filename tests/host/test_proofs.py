@@ -9,7 +9,7 @@ import pytest
 from shardraft.errors import InvalidArgument, NotYet, ShardraftError, TooStale
 from shardraft.host.events import LinkFrameReceived, PeerFrameReceived
 from shardraft.host.messages import Ask, Proof
-from shardraft.host.proofs import ASKS_MAX, REPEAT_US
+from shardraft.host.reads.proofs import ASKS_MAX, REPEAT_US
 from shardraft.requests import Consistency, ErrorReply, ReadReply, ReadRequest, WriteReply
 from shardraft.types import NEVER_US
 from tests.host.cluster import Cluster, Process, put_batch, write_request

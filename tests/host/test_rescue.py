@@ -7,12 +7,20 @@ from typing import Any
 import attrs
 import pytest
 
+from shardraft.admin.recover import can_elect
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, Unavailable
-from shardraft.host.backups import APPLY_US_MAX, FETCH_IDLE_US_MAX, FETCHES_MAX
+from shardraft.host.control.backups import APPLY_US_MAX, FETCH_IDLE_US_MAX, FETCHES_MAX
 from shardraft.host.events import ConnectionClosed, RequestReceived
 from shardraft.requests import ClientRequest, ErrorReply
-from shardraft.shards.lineage import NUMBERS_GAP, NUMBERS_PER_SECOND, can_elect, first_number
-from shardraft.shards.rescue import FetchRequest, Holding, InventoryRequest, RescueReply, ReviveRequest, StageRequest
+from shardraft.requests.recovery import (
+    FetchRequest,
+    Holding,
+    InventoryRequest,
+    RescueReply,
+    ReviveRequest,
+    StageRequest,
+)
+from shardraft.shards.lineage import NUMBERS_GAP, NUMBERS_PER_SECOND, first_number
 from shardraft.types import TERM_MAX, Member, Membership
 from tests.host.cluster import Cluster, put_batch, write_request
 

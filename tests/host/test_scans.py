@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardraft.config import Limits
-from shardraft.host.scans import scan_page
+from shardraft.host.reads.scans import scan_page
 from shardraft.kv.commands import PUT, Batch
 from shardraft.kv.machine import Machine, MachineState
 from shardraft.requests import NO_KEYS, Consistency, ScanRequest

@@ -17,10 +17,10 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import ProtocolError
-from shardraft.host.copies.copy import CopyReceiver, CopyTarget
-from shardraft.host.copies.outbound import OutboundCopies
 from shardraft.host.events import CopySpooled
 from shardraft.host.messages import CopyChunk, CopyReply, LinkMessage
+from shardraft.host.snapshots.outbound import OutboundCopies
+from shardraft.host.snapshots.transfer import CopyReceiver, CopyTarget
 from shardraft.host.turn import InstallCopy, SpoolCopy, StageChunk
 from shardraft.learner.feed import Feed
 from shardraft.learner.learner import Learner

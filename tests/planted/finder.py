@@ -37,7 +37,8 @@ WORLD = (
     "upgrades",
     "disaster",
     "locks",
-    "crowded", "planner",
+    "crowded",
+    "planner",
     "kinds",
     "only_faults",
 )

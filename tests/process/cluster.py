@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from shardraft.cli.layout import FREE_PORTS, LOOPBACK, port_is_free
-from shardraft.cli.view import ClusterView, view_of
+from shardraft.admin.view import ClusterView, view_of
+from shardraft.local.layout import FREE_PORTS, LOOPBACK, port_is_free
 from shardraft.requests import MapReply, MapRequest, ShardStatus, StatusReply, StatusRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import Endpoint, HostId, ShardId

@@ -17,8 +17,8 @@ from shardraft.cli.inventory import Inventory, take_inventory
 from shardraft.cli.recover import recover_command
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
 from shardraft.requests import LearnerPlace
+from shardraft.requests.recovery import BarRequest, RescueReply
 from shardraft.shards.lineage import NUMBERS_GAP
-from shardraft.shards.rescue import BarRequest, RescueReply
 from shardraft.testing import BlockingCluster, cluster
 from shardraft_router import AtLeast
 from shardraft_router.blocking import open_router

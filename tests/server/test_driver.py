@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from shardraft.host.copies.copy import CopyTarget
 from shardraft.host.host import Host
+from shardraft.host.snapshots.transfer import CopyTarget
 from shardraft.host.turn import CopyImpossible, HostNote, StageChunk
 from shardraft.server.boot import open_voter_store
 from shardraft.server.driver import Driver

@@ -7,8 +7,8 @@ import pytest
 
 from shardraft.config import HostConfig, PlannerConfig
 from shardraft.requests import ClientReply, ErrorReply
+from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_to_tell
 from shardraft.shards.marks import MarkKind
-from shardraft.shards.survey import SurveyReply, SurveyRequest, TellMapRequest, map_to_tell
 from shardraft.sim.cluster import Cluster
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate

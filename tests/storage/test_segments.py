@@ -181,9 +181,7 @@ def test_an_idle_shard_is_known_from_any_segment(log: SegmentedLog, tmp_path: Pa
     assert again(log, tmp_path)[2] == StoredLog(HardState(5, 3, 1), LogSummary(2, 5))
 
 
-def test_a_removed_shard_stays_removed_when_the_segment_that_says_so_is_gone(
-    log: SegmentedLog, tmp_path: Path
-) -> None:
+def test_a_removed_shard_stays_removed_when_the_segment_that_says_so_is_gone(log: SegmentedLog, tmp_path: Path) -> None:
     fill(log, 2, 1, 3, payload_bytes=10)
     fill(log, 1, 1, 1)
     log.remove(2)

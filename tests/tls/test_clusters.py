@@ -21,10 +21,10 @@ import anyio
 import pytest
 
 from shardraft import testing
-from shardraft.cli.layout import LOOPBACK, SHARDRAFT, Layout, Place, free_ports
 from shardraft.cli.main import run
 from shardraft.errors import PermissionDenied, Unavailable
 from shardraft.gateway.routes import ROUTES
+from shardraft.local.layout import LOOPBACK, SHARDRAFT, Layout, Place, free_ports
 from shardraft.requests import StatusReply
 from shardraft.tls.authority import Authority
 from shardraft_router import blocking, open_router

@@ -14,7 +14,7 @@ from shardraft.cli.inventory import HostLine
 from shardraft.errors import InvalidArgument, PermissionDenied, ProtocolError, ShardraftError
 from shardraft.host.messages import LinkMessage
 from shardraft.learner.messages import ChildHello
-from shardraft.shards import rescue, survey
+from shardraft.requests import placement, recovery
 from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.tls.authority import Authority
 from shardraft.tls.roles import NEEDED, Principal, Right, only
@@ -32,9 +32,9 @@ TABLE: list[tuple[Any, str]] = [
     (r.ScanRequest(1, NOWHERE, 1, 100, r.Consistency.STALE, b"", b"", 1), READERS),
     (r.ChangesRequest(1, 1, [b"k"], 2, (), 1, 0, 0), READERS),
     (r.WriteRequest(1, NOWHERE, 1, 100, samples.CODEC.encode_batch(samples.BATCH)), "write admin"),
-    (survey.SurveyRequest(1), "host admin"),
-    (survey.TellMapRequest(1, samples.SHARD_MAP), "host admin"),
-    (survey.MoveRequest(1, NOWHERE, 100, 1, lead=1), "host admin"),
+    (placement.SurveyRequest(1), "host admin"),
+    (placement.TellMapRequest(1, samples.SHARD_MAP), "host admin"),
+    (placement.MoveRequest(1, NOWHERE, 100, 1, lead=1), "host admin"),
     (r.TransferRequest(1, NOWHERE, 100, 1), "admin"),
     (r.SnapshotRequest(1, NOWHERE, 100), "admin"),
     (r.ChangeMembersRequest(1, NOWHERE, 100, 2, 0), "admin"),
@@ -42,11 +42,11 @@ TABLE: list[tuple[Any, str]] = [
     (r.PlaceRequest(1, 8, "no address"), "admin"),
     (r.PlaceRequest(1, 7, ""), "admin"),
     (r.HoldLevelRequest(1, LEVEL_NOT_HELD), "admin"),
-    (rescue.InventoryRequest(1), "admin"),
-    (rescue.FetchRequest(1, NOWHERE, 0), "admin"),
-    (rescue.BarRequest(1, (9,), True), "admin"),
-    (rescue.StageRequest(1, NOWHERE, 0, b"x"), "admin"),
-    (rescue.ReviveRequest(1, NOWHERE, 0, 1, 1, 1), "admin"),
+    (recovery.InventoryRequest(1), "admin"),
+    (recovery.FetchRequest(1, NOWHERE, 0), "admin"),
+    (recovery.BarRequest(1, (9,), True), "admin"),
+    (recovery.StageRequest(1, NOWHERE, 0, b"x"), "admin"),
+    (recovery.ReviveRequest(1, NOWHERE, 0, 1, 1, 1), "admin"),
 ]
 SHOP = Principal("c", "admin", prefix=b"shop/")
 
@@ -62,7 +62,7 @@ def passes(check: Callable[..., object], *arguments: object) -> bool:
 def test_no_request_is_missing_and_an_unknown_one_is_refused() -> None:
     kinds = {each.__name__ for kind in get_args(r.ClientRequest) for each in kind.__subclasses__() or [kind]}
     assert kinds == {kind.__name__ for kind in NEEDED} == {type(request).__name__ for request, _ in TABLE}
-    assert not passes(Principal("c", "admin").check_request, rescue.RescueRequest(1), 2)
+    assert not passes(Principal("c", "admin").check_request, recovery.RescueRequest(1), 2)
 
 
 def test_a_host_answers_each_request_of_each_role_as_the_table_says(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -72,10 +72,10 @@ def test_a_host_answers_each_request_of_each_role_as_the_table_says(monkeypatch:
         for role, host in ROLES.items():
             monkeypatch.setenv("SHARDRAFT_CERTIFICATES", str(authority.issue("guest", role, host=host)))
             with closing(HostLine(cluster.endpoint, 30)) as line:
-                own_map = own_map or survey.TellMapRequest(1, line.ask(r.MapRequest(1), r.MapReply).shard_map)
+                own_map = own_map or placement.TellMapRequest(1, line.ask(r.MapRequest(1), r.MapReply).shard_map)
                 for request, allowed in TABLE:
                     try:
-                        answer = line.ask(own_map if isinstance(request, survey.TellMapRequest) else request, object)
+                        answer = line.ask(own_map if isinstance(request, placement.TellMapRequest) else request, object)
                     except ShardraftError as error:
                         answer = error
                     assert isinstance(answer, PermissionDenied) == (role not in allowed.split()), (role, request)

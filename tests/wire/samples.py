@@ -114,10 +114,7 @@ from shardraft.requests import (
     WriteReply,
     WriteRequest,
 )
-from shardraft.shards.keyspace import KeyRange
-from shardraft.shards.marks import Mark, MarkKind
-from shardraft.shards.shard_map import HostPlace, Partitioning, Shard, ShardMap
-from shardraft.shards.survey import (
+from shardraft.requests.placement import (
     Hearing,
     MoveRequest,
     ReplicaReport,
@@ -126,6 +123,9 @@ from shardraft.shards.survey import (
     SurveyRequest,
     TellMapRequest,
 )
+from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.marks import Mark, MarkKind
+from shardraft.shards.shard_map import HostPlace, Partitioning, Shard, ShardMap
 from shardraft.types import Identity, Member, Membership
 from shardraft.wire.client import (
     CapnpBatchCodec,
@@ -321,9 +321,18 @@ REPLIES: Final[dict[str, ClientReply]] = {
     "place": PlaceReply(10),
     "hold_level": HoldLevelReply(11),
     "survey": SurveyReply(
-        12, 2, 3, "rack 4", 5, 6, 7, SHARD_MAP, PlannerConfig(avoid_ms=8),
+        12,
+        2,
+        3,
+        "rack 4",
+        5,
+        6,
+        7,
+        SHARD_MAP,
+        PlannerConfig(avoid_ms=8),
         (ReplicaReport(1, 2, 3, True, False, Membership.of({1: 4}), 5, 6, 7, 8, 9, True, 10, (Hearing(1, 2, 3),)),),
-        (Hearing(4, 5),), (Setback(6, 7, 8),),
+        (Hearing(4, 5),),
+        (Setback(6, 7, 8),),
     ),
     "error": ErrorReply(6, NotLeader("ask another", leader=2, applied="unknown", shard=7)),
 }

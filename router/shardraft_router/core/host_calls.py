@@ -19,7 +19,7 @@ from shardraft.requests import (
     TransferReply,
     WriteReply,
 )
-from shardraft.shards.survey import SurveyReply
+from shardraft.requests.placement import SurveyReply
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Certainty, HostCall
 from shardraft_router.core.exchange import Exchange, deadline_exceeded, refusal

@@ -7,11 +7,11 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from shardraft.host.events import PeerConnected, PeerDisconnected, PeerFrameReceived
-from shardraft.meta.planner import Action, Step, describe
-from shardraft.meta.state import ClusterState, state_of
-from shardraft.meta.steward import Decision
+from shardraft.placement.coordinator import Decision
+from shardraft.placement.planner import Action, Step, describe
+from shardraft.placement.state import ClusterState, state_of
+from shardraft.requests.placement import SurveyReply
 from shardraft.shards.marks import MarkKind, gist
-from shardraft.shards.survey import SurveyReply
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process
 from shardraft.types import HostId, ShardId

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_to_tell
 from shardraft.shards.marks import MarkKind
-from shardraft.shards.survey import SurveyReply, SurveyRequest, TellMapRequest, map_to_tell
 from shardraft.sim.faults.disks import Schedule
 from shardraft.sim.faults.moves import MoveFaults
 from shardraft.sim.process import Process

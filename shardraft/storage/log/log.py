@@ -147,9 +147,7 @@ class SegmentedLog:
             raise self._failed(error) from error
         with self._lock:
             self._open = _OpenLog(segments, found.logs, Mover(found.logs, segments))
-        return {
-            shard: StoredLog(log.hard_state, log.summary()) for shard, log in sorted(found.logs.logs.items())
-        }
+        return {shard: StoredLog(log.hard_state, log.summary()) for shard, log in sorted(found.logs.logs.items())}
 
     # Writing
 
@@ -342,4 +340,3 @@ class SegmentedLog:
             if self._open is not None:
                 self._open.segments.close()
                 self._open = None
-

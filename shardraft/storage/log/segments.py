@@ -208,9 +208,7 @@ class Segments:
     def _find_unneeded(self, logs: ShardLogs) -> None:
         logs.has_freed = False
         passing = {*self._called_gone, self._newest.number}
-        self._unneeded = [
-            number for number in self._segments if number not in passing and not logs.is_needed(number)
-        ]
+        self._unneeded = [number for number in self._segments if number not in passing and not logs.is_needed(number)]
 
     def to_be_emptied(self, live_bytes: int, emptied: list[int]) -> int | None:
         """The oldest segment whose entries are to be moved, when segments hold too much; not one of ``emptied``."""

@@ -31,9 +31,7 @@ _STANDING: Final = struct.Struct("<IQ")
 _HARD_STATE_ITEM: Final = struct.Struct("<IIQQ")
 
 _OF_SEGMENTS: Final = frozenset({ItemKind.HEAD, ItemKind.GONE, ItemKind.SEAL})
-_OF_A_LOG: Final = frozenset(
-    {ItemKind.TRUNCATION, ItemKind.BASE, ItemKind.RESET, ItemKind.REMOVAL, ItemKind.STANDING}
-)
+_OF_A_LOG: Final = frozenset({ItemKind.TRUNCATION, ItemKind.BASE, ItemKind.RESET, ItemKind.REMOVAL, ItemKind.STANDING})
 
 shard_item = _SHARD.pack
 truncation_item = _TRUNCATION.pack

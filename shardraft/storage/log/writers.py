@@ -63,9 +63,7 @@ class ThreadsWriter:
         self._given: SimpleQueue[_Write | None] = SimpleQueue()
         self._under_way: deque[_Write] = deque()
         self._is_stopped = False
-        self._threads = [
-            threading.Thread(target=self._run, name="shardraft-log", daemon=True) for _ in range(threads)
-        ]
+        self._threads = [threading.Thread(target=self._run, name="shardraft-log", daemon=True) for _ in range(threads)]
         for thread in self._threads:
             thread.start()
 

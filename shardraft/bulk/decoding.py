@@ -1,0 +1,103 @@
+"""From the bytes of a file to its text: compression and encoding, told from the content and not from the name."""
+
+from __future__ import annotations
+
+import codecs
+import gzip
+import io
+import re
+import zlib
+from collections.abc import Iterable
+from functools import partial
+from typing import Any, Final, TextIO
+
+from shardraft.bulk.records import RECORD_CHARACTERS_MAX, UNDECODABLE, UnreadableSource
+
+DAMAGE: Final = (EOFError, zlib.error, gzip.BadGzipFile)
+"""What reading a compressed file raises where it is broken or cut short."""
+
+_MARKS: Final = (
+    (codecs.BOM_UTF32_LE, "UTF-32"),
+    (codecs.BOM_UTF32_BE, "UTF-32"),
+    (codecs.BOM_UTF16_LE, "UTF-16"),
+    (codecs.BOM_UTF16_BE, "UTF-16"),
+    (codecs.BOM_UTF8, "UTF-8"),
+)
+_BY_ZEROS: Final = {(1, 3): "UTF-16LE", (0, 2): "UTF-16BE", (1, 2, 3): "UTF-32LE", (0, 1, 2): "UTF-32BE"}
+_NO_TEXT: Final = {
+    b"PK\x03\x04": "a workbook or a zip archive: save the sheet as CSV, or unpack it",
+    b"\xd0\xcf\x11\xe0": "an Excel workbook: save the sheet as CSV",
+    b"\xfd7zX": "compressed with xz: unpack it first",
+    b"BZh9": "compressed with bzip2: unpack it first",
+    b"\x28\xb5\x2f\xfd": "compressed with zstd: unpack it first",
+}
+
+# Whether text is Windows-1252 is judged by how it looks when it is read as that.
+_LETTER: Final = "A-Za-zÀ-ÖØ-öø-ÿœ"
+_ODD: Final = re.compile(
+    "[\ufffdŠšŽžŸƒ†‡\u02c6\u02dc\u201aðþýÐÞÝ]"  # Everyday letters of DOS, of the Mac, and of Turkish and Czech Windows.
+    "|[a-z][À-ÖØ-Þ]"
+    f"|[{_LETTER}][^\\x00-\\x7f{_LETTER}\xa0\u2019\u2013\u2014][{_LETTER}]"  # A sign within a word.
+    f"|[À-ÿ]{{4}}|(?<![{_LETTER}])(?![àèé]\\b)[À-ÖØ-öø-ÿ]+(?![{_LETTER}])"  # Words of another script.
+)
+_ONLY_WESTERN: Final = re.compile(r"£ ?\d|[a-z]à\b|[a-z] à [A-Za-z]|ão\b|ções\b|ñ[aeiou]|[^\Waeiouy]è[cglmrsv]+e")
+"""Spellings that would be no language at all in the code page of Central Europe."""
+
+codecs.register_error("shardraft.mark", lambda error: (UNDECODABLE, getattr(error, "end", 0)))
+
+
+class _Rewound(io.RawIOBase):
+    """A stream with what was already read of it put back in front, which works for a pipe too."""
+
+    def __init__(self, start: bytes, rest: io.BufferedIOBase) -> None:
+        self._start = io.BytesIO(start)
+        self._rest = rest
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        data = self._start.read(len(buffer)) or self._rest.read1(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+
+def open_text(file: io.BufferedIOBase, encoding: str | None) -> tuple[TextIO, str]:
+    """The text of ``file``, with ``UNDECODABLE`` for bytes that are none, and what it was taken for."""
+    place = file.tell() if file.seekable() else None
+    data, start, packing = _unpacked(file)
+    if start in _NO_TEXT:
+        raise UnreadableSource(f"this is {_NO_TEXT[start]}")
+    marked = next((name for mark, name in _MARKS if start.startswith(mark)), None)
+    encoding = marked or encoding or _BY_ZEROS.get(tuple(index for index, byte in enumerate(start) if not byte))
+    if encoding is None and place is not None:
+        if _is_western(iter(partial(data.readline, RECORD_CHARACTERS_MAX), b"")):
+            encoding = "Windows-1252"
+        file.seek(place)
+        data, _, _ = _unpacked(file)
+    encoding = encoding or "UTF-8"
+    text = io.TextIOWrapper(data, "utf-8-sig" if encoding == "UTF-8" else encoding, "shardraft.mark", newline="")
+    return text, f"{encoding}{' with BOM' if marked else ''}{packing}"
+
+
+def _unpacked(file: io.BufferedIOBase) -> tuple[io.BufferedReader[_Rewound], bytes, str]:
+    start, packing = file.read(4), ""
+    if start.startswith(b"\x1f\x8b"):
+        file = gzip.GzipFile(fileobj=io.BufferedReader(_Rewound(start, file)), mode="rb")
+        start, packing = file.read(4), ", gzip"
+    return io.BufferedReader(_Rewound(start, file)), start, packing
+
+
+def _is_western(lines: Iterable[bytes]) -> bool:
+    """Whether the whole text is certainly Windows-1252, or reads the same in the code pages that it may be in."""
+    is_found = is_ambiguous = is_settled = False
+    for line in lines:
+        if line.isascii():
+            continue
+        text = line.decode("cp1252", "replace")
+        if "\ufffd" not in line.decode("utf-8", "replace") or _ODD.search(text):
+            return False
+        is_found = True
+        is_ambiguous |= text != line.decode("cp1250", "replace")
+        is_settled |= _ONLY_WESTERN.search(text) is not None
+    return is_found and (is_settled or not is_ambiguous)

@@ -1,0 +1,76 @@
+"""A directory tree as records, each file under its path, and back."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Final
+
+from shardraft.bulk.records import Record, Remarks
+from shardraft.errors import InvalidArgument, TooLarge
+
+FILE_BYTES_MAX: Final = 16 << 20
+"""A larger file of a directory is not even read: no value can be as large as a frame."""
+EXCLUDED: Final = "left out: by --exclude"
+_BAD_NAME: Final = (errno.EEXIST, errno.EISDIR, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL, errno.EILSEQ)
+
+
+def is_excluded(path: str, patterns: Sequence[str]) -> bool:
+    """Whether a pattern matches ``path``, a directory that it lies in, or one of the names in it."""
+    names = path.split("/")
+    parts = [*names, *("/".join(names[:end]) for end in range(2, len(names) + 1))]
+    plain = (pattern.removeprefix("./").removeprefix("**/").rstrip("/") for pattern in patterns)
+    return any(fnmatchcase(part, pattern) for pattern in plain for part in parts)
+
+
+def files_below(directory: Path, excluded: Sequence[str], remarks: Remarks) -> Iterator[Path]:
+    """Every regular file below ``directory``. ``OSError`` when a directory in it cannot be listed: an import that
+    leaves out what it could not see would look complete."""
+    waiting = [""]
+    while waiting:
+        place = waiting.pop()
+        entries = sorted(os.scandir(directory / place), key=lambda entry: entry.name)
+        if place and not entries:
+            remarks.add("left out: empty directories", os.fsencode(place))
+        for entry in entries:
+            name = place + entry.name
+            if is_excluded(name, excluded):
+                remarks.add(EXCLUDED, os.fsencode(name))
+            elif entry.is_symlink():
+                remarks.add("left out: symlinks", os.fsencode(name))
+            elif entry.is_dir():
+                waiting.append(f"{name}/")
+            elif entry.is_file():
+                yield directory / name
+            else:
+                remarks.add("left out: pipes, sockets and devices", os.fsencode(name))
+
+
+def records_of_directory(directory: Path, paths: Iterable[Path]) -> Iterator[Record]:
+    """Each file of ``paths``, read when its turn comes; its key is its path within ``directory``."""
+    for path in paths:
+        key = os.fsencode(path.relative_to(directory).as_posix())
+        try:
+            size = path.stat().st_size
+            yield Record(key, path.read_bytes() if size <= FILE_BYTES_MAX else TooLarge(f"a file of {size} bytes"))
+        except OSError as error:
+            yield Record(key, InvalidArgument(f"the file cannot be read: {error.strerror}"))
+
+
+def write_file(directory: Path, name: bytes, value: bytes) -> bool:
+    """Write a new file below ``directory``; False where ``name`` is no path inside it, or its place is taken."""
+    if b"\0" in name or {b"", b".", b".."} & set(name.split(b"/")):
+        return False
+    path = directory / os.fsdecode(name)
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("xb") as file:
+            file.write(value)
+    except OSError as error:
+        if error.errno not in _BAD_NAME:
+            raise
+        return False
+    return True

@@ -1,0 +1,141 @@
+"""Records in CSV and TSV. The header says which columns count, and shows the delimiter and the quotes."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+import attrs
+
+from shardraft.bulk import records
+from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSource, plain_name, record_of
+
+DELIMITERS: Final = {",": "CSV", "\t": "TSV", ";": "CSV with semicolons", "|": "CSV with bars"}
+QUOTINGS: Final[dict[str, dict[str, Any]]] = {
+    "double": {},
+    "single": {"quotechar": "'"},
+    "backslash": {"escapechar": "\\"},
+    "none": {"quoting": csv.QUOTE_NONE},
+}
+_NEEDLESSLY_QUOTED: Final = re.compile(r'(?:^|\t)"[^"\t\r\n,;]+"(?:[\t\r\n]|$)')
+
+
+@attrs.frozen
+class TableHeader:
+    """``quoting`` is None where neither the header nor the command line shows it."""
+
+    names: list[str]
+    roles: list[str | None]
+    delimiter: str
+    quoting: str | None
+    is_spaced: bool
+    """A space follows each delimiter, and is no part of the cell."""
+
+
+def header_of(line: str, reading: FileReading) -> TableHeader | None:
+    """``line`` as a header, if it names a column of keys and one of values."""
+    quoting = reading.quoting or {"'": "single", '"': "double"}.get(line[:1])
+    for delimiter in DELIMITERS:
+        try:
+            (names,) = csv.reader([line], delimiter=delimiter, skipinitialspace=True, **QUOTINGS[quoting or "double"])
+        except csv.Error:
+            continue
+        roles = [reading.roles.get(plain_name(name)) for name in names]
+        if {"key", "value"} <= {role.removesuffix("_base64") for role in roles if role}:
+            return TableHeader(names, roles, delimiter, quoting, line.count(f"{delimiter} ") >= len(names) - 1)
+    return None
+
+
+def records_of_table(
+    header: TableHeader, header_line: int, lines: Iterable[str | None], reading: FileReading
+) -> Iterator[Record | BadRecord]:
+    """``lines`` are those below the header."""
+    reading.taken_for = DELIMITERS[header.delimiter] + (" and a space before each cell" if header.is_spaced else "")
+    for role in filter(None, header.roles):
+        if header.roles.count(role) > 1:
+            raise UnreadableSource(f"line {header_line}: the header has two columns for the {role}")
+    written: list[str] = []
+    number = header_line + 1
+
+    def remembered() -> Iterator[str]:
+        for line in lines:
+            if line is None:
+                raise UnreadableSource(f"line {number}: longer than {records.RECORD_CHARACTERS_MAX} characters")
+            written.append(line)
+            yield line
+
+    csv.field_size_limit(records.RECORD_CHARACTERS_MAX)
+    dialect = {"delimiter": header.delimiter, **QUOTINGS[header.quoting or "double"]}
+    rows = csv.reader(remembered(), strict=True, skipinitialspace=header.is_spaced, **dialect)
+    while True:
+        number += len(written)
+        written.clear()
+        try:
+            cells = next(rows, None)
+            if cells is None:
+                return
+            if _is_data(cells, header, number, reading):
+                _check_quotes(cells, written, header)
+                yield record_of(_fields(cells, header, reading))
+        except csv.Error:
+            if len(written) > 1:  # The lines that follow may be rows, or the rest of this cell.
+                raise UnreadableSource(f"line {number}: a quote is not closed; see --quoting") from None
+            yield BadRecord(number, 'its quotes do not pair up: write "" for one inside a cell, or see --quoting')
+        except ValueError as error:
+            yield BadRecord(number, str(error))
+
+
+def _is_data(cells: list[str], header: TableHeader, number: int, reading: FileReading) -> bool:
+    if not "".join(cells).strip(" \t\x1a"):
+        return False
+    if cells[1:] == header.names[1:] and plain_name(cells[0]) == plain_name(header.names[0]):
+        reading.remarks.add("left out: repeated headers", f"line {number}")
+    elif len(cells) == 1 and cells[0].startswith("#"):
+        reading.remarks.add("left out: comments", f"line {number}")
+    else:
+        return True
+    return False
+
+
+def _check_quotes(cells: list[str], written: list[str], header: TableHeader) -> None:
+    if header.quoting is not None:
+        return
+    # Spreadsheets quote the cells of TSV where they must; most other programs never do.
+    if header.delimiter == "\t" and _NEEDLESSLY_QUOTED.search(written[0]):
+        raise ValueError("its quotes may belong to the text or not: say --quoting none or --quoting double")
+    for role, cell in zip(header.roles, cells, strict=False):
+        if len(cell) > 2 and cell[0] == cell[-1] == "'" and (role == "key" or "''" in cell):
+            raise ValueError("its single quotes may belong to the text or not: say --quoting double or single")
+
+
+def _fields(cells: list[str], header: TableHeader, reading: FileReading) -> dict[str, str]:
+    width = len(header.names)
+    while not header.names[width - 1].strip():
+        width -= 1
+    if any(cell.strip() for cell in cells[width:]):
+        raise ValueError(
+            f"{len(cells)} cells under {width} columns: put quotes around a cell with {header.delimiter!r}"
+        )
+    if {"key", "value"} & set(header.roles[len(cells) :]):
+        raise ValueError(f"it has only {len(cells)} of the header's {width} columns")
+    fields = {}
+    for name, role, cell in zip(header.names, header.roles, cells, strict=False):
+        if role is not None:
+            fields[role] = cell
+        elif cell:
+            reading.remarks.add("left out: cells of unknown columns", name or "(unnamed)")
+    for name in ("key", "value"):
+        text, encoded = fields.get(name), fields.get(f"{name}_base64")
+        if text is not None and encoded is not None and not (text and encoded):
+            del fields[name if encoded else f"{name}_base64"]
+        if text and text != text.strip(" \xa0"):
+            reading.remarks.add(
+                f"note: {name}s that begin or end with a space are stored with it", fields.get("key", "")
+            )
+    if re.fullmatch(r"[1-9]\d{0,2}\.\d{3}", ttl := fields.get("ttl_seconds", "").strip()):
+        raise ValueError(f"the point in {ttl} may mark thousands: write {ttl.replace('.', '')}, or {ttl}0")
+    if fields.get("key") == "":
+        raise ValueError("the key is empty")
+    return fields

@@ -1,0 +1,297 @@
+"""``shardraft import`` and ``export``: many keys at once, with bounded memory and a progress bar."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import re
+import shutil
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import click
+
+from shardraft.bulk.directories import EXCLUDED, files_below, is_excluded, records_of_directory, write_file
+from shardraft.bulk.formats import records_of_file
+from shardraft.bulk.importing import NOT_WRITTEN, UNKNOWN, Import, prepared
+from shardraft.bulk.records import (
+    NAMED_MAX,
+    BadRecord,
+    FileReading,
+    Record,
+    Remarks,
+    UnreadableSource,
+    field_roles,
+    record_line,
+)
+from shardraft.bulk.tables import QUOTINGS
+from shardraft.cli.common import bytes_of, print_done, standard_output, target_of, target_options, with_router
+from shardraft.cli.terminal import progress
+from shardraft.reporting import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, line_of, shown
+from shardraft.shards.keyspace import LOCKS
+
+if TYPE_CHECKING:
+    from shardraft_router import Router
+
+Sink: TypeAlias = Callable[[bytes, bytes, float | None], bool]
+"""Takes a key, its value and the time that it has left; False when it had to leave them out."""
+
+_PREVIEW_BYTES: Final = 80
+_LOCK_KEY: Final = re.compile(re.escape(LOCKS) + rb".*[0-9a-f]{32}\Z", re.DOTALL)
+
+exclude_option = click.option(
+    "--exclude",
+    "excluded",
+    multiple=True,
+    metavar="PATTERN",
+    help="Leave out the paths or keys that match, such as .git or '*.pyc'; may be repeated.",
+)
+
+
+def text_encoding(name: str) -> str:
+    """The type of ``--encoding``."""
+    try:
+        "a".encode(name)
+    except LookupError:
+        raise click.BadParameter(f"{name} is no encoding; some are utf-8, cp1252, cp1251 and shift_jis") from None
+    return name
+
+
+@click.command("import")
+@click.argument("source", type=click.Path(exists=True, allow_dash=True), metavar="FILE|DIR|-")
+@click.option("--prefix", default="", metavar="TEXT", help="Put this before each key.")
+@exclude_option
+@click.option("--dry-run", is_flag=True, help="Show what would be stored and what would not; needs no cluster.")
+@click.option(
+    "--ttl",
+    type=click.FloatRange(0, min_open=True),
+    metavar="SECONDS",
+    help="Let the keys expire, unless a record has a ttl_seconds of its own.",
+)
+@click.option("--key-field", default="key", show_default=True, metavar="NAME", help="The field or column of keys.")
+@click.option("--value-field", default="value", show_default=True, metavar="NAME", help="That of values.")
+@click.option("--ttl-field", default="ttl_seconds", show_default=True, metavar="NAME", help="That of seconds to live.")
+@click.option("--encoding", type=text_encoding, metavar="NAME", help="The file's encoding, where it cannot be told.")
+@click.option("--quoting", type=click.Choice(list(QUOTINGS)), help="How a table quotes, where it cannot be told.")
+@click.option(
+    "--failed",
+    "failed_path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="PATH",
+    help="Write every record that was not written, or perhaps not, here, one JSON line each.",
+)
+@target_options
+def import_command(
+    source: str, prefix: str, excluded: tuple[str, ...], dry_run: bool, failed_path: Path | None, **options: Any
+) -> int:
+    """Store a directory, JSON, CSV or TSV, many keys at a time.
+
+    Of a directory, every regular file is stored under its path in it. A file, or standard input,
+    holds records with a key and a value: JSON lines, a JSON array, pretty-printed JSON, or a table
+    with a header. It may be gzipped, and in UTF-8 or UTF-16. key_base64 and value_base64 stand for
+    what is not text. When a key occurs twice the later one stands.
+
+    A record that cannot be stored does not stop the others; a cluster that cannot be reached does.
+    Importing again is safe.
+    """
+    target = None if dry_run else target_of(options["endpoints"], options["timeout_seconds"])
+    roles = field_roles(options["key_field"], options["value_field"], options["ttl_field"])
+    reading = FileReading(roles, options["encoding"], options["quoting"])
+    if failed_path is not None:
+        failed_path.write_bytes(b"")  # Where that cannot be written, nothing else is.
+    started, interrupted = time.monotonic(), False
+    with _records(source, excluded, reading) as (found, bytes_total):
+        records = prepared(found, bytes_of(prefix, is_base64=False), excluded, options["ttl"], reading.remarks)
+        task = Import(records)
+        if target is None:
+            task.rehearse(_preview)
+        else:
+            with progress("importing", bytes_total) as task.advance:
+                try:
+                    with_router(target, task.run)
+                except* KeyboardInterrupt:
+                    interrupted = True
+    if failed_path is not None:
+        _write_failures(task, failed_path)
+    if interrupted:
+        return _report_interruption(task)
+    if isinstance(task.stopped, UnreadableSource) and not task.taken:
+        print(f"error: {_named(source)}: {task.stopped}", file=sys.stderr)
+        return EXIT_USAGE
+    _report_work(task, None if dry_run else time.monotonic() - started)
+    print_done(f"read {_named(source)} as {', '.join(filter(None, [reading.taken_for, reading.encoding]))}")
+    _report_remarks(reading.remarks)
+    return _report_failures(task, "would be written" if dry_run else "written")
+
+
+@contextmanager
+def _records(
+    source: str, excluded: Sequence[str], reading: FileReading
+) -> Iterator[tuple[Iterator[Record | BadRecord], int | None]]:
+    """The records of ``source`` and about how many bytes they have in all, if that is known."""
+    if source != "-" and Path(source).is_dir():
+        reading.taken_for, reading.encoding = "a directory", None
+        paths = sorted(files_below(Path(source), excluded, reading.remarks))
+        yield records_of_directory(Path(source), paths), sum(path.stat().st_size for path in paths)
+        return
+    with open(0 if source == "-" else source, "rb", closefd=source != "-") as file:
+        size = 0 if source.endswith(".gz") else os.fstat(file.fileno()).st_size
+        yield records_of_file(file, reading, source), size or None
+
+
+def _named(source: str) -> str:
+    return "standard input" if source == "-" else shown(os.fsencode(source))
+
+
+def _preview(key: bytes, value: bytes, ttl_seconds: float | None) -> None:
+    more = f"... ({len(value)} bytes)" if len(value) > _PREVIEW_BYTES else ""
+    expiry = "" if ttl_seconds is None else f"\tfor {ttl_seconds:.15g} s"
+    print(f"{shown(key)}\t{shown(value[:_PREVIEW_BYTES])}{more}{expiry}")
+
+
+def _write_failures(task: Import, path: Path) -> None:
+    try:
+        path.write_bytes(b"".join(task.failure_lines()))
+    except OSError as error:  # What became of the import is still to be told.
+        print(f"error: the keys that failed are not in {path}: {line_of(error)}", file=sys.stderr)
+
+
+def _report_interruption(task: Import) -> int:
+    not_written = task.count(NOT_WRITTEN)
+    print(
+        f"error: interrupted: {task.written} written, {not_written} not written, "
+        f"{task.taken - task.written - not_written} unknown; importing again is safe",
+        file=sys.stderr,
+    )
+    return EXIT_INTERRUPTED
+
+
+def _report_work(task: Import, seconds: float | None) -> None:
+    megabytes = task.bytes_written / 1e6
+    amount = f"{task.written} keys, {megabytes:.1f} MB"
+    if seconds is None:
+        print_done(f"would write {amount}")
+    else:
+        print_done(f"written {amount}, in {seconds:.1f} s ({megabytes / seconds:.1f} MB/s)")
+
+
+def _report_remarks(remarks: Remarks) -> None:
+    for line in remarks.lines():
+        print(line, file=sys.stderr)
+
+
+def _report_failures(task: Import, written: str) -> int:
+    for what, (outcome, reason) in list(task.failures.items())[:NAMED_MAX]:
+        name = shown(what) if isinstance(what, bytes) else f"line {what[0]}"
+        print(f"{outcome}: {name}: {reason}", file=sys.stderr)
+    if len(task.failures) > NAMED_MAX:
+        print(f"... and {len(task.failures) - NAMED_MAX} more (--failed PATH writes all of them)", file=sys.stderr)
+    if not task.failures and task.stopped is None:
+        return 0
+    parts = [f"{task.written} {written}", f"{task.count(NOT_WRITTEN)} not written", f"{task.count(UNKNOWN)} unknown"]
+    if task.stopped is not None:
+        parts.append(f"nothing sent after record {task.taken}: {line_of(task.stopped)}")
+    print(f"error: incomplete import: {', '.join(parts)}", file=sys.stderr)
+    return task.exit_code or (EXIT_USAGE if isinstance(task.stopped, UnreadableSource) else EXIT_REFUSED)
+
+
+@click.command("export")
+@click.argument("file", type=click.Path(allow_dash=True), default="-", metavar="[FILE|DIR/|-]")
+@click.option("--prefix", default="", metavar="TEXT", help="Only keys that begin with this.")
+@exclude_option
+@click.option("--stale", is_flag=True, help="Read from a learner whatever it has applied.")
+@target_options
+def export_command(
+    file: str, prefix: str, excluded: tuple[str, ...], stale: bool, endpoints: tuple[str, ...], timeout_seconds: float
+) -> int:
+    """Write all keys and values as JSON lines, or as a directory; "import" takes them back.
+
+    They come in the order in which the cluster keeps them, which is the same each time, and a key
+    that expires comes with the time that it has left. A FILE appears only once it is complete, and is
+    gzipped if it ends in .gz. Each page of the export is linearizable, the whole is no snapshot: keys
+    that change meanwhile are there once, as they were at some moment.
+
+    An empty directory, or a new one named with a slash at its end, gets a file for each key, without
+    the --prefix.
+    """
+    start = bytes_of(prefix, is_base64=False)
+    remarks = Remarks()
+
+    async def export(router: Router, sink: Sink) -> tuple[int, int]:
+        from shardraft_router import Linearizable, Stale
+
+        count = written = 0
+        with progress("exporting", None) as advance:
+            async with router.scan(prefix=start, ordered=False, policy=Stale() if stale else Linearizable()) as pages:
+                async for item in pages.items():
+                    advance(len(item.key) + len(item.value))
+                    if excluded and is_excluded(os.fsdecode(item.key), excluded):
+                        remarks.add(EXCLUDED, item.key)
+                    elif item.ttl_seconds is not None and _LOCK_KEY.search(item.key):
+                        remarks.add("left out: the keys of locks, which nobody would hold after an import", item.key)
+                    else:
+                        count += 1
+                        written += sink(item.key, item.value, item.ttl_seconds)
+        return written, count - written
+
+    target = target_of(endpoints, timeout_seconds)
+    is_directory = file != "-" and (file.endswith("/") or Path(file).is_dir())
+    with _into_directory(Path(file), start, remarks) if is_directory else _into_lines(file) as sink:
+        written, failed = with_router(target, lambda router: export(router, sink))
+    if file != "-":
+        print(f"exported {written} keys to {file}", file=sys.stderr)
+    _report_remarks(remarks)
+    if failed:
+        print(f"error: incomplete export: {failed} keys cannot be files; JSON lines hold any key", file=sys.stderr)
+    return EXIT_REFUSED if failed else 0
+
+
+@contextmanager
+def _into_lines(file: str) -> Iterator[Sink]:
+    with ExitStack() as stack:
+        if file == "-":
+            output = standard_output()
+        else:
+            output = stack.enter_context(stack.enter_context(_appearing(Path(file))).open("wb"))
+        # Without a name or a time in it, equal exports are equal files.
+        lines = stack.enter_context(gzip.GzipFile("", "wb", 6, output, mtime=0)) if file.endswith(".gz") else output
+        yield lambda key, value, ttl_seconds: bool(lines.write(record_line(key, value, ttl_seconds)))
+
+
+@contextmanager
+def _into_directory(path: Path, prefix: bytes, remarks: Remarks) -> Iterator[Sink]:
+    if path.exists() and any(path.iterdir()):
+        raise click.UsageError(f"{path} is not empty, and an export overwrites nothing: name a new directory")
+    # A prefix that ends inside a word is taken off only up to its last slash: "rep" must not make "ort" of "report".
+    skipped = prefix.rfind(b"/") + 1 if os.fsdecode(prefix)[-1:].isalnum() else len(prefix)
+
+    def write(key: bytes, value: bytes, ttl_seconds: float | None) -> bool:
+        is_written = write_file(directory, key[skipped:], value)
+        if not is_written:
+            remarks.add("left out: keys that are no relative path, or both a file and a directory", key)
+        elif ttl_seconds is not None:
+            remarks.add("left out: the time to live of keys that expire", key)
+        return is_written
+
+    with _appearing(path) as directory:
+        directory.mkdir(parents=True, exist_ok=True)
+        yield write
+
+
+@contextmanager
+def _appearing(path: Path) -> Iterator[Path]:
+    """Where to write what takes the name ``path`` when all went well, and else is gone."""
+    if path.exists() and not path.is_file():  # A directory, a pipe or a device is not ours to replace.
+        yield path
+        return
+    partial = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        yield partial
+        partial.replace(path)
+    finally:
+        shutil.rmtree(partial, ignore_errors=True)
+        partial.unlink(missing_ok=True)

@@ -1,0 +1,1 @@
+"""A host's side of administration: members, addresses, reports, feature levels, backup and recovery."""

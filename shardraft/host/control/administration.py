@@ -1,0 +1,403 @@
+"""What an operator asks of a running host: another leader, a flush now, other voters; answered when that came about."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+
+from shardraft.config import RaftConfig
+from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
+from shardraft.host.commits import Commits
+from shardraft.host.compaction import compaction_at
+from shardraft.host.events import StopAsked
+from shardraft.host.flushing import Flushing
+from shardraft.host.pending import Pending, PendingRequests
+from shardraft.host.replica import Replica
+from shardraft.host.snapshots.transfers import Copying
+from shardraft.host.voter import Voter, held_by_live_followers, live_followers
+from shardraft.learner.feed import Feed
+from shardraft.learner.messages import AttachOutcome
+from shardraft.raft.membership import MembershipChange
+from shardraft.raft.ready import Role
+from shardraft.requests import (
+    ChangeMembersReply,
+    ChangeMembersRequest,
+    SnapshotReply,
+    SnapshotRequest,
+    TransferReply,
+    TransferRequest,
+)
+from shardraft.requests.placement import MoveRequest
+from shardraft.types import NO_HOST, NO_REPLICA, HostId, Index, Member, Membership, ReplicaId, ShardId, Term
+
+_FED: Final = (AttachOutcome.STREAMING, AttachOutcome.PARKED)
+_RETRY_MS: Final = 50
+
+
+class CompactionOnRequest:
+    """Cuts a log at the flushed state, but for what somebody who lives lacks: a cut would cost him a full copy."""
+
+    def __init__(self, voters: dict[ShardId, Voter], feed: Feed, copying: Copying, commits: Commits) -> None:
+        self._voters = voters
+        self._feed = feed
+        self._copying = copying
+        self._commits = commits
+
+    def cut(self, replica: Replica, now_us: int) -> None:
+        """Drop every entry that is flushed here and held by all live followers, and by all children."""
+        self._copying.drop_kept(replica.shard, now_us)
+        compaction = compaction_at(replica, min([replica.machine.flushed_index, *self._held(replica, now_us)]))
+        if compaction is not None:
+            replica.compact(compaction[1])
+            self._commits.compact(compaction)
+
+    def _held(self, replica: Replica, now_us: int) -> list[Index]:
+        shard = replica.shard
+        held = [
+            status.acknowledged_index
+            for child in self._feed.children()
+            for status in child.shards
+            if status.shard == shard and status.outcome in _FED
+        ]
+        voter = self._voters.get(shard)
+        if voter is not None:
+            held += held_by_live_followers(voter, now_us)
+        copied = self._copying.needed_above(shard)
+        return held if copied is None else [*held, copied]
+
+
+@attrs.frozen(slots=True)
+class _Transfer:
+    """A handover under way, and who waits to hear of its end."""
+
+    pending: Pending
+    voter: Voter
+    host: HostId
+
+
+@attrs.frozen(slots=True)
+class _Change:
+    """A change of voters whose first step the leader of ``term`` has appended; answered once that is committed."""
+
+    pending: Pending
+    voter: Voter
+    term: Term
+
+
+@attrs.frozen(slots=True)
+class _Snapshot:
+    """A flush under way: it is over when the state at ``index`` is on disk."""
+
+    pending: Pending
+    replica: Replica
+    index: Index
+    log_bytes_before: int
+    began_us: int
+
+
+class Administration:
+    """Takes the requests and answers them in the turn in which what they asked for came about.
+
+    Each request counts as one that is in flight; one whose deadline passes first is answered by ``pending``,
+    and what it began goes on.
+    """
+
+    def __init__(
+        self,
+        host: HostId,
+        voters: dict[ShardId, Voter],
+        replicas: dict[ShardId, Replica],
+        pending: PendingRequests,
+        flushing: Flushing,
+        on_request: CompactionOnRequest,
+        config: RaftConfig,
+        touch: Callable[[Voter], None],
+    ) -> None:
+        self._host = host
+        self._voters = voters
+        self._replicas = replicas
+        self._pending = pending
+        self._flushing = flushing
+        self._on_request = on_request
+        self._election_timeout_ms_max = 2 * config.election_timeout_ms
+        self._touch = touch
+        self._transfers: list[_Transfer] = []
+        self._snapshots: list[_Snapshot] = []
+        self._changes: list[_Change] = []
+        self.manual_us: int | None = None
+        """When an operator last moved a leader or a replica here."""
+
+    def turn(self, now_us: int) -> None:
+        """Answer what is done by now. Free while nobody waits."""
+        if self._transfers:
+            self._transfers = [each for each in self._transfers if not self._transfer_is_over(each)]
+        if self._changes:
+            self._changes = [each for each in self._changes if not self._change_has_begun(each)]
+        if self._snapshots:
+            self._snapshots = [each for each in self._snapshots if not self._snapshot_is_over(each, now_us)]
+
+    # Transfers.
+
+    def transfer(self, connection: int, request: TransferRequest, now_us: int) -> None:
+        """Begin to hand the shard over, unless the host asked for leads it already."""
+        pending = self._pending.admit(connection, request, now_us)
+        if pending is None:
+            return
+        try:
+            voter = self._leader_of(request.shard)
+            if request.host == self._host:
+                voter.raft.keep_office()
+            else:
+                voter.raft.transfer(_voter_on(voter, request.host), now_us, keep=True)
+        except ShardraftError as error:
+            error.shard = request.shard
+            self._pending.fail(pending, error)
+            return
+        self._touch(voter)
+        self.manual_us = now_us
+        self._transfers.append(_Transfer(pending, voter, request.host))
+
+    def _leader_of(self, shard: ShardId) -> Voter:
+        voter = self._voters.get(shard)
+        if voter is None:
+            if shard in self._replicas:
+                raise NotLeader("a learner leads nothing")
+            raise WrongShard("this host does not hold the shard")
+        if voter.raft.role is not Role.LEADER:
+            raise NotLeader(leader=voter.raft.leader_host)
+        return voter
+
+    def _transfer_is_over(self, transfer: _Transfer) -> bool:
+        pending, raft = transfer.pending, transfer.voter.raft
+        if pending.answered:
+            return True
+        leader = raft.leader_host
+        if raft.role is Role.LEADER and leader != transfer.host:
+            if raft.transferee != NO_REPLICA:
+                return False
+            text = (
+                f"host {transfer.host} did not take over within {self._election_timeout_ms_max} ms: it is down, cut "
+                f"off or far behind; host {self._host} leads on"
+            )
+            self._pending.fail(pending, Conflict(text, shard=raft.shard))
+        elif leader == NO_HOST:
+            return False  # The successor was told to stand for election, and is about to be heard.
+        else:
+            self._pending.answer(pending, TransferReply(pending.request.request_id, leader, raft.term))
+        return True
+
+    # Members.
+
+    def change_members(self, connection: int, request: ChangeMembersRequest | MoveRequest, now_us: int) -> None:
+        """Begin an operator's change of the shard's voters, or a step of the steward's; the status shows the rest."""
+        pending = self._pending.admit(connection, request, now_us)
+        if pending is None:
+            return
+        try:
+            voter = self._leader_of(request.shard)
+            if isinstance(request, MoveRequest):
+                move(voter, request, now_us)
+            else:
+                change_members(voter, request, now_us)
+                self.manual_us = now_us
+        except ShardraftError as error:
+            error.shard = request.shard
+            self._pending.fail(pending, error)
+            return
+        self._touch(voter)
+        if isinstance(request, MoveRequest) and request.lead:
+            self._transfers.append(_Transfer(pending, voter, request.lead))
+        else:
+            self._changes.append(_Change(pending, voter, voter.raft.term))
+
+    def _change_has_begun(self, change: _Change) -> bool:
+        pending, raft = change.pending, change.voter.raft
+        if pending.answered:
+            return True
+        if raft.role is not Role.LEADER or raft.term != change.term:
+            error = NotLeader(leader=raft.leader_host, applied="unknown", shard=raft.shard)
+            self._pending.fail(pending, error)
+        elif raft.membership_index > raft.commit_index:
+            return False
+        else:
+            reply = ChangeMembersReply(pending.request.request_id, raft.membership_index, raft.membership)
+            self._pending.answer(pending, reply)
+        return True
+
+    # Snapshots.
+
+    def snapshot(self, connection: int, request: SnapshotRequest, now_us: int) -> None:
+        """Begin a flush of what is applied of the shard."""
+        pending = self._pending.admit(connection, request, now_us)
+        if pending is None:
+            return
+        replica = self._replicas.get(request.shard)
+        if replica is None or not replica.serving or replica.installing:
+            error: ShardraftError = WrongShard("this host does not hold the shard", shard=request.shard)
+            if replica is not None:
+                error = Unavailable("this replica diverged or is being replaced", shard=request.shard)
+            self._pending.fail(pending, error)
+            return
+        self._flushing.want()
+        index = replica.machine.last_applied
+        self._snapshots.append(_Snapshot(pending, replica, index, replica.log.log_bytes, now_us))
+
+    def _snapshot_is_over(self, snapshot: _Snapshot, now_us: int) -> bool:
+        pending, replica = snapshot.pending, snapshot.replica
+        if pending.answered:
+            return True
+        index = replica.machine.flushed_index
+        if index < snapshot.index:
+            if not self._flushing.is_flushing(replica):
+                self._flushing.want()  # The flush that was under way when the request came ended too early.
+            return False
+        if not replica.installing:
+            self._on_request.cut(replica, now_us)
+        log = replica.log
+        reply = SnapshotReply(
+            pending.request.request_id,
+            index,
+            log.first_index,
+            snapshot.log_bytes_before,
+            log.log_bytes,
+            now_us - snapshot.began_us,
+        )
+        self._pending.answer(pending, reply)
+        return True
+
+
+def _voter_on(voter: Voter, host: HostId) -> int:
+    """The replica that ``host`` votes with; ``InvalidArgument`` when it does not."""
+    membership = voter.raft.membership
+    replica = membership.replica_on(host)
+    if replica == NO_REPLICA:
+        holders = ", ".join(str(member.host) for member in membership.members)
+        raise InvalidArgument(f"host {host} holds no replica of shard {voter.shard}; hosts {holders} do")
+    if replica not in membership.voters:
+        raise InvalidArgument(f"host {host} has no vote in shard {voter.shard}: it is still catching up, or leaving")
+    return replica
+
+
+class Departure:
+    """How a host leaves office before it stops: every shard that it leads is handed to another voter (thesis 3.10).
+
+    The leaderships that a host is giving up; the host goes on serving, and the driver ends it.
+
+    Without it, clients wait for an election; with it, for the one round in which the successor is elected.
+    """
+
+    def __init__(self, voters: dict[ShardId, Voter], touch: Callable[[Voter], None]) -> None:
+        self._voters = voters
+        self._touch = touch
+        self._asked = False
+        self._leaving: list[Voter] = []
+
+    def asked(self, event: StopAsked) -> None:
+        """Hand over everything that is led at this moment; what nobody else can lead is kept."""
+        self._asked = True
+        self._leaving = [voter for voter in self._voters.values() if voter.raft.role is Role.LEADER]
+        for voter in self._leaving:
+            try:
+                voter.raft.transfer(None, event.now_us)
+            except Conflict:
+                continue  # It is the only voter, or hears no other: there is nobody to hand over to.
+            self._touch(voter)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether every successor is known here, so that clients are sent to it, or was given up on."""
+        return self._asked and all(_has_left_office(voter) for voter in self._leaving)
+
+
+def _has_left_office(voter: Voter) -> bool:
+    raft = voter.raft
+    if raft.role is Role.LEADER:
+        return raft.transferee == NO_REPLICA
+    return raft.leader != NO_REPLICA
+
+
+def change_members(voter: Voter, request: ChangeMembersRequest, now_us: int) -> None:
+    """Propose the first step toward what is asked, unless it is so already or on its way.
+
+    ``voter`` leads. Raises ``InvalidArgument`` for what makes no sense, ``Conflict`` for another change
+    while one is under way and for one after which no majority would be alive, and ``Overloaded`` while the
+    leader is too young, or is handing over, to begin any.
+    """
+    raft = voter.raft
+    if request.add == request.remove:
+        raise InvalidArgument("a change names a host to add or one to remove, or two different ones")
+    if _is_under_way(raft.membership, request.add, request.remove):
+        return
+    _propose(voter, (request.add,) if request.add else (), (request.remove,) if request.remove else (), now_us)
+
+
+def move(voter: Voter, request: MoveRequest, now_us: int) -> None:
+    """Take the step of a plan, unless the shard has changed since it was made (``Conflict``); else as above."""
+    raft = voter.raft
+    if request.membership_index != raft.membership_index:
+        raise Conflict("the voters have changed since this step was planned")
+    if request.lead:
+        raft.transfer(raft.membership.replica_on(request.lead), now_us, keep=True)
+    elif len(request.add) + len(request.remove) > raft.config.members_max:
+        raise InvalidArgument(f"a change names {raft.config.members_max} hosts at most")
+    else:
+        _propose(voter, request.add, request.remove, now_us)
+
+
+def _propose(voter: Voter, add: tuple[HostId, ...], remove: tuple[HostId, ...], now_us: int) -> None:
+    raft = voter.raft
+    leading = raft.leading
+    assert leading is not None, "only a leader is asked"
+    if not leading.committed_own_term or raft.transferee != NO_REPLICA:
+        raise Overloaded("the leader has just been elected, or is handing over", retry_after_ms=_RETRY_MS)
+    change = _change(voter, add, remove)
+    _check_quorum(voter, change, now_us)
+    raft.propose_membership(change, now_us)
+    voter.raft.has_ready = True
+
+
+def _is_under_way(membership: Membership, add: HostId, remove: HostId) -> bool:
+    """Whether the configuration is the one that is asked for, or a step toward it."""
+    added, removed = membership.replica_on(add), membership.replica_on(remove)
+    if added in membership.staging and added != NO_REPLICA:
+        return removed == NO_REPLICA if remove == NO_HOST else removed in membership.leaving
+    joins = add == NO_HOST or added in membership.voters
+    goes = removed not in membership.voters and removed not in membership.staging
+    return joins and goes
+
+
+def _change(voter: Voter, add: tuple[HostId, ...], remove: tuple[HostId, ...]) -> MembershipChange:
+    membership, first = voter.raft.membership, next_replica(voter)
+    for host in remove:
+        if membership.replica_on(host) == NO_REPLICA:
+            raise InvalidArgument(f"host {host} holds no replica of shard {voter.shard}")
+    members = tuple([Member(first + number, host) for number, host in enumerate(add)])
+    return MembershipChange(members, tuple([membership.replica_on(host) for host in remove]))
+
+
+def next_replica(voter: Voter) -> ReplicaId:
+    """A number that no replica of the shard ever had: above all that the log and the state know.
+
+    See docs/protocol.md, "Members".
+    """
+    configurations = [voter.raft.membership, *voter.raft.configurations.since(0)]
+    known = [member.replica for each in configurations for member in each.members]
+    return max([*known, voter.machine.last_replica]) + 1
+
+
+def _check_quorum(voter: Voter, change: MembershipChange, now_us: int) -> None:
+    """Refuse a change after which the shard could not commit: more of its voters would be silent than it bears."""
+    raft = voter.raft
+    voters = [replica for replica in raft.membership.voters if replica not in change.remove]
+    followers = live_followers(voter, now_us)
+    live = {raft.replica, *(progress.replica for progress in followers if progress.has_answered)}
+    silent = [replica for replica in voters if replica not in live]
+    count = len(voters) + len(change.add)
+    if voters and count - len(silent) <= count // 2:
+        if any(progress.replica in silent for progress in followers):
+            text = "the leader has just been elected and has not heard from all voters yet"
+            raise Overloaded(text, retry_after_ms=_RETRY_MS)
+        hosts = ", ".join(str(raft.membership.host_of(replica)) for replica in silent)
+        raise Conflict(f"of {count} voters then, host {hosts} would be silent: the shard would lose its quorum")

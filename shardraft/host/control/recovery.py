@@ -1,0 +1,222 @@
+"""A new life for a shard that lost its majority, on the host that an operator chose (docs/protocol.md, "Lineage").
+
+The replica here is withdrawn, applies all that its log holds, and is written with its new numbers and configuration in
+one flush. The rest is the install of a copy: the log is reset behind the state, and a start repairs a crash in between.
+All other shards of the host go on meanwhile.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError
+from shardraft.host.events import ChunkStaged, CopyInstalled, CopyNotStaged, CopyRejected
+from shardraft.host.lifecycle import ReplicaLifecycle
+from shardraft.host.outbox import Outbox
+from shardraft.host.ports import RecoveredShard
+from shardraft.host.replica import Replica
+from shardraft.host.turn import CopyNote, InstallCopy, NewLife, StageChunk
+from shardraft.host.voter import Voter
+from shardraft.kv.machine import MachineImage
+from shardraft.raft.membership import encode_membership
+from shardraft.raft.ready import HardState, LogSummary
+from shardraft.requests import ErrorReply
+from shardraft.requests.recovery import (
+    Holding,
+    InventoryRequest,
+    RescueReply,
+    RescueRequest,
+    ReviveRequest,
+    StageRequest,
+)
+from shardraft.types import NO_REPLICA, TERM_MAX, HostId, Member, Membership, ReplicaId, ShardId
+
+_OURS: Final = -1
+"""In place of the numbers by which replicas tell their copies apart."""
+_APPLY_BYTES_MAX: Final = 1 << 20
+"""Entry bytes applied per shard in one turn."""
+_REPLICA_MAX: Final = 2**31
+
+
+@attrs.define(slots=True)
+class _Withdrawn:
+    """A shard between two lives: the replica that was here, if any, and the request that is being carried out."""
+
+    voter: Voter | None
+    replica: ReplicaId
+    image: MachineImage | None = None
+    request: ReviveRequest | None = None
+    connection: int = 0
+    is_written: bool = False
+
+
+class Recovery:
+    """Answers ``InventoryRequest``, ``StageRequest`` and ``ReviveRequest``.
+
+    A shard whose snapshot proves bad stays withdrawn, with all that it held, until the next request or the next start.
+    """
+
+    def __init__(
+        self, host: HostId, replicas: dict[ShardId, Replica], lifecycle: ReplicaLifecycle, outbox: Outbox
+    ) -> None:
+        self._host = host
+        self._replicas = replicas
+        self._lifecycle = lifecycle
+        self._outbox = outbox
+        self._staging: dict[ShardId, tuple[int, StageRequest]] = {}
+        self.withdrawn: dict[ShardId, _Withdrawn] = {}
+        """``turn`` is needed only while there are any."""
+        self.is_busy = False
+        """Another turn is due at once."""
+
+    # What is asked.
+
+    def inventory(self, connection: int, request: InventoryRequest, now_us: int) -> None:
+        """Say what is held here."""
+        sound = [each for each in self._replicas.values() if each.serving or each.installing]
+        sound += [each.voter for each in self.withdrawn.values() if each.voter is not None]
+        self._outbox.reply(connection, RescueReply(request.request_id, tuple([self._holding(each) for each in sound])))
+
+    def _holding(self, replica: Replica) -> Holding:
+        machine, log = replica.machine, replica.log
+        held = Holding(
+            self._host,
+            replica.shard,
+            int.from_bytes(machine.lineage, "big"),
+            log.last_term,
+            log.last_index,
+            replica.commit_index,
+            machine.revision,
+            machine.last_replica,
+        )
+        if not isinstance(replica, Voter):
+            return held
+        raft = replica.raft
+        may_stand = raft.may_stand() and not replica.stopped
+        return attrs.evolve(held, replica=raft.replica, membership=raft.membership, may_stand=may_stand)
+
+    def stage(self, connection: int, request: StageRequest, now_us: int) -> None:
+        """Give a chunk to the store; answered once it has it."""
+        error = self._refusal(request.shard)
+        if error is not None:
+            self._answer(connection, request, error)
+            return
+        self._staging[request.shard] = (connection, request)
+        self._outbox.copies.append(StageChunk(request.shard, request.number, request.data, _OURS, is_awaited=True))
+
+    def revive(self, connection: int, request: ReviveRequest, now_us: int) -> None:
+        """Withdraw the replica; answered once its new life is durable."""
+        shard = request.shard
+        former = self.withdrawn.get(shard)
+        if former is None:
+            voter = self._replicas.get(shard)
+            former = _Withdrawn(voter, voter.raft.replica) if isinstance(voter, Voter) else _Withdrawn(None, NO_REPLICA)
+        error = self._refusal(shard) or self._mistake_in(request, former)
+        if error is not None:
+            self._answer(connection, request, error)
+            return
+        former.request, former.connection, former.is_written = request, connection, False
+        self.withdrawn[shard] = former
+        self._lifecycle.withdraw(shard, now_us)
+
+    def _refusal(self, shard: ShardId) -> ShardraftError | None:
+        replica, former = self._replicas.get(shard), self.withdrawn.get(shard)
+        if self._lifecycle.empty_state(shard) is None:
+            return InvalidArgument(f"host {self._host} is no voter host of a cluster with shard {shard}")
+        is_reviving = shard in self._staging or (former is not None and former.request is not None)
+        if is_reviving or self._lifecycle.is_changing(shard) or (replica is not None and replica.installing):
+            return Overloaded(f"host {self._host} is replacing its replica of shard {shard}")
+        if replica is not None and not replica.serving:
+            return Conflict(f"the replica of shard {shard} on host {self._host} is damaged: count that host as lost")
+        return None
+
+    def _mistake_in(self, request: ReviveRequest, former: _Withdrawn) -> ShardraftError | None:
+        highest, term = request.staged_index, request.staged_term
+        if former.voter is not None:
+            held = self._holding(former.voter)
+            if held.lineage > request.lineage:
+                return Conflict(f"shard {request.shard} has been recovered meanwhile")
+            highest, term = max(highest, held.last_index, held.revision), max(term, held.last_term)
+        numbers = {former.replica, *[member.replica for member in request.others if member.replica]}
+        hosts = {self._host, *[member.host for member in request.others if member.host]}
+        if not len(numbers) == len(hosts) == 1 + len(request.others):
+            return InvalidArgument("each member has a number and a host of its own")
+        is_above = highest < request.start and term < request.term and max(numbers) <= request.last_replica
+        if not is_above or max(request.start, request.term) > TERM_MAX // 2 or request.last_replica > _REPLICA_MAX:
+            return InvalidArgument("a new life begins above the numbers of the old one, and far below their limits")
+        return None
+
+    def _answer(self, connection: int, request: RescueRequest, error: ShardraftError | None = None) -> None:
+        number = request.request_id
+        self._outbox.reply(connection, RescueReply(number) if error is None else ErrorReply(number, error))
+
+    # What comes of it.
+
+    def turn(self) -> None:
+        """Go on with the replicas of which nothing waits for the disk any more."""
+        self.is_busy = False
+        for shard, former in self.withdrawn.items():
+            request, voter = former.request, former.voter
+            if request is None or former.is_written or shard in self._replicas:
+                continue
+            if voter is not None and voter.machine.last_applied < voter.log.last_index:
+                # Any of these may have been committed by the hosts that are lost, and acknowledged.
+                low, high = voter.machine.last_applied + 1, voter.log.last_index + 1
+                for entry in voter.log.entries(low, high, _APPLY_BYTES_MAX):
+                    voter.apply_entry(entry)
+                self.is_busy = True
+            else:
+                self._write(request, former)
+
+    def _write(self, request: ReviveRequest, former: _Withdrawn) -> None:
+        shard, voter = request.shard, former.voter
+        if former.image is None:
+            empty = self._lifecycle.empty_state(shard)
+            assert empty is not None, "a shard leaves no map"
+            former.image = MachineImage(empty, {}) if voter is None else voter.machine.begin_flush()
+        created = NO_REPLICA
+        if not former.replica:
+            former.replica = created = max(request.last_replica, self._lifecycle.tombstone_of(shard)) + 1
+        members = sorted([Member(former.replica, self._host), *request.others], key=lambda member: member.replica)
+        staging = tuple([member.replica for member in members if member.host != self._host])
+        life = NewLife(
+            former.image,
+            encode_membership(Membership(tuple(members), (former.replica,), (), staging)),
+            max(request.last_replica, former.replica),
+            created,
+            request.staged_index,
+            request.staged_term,
+        )
+        term = request.term if voter is None else max(request.term, voter.raft.term + 1)
+        self._outbox.copies.append(InstallCopy(shard, _OURS, request.start, term, life))
+        former.is_written = True
+
+    def takes_staged(self, event: ChunkStaged | CopyNotStaged) -> bool:
+        """Whether the store speaks of a chunk that it was given here."""
+        if event.receipt != _OURS:
+            return False
+        connection, request = self._staging.pop(event.shard)
+        self._answer(connection, request, Conflict(event.reason) if isinstance(event, CopyNotStaged) else None)
+        return True
+
+    def takes_installed(self, event: CopyInstalled | CopyRejected) -> bool:
+        """Whether the store speaks of a new life; that then begins, or has come to nothing."""
+        if event.number != _OURS:
+            return False
+        former = self.withdrawn[event.shard]
+        request, former.request = former.request, None
+        assert request is not None, "the store does what it was asked"
+        if isinstance(event, CopyRejected):
+            self._answer(former.connection, request, Conflict(event.reason))
+            return True
+        del self.withdrawn[event.shard]
+        index, term = event.state.last_applied, event.state.last_applied_term
+        stored = RecoveredShard(
+            event.shard, HardState(commit_index=index), LogSummary(index + 1, term), event.state, former.replica
+        )
+        self._lifecycle.resume(stored, event.now_us)
+        self._outbox.notes.append(CopyNote(event.shard, self._host, f"recovered by an operator, from index {index} on"))
+        self._answer(former.connection, request)
+        return True

@@ -1,0 +1,255 @@
+"""A host's part in planning: what it reports to the steward, and when it is the steward itself.
+
+See docs/protocol.md, "The steward". The host sends nothing for it: its driver asks ``is_due`` whenever it is awake
+anyway, carries the survey out, and gives the replies to ``steward``.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.config import HostConfig
+from shardraft.errors import Conflict, InvalidArgument, ShardraftError
+from shardraft.host.control.administration import Administration
+from shardraft.host.control.levels import Levels
+from shardraft.host.control.places import Places
+from shardraft.host.disk_space import RoomWatch
+from shardraft.host.lifecycle import ReplicaLifecycle
+from shardraft.host.outbox import Outbox
+from shardraft.host.ports import Store
+from shardraft.host.snapshots.transfers import Copying
+from shardraft.host.voter import Voter, followers_of, live_followers
+from shardraft.placement.coordinator import Steward
+from shardraft.requests import ErrorReply
+from shardraft.requests.placement import Hearing, ReplicaReport, SurveyReply, SurveyRequest, TellMapRequest
+from shardraft.shards.shard_map import Partitioning
+from shardraft.types import NO_HOST, HostId, Index, ShardId
+
+PLANNER_LEVEL: Final = 1
+_SAMPLE_ROWS_MAX: Final = 2048
+_SAMPLE_BYTES_MAX: Final = 4 << 20
+"""What one report reads of all shards together to tell their sizes; those of larger shards are estimated."""
+_SWEPT_BYTES_PER_US: Final = 1
+"""The store deletes what has left faster than this; room that has not come back by then is taken by new data."""
+
+
+class Surveys:
+    """The driver sets ``domain``, this host's failure domain, and ``disk_bytes``, the size of its disk."""
+
+    def __init__(
+        self,
+        host: HostId,
+        config: HostConfig,
+        store: Store,
+        voters: dict[ShardId, Voter],
+        outbox: Outbox,
+        places: Places,
+        lifecycle: ReplicaLifecycle,
+        levels: Levels,
+        room: RoomWatch,
+        copying: Copying,
+        administration: Administration,
+        now_us: int,
+    ) -> None:
+        self.domain = ""
+        self.disk_bytes = config.limits.state_bytes_max
+        self.steward = Steward(host, config.planner)
+        self.heard_us: dict[HostId, int] = {}
+        """When each other host was heard last, whatever it said."""
+        self._host = host
+        self._config = config
+        self._sizes = ShardSizes(store, voters)
+        self._voters = voters
+        self._outbox = outbox
+        self._places = places
+        self._lifecycle = lifecycle
+        self._levels = levels
+        self._room = room
+        self._copying = copying
+        self._administration = administration
+        self._started_us = places.marked_us = now_us
+        self._visited_us = now_us
+        """When a host with a better claim to be the steward asked last."""
+        self._due_us = 0
+        self._link_changes = 0
+        self._seen: list[int] = []
+
+    def link_changed(self, host: HostId, now_us: int, *, is_open: bool) -> None:
+        """Hosts without a shard in common say nothing to each other: then a link is the sign of life."""
+        self._link_changes += 1
+        if is_open or host in self._places.linked:
+            self.heard_us[host] = now_us
+        if is_open:
+            self._places.linked.add(host)
+        else:
+            self._places.linked.discard(host)
+
+    # As the steward.
+
+    def _lowest_led(self) -> ShardId:
+        return min([shard for shard, voter in self._voters.items() if _leads(voter)], default=0)
+
+    def _news(self) -> list[int]:
+        """Differs after anything that the steward should look at soon."""
+        rafts = [voter.raft for voter in self._voters.values()]
+        return [self._link_changes, self._places.changes, sum([raft.term + raft.membership_index for raft in rafts])]
+
+    def is_due(self, now_us: int) -> bool:
+        """Whether to survey the cluster now: this host may be the steward, and time is up or something has happened."""
+        led = self._lowest_led()
+        if not led or self._levels.in_use < PLANNER_LEVEL:
+            return False
+        if led > 1 and now_us - self._visited_us < 3_000 * self.steward.rest_ms:
+            return False
+        return now_us >= self._due_us or self._news() != self._seen
+
+    def begin(self) -> SurveyRequest:
+        """What to ask every host, this one included."""
+        self._seen = self._news()
+        return SurveyRequest(1, self._lowest_led())
+
+    def end(self, pause_ms: int, now_us: int) -> None:
+        self._due_us = now_us + pause_ms * 1000
+
+    # As any host.
+
+    def _refuses(self, connection: int, request_id: int) -> bool:
+        error: ShardraftError
+        if self._places.present is None:
+            error = InvalidArgument("a learner has no part in planning")
+        elif self._levels.in_use < PLANNER_LEVEL:
+            error = Conflict(f"the planner rests until feature level {PLANNER_LEVEL} is in use (see shardraft status)")
+        else:
+            return False
+        self._outbox.reply(connection, ErrorReply(request_id, error))
+        return True
+
+    def told(self, connection: int, request: TellMapRequest, now_us: int) -> None:
+        if not self._refuses(connection, request.request_id) and self._places.told(connection, request, now_us):
+            self._lifecycle.drop_leftovers(request.shard_map, now_us)
+
+    def asked(self, connection: int, request: SurveyRequest, now_us: int) -> None:
+        if self._refuses(connection, request.request_id):
+            return
+        led = self._lowest_led()
+        if request.shard and (not led or request.shard < led):
+            self._visited_us = now_us
+        self._places.expire_marks(now_us)
+        shard_map, room = self._places.as_of(now_us), self._room.room
+        sizes = self._sizes.estimate(room.state_bytes if room else 0, shard_map.partitioning, now_us)
+        disk_bytes = min(self.disk_bytes, self._config.limits.state_bytes_max)
+        free_bytes = 0 if self._room.is_low else self._room.status().free_bytes
+        manual_us = self._administration.manual_us
+        manual_ms = 0 if manual_us is None else self._config.planner.manual_ms - (now_us - manual_us) // 1000
+        reply = SurveyReply(
+            request.request_id,
+            self._host,
+            max(0, now_us - self._started_us) // 1000,
+            self.domain,
+            disk_bytes,
+            disk_bytes if free_bytes is None else free_bytes + self._sizes.unswept_bytes,
+            max(0, manual_ms),
+            shard_map,
+            self._config.planner,
+            tuple([self._report(self._voters[shard], sizes[shard], now_us) for shard in sorted(self._voters)]),
+            tuple([Hearing(host, max(0, now_us - at_us) // 1000) for host, at_us in sorted(self.heard_us.items())]),
+            self.steward.setbacks(now_us),
+        )
+        self._outbox.reply(connection, reply)
+
+    def _report(self, voter: Voter, size_bytes: int, now_us: int) -> ReplicaReport:
+        raft = voter.raft
+        followers = followers_of(voter, now_us)
+        return ReplicaReport(
+            voter.shard,
+            raft.replica,
+            raft.term,
+            _leads(voter),
+            voter.stopped,
+            raft.membership,
+            raft.membership_index,
+            raft.commit_index,
+            voter.machine.revision,
+            size_bytes,
+            self._copying.chunks_received(voter.shard),
+            self._copying.sends_to_follower(voter.shard),
+            _heir(voter, now_us),
+            tuple([Hearing(voter.host_of(each.replica), each.silent_ms, each.match_index) for each in followers]),
+        )
+
+
+def _leads(voter: Voter) -> bool:
+    return voter.raft.leading is not None and not voter.stopped
+
+
+def _heir(voter: Voter, now_us: int) -> HostId:
+    """To whom a leader hands over without being asked again: the planner must not make up for what is about to end."""
+    raft = voter.raft
+    for progress in live_followers(voter, now_us):
+        if progress.replica == (raft.transferee or raft.awaited) and not progress.lacks_room:
+            return raft.membership.host_of(progress.replica)
+    return NO_HOST
+
+
+class ShardSizes:
+    """How large the shards of a host are. Counting would cost every put a read, for the size of what it overwrites.
+
+    So small shards are measured, and the others share the rest of what the state holds: equally where keys are hashed,
+    else by how much was written to each.
+    """
+
+    def __init__(self, store: Store, voters: dict[ShardId, Voter]) -> None:
+        self._store = store
+        self._voters = voters
+        self._samples: dict[ShardId, tuple[Index, int, int]] = {}
+        """The flushed index, the bytes read, and their mean for a row if there is more."""
+        self.unswept_bytes = 0
+        """What replicas that have left still take. It counts as room, or a full host would give all of them away."""
+        self._swept_us = 0
+        self._sizes: dict[ShardId, int] = {}
+        self._state_bytes = 0
+
+    def estimate(self, state_bytes: int, partitioning: Partitioning, now_us: int) -> dict[ShardId, int]:
+        """The bytes of each shard, those that are not flushed yet included."""
+        self._count_unswept(state_bytes, now_us)
+        state_bytes -= self.unswept_bytes
+        self._samples = {shard: self._sample(voter) for shard, voter in self._voters.items()}
+        sizes: dict[ShardId, int] = {}
+        weights: dict[ShardId, int] = {}
+        for shard, (_, read_bytes, row_bytes) in self._samples.items():
+            machine = self._voters[shard].machine
+            sizes[shard] = read_bytes + machine.buffer_bytes
+            state_bytes -= read_bytes
+            if row_bytes:
+                weights[shard] = 1 if partitioning is Partitioning.HASH else 1 + row_bytes * machine.revision
+        total = sum(weights.values())
+        for shard, weight in weights.items():
+            sizes[shard] += max(0, state_bytes) * weight // total
+        self._sizes = sizes
+        return sizes
+
+    def _count_unswept(self, state_bytes: int, now_us: int) -> None:
+        left_bytes = sum([size for shard, size in self._sizes.items() if shard not in self._voters])
+        if now_us >= self._swept_us:
+            self.unswept_bytes = 0
+        if left_bytes:
+            self._swept_us = max(self._swept_us, now_us) + left_bytes // _SWEPT_BYTES_PER_US
+        freed_bytes, self._state_bytes = max(0, self._state_bytes - state_bytes), state_bytes
+        self.unswept_bytes = min(state_bytes, max(0, self.unswept_bytes + left_bytes - freed_bytes))
+
+    def _sample(self, voter: Voter) -> tuple[Index, int, int]:
+        index, known = voter.machine.flushed_index, self._samples.get(voter.shard, (0, 0, 0))
+        if known[0] == index or not voter.serving:
+            return known
+        rows = read_bytes = 0
+        shards = len(self._voters)
+        scan = self._store.scan(voter.shard, b"", b"")
+        try:
+            for key, record in scan:
+                rows += 1
+                read_bytes += len(key) + len(record or b"")
+                if rows * shards > _SAMPLE_ROWS_MAX or read_bytes * shards > _SAMPLE_BYTES_MAX:
+                    return index, read_bytes, read_bytes // rows
+        finally:
+            scan.close()
+        return index, read_bytes, 0

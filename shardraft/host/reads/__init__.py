@@ -1,0 +1,1 @@
+"""Reads beyond a single lookup: proofs of age, scans, and the history and long polls behind watches."""

@@ -1,0 +1,469 @@
+"""Proofs of how old a replica's state can be at most, the same for voters and learners (docs/protocol.md, "Proofs").
+
+An ``Ask`` goes up, from a learner to its parent and from a follower to its leader, who runs a read index. A ``Proof``
+comes down. Every host answers from the proof that it holds if that is young enough, so a leader's load does not grow
+with the tree. Each measures time on its own clock only, and nothing is sent unless somebody reads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeAlias
+
+import attrs
+
+from shardraft.config import HostConfig
+from shardraft.errors import InvalidArgument, NotYet, ShardraftError, TooStale, Unavailable
+from shardraft.host.control.levels import Levels
+from shardraft.host.messages import Ask, Proof
+from shardraft.host.outbox import Outbox
+from shardraft.host.pending import Pending
+from shardraft.host.replica import AnswerableReads, Replica
+from shardraft.host.tree import Tree
+from shardraft.host.voter import Voter
+from shardraft.requests import Consistency, ReadRequest, ScanRequest
+from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
+
+ASKS_MAX: Final = 8
+"""Asks of one shard under way; who comes then waits for an answer. With only one, each tier would double the time of a
+linearizable read. Of a child that has more waiting here the oldest is forgotten."""
+REPEAT_US: Final = 100_000
+"""An unanswered ask is sent again this often."""
+REFRESH_US: Final = 1_000_000
+"""Reads without a bound have the proof renewed at most this often."""
+_CHILD_WAIT_US: Final = 5 * REPEAT_US
+"""An ask that is not repeated for so long is no longer waited for."""
+_BACKGROUND_US: Final = 2_000_000
+"""Asking in vain goes on for so long after the last reader: long enough for a learner to find a better parent."""
+_TICK_US: Final = 1
+_MILLION: Final = 1_000_000
+
+Done: TypeAlias = Callable[[int | None, ShardraftError | None], None]
+"""Told the proved age, as of when the wait began, or why the replica must not answer."""
+
+
+def lineage_refusal(replica: Replica, index: Index) -> ShardraftError | None:
+    """An error if ``index`` is from a former life of the shard: being beyond it says nothing about having seen it."""
+    if 0 < index < int.from_bytes(replica.machine.lineage, "big"):
+        text = "this token is from before the shard was recovered or restored; what it saw may be lost: read afresh"
+        return InvalidArgument(text, shard=replica.shard)
+    return None
+
+
+@attrs.frozen(slots=True)
+class _HeldProof:
+    """The answer to the ask ``number``, which first left at ``asked_us``."""
+
+    number: int
+    index: Index
+    age_us: int
+    asked_us: int
+    heard_us: int
+
+
+class _ProofWaiter:
+    """Wants a proof that was at most ``age_us_max`` old when it came; ``after`` is the last ask made before that.
+
+    ``age_us`` is set once there is one. A reader then waits on until ``index`` is applied.
+    """
+
+    __slots__ = ("after", "age_us", "age_us_max", "came_us", "index", "until_us")
+
+    def __init__(self, age_us_max: int | None, after: int, came_us: int, until_us: int) -> None:
+        self.age_us_max = age_us_max
+        self.after = after
+        self.came_us = came_us
+        self.until_us = until_us
+        self.age_us: int | None = None
+        self.index: Index = 0
+
+    @property
+    def lacks_proof(self) -> bool:
+        return self.age_us is None and self.age_us_max is not None
+
+
+class _ShardProofs:
+    """The proofs of one replica, its asks under way, and who waits."""
+
+    def __init__(self, replica: Replica, rho_ppm: int) -> None:
+        self.replica = replica
+        self._rho_ppm = rho_ppm
+        self.youngest: _HeldProof | None = None
+        """It serves children, who wait for its index themselves."""
+        self._applied: _HeldProof | None = None
+        self._next: _HeldProof | None = None
+        """Waits to be applied. Were it displaced by younger ones, none would ever count on a replica that lags."""
+        self.asks: list[tuple[Ask, int]] = []
+        """With when each first left. The newest will do for all who waited when it was made."""
+        self.asked_of = 0
+        self.repeat_us = NEVER_US
+        self.unanswered_since_us = NEVER_US
+        self.refresh_us = 0
+        self.readers: list[tuple[_ProofWaiter, Index, Done]] = []
+        self.children: dict[tuple[HostId, int], dict[int, _ProofWaiter]] = {}
+        """By follower or connection, then by the number of the ask."""
+        self.background: _ProofWaiter | None = None
+        self.may_ask = False
+        """Somebody came, or an answer that did not serve all."""
+        self.due_us = NEVER_US
+        self.due_index: Index = 0
+        """The waiters need a look at that time, or once that index is applied (0: at none)."""
+
+    def applied(self) -> _HeldProof | None:
+        """The youngest proof that counts for the state here."""
+        while self._next is not None and self._next.index <= self.replica.machine.last_applied:
+            self._applied = self._next
+            self._next = None if self._next is self.youngest else self.youngest
+        return self._applied
+
+    def age_us(self, proof: _HeldProof | None, at_us: int) -> int | None:
+        """The age of ``proof``, even if this clock runs as slowly as it may and is about to tick."""
+        if proof is None:
+            return None
+        passed_us = max(at_us - proof.asked_us, 0) + _TICK_US
+        return proof.age_us + passed_us * _MILLION // (_MILLION - self._rho_ppm) + 1
+
+    def offer(self, waiter: _ProofWaiter, proof: _HeldProof | None) -> None:
+        """Let ``proof`` serve ``waiter`` if it is young enough."""
+        if proof is None or waiter.age_us is not None or waiter.age_us_max is None:
+            return
+        # That it was asked for after the waiter came is told by number, so a linearizable read rests on no clock.
+        age_us = proof.age_us if proof.number > waiter.after else self.age_us(proof, waiter.came_us)
+        if age_us is not None and age_us <= waiter.age_us_max:
+            waiter.age_us = age_us
+            waiter.index = proof.index
+
+    def _asked_us(self, number: int, age_us: int) -> int | None:
+        """When the ask first left that such a proof answers; None unless it is under way."""
+        for ask, asked_us in self.asks:
+            if ask.number == number and age_us <= ask.age_us_max:
+                return asked_us
+        return None
+
+    def take(self, number: int, index: Index, age_us: int, now_us: int) -> None:
+        """An ask was answered."""
+        asked_us = self._asked_us(number, age_us)
+        if asked_us is None:
+            return
+        proof = _HeldProof(number, index, age_us, asked_us, now_us)
+        self.asks = [later for later in self.asks if later[0].number > number]
+        self.unanswered_since_us = now_us if self.asks else NEVER_US
+        youngest = self.youngest
+        if youngest is None or asked_us - age_us >= youngest.asked_us - youngest.age_us:
+            self.applied()
+            self.youngest = proof
+            self._next = self._next or proof
+        for waiter in self.waiters():
+            self.offer(waiter, proof)
+            self.may_ask |= waiter.lacks_proof
+        self.due_us = 0
+
+    def waiters(self) -> list[_ProofWaiter]:
+        waiters = [reader[0] for reader in self.readers]
+        for asks in self.children.values():
+            waiters.extend(asks.values())
+        if self.background is not None:
+            waiters.append(self.background)
+        return waiters
+
+    def age_to_ask_for(self) -> int | None:
+        """The bound for a new ask; None if those under way may do for all who wait, or are too many."""
+        if len(self.asks) >= ASKS_MAX:
+            return None
+        lacking = [(each.age_us_max or 0, each.after) for each in self.waiters() if each.lacks_proof]
+        if not lacking:
+            return None
+        age_us_max = min(lacking)[0]
+        if not self.asks:
+            return age_us_max
+        newest = self.asks[-1][0]
+        came_later = any(bound == 0 and after >= newest.number for bound, after in lacking)
+        return age_us_max if came_later or age_us_max < newest.age_us_max else None
+
+    def is_stuck_since(self, since_us: int) -> bool:
+        """Whether an ask has waited for its answer, or a proof for its entries, from then until now."""
+        self.applied()
+        return self.unanswered_since_us <= since_us or (self._next is not None and self._next.heard_us <= since_us)
+
+
+class Proofs:
+    """Proves the age of this host's replicas to its readers, children and followers.
+
+    A turn calls ``ask`` before the voters have theirs, and ``answer`` when all is applied. Asks are numbered from
+    ``first_number``, so that a late answer to a former start of this host fits none.
+    """
+
+    def __init__(
+        self,
+        config: HostConfig,
+        first_number: int,
+        replicas: dict[ShardId, Replica],
+        reads: AnswerableReads,
+        tree: Tree,
+        levels: Levels,
+        outbox: Outbox,
+        touch: Callable[[Voter], None],
+    ) -> None:
+        self._rho_ppm = config.raft.rho_ppm
+        self._wait_us = config.limits.replica_wait_ms_max * 1000
+        self._number = first_number
+        self.answered_us = 0
+        """When waiters were last called back."""
+        self._replicas = replicas
+        self._reads = reads
+        self._tree = tree
+        self._levels = levels
+        self._outbox = outbox
+        self._touch = touch
+        self._shards: dict[ShardId, _ShardProofs] = {}
+        self._active: dict[ShardId, _ShardProofs] = {}
+        """Those at which somebody waits."""
+
+    @property
+    def can_ask(self) -> bool:
+        """Whether all other hosts understand asks. Until then only a leader has proofs."""
+        return self._levels.in_use >= 1
+
+    def _of(self, replica: Replica) -> _ShardProofs:
+        shard = self._shards.get(replica.shard)
+        if shard is None or shard.replica is not replica:
+            self.forget(replica.shard)
+            shard = self._shards[replica.shard] = _ShardProofs(replica, self._rho_ppm)
+        return shard
+
+    def forget(self, shard: ShardId) -> None:
+        """The replica of ``shard`` is gone, and what was proved of it says nothing of the next."""
+        self._active.pop(shard, None)
+        gone = self._shards.pop(shard, None)
+        if gone is not None:
+            for _, _, done in gone.readers:
+                done(None, Unavailable("this replica has left its group", shard=shard))
+
+    # What readers ask.
+
+    def read(self, replica: Replica, pending: Pending, request: ReadRequest | ScanRequest, now_us: int) -> None:
+        """A read that any replica may answer: at once if this one is as fresh as it asks, else after a wait."""
+        age_us_max = request.age_us_max if request.consistency is Consistency.BOUNDED else None
+        age_us = self.keep_fresh(replica, age_us_max, now_us)
+        is_young = age_us_max is None or (age_us is not None and age_us <= age_us_max)
+        if is_young and replica.machine.last_applied >= request.index_min:
+            pending.age_us = age_us
+            self._reads.add(replica, pending)
+        else:
+            done = partial(self._reads.waited, replica, pending)
+            self.wait(replica, age_us_max, request.index_min, request.timeout_ms, now_us, done)
+
+    def age_us(self, replica: Replica, now_us: int) -> int | None:
+        """How old the applied state is at most; None before the first proof. Nothing is sent."""
+        shard = self._of(replica)
+        return shard.age_us(shard.applied(), now_us)
+
+    def keep_fresh(self, replica: Replica, age_us_max: int | None, now_us: int) -> int | None:
+        """As ``age_us``, and asks ahead for the next reader: at half the bound, or now and then without one."""
+        shard = self._of(replica)
+        age_us = shard.age_us(shard.applied(), now_us)
+        if age_us_max is None:
+            if now_us >= shard.refresh_us:
+                shard.refresh_us = now_us + REFRESH_US
+                self._ask_ahead(shard, REFRESH_US // 2, now_us)
+        elif age_us is None or age_us > age_us_max // 2:
+            # Asked with the whole bound, the parent would answer with the same proof again.
+            self._ask_ahead(shard, age_us_max // 2, now_us)
+        return age_us
+
+    def _ask_ahead(self, shard: _ShardProofs, age_us_max: int, now_us: int) -> None:
+        former = shard.background
+        if former is not None and former.lacks_proof and (former.age_us_max or 0) <= age_us_max:
+            former.until_us = now_us + _BACKGROUND_US
+        elif self._can_prove(shard.replica):
+            waiter = self._waiter(shard, age_us_max, now_us, _BACKGROUND_US)
+            if waiter.lacks_proof:
+                shard.background = waiter
+                self._activate(shard, waiter)
+
+    def wait(
+        self, replica: Replica, age_us_max: int | None, index_min: Index, timeout_ms: int, now_us: int, done: Done
+    ) -> None:
+        """Call ``done`` once the state was at most so old at ``now_us`` and has ``index_min``, or with a refusal.
+
+        That comes within a quarter of ``timeout_ms``, so that the client can try others, and at once where the replica
+        has been behind for longer than anybody would wait.
+        """
+        shard = self._of(replica)
+        is_futile = shard.is_stuck_since(now_us - self._wait_us)
+        is_futile |= age_us_max is not None and not self._can_prove(replica)
+        waiter = self._waiter(shard, age_us_max, now_us, 0 if is_futile else min(self._wait_us, timeout_ms * 250))
+        shard.readers.append((waiter, index_min, done))
+        self._activate(shard, waiter)
+        if not waiter.lacks_proof:
+            shard.due_us = 0
+
+    def _can_prove(self, replica: Replica) -> bool:
+        return self.can_ask or (isinstance(replica, Voter) and replica.raft.leading is not None)
+
+    def _waiter(self, shard: _ShardProofs, age_us_max: int | None, now_us: int, wait_us: int) -> _ProofWaiter:
+        waiter = _ProofWaiter(age_us_max, self._number, now_us, now_us + wait_us)
+        shard.offer(waiter, shard.youngest)
+        return waiter
+
+    def _activate(self, shard: _ShardProofs, waiter: _ProofWaiter) -> None:
+        self._active[shard.replica.shard] = shard
+        shard.may_ask |= waiter.lacks_proof
+        shard.due_us = min(shard.due_us, waiter.until_us)
+
+    # What other hosts say.
+
+    def received(self, host: HostId, connection: int, message: Ask | Proof, now_us: int) -> None:
+        """A message of the voter ``host``, or with ``NO_HOST`` one on a ``connection`` of the read tree."""
+        replica = self._replicas.get(message.shard)
+        if replica is None:
+            return
+        shard = self._of(replica)
+        if isinstance(message, Ask):
+            if replica.serving:
+                self._asked(shard, (host, connection), message, now_us)
+        elif host != NO_HOST or self._tree.proved(connection, message.shard, message.number, message.index, now_us):
+            shard.take(message.number, message.index, message.age_us, now_us)
+
+    def _asked(self, shard: _ShardProofs, child: tuple[HostId, int], ask: Ask, now_us: int) -> None:
+        asks = shard.children.get(child, {})
+        if ask.number in asks:
+            # Were a repeated ask taken for a new one, asks would multiply from tier to tier.
+            asks[ask.number].until_us = now_us + _CHILD_WAIT_US
+            return
+        waiter = self._waiter(shard, ask.age_us_max, now_us, _CHILD_WAIT_US)
+        if waiter.age_us is not None:
+            self._tell(child, Proof(ask.shard, ask.number, waiter.index, waiter.age_us))
+            return
+        if len(asks) >= ASKS_MAX:
+            del asks[min(asks)]
+        asks[ask.number] = waiter
+        shard.children[child] = asks
+        self._activate(shard, waiter)
+
+    def _tell(self, child: tuple[HostId, int], proof: Proof) -> None:
+        host, connection = child
+        if host != NO_HOST:
+            self._outbox.to_host(host, proof)
+        else:
+            self._outbox.to_link(connection, proof)
+
+    def connection_closed(self, connection: int) -> None:
+        for shard in self._active.values():
+            if shard.children.pop((NO_HOST, connection), None) is not None:
+                shard.due_us = 0
+
+    # Turns.
+
+    @property
+    def deadline_us(self) -> int:
+        """When a turn is needed; ``NEVER_US`` while nobody waits."""
+        earliest_us = NEVER_US
+        if self._active:
+            for shard in self._active.values():
+                if shard.may_ask or (shard.asks and shard.asked_of != self._above(shard.replica)):
+                    return 0
+                earliest_us = min(earliest_us, shard.due_us, shard.repeat_us if shard.asks else NEVER_US)
+        return earliest_us
+
+    def ask(self, now_us: int) -> None:
+        """Send one ask for each shard that needs it: a new one, or the newest again."""
+        if not self._active:
+            return
+        for shard in self._active.values():
+            age_us_max = shard.age_to_ask_for() if shard.may_ask else None
+            shard.may_ask = False
+            if age_us_max is not None:
+                self._number += 1
+                shard.asks.append((Ask(shard.replica.shard, self._number, age_us_max), now_us))
+                shard.unanswered_since_us = min(shard.unanswered_since_us, now_us)
+                self._send(shard, now_us)
+            elif shard.asks and (now_us >= shard.repeat_us or shard.asked_of != self._above(shard.replica)):
+                self._send(shard, now_us)
+
+    def _above(self, replica: Replica) -> int:
+        """A voter's leader: a new one is asked at once. The tree sees to that for a learner's new parent."""
+        return replica.raft.leader_host if isinstance(replica, Voter) else NO_HOST
+
+    def _send(self, shard: _ShardProofs, now_us: int) -> None:
+        replica, ask = shard.replica, shard.asks[-1][0]
+        shard.asked_of = self._above(replica)
+        shard.repeat_us = now_us + REPEAT_US
+        if not self._can_prove(replica):
+            return
+        if not isinstance(replica, Voter):
+            self._tree.ask(ask.shard, ask.number, ask, now_us)
+        elif replica.raft.leading is not None:
+            replica.confirm(ask.number)
+            self._touch(replica)
+        elif shard.asked_of != NO_HOST:
+            self._outbox.to_host(shard.asked_of, ask)
+
+    def answer(self, now_us: int) -> None:
+        """Answer those for whom the proofs will do by now, and refuse those who have waited long enough."""
+        if not self._active:
+            return
+        for shard in list(self._active.values()):
+            replica = shard.replica
+            if isinstance(replica, Voter) and replica.confirmed is not None:
+                number, index = replica.confirmed
+                replica.confirmed = None
+                shard.take(number, index, 0, now_us)
+            if now_us >= shard.due_us or 0 < shard.due_index <= replica.machine.last_applied:
+                self._answer_children(shard, now_us)
+                self._answer_readers(shard, now_us)
+                self._plan(shard, now_us)
+
+    def _answer_children(self, shard: _ShardProofs, now_us: int) -> None:
+        for child, asks in list(shard.children.items()):
+            for number, waiter in list(asks.items()):
+                if waiter.age_us is not None:
+                    self._tell(child, Proof(shard.replica.shard, number, waiter.index, waiter.age_us))
+                if waiter.age_us is not None or now_us >= waiter.until_us:
+                    del asks[number]
+            if not asks:
+                del shard.children[child]
+
+    def _answer_readers(self, shard: _ShardProofs, now_us: int) -> None:
+        replica = shard.replica
+        readers, shard.readers = shard.readers, []
+        self.answered_us = now_us
+        for waiter, index_min, done in readers:
+            if not waiter.lacks_proof and replica.machine.last_applied >= max(waiter.index, index_min):
+                age_us = shard.age_us(shard.applied(), waiter.came_us) if waiter.age_us is None else waiter.age_us
+                done(age_us, lineage_refusal(replica, index_min))
+            elif now_us < waiter.until_us:
+                shard.readers.append((waiter, index_min, done))
+            else:
+                # Find out whether this replica is behind or cut off, so that the next reader need not wait.
+                self._ask_ahead(shard, self._wait_us, now_us)
+                done(None, self._refusal(shard, index_min, now_us))
+
+    def _refusal(self, shard: _ShardProofs, index_min: Index, now_us: int) -> ShardraftError:
+        replica = shard.replica
+        applied = replica.machine.last_applied
+        if applied < index_min:
+            text = f"the replica has applied index {applied}, and the token names {index_min}"
+            return NotYet(text, applied_index=applied, shard=replica.shard)
+        age_us = shard.age_us(shard.applied(), now_us)
+        if age_us is None:
+            why = "it is behind, or reaches no leader" if self.can_ask else "not all hosts are upgraded"
+            return TooStale(f"the replica cannot prove any age: {why}", shard=replica.shard)
+        text = f"the replica may be up to {age_us / 1e6:.3f} s behind"
+        return TooStale(text, age_seconds=age_us / 1e6, shard=replica.shard)
+
+    def _plan(self, shard: _ShardProofs, now_us: int) -> None:
+        """Note when the waiters need the next look; asking ends when none lacks a proof."""
+        background = shard.background
+        if background is not None and (not background.lacks_proof or now_us >= background.until_us):
+            shard.background = None
+        waiters = shard.waiters()
+        shard.due_us = min([waiter.until_us for waiter in waiters], default=NEVER_US)
+        awaited = [max(waiter.index, index_min) for waiter, index_min, _ in shard.readers if not waiter.lacks_proof]
+        shard.due_index = min(awaited, default=0)
+        if not any(waiter.lacks_proof for waiter in waiters):
+            shard.asks.clear()
+            shard.unanswered_since_us = NEVER_US
+        if not waiters:
+            del self._active[shard.replica.shard]

@@ -1,0 +1,1 @@
+"""Clusters of child processes on this machine, for ``shardraft dev`` and ``shardraft.testing``."""

@@ -1,0 +1,17 @@
+"""Certificates for the processes of a local cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from shardraft.local.layout import LOOPBACK, Layout
+from shardraft.tls.authority import CA_KEY, Authority
+
+
+def certify_local_cluster(folder: Path, layout: Layout) -> None:
+    """Fresh certificates for each process, for ``gateway`` and for ``admin``; a CA that is there stays."""
+    authority = Authority(folder) if (folder / CA_KEY).exists() else Authority.create(folder, "dev")
+    for place in layout.places:
+        authority.issue(place.name, "learner" if place.tier else "host", host=place.host)
+    authority.issue("gateway", "write", serves=(LOOPBACK, "::1", "localhost"))
+    authority.issue("admin", "admin")

@@ -1,0 +1,208 @@
+"""Starts the processes of a local cluster as forks of one that has imported everything.
+
+Imports are nearly all that the start of a host costs. The caller cannot fork itself, since it has threads or an event
+loop, and the fork server of ``multiprocessing`` is the program's own and runs its main module again. So a small server
+takes command lines and descriptors over a socket, and ends when that is closed.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import json
+import os
+import runpy
+import select
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import Final, NoReturn
+
+SHARDRAFT: Final = (sys.executable, "-m", "shardraft")
+"""A command line that begins so runs in the fork itself; any other is executed."""
+_PRELOADED: Final = ("shardraft.cli.main", "shardraft.cli.serve", "shardraft.server.app")
+_NUMBER: Final = struct.Struct("i")
+_REQUEST_BYTES_MAX: Final = 64 << 10
+_DESCRIPTORS_MAX: Final = 8
+_TITLE_BYTES: Final = 1024
+"""Room in the server's command line for that of a fork; ``ps`` shows a longer one cut short."""
+
+
+class Fork:
+    """A running process. Its standard input ends with ``close``, or with the process that started it.
+
+    ``status`` becomes readable when it has ended.
+    """
+
+    def __init__(self, pid: int, stdin: int, status: int) -> None:
+        self.pid = pid
+        self.status = status
+        self._stdin = stdin
+        self._returncode: int | None = None
+
+    @property
+    def returncode(self) -> int | None:
+        return self.wait(0)
+
+    def wait(self, seconds: float | None = None) -> int | None:
+        """The exit code, negative for a signal; None if it still runs after ``seconds``."""
+        if self._returncode is None:
+            poller = select.poll()
+            poller.register(self.status, select.POLLIN)
+            if poller.poll(None if seconds is None else seconds * 1000):
+                told = os.read(self.status, _NUMBER.size)
+                self._returncode = _NUMBER.unpack(told)[0] if told else 1  # Only the server could have told.
+        return self._returncode
+
+    def send_signal(self, number: int) -> None:
+        if self.returncode is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def close(self) -> None:
+        """Kill it if it still runs, and wait for its end."""
+        self.send_signal(signal.SIGKILL)
+        self.wait()
+        os.close(self._stdin)
+        os.close(self.status)
+
+
+class ForkServer:
+    """The way to the server, which is started when it is first needed, and again if it is gone. For any thread."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+
+    def start(self, command: Sequence[str], output: int, *inherited: int) -> Fork:
+        """Run ``command`` in a process group of its own, with both its outputs going to ``output``."""
+        (their_stdin, stdin), (status, their_status) = os.pipe(), os.pipe()
+        try:
+            try:
+                with self._lock:
+                    descriptors = [their_status, their_stdin, output, *inherited]
+                    socket.send_fds(self._socket(), [json.dumps(list(command)).encode()], descriptors)
+            finally:
+                os.close(their_stdin)
+                os.close(their_status)
+            pid = os.read(status, _NUMBER.size)
+            if not pid:
+                raise ChildProcessError("the process that starts hosts has ended; standard error says why")
+        except BaseException:
+            os.close(stdin)
+            os.close(status)
+            raise
+        return Fork(_NUMBER.unpack(pid)[0], stdin, status)
+
+    def close(self) -> None:
+        """End the server; what it has started goes on."""
+        if self._running is not None:
+            (process, requests), self._running = self._running, None
+            requests.close()
+            process.kill()
+            process.wait()
+
+    def _socket(self) -> socket.socket:
+        # In a fork of this process the server is no child, and so counts as gone.
+        if self._running is None or self._running[0].poll() is not None:
+            self.close()
+            ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+            # Hosts need their assertions, whatever the program that starts them does with its own.
+            environment = {name: value for name, value in os.environ.items() if name != "PYTHONOPTIMIZE"}
+            command = [sys.executable, "-m", "shardraft.local.fork_server", *[""] * _TITLE_BYTES]
+            with theirs:
+                process = subprocess.Popen(
+                    command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, env=environment, process_group=0
+                )
+            self._running = process, ours
+        return self._running[1]
+
+
+FORK_SERVER: Final = ForkServer()
+atexit.register(FORK_SERVER.close)
+
+
+def _serve() -> list[str]:
+    """Fork for each request, and tell the pid and later the exit code. Returns in each fork, with its command line."""
+    requests = socket.socket(fileno=os.dup(0))
+    statuses: dict[int, int] = {}
+    woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    signal.set_wakeup_fd(wake)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    while True:
+        if woken in select.select([requests.fileno(), woken], [], [])[0]:
+            os.read(woken, 4096)
+            while statuses and (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                _tell(statuses[ended[0]], os.waitstatus_to_exitcode(ended[1]))
+                os.close(statuses.pop(ended[0]))
+            continue
+        request, descriptors, _, _ = socket.recv_fds(requests, _REQUEST_BYTES_MAX, _DESCRIPTORS_MAX)
+        if not request:
+            sys.exit()
+        command: list[str] = json.loads(request)
+        if _is_ours(command):
+            _preload()
+        status, stdin, output, *inherited = descriptors
+        pid = os.fork()
+        if pid == 0:
+            signal.set_wakeup_fd(-1)
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            os.setpgid(0, 0)
+            for number, descriptor in enumerate((stdin, output, output)):
+                os.dup2(descriptor, number)
+            # It keeps its own status open: so that does not end before it does, even if the server is killed.
+            for descriptor in (requests.detach(), woken, wake, stdin, output, *statuses.values()):
+                os.close(descriptor)
+            return command
+        statuses[pid] = status
+        for descriptor in (stdin, output, *inherited):
+            os.close(descriptor)
+        _tell(status, pid)
+
+
+def _is_ours(command: Sequence[str]) -> bool:
+    return tuple(command[: len(SHARDRAFT)]) == SHARDRAFT
+
+
+def _preload() -> None:
+    gc.disable()
+    for name in _PRELOADED:
+        import_module(name)
+    gc.freeze()  # A collection in a fork would copy every page that it looks at.
+    gc.enable()
+
+
+def _tell(status: int, number: int) -> None:
+    with suppress(BrokenPipeError):
+        os.write(status, _NUMBER.pack(number))
+
+
+def _become(command: list[str]) -> NoReturn:
+    if not _is_ours(command):
+        os.execvp(command[0], command)
+    _set_title(command)
+    # The server's streams remember what kind of file they were opened on.
+    sys.stdout, sys.stderr = (os.fdopen(number, "w", buffering=1, closefd=False) for number in (1, 2))
+    sys.argv[1:] = command[len(SHARDRAFT) :]
+    runpy.run_module("shardraft", run_name="__main__")
+    sys.exit()
+
+
+def _set_title(command: Sequence[str]) -> None:
+    """Let ``ps`` show which host this is, where the kernel allows that: it reads the arguments from our memory."""
+    with suppress(OSError, ValueError), open("/proc/self/mem", "r+b", buffering=0) as memory:
+        start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
+        if start < end:
+            memory.seek(start)
+            memory.write(os.fsencode("\0".join(command))[: end - start - 1].ljust(end - start, b"\0"))
+
+
+if __name__ == "__main__":
+    _become(_serve())

@@ -1,0 +1,262 @@
+"""What a local cluster consists of, kept in its data directory: who listens where, and who follows whom."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import random
+import re
+import secrets
+import shutil
+import socket
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+import click
+
+from shardraft.admin.view import view_of
+from shardraft.local.fork_server import SHARDRAFT
+from shardraft.requests import StatusReply
+from shardraft.storage.directory import sync_directory
+from shardraft.types import NO_HOST, Endpoint, HostId
+
+FORMAT_VERSION: Final = 1
+LOOPBACK: Final = "127.0.0.1"
+ASK_SECONDS_MAX: Final = 2.0
+"""For one look at whether all processes work."""
+FREE_PORTS: Final = range(20_000, 32_000)
+"""Below the range from which the kernel takes ports for outgoing connections, which could be in the way later."""
+
+
+@attrs.frozen(slots=True)
+class Place:
+    """One process of the cluster. ``tier`` 0 is a voter host, whose ``parent`` is 0."""
+
+    host: HostId
+    tier: int
+    parent: HostId
+    endpoint: Endpoint
+
+    @property
+    def name(self) -> str:
+        return f"learner-{self.host}" if self.tier else f"host-{self.host}"
+
+
+@attrs.frozen(slots=True)
+class Layout:
+    """A whole local cluster: voter hosts first, then learners tier by tier."""
+
+    shards: int
+    cluster_token: str
+    hosts: tuple[Place, ...]
+    learners: tuple[Place, ...]
+    partitioning: str = "hash"
+
+    @property
+    def places(self) -> tuple[Place, ...]:
+        return self.hosts + self.learners
+
+    def parents_of(self, learner: Place) -> tuple[Endpoint, ...]:
+        """Where ``learner`` may attach: its parent, then the others of its parent's tier."""
+        above = [place for place in self.places if place.tier == learner.tier - 1]
+        above.sort(key=lambda place: place.host != learner.parent)
+        return tuple(place.endpoint for place in above)
+
+    def command_of(self, place: Place, data_dir: Path) -> tuple[str, ...]:
+        """The command line that runs one process of the cluster in ``data_dir``."""
+        command = [*SHARDRAFT, "learner" if place.tier else "host", "--exit-with-parent", "--id", str(place.host)]
+        command += ["--listen", str(place.endpoint), "--data-dir", str(data_dir / place.name)]
+        if place.tier:
+            return (*command, "--parent", ",".join(map(str, self.parents_of(place))))
+        command += ["--shards", str(self.shards), "--partitioning", self.partitioning, "--cluster", self.cluster_token]
+        for peer in self.hosts:
+            command += ["--peer", f"{peer.host}={peer.endpoint}"]
+        return tuple(command)
+
+
+@attrs.frozen(slots=True)
+class Wish:
+    """What the command line asks for; None leaves it as it was, or as it is by default."""
+
+    hosts: int | None = None
+    shards: int | None = None
+    learners: tuple[int, ...] | None = None
+    port: int | None = None
+    partitioning: str | None = None
+
+
+DEFAULT_HOSTS: Final = 3
+DEFAULT_SHARDS: Final = 8
+DEFAULT_LEARNERS: Final = (2, 2)
+
+
+def settle(data_dir: Path, wish: Wish) -> Layout:
+    """The layout of the cluster in ``data_dir``: the one it was made with, else a fresh one as wished, and kept.
+
+    Hosts, shards and ports are fixed when a cluster is made, and ``click.UsageError`` says so;
+    learners may come and go. It also says which port is taken, and then nothing is kept.
+    """
+    path = data_dir / "cluster.json"
+    kept = _load(path) if path.exists() else None
+    layout = _make(wish) if kept is None else _adapt(kept, wish, data_dir)
+    _check_ports(layout)
+    if layout != kept:
+        _save(path, layout)
+    return layout
+
+
+def check_wish(wish: Wish) -> None:
+    """Raise ``click.UsageError`` if a new cluster would need a port that is taken."""
+    _check_ports(_make(wish))
+
+
+def parts_of(data_dir: Path) -> set[Path]:
+    """What a cluster keeps in ``data_dir``. Anything else there is somebody else's."""
+    name = r"(host|learner)-\d+"
+    logs = {path for path in data_dir.glob("logs/*") if re.fullmatch(rf"{name}\.log(\.1)?", path.name)}
+    return logs | {path for path in data_dir.glob("*") if re.fullmatch(rf"{name}|cluster\.json", path.name)}
+
+
+def remove(parts: set[Path]) -> None:
+    """Delete parts of a cluster; its layout last, so that what an interruption leaves is still known for a cluster."""
+    for path in sorted(parts, key=lambda path: path.name == "cluster.json"):
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+
+
+def _check_ports(layout: Layout) -> None:
+    for place in layout.places:
+        if not port_is_free(place.endpoint.port):
+            raise click.UsageError(f"{place.name} belongs on {place.endpoint}, and another program listens there")
+
+
+def _make(wish: Wish) -> Layout:
+    ports = iter(range(wish.port, 65_536)) if wish.port is not None else free_ports(())
+    count = wish.hosts or DEFAULT_HOSTS
+    hosts = tuple(Place(number, 0, NO_HOST, Endpoint(LOOPBACK, next(ports))) for number in range(1, count + 1))
+    counts = DEFAULT_LEARNERS if wish.learners is None else wish.learners
+    learners = _learners(counts, hosts, {}, ports)
+    return Layout(wish.shards or DEFAULT_SHARDS, secrets.token_hex(8), hosts, learners, wish.partitioning or "hash")
+
+
+def _adapt(kept: Layout, wish: Wish, data_dir: Path) -> Layout:
+    for what, asked, made in (
+        ("--hosts", wish.hosts, len(kept.hosts)),
+        ("--shards", wish.shards, kept.shards),
+        ("--partitioning", wish.partitioning, kept.partitioning),
+        ("--port", wish.port, kept.hosts[0].endpoint.port),
+    ):
+        if asked is not None and asked != made:
+            raise click.UsageError(
+                f"the cluster in {data_dir} was made with {what} {made}; give another --data-dir, "
+                "or --fresh to delete its data"
+            )
+    if wish.learners is None:
+        return kept
+    known = {place.host: place.endpoint for place in kept.learners}
+    ports = free_ports([place.endpoint.port for place in kept.places])
+    return attrs.evolve(kept, learners=_learners(wish.learners, kept.hosts, known, ports))
+
+
+def _learners(
+    counts: Sequence[int], hosts: tuple[Place, ...], known: dict[HostId, Endpoint], ports: Iterator[int]
+) -> tuple[Place, ...]:
+    """``counts[0]`` learners below the hosts, ``counts[1]`` below those; learner 203 is the third of tier 2."""
+    above = hosts
+    learners: list[Place] = []
+    for tier, count in enumerate(counts, start=1):
+        row = []
+        for position in range(count):
+            number = 100 * tier + position + 1
+            endpoint = known.get(number) or Endpoint(LOOPBACK, next(ports))
+            row.append(Place(number, tier, above[position % len(above)].host, endpoint))
+        learners.extend(row)
+        above = tuple(row)
+    return tuple(learners)
+
+
+def all_work(layout: Layout, replies: Sequence[StatusReply]) -> bool:
+    """Whether every shard has a leader and every process has applied what was committed when it was asked."""
+    view = view_of(replies)
+    following = {learner.host for learner in view.learners if learner.lag_entries == 0}
+    level = min((min(host.level.known, host.level.hold) for host in view.hosts), default=0)
+    return (
+        {place.host for place in layout.hosts} == {host.host for host in view.hosts}
+        and view.all_led
+        and all(host.level.in_use >= level for host in view.hosts)
+        and len(view.shards) == layout.shards
+        and all(entries == 0 for shard in view.shards for _, entries in shard.behind)
+        and {place.host for place in layout.learners} <= following
+    )
+
+
+def free_ports(taken: Sequence[int]) -> Iterator[int]:
+    """Ports on which nothing listens, in random order so that two clusters made at once do not meet."""
+    for port in random.SystemRandom().sample(FREE_PORTS, len(FREE_PORTS)):
+        if port not in taken and port_is_free(port):
+            yield port
+    raise OSError(errno.EADDRINUSE, "no free port is left on loopback")
+
+
+def port_is_free(port: int) -> bool:
+    """Whether a listener could be opened on ``port`` of loopback; ports in TIME_WAIT are free."""
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((LOOPBACK, port))
+            probe.listen(1)
+        except OSError:
+            return False
+    return True
+
+
+def write_atomically(path: Path, text: str) -> None:
+    """Write ``path`` so that a reader sees the old content or all of the text, never a part, not even after a crash."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    partial = path.with_name(f".{path.name}.{os.getpid()}")
+    with partial.open("w") as file:
+        file.write(text)
+        file.flush()
+        os.fsync(file.fileno())
+    partial.replace(path)
+
+
+def _save(path: Path, layout: Layout) -> None:
+    value = {
+        "format": FORMAT_VERSION,
+        "shards": layout.shards,
+        "partitioning": layout.partitioning,
+        "cluster": layout.cluster_token,
+        "hosts": [{"id": place.host, "endpoint": str(place.endpoint)} for place in layout.hosts],
+        "learners": [
+            {"id": place.host, "tier": place.tier, "parent": place.parent, "endpoint": str(place.endpoint)}
+            for place in layout.learners
+        ],
+    }
+    write_atomically(path, json.dumps(value, indent=2) + "\n")
+    sync_directory(path.parent)  # Hosts are made by its token: it is there for as long as their data.
+
+
+def _load(path: Path) -> Layout:
+    try:
+        value = json.loads(path.read_text())
+        if value["format"] > FORMAT_VERSION:
+            raise click.UsageError(f"{path} has format {value['format']}, which a newer shardraft wrote")
+        return Layout(
+            int(value["shards"]),
+            str(value["cluster"]),
+            tuple(_place(each, 0) for each in value["hosts"]),
+            tuple(_place(each, int(each["tier"])) for each in value["learners"]),
+            str(value.get("partitioning", "hash")),
+        )
+    except (ValueError, KeyError, TypeError):
+        raise click.UsageError(f"{path} is damaged; restore it, or remove {path.parent} to give up its data") from None
+
+
+def _place(value: dict[str, Any], tier: int) -> Place:
+    return Place(int(value["id"]), tier, int(value.get("parent", NO_HOST)), Endpoint.of(value["endpoint"]))

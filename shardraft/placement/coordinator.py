@@ -1,0 +1,170 @@
+"""The steward: from the reports of hosts to the requests that carry out the plan (docs/protocol.md, "The steward").
+
+It remembers only how far changes had come and which hosts failed. Losing that costs time and nothing else, so it is
+neither stored nor handed over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import attrs
+
+from shardraft.config import PlannerConfig
+from shardraft.placement.planner import Action, Step, plan
+from shardraft.placement.state import DOUBLINGS_MAX, ClusterState, ShardState, state_of
+from shardraft.requests.placement import MoveRequest, Setback, SurveyReply, map_to_tell
+from shardraft.shards.marks import gist
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import HostId, Index, ShardId
+
+ANSWER_MS_MAX: Final = 2_000
+"""A host that takes longer to answer the steward is left out of this round."""
+_INSTALLED_BYTES_PER_MS: Final = 2_000
+"""Nothing shows progress while a copy is made or installed: large shards get the time that a slow disk needs."""
+
+
+@attrs.frozen(slots=True)
+class Move:
+    """A step, and the request for it that goes to the host ``leader``."""
+
+    step: Step
+    leader: HostId
+    request: MoveRequest
+
+
+@attrs.frozen(slots=True)
+class Decision:
+    """First ``shard_map`` is told to the hosts ``behind``, then ``moves`` are asked for. No answer is needed.
+
+    The next survey is due after ``pause_ms``. ``waits`` are for the log.
+    """
+
+    shard_map: ShardMap
+    pause_ms: int
+    behind: tuple[HostId, ...] = ()
+    moves: tuple[Move, ...] = ()
+    waits: tuple[Step, ...] = ()
+
+
+class Steward:
+    """Each voter host has one; it decides something only while its host leads the lowest shard that has a leader."""
+
+    def __init__(self, host: HostId, config: PlannerConfig) -> None:
+        self._host = host
+        self._config = config
+        self.rest_ms = max(config.look_ms, min(config.rest_ms, config.dead_after_ms // 4))
+        self._progress: dict[tuple[ShardId, Index, HostId], tuple[tuple[Index, int], int]] = {}
+        """How far each staging replica got at best, and when."""
+        self._failed: dict[HostId, tuple[int, int]] = {}
+        """How often in a row a host failed, and when last. Replaced whole: ``decide`` may run in another thread."""
+        self._heirs: dict[ShardId, HostId] = {}
+        """Who was asked to lead, where the outcome is not known yet."""
+        self._passed_over: dict[HostId, tuple[int, int]] = {}
+        """For how many milliseconds a host that did not take over is not asked again, and until when."""
+
+    def setbacks(self, now_us: int) -> tuple[Setback, ...]:
+        """The failures that still count. They go into this host's report, so the next steward knows them too."""
+        every = [Setback(host, times, max(0, now_us - at_us) // 1000) for host, (times, at_us) in self._failed.items()]
+        return tuple(each for each in every if each.ago_ms < 2 * self._config.avoid_ms << DOUBLINGS_MAX)
+
+    def decide(self, replies: Sequence[SurveyReply], now_us: int) -> Decision:
+        """What to do about the reports of one survey, of which there is at least one."""
+        replies = sorted(replies, key=lambda reply: (reply.host != self._host, reply.host))
+        state, shard_map = state_of(replies), map_to_tell(replies)
+        if state.steward != self._host:
+            self._heirs.clear()
+            return Decision(shard_map, self.rest_ms if replies[0].host == self._host else self._config.look_ms)
+        behind = tuple(reply.host for reply in replies if _is_behind(reply, shard_map))
+        state = self._with_failed_heirs(self._with_stalls(state, now_us), now_us)
+        steps = [] if state.is_off else plan(state)
+        shards = {shard.shard: shard for shard in state.shards}
+        moves = tuple(_move(step, shards[step.shard]) for step in steps if step.action is not Action.WAIT)
+        for move in moves:
+            if move.step.action is Action.GIVE_UP:
+                self._blame(state, shards[move.step.shard], now_us)
+            elif move.step.action is Action.LEAD:
+                self._heirs[move.step.shard] = move.step.add[0]
+        waits = tuple(step for step in steps if step.action is Action.WAIT)
+        return Decision(shard_map, self._config.look_ms if moves else self._pause_ms(state), behind, moves, waits)
+
+    def _with_stalls(self, state: ClusterState, now_us: int) -> ClusterState:
+        """Only what goes beyond the best so far is progress: a copy may begin again and again."""
+        before, self._progress = self._progress, {}
+        shards = []
+        for shard in state.shards:
+            patience_us = (self._config.patience_ms + shard.size_bytes // _INSTALLED_BYTES_PER_MS) * 1000
+            stalled = []
+            for host, reached in shard.staging.items():
+                key = shard.shard, shard.membership_index, host
+                best, since_us = before.get(key, (reached, now_us))
+                self._progress[key] = (reached, now_us) if reached > best else (best, since_us)
+                if reached <= best and now_us - since_us >= patience_us:
+                    stalled.append(host)
+            # One that has everything makes no progress either, while it waits for another.
+            to_blame = [
+                host for host in stalled if shard.staging[host][0] < shard.commit_index or not state.hosts[host].answers
+            ]
+            if to_blame or len(stalled) < len(shard.staging):
+                stalled = to_blame
+            shards.append(attrs.evolve(shard, stalled=tuple(stalled)) if stalled else shard)
+        return attrs.evolve(state, shards=tuple(shards))
+
+    def _with_failed_heirs(self, state: ClusterState, now_us: int) -> ClusterState:
+        """A handover in vain keeps writes waiting for an election timeout, so it is tried less and less often."""
+        config = self._config
+        over = [each for each in state.shards if each.leader and self._heirs.get(each.shard, each.heir) != each.heir]
+        for shard in over:
+            heir = self._heirs.pop(shard.shard)
+            wait_ms, until_us = self._passed_over.get(heir, (2 * config.look_ms, 0))
+            if shard.leader == heir:
+                self._passed_over.pop(heir, None)
+            elif now_us >= until_us:
+                wait_ms = min(4 * wait_ms, config.avoid_ms)
+                self._passed_over[heir] = wait_ms, now_us + wait_ms * 1000
+        hosts = {
+            host: attrs.evolve(each, passed_over_ms=max(0, self._passed_over.get(host, (0, 0))[1] - now_us) // 1000)
+            for host, each in state.hosts.items()
+        }
+        return attrs.evolve(state, hosts=hosts)
+
+    def _blame(self, state: ClusterState, shard: ShardState, now_us: int) -> None:
+        for host in shard.stalled or shard.staging:
+            if not state.hosts[host].avoided_ms:
+                self._failed = {**self._failed, host: (state.hosts[host].failures + 1, now_us)}
+
+    def _pause_ms(self, state: ClusterState) -> int:
+        """Until something may be different that this host would not notice by itself."""
+        config = self._config
+        if any(shard.leader and shard.is_changing for shard in state.shards):
+            return config.look_ms
+        ends_ms = [self.rest_ms, state.manual_ms]
+        if any(shard.heir or not shard.leader for shard in state.shards):
+            ends_ms.append(4 * config.look_ms)
+        for host in state.hosts.values():
+            ends_ms += [host.away_ms, host.avoided_ms, host.passed_over_ms]
+            if host.answers:
+                ends_ms.append(config.settle_ms - host.uptime_ms)
+            else:
+                ends_ms += [config.calm_ms - host.silent_ms, config.dead_after_ms - host.silent_ms]
+                ends_ms.append(max(host.silent_ms, 4 * config.look_ms))  # It may be starting: ask less and less often.
+        return max(config.look_ms, min(end_ms for end_ms in ends_ms if end_ms > 0))
+
+
+def _move(step: Step, shard: ShardState) -> Move:
+    if step.action is Action.LEAD:
+        request = MoveRequest(1, shard.shard, ANSWER_MS_MAX, shard.membership_index, lead=step.add[0])
+    else:
+        request = MoveRequest(1, shard.shard, ANSWER_MS_MAX, shard.membership_index, step.add, step.remove)
+    return Move(step, shard.leader, request)
+
+
+def _is_behind(reply: SurveyReply, shard_map: ShardMap) -> bool:
+    """Whether the host lacks something that its own replicas will not bring it."""
+    own = reply.shard_map
+    if gist(own.marks) != gist(shard_map.marks) or any(own.host_by_id(each.host) is None for each in shard_map.hosts):
+        return True
+    elsewhere = {each.shard: each.membership for each in shard_map.shards if not each.membership.replica_on(reply.host)}
+    is_left_over = any(report.shard in elsewhere for report in reply.replicas)
+    return is_left_over or any(elsewhere.get(each.shard, each.membership) != each.membership for each in own.shards)

@@ -1,0 +1,445 @@
+"""The planner: a pure function from the state of a cluster to the next few steps, each with its reason.
+
+The most urgent comes first: changes that hang, lost replicas, the number of voters, drains, room, failure domains, even
+replicas, and last the leaders. docs/shards.md has the rules.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from enum import Enum
+from typing import Final, TypeAlias
+
+import attrs
+
+from shardraft.placement.state import ClusterState, ShardState
+from shardraft.types import NO_HOST, HostId, ShardId
+
+VOTERS: Final = 3
+"""What a shard with fewer grows to."""
+UNEVEN: Final = 2
+"""Hosts that differ by less are even: a move would only swap their parts."""
+HANDOVERS_MAX: Final = 16
+"""No further chain of handovers is begun in a plan that has so many; they follow in the next."""
+_FREE_SHARE: Final = 5
+"""A host takes more while a fifth of its disk stays free."""
+
+_Chain: TypeAlias = list[tuple[ShardState, HostId]]
+
+
+class Action(Enum):
+    CHANGE = "change"
+    GIVE_UP = "give up"
+    LEAD = "lead"
+    WAIT = "wait"
+
+
+@attrs.frozen(slots=True)
+class Step:
+    """``add`` are the hosts that get a replica or the leadership, ``remove`` those that lose it, or wait to.
+
+    ``shard`` is 0 where a wait concerns no single one.
+    """
+
+    action: Action
+    shard: ShardId
+    add: tuple[HostId, ...]
+    remove: tuple[HostId, ...]
+    reason: str
+
+
+def plan(state: ClusterState) -> list[Step]:
+    """What to do now, and what has to wait; nothing where all is as it should be. No shard gets two things to do."""
+    draft = _Draft(state)
+    _Replicas(draft).plan()
+    _Leaders(draft).plan()
+    return draft.steps
+
+
+def hosts_needed(state: ClusterState) -> int:
+    """How many living hosts a drain must leave."""
+    return min(VOTERS, max(len(shard.voters) for shard in state.shards))
+
+
+def admitted_drains(state: ClusterState) -> set[HostId]:
+    """The hosts that are being emptied: one after the other, the oldest drain first, while enough others live."""
+    staying = {host for host in state.hosts if not state.is_dead(host)}
+    going = set()
+    for _, host in sorted((each.drain, each.host) for each in state.hosts.values() if each.drain):
+        if len(staying - {host}) >= hosts_needed(state):
+            staying.discard(host)
+            going.add(host)
+    return going
+
+
+class _Draft:
+    """The steps so far, and who holds what once they and all changes under way are done."""
+
+    def __init__(self, state: ClusterState) -> None:
+        self.state = state
+        self.steps: list[Step] = []
+        self.going = admitted_drains(state)
+        self.staying = [host for host in state.hosts if host not in self.going and not state.is_dead(host)]
+        self.well = [host for host in self.staying if state.hosts[host].answers and not state.hosts[host].away_ms]
+        self.starting = [host for host in self.well if state.hosts[host].uptime_ms < state.config.settle_ms]
+        self.free_bytes = {host: each.free_bytes for host, each in state.hosts.items()}
+        self.holds: Counter[HostId] = Counter()
+        self.held_bytes: Counter[HostId] = Counter()
+        self.copies: Counter[HostId] = Counter()
+        for shard in state.shards:
+            for host in shard.hosts - shard.staging.keys():
+                self.holds[host] += 1
+                self.held_bytes[host] += shard.size_bytes
+            self.count(shard, shard.staging, shard.leaving)
+            self.copies.update(shard.sources or [shard.leader] * bool(shard.staging))
+
+    def count(self, shard: ShardState, add: Iterable[HostId], remove: Iterable[HostId]) -> None:
+        for hosts, sign in ((add, 1), (remove, -1)):
+            for host in hosts:
+                self.holds[host] += sign
+                self.held_bytes[host] += sign * shard.size_bytes
+                self.free_bytes[host] -= sign * shard.size_bytes
+                self.copies[host] += sign > 0
+
+    def wait(self, shard: ShardId, host: HostId, reason: str) -> None:
+        self.steps.append(Step(Action.WAIT, shard, (), (host,) if host else (), reason))
+
+    def _reserve_bytes(self, host: HostId) -> int:
+        return min(self.state.hosts[host].disk_bytes // _FREE_SHARE, self.state.config.free_bytes_min)
+
+    def has_room(self, host: HostId, size_bytes: int = 0) -> bool:
+        return self.free_bytes[host] - size_bytes >= self._reserve_bytes(host)
+
+    def is_short(self, host: HostId) -> bool:
+        """Between this and ``has_room`` a host neither takes nor gives, so that nothing goes back and forth."""
+        return self.state.hosts[host].answers and self.free_bytes[host] < self._reserve_bytes(host) // 2
+
+    def follows(self, shard: ShardState, host: HostId) -> bool:
+        """Whether the replica on ``host`` takes part in its group."""
+        is_heard = shard.silent_ms.get(host, 0) <= self.state.config.calm_ms
+        return is_heard and self.state.hosts[host].answers and host not in shard.stopped
+
+
+class _Replicas:
+    """Plans changes of voters. ``_open`` are the shards that may still get one."""
+
+    def __init__(self, draft: _Draft) -> None:
+        state = self._state = draft.state
+        self._draft = draft
+        self._ready = [host for host in draft.well if host not in draft.starting and not state.hosts[host].avoided_ms]
+        self._open = {shard.shard: shard for shard in state.shards if shard.leader and not shard.is_changing}
+
+    def plan(self) -> None:
+        self._explain_hosts()
+        for shard in self._state.shards:
+            self._watch(shard)
+        for rule in (self._shrink, self._repair, self._drain, self._make_room):
+            for shard in list(self._open.values()):
+                rule(shard)
+        if self._state.manual_ms:
+            text = f"an operator moved something: nothing is evened out for {in_words(self._state.manual_ms)}"
+            self._draft.wait(0, NO_HOST, text)
+            return
+        for rule in (self._grow, self._separate):
+            for shard in list(self._open.values()):
+                rule(shard)
+        while self._even_out():
+            pass
+
+    def _explain_hosts(self) -> None:
+        draft, state = self._draft, self._state
+        most = max(draft.holds.values())
+        for host, each in state.hosts.items():
+            if each.drain and host not in draft.going:
+                draft.wait(0, host, f"draining host {host} would leave fewer than {hosts_needed(state)} living hosts")
+            elif host not in draft.staying:
+                continue
+            elif each.away_ms:
+                draft.wait(0, host, f"host {host} is away for {in_words(each.away_ms)}")
+            elif not each.answers:
+                left = in_words(state.config.dead_after_ms - each.silent_ms)
+                draft.wait(0, host, f"host {host} does not answer: it counts as dead if nobody hears it within {left}")
+            elif each.avoided_ms:
+                draft.wait(0, host, f"host {host} did not take a replica: it gets none for {in_words(each.avoided_ms)}")
+            elif host in draft.starting and (not draft.holds[host] or most - draft.holds[host] >= UNEVEN):
+                left = in_words(state.config.settle_ms - each.uptime_ms)
+                draft.wait(0, host, f"host {host} has just started: it gets no replicas for {left}")
+            elif not draft.has_room(host) and most - draft.holds[host] >= UNEVEN:
+                draft.wait(0, host, f"host {host} has too little room to take replicas (free_bytes_min)")
+
+    def _watch(self, shard: ShardState) -> None:
+        """A shard has one change at a time, so one that hangs must end."""
+        draft = self._draft
+        hung = shard.stalled or [host for host in shard.staging if self._why_lost(shard, host)]
+        if not shard.leader:
+            draft.wait(shard.shard, NO_HOST, f"it has no leader, and needs a majority of {_named(shard.voters)}")
+        elif hung and shard.is_committed:
+            self._ready = [host for host in self._ready if host not in hung]
+            reason = f"no progress on {_named(hung)}"
+            draft.steps.append(Step(Action.GIVE_UP, shard.shard, (), tuple(shard.staging), reason))
+        elif shard.is_changing:
+            reason = f"it is being copied to {_named(shard.staging)}" if shard.staging else "its voters are changing"
+            draft.steps.append(Step(Action.WAIT, shard.shard, tuple(shard.staging), shard.leaving, reason))
+
+    # The rules.
+
+    def _shrink(self, shard: ShardState) -> None:
+        """More than three voters stay as many, until a drain leaves too few hosts for them."""
+        draft = self._draft
+        if len(shard.voters) <= max(VOTERS, len(draft.staying)) or draft.going.isdisjoint(shard.voters):
+            return
+        stay = [host for host in shard.voters if host not in draft.going and draft.follows(shard, host)]
+        count = (len(draft.staying) - 1) | 1  # An even number survives no more than the odd one below.
+        while len(stay) > count:
+            stay.remove(max(stay, key=lambda host: (self._domains(_but(stay, host)), draft.holds[host], host)))
+        if len(stay) == count:
+            remove = [host for host in shard.voters if host not in stay]
+            self._change(shard, (), remove, f"{len(draft.staying)} hosts remain, enough for {count} voters")
+
+    def _why_lost(self, shard: ShardState, host: HostId) -> str:
+        each = self._state.hosts[host]
+        if self._state.is_dead(host):
+            return f"host {host} is dead"
+        if host in self._draft.going and not self._draft.follows(shard, host):
+            return f"host {host} is drained and silent"
+        if each.away_ms:
+            return ""
+        if host in shard.stopped:
+            return f"the replica on host {host} has stopped"
+        return f"its leader does not hear host {host}" if self._is_unheard(shard, host) else ""
+
+    def _is_unheard(self, shard: ShardState, host: HostId) -> bool:
+        return shard.silent_ms.get(host, 0) > self._state.config.dead_after_ms
+
+    def _repair(self, shard: ShardState) -> None:
+        lost = next((host for host in shard.voters if self._why_lost(shard, host)), NO_HOST)
+        if not lost:
+            return
+        reason, stay = self._why_lost(shard, lost), _but(shard.voters, lost)
+        if target := self._target(shard, stay, self._ready):
+            self._change(shard, (target,), (lost,), reason)
+        elif self._can_begin_anew(shard, lost):
+            self._change(shard, (), (lost,), f"{reason}, and makes way for a new one there")
+        else:
+            self._postpone(shard, lost, f"{reason}, and no free host with room can take its place")
+
+    def _can_begin_anew(self, shard: ShardState, host: HostId) -> bool:
+        """Beside a stopped replica the two others are both needed already, so it costs nothing to remove it first."""
+        is_overdue = host in shard.stopped and self._is_unheard(shard, host)
+        return is_overdue and len(shard.voters) == VOTERS and host in self._ready and self._fits(shard, host)
+
+    def _drain(self, shard: ShardState) -> None:
+        if host := next((host for host in shard.voters if host in self._draft.going), NO_HOST):
+            self._move(shard, host, f"host {host} is drained")
+
+    def _make_room(self, shard: ShardState) -> None:
+        if host := next(filter(self._draft.is_short, shard.voters), NO_HOST):
+            self._move(shard, host, f"host {host} is short of room")
+
+    def _grow(self, shard: ShardState) -> None:
+        """One voter becomes three in one change: with two, either death would stop the shard."""
+        add: list[HostId] = []
+        while len(shard.voters) + len(add) < VOTERS:
+            target = self._target(shard, [*shard.voters, *add], self._ready)
+            if not target:
+                if len(shard.voters) + len(add) + len({*self._draft.starting} - shard.hosts) >= VOTERS:
+                    del self._open[shard.shard]  # Moving it now would be in vain.
+                return
+            add.append(target)
+        if add:
+            self._change(shard, add, (), f"there are hosts for {VOTERS} voters")
+
+    def _separate(self, shard: ShardState) -> None:
+        for host in sorted(shard.voters, key=lambda each: -self._draft.holds[each]):
+            stay = _but(shard.voters, host)
+            target = self._target(shard, stay, self._ready)
+            if target and self._domains([*stay, target]) > self._domains(shard.voters):
+                self._move(shard, host, f"host {host} shares a failure domain with another voter")
+                return
+
+    def _even_out(self) -> bool:
+        """Plan the move between the hosts that differ most; False when there is none."""
+        holds, held_bytes = self._draft.holds, self._draft.held_bytes
+        most = max(holds.values())
+        # Hosts that join together are filled together: else replicas would go to the first, and on from there.
+        if any(not holds[host] for host in self._draft.starting):
+            return False
+        targets = [host for host in self._ready if not self._is_busy(host) and holds[host] < most]
+        moves = [
+            (
+                holds[target] - holds[host],
+                host == shard.leader,
+                abs(held_bytes[host] - held_bytes[target] - 2 * shard.size_bytes),
+                shard.shard,
+                host,
+                target,
+            )
+            for shard in self._open.values()
+            if targets and not self._absent(shard) and self._source(shard)
+            for target in targets
+            if target not in shard.voters and self._fits(shard, target)
+            for host in shard.voters
+            if holds[host] - holds[target] >= UNEVEN
+            if self._domains([*_but(shard.voters, host), target]) >= self._domains(shard.voters)
+        ]
+        if moves:
+            number, host, target = min(moves)[-3:]
+            reason = f"host {host} holds {holds[host]} replicas, host {target} holds {holds[target]}"
+            self._change(self._open[number], (target,), (host,), reason)
+        return bool(moves)
+
+    # What the rules share.
+
+    def _move(self, shard: ShardState, host: HostId, reason: str) -> None:
+        """Replace a voter that works. That can wait: for the other voters, and for a host in a better domain."""
+        stay = _but(shard.voters, host)
+        target, best = self._target(shard, stay, self._ready), self._target(shard, stay, self._draft.well)
+        if absent := self._absent(shard):
+            self._postpone(shard, host, f"{reason}, but {_named(absent)} must be back or replaced first")
+        elif not target or self._domains([*stay, target]) < self._domains([*stay, best]):
+            self._draft.wait(shard.shard, host, f"{reason}, and no free host with room can take its place now")
+        else:
+            self._change(shard, (target,), (host,), reason)
+
+    def _change(self, shard: ShardState, add: Sequence[HostId], remove: Sequence[HostId], reason: str) -> None:
+        draft, source = self._draft, self._source(shard)
+        if add and (not source or any(map(self._is_busy, add))):
+            self._postpone(shard, remove[0] if remove else NO_HOST, f"{reason}; other copies come first")
+            return
+        draft.count(shard, add, remove)
+        draft.copies[source] += bool(add)
+        draft.steps.append(Step(Action.CHANGE, shard.shard, tuple(add), tuple(remove), reason))
+        del self._open[shard.shard]
+
+    def _postpone(self, shard: ShardState, host: HostId, reason: str) -> None:
+        self._draft.wait(shard.shard, host, reason)
+        del self._open[shard.shard]
+
+    def _target(self, shard: ShardState, stay: Sequence[HostId], among: Sequence[HostId]) -> HostId:
+        """The best host to join ``stay``: in another domain, then free to take a copy, then the emptiest."""
+        return min(
+            (host for host in among if host not in shard.voters and host not in stay and self._fits(shard, host)),
+            key=lambda host: (-self._domains([*stay, host]), self._is_busy(host), self._draft.holds[host], host),
+            default=NO_HOST,
+        )
+
+    def _source(self, shard: ShardState) -> HostId:
+        """Who is likely to send a copy; the leader decides."""
+        able = [host for host in shard.voters if self._draft.follows(shard, host) and not self._is_busy(host)]
+        return min(able, key=self._draft.copies.__getitem__, default=NO_HOST)
+
+    def _absent(self, shard: ShardState) -> list[HostId]:
+        return [host for host in shard.voters if not self._draft.follows(shard, host)]
+
+    def _fits(self, shard: ShardState, host: HostId) -> bool:
+        return self._draft.has_room(host, shard.size_bytes)
+
+    def _is_busy(self, host: HostId) -> bool:
+        return self._draft.copies[host] >= self._state.config.moves_max
+
+    def _domains(self, hosts: Iterable[HostId]) -> int:
+        return len({self._state.hosts[host].domain for host in hosts})
+
+
+class _Leaders:
+    """Plans handovers: away from hosts that they burden, then until they are even."""
+
+    def __init__(self, draft: _Draft) -> None:
+        self._draft = draft
+        self._changed = {step.shard for step in draft.steps if step.action is not Action.WAIT}
+        self._able = {host for host in draft.well if host not in draft.starting and draft.has_room(host)}
+        self._able -= {host for host, each in draft.state.hosts.items() if each.passed_over_ms}
+        self._leads = Counter(shard.heir or shard.leader for shard in draft.state.shards)
+        self._open: dict[HostId, list[ShardState]] = {host: [] for host in draft.state.hosts}
+        self._handovers = 0
+        for shard in draft.state.shards:
+            if shard.leader and not (shard.heir or shard.is_changing or shard.shard in self._changed):
+                self._open[shard.leader].append(shard)
+
+    def plan(self) -> None:
+        draft, state = self._draft, self._draft.state
+        for host, each in state.hosts.items():
+            if host in draft.going or each.away_ms or draft.is_short(host):
+                self._relieve(host, "drained" if host in draft.going else "away" if each.away_ms else "short of room")
+        # What a restart or a move upsets is put right once, when it is over.
+        silent = [state.hosts[host] for host in draft.staying if not state.hosts[host].answers and draft.holds[host]]
+        if state.manual_ms or self._changed or any(each.silent_ms <= state.config.calm_ms for each in silent):
+            return
+        if any(draft.holds[host] for host in draft.starting):
+            return
+        while self._handovers < HANDOVERS_MAX and self._even_out():
+            pass
+
+    def _relieve(self, host: HostId, why: str) -> None:
+        for shard in list(self._open[host]):
+            heirs = self._heirs(shard)
+            if heirs and self._handovers < HANDOVERS_MAX:
+                self._lead(shard, min(heirs, key=self._leads.__getitem__), f"host {host} is {why}")
+
+    def _even_out(self) -> bool:
+        leads = self._leads
+        for host in sorted(self._open, key=lambda each: -leads[each]):
+            if chain := self._chain_from(host):
+                last = chain[-1][1]
+                reason = f"host {host} leads {leads[host]} shards, host {last} leads {leads[last]}"
+                for shard, heir in chain:
+                    self._lead(shard, heir, reason)
+                return True
+        return False
+
+    def _chain_from(self, first: HostId) -> _Chain:
+        """The fewest handovers that pass one leadership on to a host with too few: the two may share no shard."""
+        chains: dict[HostId, _Chain] = {first: []}
+        queue = [first]
+        for host in queue:
+            if self._leads[first] - self._leads[host] >= UNEVEN:
+                return chains[host]
+            for shard in reversed(self._open[host]):  # The lowest last: the steward would move with it.
+                for heir in self._heirs(shard):
+                    if heir not in chains:
+                        chains[heir] = [*chains[host], (shard, heir)]
+                        queue.append(heir)
+        return []
+
+    def _heirs(self, shard: ShardState) -> list[HostId]:
+        others = _but(shard.voters, shard.leader)
+        return [host for host in others if host in self._able and self._draft.follows(shard, host)]
+
+    def _lead(self, shard: ShardState, heir: HostId, reason: str) -> None:
+        self._open[shard.leader].remove(shard)
+        self._leads[shard.leader] -= 1
+        self._leads[heir] += 1
+        self._handovers += 1
+        self._draft.steps.append(Step(Action.LEAD, shard.shard, (heir,), (shard.leader,), reason))
+
+
+def _but(hosts: Iterable[HostId], left_out: HostId) -> list[HostId]:
+    return [host for host in hosts if host != left_out]
+
+
+def _named(hosts: Iterable[HostId]) -> str:
+    numbers = list(map(str, hosts))
+    return f"host{'s' * (len(numbers) > 1)} {' '.join(numbers)}"
+
+
+def in_words(time_ms: int) -> str:
+    """A time, rounded up to a unit that a person would use."""
+    unit, unit_ms = ("s", 1000) if time_ms < 120_000 else ("min", 60_000) if time_ms < 7_200_000 else ("h", 3_600_000)
+    return f"{-(-time_ms // unit_ms)} {unit}"
+
+
+def describe(step: Step) -> str:
+    """A step in one line."""
+    add, remove = _named(step.add), _named(step.remove)
+    if step.action is Action.WAIT:
+        return f"shard {step.shard} waits: {step.reason}" if step.shard else step.reason
+    if step.action is Action.LEAD:
+        what = f"let {add} lead"
+    elif step.action is Action.GIVE_UP:
+        what = f"give up the move to {remove}"
+    elif step.add and step.remove:
+        what = f"move from {remove} to {add}"
+    else:
+        what = f"add {add}" if step.add else f"remove {remove}"
+    return f"shard {step.shard}: {what} ({step.reason})"

@@ -1,0 +1,173 @@
+"""The cluster as the planner sees it, put together from the reports of the hosts that answered."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, TypeAlias
+
+import attrs
+
+from shardraft.config import PlannerConfig
+from shardraft.requests.placement import ReplicaReport, SurveyReply, map_of
+from shardraft.shards.marks import MarkKind
+from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
+from shardraft.types import NO_HOST, HostId, Index, Revision, ShardId
+
+DOUBLINGS_MAX: Final = 3
+"""How often the time doubles for which a host that fails again and again gets no replicas."""
+
+_Reports: TypeAlias = dict[HostId, ReplicaReport]
+
+
+@attrs.frozen(slots=True, kw_only=True)
+class HostState:
+    """One voter host. Of one that does not answer neither room nor uptime is known.
+
+    ``drain`` orders the drains, and is 0 without one. The other times are what remains: of its absence, of getting no
+    replicas (``avoided_ms``), and of getting no leaders, which only the steward knows (``passed_over_ms``).
+    """
+
+    host: HostId
+    endpoint: str = ""
+    domain: str = ""
+    answers: bool = True
+    silent_ms: int = 0
+    uptime_ms: int = 0
+    disk_bytes: int = 0
+    free_bytes: int = 0
+    drain: int = 0
+    away_ms: int = 0
+    failures: int = 0
+    avoided_ms: int = 0
+    passed_over_ms: int = 0
+
+
+@attrs.frozen(slots=True, kw_only=True)
+class ShardState:
+    """One shard, as its leader sees it; without one, as the map has it. Replicas are named by their hosts.
+
+    ``staging`` says how far each newcomer is: the log it holds, and the chunks of a copy. ``stalled`` are those that
+    the steward has waited for long enough. ``is_committed`` is false between the steps of a change, which need no help.
+    """
+
+    shard: ShardId
+    voters: tuple[HostId, ...]
+    leader: HostId = NO_HOST
+    heir: HostId = NO_HOST
+    membership_index: Index = 0
+    commit_index: Index = 0
+    is_committed: bool = True
+    staging: dict[HostId, tuple[Index, int]] = attrs.field(factory=dict)
+    leaving: tuple[HostId, ...] = ()
+    sources: tuple[HostId, ...] = ()
+    stalled: tuple[HostId, ...] = ()
+    stopped: tuple[HostId, ...] = ()
+    silent_ms: dict[HostId, int] = attrs.field(factory=dict)
+    size_bytes: int = 0
+    revision: Revision = 0
+
+    @property
+    def hosts(self) -> set[HostId]:
+        """Every host that has a part in it."""
+        return {*self.voters, *self.staging, *self.leaving}
+
+    @property
+    def is_changing(self) -> bool:
+        return bool(self.staging) or not self.is_committed
+
+
+@attrs.frozen(slots=True, kw_only=True)
+class ClusterState:
+    """Hosts and shards, ascending by id. ``manual_ms``: for so long yet an operator's own changes are left alone."""
+
+    hosts: dict[HostId, HostState]
+    shards: tuple[ShardState, ...]
+    config: PlannerConfig
+    is_off: bool = False
+    manual_ms: int = 0
+
+    @property
+    def steward(self) -> HostId:
+        """Who leads the lowest shard that has a leader."""
+        return next((shard.leader for shard in self.shards if shard.leader), NO_HOST)
+
+    def is_dead(self, host: HostId) -> bool:
+        return self.hosts[host].silent_ms > self.config.dead_after_ms and not self.hosts[host].away_ms
+
+
+def state_of(replies: Sequence[SurveyReply]) -> ClusterState:
+    """The cluster by the reports of at least one host. The configuration is the steward's."""
+    shard_map = map_of(replies)
+    reports: dict[ShardId, _Reports] = {shard.shard: {} for shard in shard_map.shards}
+    for reply in replies:
+        for report in reply.replicas:
+            reports.setdefault(report.shard, {})[reply.host] = report
+    shards = tuple(_shard(each, reports[each.shard]) for each in sorted(shard_map.shards, key=lambda each: each.shard))
+    # An operator may have added a host that never ran, and is in no map.
+    places = {host: HostPlace(host, "") for shard in shards for host in shard.hosts}
+    places.update((place.host, place) for place in shard_map.hosts)
+    configs = {reply.host: reply.config for reply in replies}
+    config = next((configs[shard.leader] for shard in shards if shard.leader), replies[0].config)
+    return ClusterState(
+        hosts={host: _host(places[host], replies, shard_map, config) for host in sorted(places)},
+        shards=shards,
+        config=config,
+        is_off=any(mark.value for mark in shard_map.marks if mark.kind is MarkKind.PLANNER_OFF),
+        manual_ms=max(reply.manual_ms for reply in replies),
+    )
+
+
+def _host(place: HostPlace, replies: Sequence[SurveyReply], shard_map: ShardMap, config: PlannerConfig) -> HostState:
+    host = place.host
+    own = next((reply for reply in replies if reply.host == host), None)
+    marks = {mark.kind: mark for mark in shard_map.marks if mark.host == host and mark.value}
+    setbacks = [setback for reply in replies for setback in reply.setbacks if setback.host == host]
+    waits_ms = [(config.avoid_ms << min(each.times - 1, DOUBLINGS_MAX)) - each.ago_ms for each in setbacks]
+    return HostState(
+        host=host,
+        endpoint=place.endpoint,
+        domain=(own.domain if own else "") or place.endpoint.rpartition(":")[0],
+        answers=own is not None,
+        silent_ms=0 if own else _silence_ms(host, replies),
+        uptime_ms=own.uptime_ms if own else 0,
+        disk_bytes=own.disk_bytes if own else 0,
+        free_bytes=own.free_bytes if own else 0,
+        drain=marks[MarkKind.DRAIN].version if MarkKind.DRAIN in marks else 0,
+        away_ms=marks[MarkKind.AWAY].value if MarkKind.AWAY in marks else 0,
+        failures=max((setback.times for setback in setbacks), default=0),
+        avoided_ms=max([0, *waits_ms]),
+    )
+
+
+def _silence_ms(host: HostId, replies: Sequence[SurveyReply]) -> int:
+    """How long nobody has heard ``host``; if none ever has, how long the oldest process runs."""
+    heard = [hearing.silent_ms for reply in replies for hearing in reply.heard if hearing.host == host]
+    return min(heard) if heard else max(reply.uptime_ms for reply in replies)
+
+
+def _shard(known: Shard, reports: _Reports) -> ShardState:
+    # A deposed leader that does not know it yet is of an older term.
+    _, leader = max(((report.term, host) for host, report in reports.items() if report.leads), default=(0, NO_HOST))
+    led = reports.get(leader)
+    membership = led.membership if led else known.membership
+    members = {host: report for host, report in reports.items() if report.replica == membership.replica_on(host)}
+    followers = led.followers if led else ()
+    matched = {follower.host: follower.match_index for follower in followers}
+    staging = sorted(map(membership.host_of, membership.staging))
+    leaving = {*membership.leaving} | ({*membership.voters_outgoing} - {*membership.voters})
+    return ShardState(
+        shard=known.shard,
+        voters=tuple(sorted(map(membership.host_of, membership.voters))),
+        leader=leader,
+        heir=led.heir if led else NO_HOST,
+        membership_index=led.membership_index if led else known.membership_index,
+        commit_index=led.commit_index if led else 0,
+        is_committed=not membership.is_joint and (led is None or led.membership_index <= led.commit_index),
+        staging={host: (matched.get(host, 0), members[host].chunks if host in members else 0) for host in staging},
+        leaving=tuple(sorted(map(membership.host_of, leaving))),
+        sources=tuple(host for host, report in members.items() if report.sends_copy),
+        stopped=tuple(host for host, report in members.items() if report.is_stopped),
+        silent_ms={follower.host: follower.silent_ms for follower in followers},
+        size_bytes=led.size_bytes if led else max((report.size_bytes for report in members.values()), default=0),
+        revision=max((report.revision for report in members.values()), default=0),
+    )

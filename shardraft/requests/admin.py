@@ -1,0 +1,255 @@
+"""Requests that inspect or change the cluster, and their replies."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+import attrs
+
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import LEVEL_NOT_HELD, HostId, Index, Membership, ReplicaId, Revision, ShardId, Term
+
+UNKNOWN_MEMBERSHIP = Membership((), ())
+"""What is told of a configuration that is not known, as on a learner."""
+
+
+@attrs.frozen(slots=True)
+class MapRequest:
+    """The shard map and the learners that this host knows of."""
+
+    request_id: int
+
+
+@attrs.frozen(slots=True)
+class StatusRequest:
+    """What this host is doing, shard by shard. A learner first proves its age, for part of ``timeout_ms`` at most."""
+
+    request_id: int
+    timeout_ms: int = 0
+
+
+@attrs.frozen(slots=True)
+class TransferRequest:
+    """Let the voter on ``host`` lead the shard, whatever leader is preferred, until another leads or it restarts.
+
+    Only the leader takes it. The answer is a ``TransferReply`` once another leads, or ``Conflict`` when
+    ``host`` did not take over within an election timeout.
+    """
+
+    request_id: int
+    shard: ShardId
+    timeout_ms: int
+    host: HostId
+
+
+@attrs.frozen(slots=True)
+class SnapshotRequest:
+    """Flush what this host has applied of the shard, and compact its log behind that."""
+
+    request_id: int
+    shard: ShardId
+    timeout_ms: int
+
+
+@attrs.frozen(slots=True)
+class ChangeMembersRequest:
+    """Let a host join the voters of the shard (``add``), leave them (``remove``), or both; 0 means none.
+
+    Only the leader takes it, and answers when the first step is committed: all others follow by themselves,
+    whoever leads. What is so already, or on its way, is answered the same and begins nothing.
+    """
+
+    request_id: int
+    shard: ShardId
+    timeout_ms: int
+    add: HostId
+    remove: HostId
+
+
+@attrs.frozen(slots=True)
+class PlaceRequest:
+    """Know that ``host`` listens at ``endpoint`` ("HOST:PORT"); an empty one forgets a host without replicas."""
+
+    request_id: int
+    host: HostId
+    endpoint: str
+
+
+@attrs.frozen(slots=True)
+class HoldLevelRequest:
+    """Do not raise the data directory above feature level ``level``; ``LEVEL_NOT_HELD`` ends a former hold.
+
+    One host that is held keeps the level from rising anywhere. One that is raised above ``level`` answers ``Conflict``.
+    """
+
+    request_id: int
+    level: int
+
+
+@attrs.frozen(slots=True)
+class LearnerPlace:
+    """A learner as its ancestors know it. ``endpoint`` is "HOST:PORT"; ``parent`` a host or learner."""
+
+    host: HostId
+    endpoint: str
+    tier: int
+    parent: HostId
+
+
+@attrs.frozen(slots=True)
+class MapReply:
+    request_id: int
+    shard_map: ShardMap
+    learners: tuple[LearnerPlace, ...]
+    value_bytes_max: int = 0
+
+
+@attrs.frozen(slots=True)
+class FollowerStatus:
+    """A replica as its leader sees it: what is durable there, since when it is silent, whether it gets a copy."""
+
+    replica: ReplicaId
+    match_index: Index
+    silent_ms: int
+    copying: bool
+
+
+@attrs.frozen(slots=True)
+class ShardStatus:
+    """One shard on one host. ``leader`` is a host id (0: none known).
+
+    ``role`` is Raft's role, "learner", or "stopped" for a replica that differs from what the others applied.
+    ``membership`` is the configuration in effect there, with no members where it is not known, and
+    ``membership_index`` that of its entry. ``followers`` are the other replicas; only a leader knows them.
+    ``age_us`` is how old the applied state is at most, if that was ever proved. On a learner, ``parent`` feeds the
+    shard (0: nobody) and ``following`` says how.
+    """
+
+    shard: ShardId
+    role: str
+    term: Term
+    leader: HostId
+    replica: ReplicaId
+    commit_index: Index
+    applied_index: Index
+    flushed_index: Index
+    first_index: Index
+    last_index: Index
+    log_bytes: int
+    revision: Revision
+    sessions: int
+    membership: Membership = UNKNOWN_MEMBERSHIP
+    membership_index: Index = 0
+    followers: tuple[FollowerStatus, ...] = ()
+    age_us: int | None = None
+    parent: HostId = 0
+    following: str = ""
+
+
+@attrs.frozen(slots=True)
+class ChildStatus:
+    """A child as its parent sees it: ``lag_entries`` is commit minus acknowledged, summed over shards."""
+
+    host: HostId
+    endpoint: str
+    tier: int
+    lag_entries: int
+    connected: bool
+
+
+class Refused(IntEnum):
+    """What a host does not take for want of room, where no other host can lead. Numbers are never reused."""
+
+    NOTHING = 0
+    PUTS = 1
+    WRITES = 2
+
+
+@attrs.frozen(slots=True)
+class RoomStatus:
+    """The room that a host has for more, None from a program that does not say; what it refuses, and why."""
+
+    free_bytes: int | None = None
+    refused: Refused = Refused.NOTHING
+    reason: str = ""
+
+
+@attrs.frozen(slots=True)
+class LevelStatus:
+    """How far a host is with feature levels (``host.control.levels``); all is 0 where the program is from before them.
+
+    ``known`` is what its program knows, ``raised`` the level of its data directory, ``in_use`` what may be used, and
+    ``hold`` where an operator holds it, or ``LEVEL_NOT_HELD``. ``awaited`` are the voter hosts that keep the level from
+    rising, as far as this one sees.
+    """
+
+    known: int = 0
+    raised: int = 0
+    in_use: int = 0
+    hold: int = LEVEL_NOT_HELD
+    awaited: tuple[HostId, ...] = ()
+
+
+UNKNOWN_LEVELS = LevelStatus()
+"""What a program from before feature levels tells of them."""
+
+
+@attrs.frozen(slots=True)
+class StatusReply:
+    """``tier`` 0 is a voter host; ``parent`` is 0 there."""
+
+    request_id: int
+    host: HostId
+    version: str
+    tier: int
+    parent: HostId
+    uptime_ms: int
+    shards: tuple[ShardStatus, ...]
+    children: tuple[ChildStatus, ...]
+    level: LevelStatus = UNKNOWN_LEVELS
+    room: RoomStatus = RoomStatus()
+    counters: tuple[tuple[str, int], ...] = ()
+
+
+@attrs.frozen(slots=True)
+class TransferReply:
+    """``leader`` leads the shard in ``term``; it may be another host than was asked for."""
+
+    request_id: int
+    leader: HostId
+    term: Term
+
+
+@attrs.frozen(slots=True)
+class SnapshotReply:
+    """The state on disk is that at ``index``, or a later one, and the log begins at ``first_index``."""
+
+    request_id: int
+    index: Index
+    first_index: Index
+    log_bytes_before: int
+    log_bytes: int
+    took_us: int
+
+
+@attrs.frozen(slots=True)
+class ChangeMembersReply:
+    """``membership`` is in effect at the leader; the entry at ``index``, which is committed, brought it."""
+
+    request_id: int
+    index: Index
+    membership: Membership
+
+
+@attrs.frozen(slots=True)
+class PlaceReply:
+    """The place, or the map that was told, is kept durably."""
+
+    request_id: int
+
+
+@attrs.frozen(slots=True)
+class HoldLevelReply:
+    """The hold is kept, durably."""
+
+    request_id: int
