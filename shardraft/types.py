@@ -31,7 +31,7 @@ Revision: TypeAlias = int
 SessionId: TypeAlias = bytes
 """The random 128-bit (16 byte) identity of an exactly-once session (thesis section 6.3)."""
 
-FEATURE_LEVEL: Final = 1
+FEATURE_LEVEL: Final = 2
 """The highest feature level that this program knows; each hello tells it. What a level brings may be said only to
 those who know it. Programs from before there were levels have level 0."""
 LEVEL_NOT_HELD: Final = 2**16 - 1

@@ -75,12 +75,12 @@ def test_the_status_tells_the_voters(cluster: DevCluster) -> None:
 
 
 def test_the_level_is_held_only_where_it_has_not_risen(cluster: DevCluster) -> None:
-    eventually(lambda: "feature level 1 is in use" in out(cluster.shardraft("status")))
-    assert "is raised to feature level 1 already, and stays there" in refused(
+    eventually(lambda: "feature level 2 is in use" in out(cluster.shardraft("status")))
+    assert "is raised to feature level 2 already, and stays there" in refused(
         cluster.shardraft("level", "--hold", "0"), 1
     )
-    assert out(cluster.shardraft("level", "--hold", "1")) == "held at 1; feature level 1 is in use\n"
-    assert json.loads(out(cluster.shardraft("level", "--release", "--json")))["done"] == [{"hold": None, "in_use": 1}]
+    assert out(cluster.shardraft("level", "--hold", "2")) == "held at 2; feature level 2 is in use\n"
+    assert json.loads(out(cluster.shardraft("level", "--release", "--json")))["done"] == [{"hold": None, "in_use": 2}]
     refused(cluster.shardraft("level"), 2)
     refused(cluster.shardraft("level", "--release", "--hold", "1"), 2)
 

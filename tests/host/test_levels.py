@@ -77,6 +77,14 @@ def test_it_rises_where_every_program_knows_it(hosts: int) -> None:
     assert levels(make_cluster(*[NEW] * hosts)) == [(1, 1)] * hosts
 
 
+def test_level_1_comes_into_use_beside_a_host_that_does_not_know_level_2() -> None:
+    cluster = make_cluster(2, 2, 1)
+    assert levels(cluster) == [(1, 1)] * 3
+    restart(cluster, 3, 2)
+    cluster.run(1)
+    assert levels(cluster) == [(2, 2)] * 3
+
+
 def test_it_waits_for_the_last_host_and_says_for_which(cluster_of_old: Cluster) -> None:
     cluster = cluster_of_old
     for host in (1, 2):

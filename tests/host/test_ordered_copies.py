@@ -15,7 +15,7 @@ from shardraft.host.voter import Voter
 from shardraft.raft.core import Raft
 from shardraft.raft.messages import AppendEntries, Heartbeat
 from shardraft.raft.ready import Refused
-from shardraft.types import TERM_MAX
+from shardraft.types import FEATURE_LEVEL, TERM_MAX
 from tests.host.cluster import Cluster, Process
 from tests.host.test_compaction import Story, said
 from tests.host.test_host import SHARD, put
@@ -77,8 +77,8 @@ def test_a_copy_has_the_form_of_the_feature_level_in_use() -> None:
     story = Orders()
     story.come_back()
     story.run_until_installed()
-    assert story.source.host.levels.in_use == 1
-    assert story.source.spooled_levels == [1]
+    assert story.source.host.levels.in_use == FEATURE_LEVEL
+    assert story.source.spooled_levels == [FEATURE_LEVEL]
 
 
 def test_the_leader_sends_the_copy_where_no_other_follower_lives() -> None:

@@ -109,12 +109,12 @@ def test_who_does_not_belong_here_is_refused(stranger: WireClient, hello: Hello,
 def test_a_program_that_knows_less_than_is_in_use_is_told_so(
     attacked: ProcessCluster, role: Role, host: HostId
 ) -> None:
-    eventually(lambda: (status := attacked.status(HOST)) is not None and status.level.in_use == 1)
+    eventually(lambda: (status := attacked.status(HOST)) is not None and status.level.in_use == 2)
     with others_unharmed(attacked, HOST), WireClient(attacked.endpoints[HOST]) as client:
         client.send(encode_hello(Hello(role=role, host=host, feature_level=0)))
         code, text = hello_refusal(client)
         assert code is ErrorCode.UNIMPLEMENTED
-        assert text.startswith(f"this cluster uses feature level 1, and the program of host {host} knows level 0")
+        assert text.startswith(f"this cluster uses feature level 2, and the program of host {host} knows level 0")
 
 
 def test_a_client_needs_to_know_no_feature_level(attacked: ProcessCluster) -> None:

@@ -51,7 +51,7 @@ class Operator:
         cluster.start(host)
 
     def awaits_level(self) -> None:
-        eventually(lambda: {one.level.in_use for one in self._cluster.view().hosts} == {1}, within_seconds=SECONDS_MAX)
+        eventually(lambda: {one.level.in_use for one in self._cluster.view().hosts} == {2}, within_seconds=SECONDS_MAX)
 
     def awaits_even(self, hosts: Sequence[HostId], voters: int = 3) -> None:
         def is_even() -> bool:

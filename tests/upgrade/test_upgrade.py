@@ -167,11 +167,11 @@ def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade
 
     endpoints = ",".join(cluster.voter_endpoints)
     assert command(["level", "--release", "--endpoint", endpoints]) == 0
-    eventually(lambda: [upgrade.level(host) for host in cluster.hosts] == [1, 1, 1])
+    eventually(lambda: [upgrade.level(host) for host in cluster.hosts] == [2, 2, 2])
 
     # The learner was not upgraded first: it is told so.
     learner = cluster.processes[LEARNER]
-    learner.heard("connection-refused", text="uses feature level 1")
+    learner.heard("connection-refused", text="uses feature level 2")
     upgrade.change_program(LEARNER, None)
 
     upgrade.finish()
