@@ -61,6 +61,7 @@ def gateway_command(
     has_tls = find_credentials() is not None
     if tls and not has_tls:
         raise click.UsageError("--tls needs --certificates")
+    signal.signal(signal.SIGHUP, lambda *_: None)  # Each new connection already uses the current certificate files.
     if inherited is None:
         listener = _listen(http, insecure or (has_tls and tls != "allow"), "https" if has_tls else "http")
     else:

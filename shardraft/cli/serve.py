@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from shardraft.cli.common import endpoint, insist_on_assertions, peer
+from shardraft.cli.environment import EnvironmentCommand
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import SHARDS_MAX, check_host_count
 from shardraft.shards.shard_map import Partitioning
@@ -33,7 +34,7 @@ allowed_hosts_option = click.option(
     "http_allowed_hosts",
     multiple=True,
     metavar="NAME",
-    help="A name under which HTTP callers may come, beside addresses and localhost; may be repeated.",
+    help="A host name to accept in HTTP requests, besides IP addresses and localhost; may be repeated.",
 )
 insecure_option = click.option("--insecure", is_flag=True, help="Listen off loopback without requiring TLS.")
 _FOLDER = click.Path(exists=True, file_okay=False, path_type=Path)
@@ -46,7 +47,7 @@ _TLS_OPTIONS = (
         help="For moving a running cluster to TLS: allow takes both and dials plain text, prefer dials TLS, require "
         "takes nothing else.  [default: require]",
     ),
-    click.option("--certificates", type=_FOLDER, metavar="DIR", help="Speak TLS, with the certificate in this folder."),
+    click.option("--certificates", type=_FOLDER, metavar="DIR", help="Use TLS, with the certificate in this folder."),
 )
 
 
@@ -69,7 +70,7 @@ def serve_options(command: Decorated) -> Decorated:
             default=LEVEL_NOT_HELD,
             metavar="N",
             help="Do not let the cluster rise above this feature level while this process runs, so that hosts can go "
-            "back to a program that knows no higher one.",
+            "back to an older version.",
         ),
         click.option("--log-format", type=click.Choice(["text", "json"]), default="text", show_default=True),
         click.option(
@@ -82,14 +83,14 @@ def serve_options(command: Decorated) -> Decorated:
         click.option("--http", type=endpoint, metavar="HOST:PORT", help="Serve keys, health and metrics over HTTP."),
         *_TLS_OPTIONS,
         click.option(
-            "--advertise", type=endpoint, metavar="HOST:PORT", help="What others are told instead of --listen."
+            "--advertise", type=endpoint, metavar="HOST:PORT", help="The address others connect to, if not --listen."
         ),
         click.option(
             "--data-dir",
             type=click.Path(file_okay=False, path_type=Path),
             required=True,
             metavar="DIR",
-            help="Where this process, and no other, keeps its data.",
+            help="The data directory; each process needs its own.",
         ),
         click.option("--listen", type=endpoint, required=True, metavar="HOST:PORT", help="Where to listen."),
         click.option(
@@ -98,14 +99,14 @@ def serve_options(command: Decorated) -> Decorated:
             type=click.IntRange(1, 2**32 - 1),
             required=True,
             metavar="N",
-            help="This process's number, unique in the cluster for good.",
+            help="This process's id, unique among all past and present hosts and learners of the cluster.",
         ),
     ):
         command = option(command)
     return command
 
 
-@click.command("host")
+@click.command("host", cls=EnvironmentCommand)
 @serve_options
 @click.option(
     "--peer",
@@ -119,6 +120,7 @@ def serve_options(command: Decorated) -> Decorated:
 @click.option(
     "--join",
     multiple=True,
+    callback=lambda context, option, given: _endpoints(given, "--join"),
     metavar="HOST:PORT[,...]",
     help="Instead of --peer: start without shards in the running cluster of that host; replicas then move here by "
     "themselves.",
@@ -128,7 +130,7 @@ def serve_options(command: Decorated) -> Decorated:
     default="",
     callback=lambda context, option, label: _checked_domain(label),
     metavar="LABEL",
-    help="What this host fails together with, such as a rack or zone: replicas of a shard are kept apart.  "
+    help="This host's failure domain, such as a machine, rack or zone: replicas of a shard are kept apart.  "
     "[default: its address]",
 )
 @click.option("--empty", is_flag=True, help="Say that the host starts without shards; --join implies it.")
@@ -158,7 +160,7 @@ def host_command(
     host: HostId,
     listen: Endpoint,
     peers: tuple[tuple[HostId, Endpoint], ...],
-    join: tuple[str, ...],
+    join: tuple[Endpoint, ...],
     empty: bool,
     partitioning: str,
     **options: Any,
@@ -181,9 +183,8 @@ def host_command(
     if bool(peers) == bool(join):
         raise click.UsageError("give either --peer, for a host that the cluster is made with, or --join")
     if join:
-        named = _endpoints(join, "--join")
         check_reachable(options["advertise"] or listen)
-        return _serve(host=host, listen=listen, join=named, **options)
+        return _serve(host=host, listen=listen, join=join, **options)
     ids = sorted(number for number, _ in peers)
     if len(set(ids)) != len(ids):
         raise click.UsageError(f"--peer names a host twice: {', '.join(map(str, ids))}")
@@ -195,23 +196,24 @@ def host_command(
     )
 
 
-@click.command("learner")
+@click.command("learner", cls=EnvironmentCommand)
 @serve_options
 @click.option(
     "--parent",
     "parents",
     multiple=True,
+    callback=lambda context, option, given: _endpoints(given, "--parent"),
     required=True,
     metavar="HOST:PORT[,...]",
     help="The host or learner to follow; further ones take over when it fails, or lacks a shard.",
 )
-def learner_command(parents: tuple[str, ...], **options: Any) -> int:
+def learner_command(**options: Any) -> int:
     """Start one learner: a read replica of all shards, fed by a voter host or by another learner.
 
     Clients are told where it listens and read from it. One that listens on every address (0.0.0.0) needs
     --advertise for that.
     """
-    return _serve(parents=_endpoints(parents, "--parent"), **options)
+    return _serve(**options)
 
 
 def _checked_domain(label: str) -> str:
@@ -222,7 +224,7 @@ def _checked_domain(label: str) -> str:
 
 def _endpoints(given: tuple[str, ...], option: str) -> tuple[Endpoint, ...]:
     named = tuple(endpoint(part) for text in given for part in text.split(",") if part.strip())
-    if not named:
+    if given and not named:
         raise click.UsageError(f"{option} names no host")
     return named
 
@@ -241,6 +243,7 @@ def _serve(
     from shardraft.server.options import ServerOptions
     from shardraft.tls.credentials import Credentials
 
+    _warn_of_unknown_variables(options["host"], options["log_level"], options["log_format"])
     if certificates is not None:
         options |= {"credentials": Credentials(certificates), "tls": tls or "require"}
     elif tls or options["http_certificates"]:
@@ -250,6 +253,17 @@ def _serve(
     if exit_with_parent:
         threading.Thread(target=_stop_when_input_ends, name="exit-with-parent", daemon=True).start()
     return run(ServerOptions(exit_with_parent=exit_with_parent, **options))
+
+
+def _warn_of_unknown_variables(host: HostId, log_level: str, log_format: str) -> None:
+    from shardraft.server.telemetry import Telemetry, log_to_stderr
+
+    command = click.get_current_context().command
+    assert isinstance(command, EnvironmentCommand)
+    if unknown := command.unknown_variables():
+        log_to_stderr(log_level, log_format)
+        for name, advice in unknown.items():
+            Telemetry(host).warn("unknown-variable-ignored", variable=name, advice=advice)
 
 
 def config_of(path: Path) -> HostConfig:

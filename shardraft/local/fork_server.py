@@ -28,6 +28,8 @@ from typing import Final, NoReturn
 SHARDRAFT: Final = (sys.executable, "-m", "shardraft")
 """A command line that begins so runs in the fork itself; any other is executed."""
 _PRELOADED: Final = ("shardraft.cli.main", "shardraft.cli.serve", "shardraft.server.app")
+_NOT_INHERITED: Final = ("PYTHONOPTIMIZE", "NOTIFY_SOCKET", "SHARDRAFT_HOST_", "SHARDRAFT_LEARNER_")
+"""Local hosts need their assertions, and must not pick up the settings of a real deployment."""
 _NUMBER: Final = struct.Struct("i")
 _REQUEST_BYTES_MAX: Final = 64 << 10
 _DESCRIPTORS_MAX: Final = 8
@@ -114,8 +116,7 @@ class ForkServer:
         if self._running is None or self._running[0].poll() is not None:
             self.close()
             ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-            # Hosts need their assertions, whatever the program that starts them does with its own.
-            environment = {name: value for name, value in os.environ.items() if name != "PYTHONOPTIMIZE"}
+            environment = {name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)}
             command = [sys.executable, "-m", "shardraft.local.fork_server", *[""] * _TITLE_BYTES]
             with theirs:
                 process = subprocess.Popen(

@@ -25,6 +25,7 @@ from shardraft.server.gateway_process import GatewayProcess, gateway_arguments, 
 from shardraft.server.joining import hear_cluster_id, hear_shard_map
 from shardraft.server.options import ServerOptions
 from shardraft.server.running import Running
+from shardraft.server.systemd import notify
 from shardraft.server.telemetry import Telemetry, log_to_stderr
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.inspection import DATA_NAME, REPLACE_HOST
@@ -119,9 +120,14 @@ class ServerProcess:
 
     async def run(self) -> int:
         """Run until stopped. Raises ``StorageError`` and ``PortRefused``, inside groups."""
-        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals, self._scope:
+        with (
+            trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals,
+            trio.open_signal_receiver(signal.SIGHUP) as hangups,
+            self._scope,
+        ):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_signals, signals)
+                nursery.start_soon(self._reload_on_hangup, hangups)
                 await self._open_and_serve(nursery)
                 nursery.cancel_scope.cancel()
         if not self._exit_code:
@@ -209,10 +215,16 @@ class ServerProcess:
         self._telemetry.fail(StorageError("the disk does not answer; ending without it, nothing promised is lost"))
         os._exit(EXIT_FAILED)
 
+    async def _reload_on_hangup(self, hangups: AsyncIterator[int]) -> None:
+        async for _ in hangups:
+            if self._running is not None:  # Otherwise the files are read again as soon as it starts serving.
+                self._running.reload_certificates()
+
     async def _watch_signals(self, signals: AsyncIterator[int]) -> None:
         """The first SIGTERM or Ctrl-C stops gracefully, within a bound; a second one at once."""
         number = await anext(signals)
         self._telemetry.say("stopping", signal=signal.Signals(number).name)
+        notify("STOPPING=1", self._telemetry)
         if self._running is None:
             self._scope.cancel()  # Nothing was served yet, so there is nothing to end gracefully.
             return
@@ -234,6 +246,8 @@ def run(options: ServerOptions) -> int:
     is one line on standard error.
     """
     log_to_stderr(options.log_level, options.log_format)
+    # trio redelivers a pending signal when its receiver closes, and the default action would kill the process.
+    signal.signal(signal.SIGHUP, lambda *_: None)
     sys.setswitchinterval(_SWITCH_SECONDS)
     telemetry = Telemetry(options.host)
     try:

@@ -39,6 +39,14 @@ class CertificateWatch:
         self._warning = ""
         self._warned = 0.0
 
+    def reload(self, plain_connections: int) -> None:
+        """Check the files now, and log the outcome even if it is unchanged: an operator is waiting for it."""
+        self._credentials.refresh()
+        self._warning = ""
+        if not self._credentials.fault:
+            self._context = None
+        self.look(plain_connections)
+
     def look(self, plain_connections: int) -> dict[str, int]:
         credentials = self._credentials
         credentials.refresh()

@@ -25,6 +25,7 @@ from shardraft.server.links import ParentLinks, PeerLinks, Surroundings
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.stewardship import Stewardship
+from shardraft.server.systemd import notify
 from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
 from shardraft.storage.log.clock import now_us
@@ -121,6 +122,12 @@ class Running:
         self._stop_asked = True
         self._inbox.wake()
 
+    def reload_certificates(self) -> None:
+        if self._certificates is None:
+            self._telemetry.say("nothing-to-reload", reason="SIGHUP reloads certificates, and this process has none")
+        else:
+            self._certificates.reload(self._listener.plain_connections)
+
     async def serve(self, listeners: list[trio.SocketListener]) -> None:
         """Serve until ``request_stop``, then hand over, answer, close and flush; returns when all of that is done."""
         spare_the_collector()
@@ -132,6 +139,8 @@ class Running:
             async with trio.open_nursery() as inbound:
                 await inbound.start(self._listener.serve, listeners)
                 self._say_started()
+                # Waiting for a quorum here would keep an operator from starting hosts one by one.
+                notify("READY=1", self._telemetry)
                 await self._serve_and_stop()
             background.cancel_scope.cancel()
 

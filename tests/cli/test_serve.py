@@ -96,3 +96,39 @@ def test_a_learner_without_a_parent_is_refused(started: list[ServerOptions], cap
     assert main.run(["learner", "--id", "1", "--listen", "a:1", "--data-dir", "/data", "--parent", ","]) == 2
     assert "--parent names no host" in capsys.readouterr().err
     assert started == []
+
+
+@pytest.fixture
+def host_variables(monkeypatch):
+    given = {"ID": "2", "LISTEN": "b:1\r", "DATA_DIR": "/my data", "PEER": "1=a:1, 2=b:1 3=c:1,", "SHARDS": ""}
+    for name, value in given.items():
+        monkeypatch.setenv(f"SHARDRAFT_HOST_{name}", value)
+
+
+@pytest.mark.parametrize(("text", "insecure"), [("true", True), ("1", True), ("false", False), ("0", False)])
+def test_variables_stand_in_for_flags(started, host_variables, monkeypatch, text, insecure):
+    monkeypatch.setenv("SHARDRAFT_HOST_INSECURE", text)
+    monkeypatch.setenv("SHARDRAFT_CERTIFICATES", "/the/clients")
+    assert main.run(["host"]) == 0
+    (options,) = started
+    assert (options.host, options.listen, options.data_dir) == (2, Endpoint("b", 1), Path("/my data"))
+    assert (len(options.peers), options.shards, options.insecure, options.credentials) == (3, 8, insecure, None)
+
+
+def test_flags_override_variables(started, host_variables):
+    assert main.run(["host", "--id=4", "--join", "a:1"]) == 0
+    assert (started[0].host, started[0].peers, started[0].join) == (4, (), (Endpoint("a", 1),))
+
+
+def test_a_learner_has_its_own_variables(started, host_variables, monkeypatch):
+    for name, value in {"ID": "101", "LISTEN": "l:1", "DATA_DIR": "/l", "PARENT": "b:1,a:1"}.items():
+        monkeypatch.setenv(f"SHARDRAFT_LEARNER_{name}", value)
+    assert main.run(["learner"]) == 0
+    assert (started[0].host, started[0].parents) == (101, (Endpoint("b", 1), Endpoint("a", 1)))
+
+
+@pytest.mark.parametrize("name", ["ID", "PEER", "JOIN", "INSECURE", "LISTEN", "CERTIFICATES"])
+def test_an_error_names_the_invalid_variable(started, host_variables, monkeypatch, capsys, name):
+    monkeypatch.setenv(f"SHARDRAFT_HOST_{name}", "nonsense")
+    assert main.run(["host"]) == 2
+    assert f"SHARDRAFT_HOST_{name}" in capsys.readouterr().err

@@ -1,0 +1,63 @@
+"""Options from environment variables, for service managers and containers."""
+
+from __future__ import annotations
+
+import difflib
+import os
+from typing import Final
+
+import click
+
+_ALTERNATIVES: Final = {"--peer": "--join", "--join": "--peer", "--empty": "--peer"}
+"""A flag's variable is also overridden by the flag that excludes it."""
+
+
+class EnvironmentCommand(click.Command):
+    """A command that takes the default of ``--some-flag`` from ``SHARDRAFT_<COMMAND>_SOME_FLAG``.
+
+    Click's ``auto_envvar_prefix`` would name variables after Python parameters instead of flags, and neither splits
+    lists at commas nor names the variable in an error.
+    """
+
+    @property
+    def prefix(self) -> str:
+        return f"SHARDRAFT_{self.name}_".upper()
+
+    def variables(self) -> dict[str, click.Option]:
+        options = [option for option in self.params if isinstance(option, click.Option) and not option.hidden]
+        return {self.prefix + option.opts[0].lstrip("-").replace("-", "_").upper(): option for option in options}
+
+    def unknown_variables(self) -> dict[str, str]:
+        """The variables with this command's prefix that match no option, each with advice.
+
+        They are not errors, because Kubernetes and Docker define variables named after services.
+        """
+        known = [name.removeprefix(self.prefix) for name in self.variables()]
+        advice = {}
+        for name in sorted(os.environ):
+            if name.startswith(self.prefix) and (suffix := name.removeprefix(self.prefix)) not in known:
+                near = difflib.get_close_matches(suffix.upper(), known, n=1)
+                advice[name] = f"did you mean {self.prefix}{near[0]}?" if near else f"see shardraft {self.name} --help"
+        return advice
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        flags = {argument.partition("=")[0] for argument in args}
+        sources: dict[click.Parameter | None, str] = {}
+        ctx.default_map = {}
+        for name, option in self.variables().items():
+            flag, value = option.opts[0], os.environ.get(name, "").strip()
+            if value and flag not in flags and _ALTERNATIVES.get(flag) not in flags:
+                sources[option] = name
+                ctx.default_map[str(option.name)] = value.replace(",", " ").split() if option.multiple else value
+        try:
+            return super().parse_args(ctx, args)
+        except click.BadParameter as error:
+            error.param_hint = sources.get(error.param, error.param_hint)
+            raise
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Environment"):
+            formatter.write_text(
+                f"Every option can be set by a variable: --data-dir by {self.prefix}DATA_DIR, and so on. Separate "
+                "repeated values with commas, and set switches to true or false. The command line takes precedence."
+            )

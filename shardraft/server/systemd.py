@@ -1,0 +1,21 @@
+"""State notifications for a service manager, as described in sd_notify(3)."""
+
+from __future__ import annotations
+
+import os
+import socket
+
+from shardraft.server.telemetry import Telemetry
+
+
+def notify(state: str, telemetry: Telemetry) -> None:
+    """Send ``state`` to the socket in ``NOTIFY_SOCKET``, if that is set. A failure is only logged."""
+    address = os.environ.get("NOTIFY_SOCKET")
+    if not address:
+        return
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+            sender.setblocking(False)  # A stalled service manager must not stall the main loop.
+            sender.sendto(state.encode(), "\0" + address[1:] if address.startswith("@") else address)
+    except OSError as error:
+        telemetry.warn("notify-failed", socket=address, reason=error.strerror or str(error))

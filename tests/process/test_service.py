@@ -1,0 +1,57 @@
+"""A host under a service manager: notifications, SIGHUP and environment variables."""
+
+import signal
+import socket
+
+import pytest
+
+from shardraft.cli import main
+from shardraft.types import Endpoint
+from shardraft_router.blocking import open_router
+from tests.process.server_process import ServerProcess
+
+
+@pytest.fixture
+def host(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        address = Endpoint(*probe.getsockname())
+    process = ServerProcess("host", 1, address, tmp_path / "data", f"--peer=1={address}", "--shards=1")
+    yield process
+    process.abolish()
+
+
+def test_a_host_notifies_its_manager_and_reloads_certificates_on_sighup(host, tmp_path, monkeypatch):
+    pki = tmp_path / "pki"
+    for words in (["init"], ["host", "1"], ["client", "ops", "--role=admin"]):
+        assert main.run(["certificates", *words, f"--dir={pki}"]) == 0
+    monkeypatch.setenv("SHARDRAFT_HOST_CERTIFICATES", str(pki / "host-1"))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind("")  # The kernel picks an abstract address.
+        manager.settimeout(60)
+        monkeypatch.setenv("NOTIFY_SOCKET", "@" + manager.getsockname()[1:].decode())
+        host.start()
+        assert manager.recv(100) == b"READY=1"
+        host.heard("certificates-loaded")
+        host.events.clear()
+        host.send_signal(signal.SIGHUP)
+        host.heard("certificates-loaded")
+
+        (pki / "host-1" / "tls.key").write_text("half a key")
+        host.send_signal(signal.SIGHUP)
+        host.heard("certificate-warning", reason="cannot be used")
+        with open_router(str(host.endpoint), certificates=pki / "ops") as router:
+            assert router.put(b"key", b"value")
+        assert host.stop() == 0
+        assert manager.recv(100) == b"STOPPING=1"
+
+
+def test_a_missing_manager_a_misspelt_variable_and_sighup_without_tls_are_only_logged(host, tmp_path, monkeypatch):
+    monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "missing"))
+    monkeypatch.setenv("SHARDRAFT_HOST_DOMIAN", "rack-1")
+    host.start()
+    host.heard("unknown-variable-ignored", advice="SHARDRAFT_HOST_DOMAIN")
+    host.heard("notify-failed")
+    host.send_signal(signal.SIGHUP)
+    host.heard("nothing-to-reload")
+    assert host.stop() == 0
+    assert [event["event"] for event in host.events].count("started") == 1
