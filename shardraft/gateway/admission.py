@@ -11,9 +11,10 @@ from shardraft.gateway.exchange import HttpRequest, Problem
 from shardraft.gateway.https import RefusalLog
 from shardraft.gateway.parameters import shown
 from shardraft.gateway.routes import Access, HttpRoute, Touches
+from shardraft.requests.kinds import Right
 from shardraft.shards.keyspace import prefix_range
 from shardraft.tls.credentials import Credentials
-from shardraft.tls.roles import Right, only
+from shardraft.tls.roles import only
 from shardraft.tls.session import TlsSession
 
 _HOST: Final = re.compile(rb"(?:\d+\.\d+\.\d+\.\d+|\[[0-9a-f:.]+\]|(?P<name>[\w.-]+))(?::\d*)?")

@@ -9,6 +9,8 @@ from typing import TypeAlias
 from shardraft.requests.admin import (
     UNKNOWN_LEVELS,
     UNKNOWN_MEMBERSHIP,
+    AdminReply,
+    AdminRequest,
     ChangeMembersReply,
     ChangeMembersRequest,
     ChildStatus,
@@ -47,8 +49,6 @@ from shardraft.requests.data import (
     WriteReply,
     WriteRequest,
 )
-from shardraft.requests.placement import MoveRequest, SurveyReply, SurveyRequest, TellMapRequest
-from shardraft.requests.recovery import RescueReply, RescueRequest
 
 __all__ = [
     "ChangeMembersReply",
@@ -92,36 +92,5 @@ __all__ = [
     "WriteRequest",
 ]
 
-ClientRequest: TypeAlias = (
-    WriteRequest
-    | ReadRequest
-    | ScanRequest
-    | ChangesRequest
-    | MapRequest
-    | StatusRequest
-    | TransferRequest
-    | SnapshotRequest
-    | RescueRequest
-    | ChangeMembersRequest
-    | PlaceRequest
-    | HoldLevelRequest
-    | SurveyRequest
-    | TellMapRequest
-    | MoveRequest
-)
-ClientReply: TypeAlias = (
-    WriteReply
-    | ReadReply
-    | ScanReply
-    | ChangesReply
-    | MapReply
-    | StatusReply
-    | TransferReply
-    | SnapshotReply
-    | RescueReply
-    | ChangeMembersReply
-    | PlaceReply
-    | HoldLevelReply
-    | SurveyReply
-    | ErrorReply
-)
+ClientRequest: TypeAlias = WriteRequest | ReadRequest | ScanRequest | ChangesRequest | AdminRequest
+ClientReply: TypeAlias = WriteReply | ReadReply | ScanReply | ChangesReply | ErrorReply | AdminReply

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Final
 
 import attrs
 
+from shardraft.requests.kinds import RequestKind, Right
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, HostId, Index, Membership, ReplicaId, Revision, ShardId, Term
 
@@ -14,52 +16,60 @@ UNKNOWN_MEMBERSHIP = Membership((), ())
 
 
 @attrs.frozen(slots=True)
-class MapRequest:
-    """The shard map and the learners that this host knows of."""
+class AdminRequest:
+    """Base class of all requests that do not read or write keys. Each subclass needs a row in ``KINDS``."""
 
     request_id: int
 
 
 @attrs.frozen(slots=True)
-class StatusRequest:
-    """What this host is doing, shard by shard. A learner first proves its age, for part of ``timeout_ms`` at most."""
+class AdminReply:
+    """Base class of the replies to an ``AdminRequest``."""
 
     request_id: int
+
+
+@attrs.frozen(slots=True)
+class MapRequest(AdminRequest):
+    """The shard map and the learners that this host knows of."""
+
+
+@attrs.frozen(slots=True)
+class StatusRequest(AdminRequest):
+    """What this host is doing, shard by shard. A learner first proves its age, for part of ``timeout_ms`` at most."""
+
     timeout_ms: int = 0
 
 
 @attrs.frozen(slots=True)
-class TransferRequest:
+class TransferRequest(AdminRequest):
     """Let the voter on ``host`` lead the shard, whatever leader is preferred, until another leads or it restarts.
 
     Only the leader takes it. The answer is a ``TransferReply`` once another leads, or ``Conflict`` when
     ``host`` did not take over within an election timeout.
     """
 
-    request_id: int
     shard: ShardId
     timeout_ms: int
     host: HostId
 
 
 @attrs.frozen(slots=True)
-class SnapshotRequest:
+class SnapshotRequest(AdminRequest):
     """Flush what this host has applied of the shard, and compact its log behind that."""
 
-    request_id: int
     shard: ShardId
     timeout_ms: int
 
 
 @attrs.frozen(slots=True)
-class ChangeMembersRequest:
+class ChangeMembersRequest(AdminRequest):
     """Let a host join the voters of the shard (``add``), leave them (``remove``), or both; 0 means none.
 
     Only the leader takes it, and answers when the first step is committed: all others follow by themselves,
     whoever leads. What is so already, or on its way, is answered the same and begins nothing.
     """
 
-    request_id: int
     shard: ShardId
     timeout_ms: int
     add: HostId
@@ -67,22 +77,20 @@ class ChangeMembersRequest:
 
 
 @attrs.frozen(slots=True)
-class PlaceRequest:
+class PlaceRequest(AdminRequest):
     """Know that ``host`` listens at ``endpoint`` ("HOST:PORT"); an empty one forgets a host without replicas."""
 
-    request_id: int
     host: HostId
     endpoint: str
 
 
 @attrs.frozen(slots=True)
-class HoldLevelRequest:
+class HoldLevelRequest(AdminRequest):
     """Do not raise the data directory above feature level ``level``; ``LEVEL_NOT_HELD`` ends a former hold.
 
     One host that is held keeps the level from rising anywhere. One that is raised above ``level`` answers ``Conflict``.
     """
 
-    request_id: int
     level: int
 
 
@@ -97,8 +105,7 @@ class LearnerPlace:
 
 
 @attrs.frozen(slots=True)
-class MapReply:
-    request_id: int
+class MapReply(AdminReply):
     shard_map: ShardMap
     learners: tuple[LearnerPlace, ...]
     value_bytes_max: int = 0
@@ -195,10 +202,9 @@ UNKNOWN_LEVELS = LevelStatus()
 
 
 @attrs.frozen(slots=True)
-class StatusReply:
+class StatusReply(AdminReply):
     """``tier`` 0 is a voter host; ``parent`` is 0 there."""
 
-    request_id: int
     host: HostId
     version: str
     tier: int
@@ -212,19 +218,17 @@ class StatusReply:
 
 
 @attrs.frozen(slots=True)
-class TransferReply:
+class TransferReply(AdminReply):
     """``leader`` leads the shard in ``term``; it may be another host than was asked for."""
 
-    request_id: int
     leader: HostId
     term: Term
 
 
 @attrs.frozen(slots=True)
-class SnapshotReply:
+class SnapshotReply(AdminReply):
     """The state on disk is that at ``index``, or a later one, and the log begins at ``first_index``."""
 
-    request_id: int
     index: Index
     first_index: Index
     log_bytes_before: int
@@ -233,23 +237,29 @@ class SnapshotReply:
 
 
 @attrs.frozen(slots=True)
-class ChangeMembersReply:
+class ChangeMembersReply(AdminReply):
     """``membership`` is in effect at the leader; the entry at ``index``, which is committed, brought it."""
 
-    request_id: int
     index: Index
     membership: Membership
 
 
 @attrs.frozen(slots=True)
-class PlaceReply:
+class PlaceReply(AdminReply):
     """The place, or the map that was told, is kept durably."""
-
-    request_id: int
 
 
 @attrs.frozen(slots=True)
-class HoldLevelReply:
+class HoldLevelReply(AdminReply):
     """The hold is kept, durably."""
 
-    request_id: int
+
+KINDS: Final[list[RequestKind]] = [
+    RequestKind("map", MapRequest, MapReply, Right.MAP),
+    RequestKind("status", StatusRequest, StatusReply, Right.READ),
+    RequestKind("transfer", TransferRequest, TransferReply, Right.ADMINISTER),
+    RequestKind("snapshot", SnapshotRequest, SnapshotReply, Right.ADMINISTER),
+    RequestKind("changeMembers", ChangeMembersRequest, ChangeMembersReply, Right.ADMINISTER),
+    RequestKind("place", PlaceRequest, PlaceReply, Right.ADMINISTER),
+    RequestKind("holdLevel", HoldLevelRequest, HoldLevelReply, Right.ADMINISTER),
+]

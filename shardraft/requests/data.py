@@ -10,6 +10,7 @@ import attrs
 
 from shardraft.errors import ShardraftError
 from shardraft.kv.commands import BatchResult
+from shardraft.requests.kinds import RequestKind, Right
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Index, Revision, ShardId
 
@@ -193,3 +194,11 @@ class ErrorReply:
 
     request_id: int
     error: ShardraftError
+
+
+KINDS: Final[list[RequestKind]] = [
+    RequestKind("write", WriteRequest, WriteReply, Right.WRITE),
+    RequestKind("read", ReadRequest, ReadReply, Right.READ),
+    RequestKind("scan", ScanRequest, ScanReply, Right.READ),
+    RequestKind("changes", ChangesRequest, ChangesReply, Right.READ),
+]

@@ -3,40 +3,40 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 import attrs
 
 from shardraft.config import PlannerConfig
+from shardraft.requests.admin import AdminReply, AdminRequest, ChangeMembersReply, PlaceReply, TransferReply
+from shardraft.requests.kinds import RequestKind, Right
 from shardraft.shards.marks import Mark, MarkKind, newest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, Membership, ReplicaId, Revision, ShardId, Term
 
 
 @attrs.frozen(slots=True)
-class SurveyRequest:
+class SurveyRequest(AdminRequest):
     """All that the planner needs to know of a voter host. ``shard`` is the lowest that the asker leads, or 0."""
 
-    request_id: int
     shard: ShardId = 0
 
 
 @attrs.frozen(slots=True)
-class TellMapRequest:
+class TellMapRequest(AdminRequest):
     """Keep what is news in this map: hosts, committed configurations, marks. Answered once that is durable."""
 
-    request_id: int
     shard_map: ShardMap
 
 
 @attrs.frozen(slots=True)
-class MoveRequest:
+class MoveRequest(AdminRequest):
     """One step of a plan: ``lead`` is to lead the shard, or, where that is 0, hosts join and leave its voters at once.
 
     Only the leader takes it, and only while its configuration is that of ``membership_index`` (else ``Conflict``). It
     is answered like a transfer, or like a change of members.
     """
 
-    request_id: int
     shard: ShardId
     timeout_ms: int
     membership_index: Index
@@ -87,14 +87,13 @@ class ReplicaReport:
 
 
 @attrs.frozen(slots=True)
-class SurveyReply:
+class SurveyReply(AdminReply):
     """One voter host.
 
     ``heard`` are the hosts that it has heard since it started. ``manual_ms``: for so long yet an operator's own change
     here keeps the planner from evening out. ``setbacks`` are those that it met as the steward.
     """
 
-    request_id: int
     host: HostId
     uptime_ms: int
     domain: str
@@ -128,3 +127,10 @@ def map_to_tell(replies: Sequence[SurveyReply], word: tuple[MarkKind, HostId, in
     if word is not None:
         marks = newest([*marks, Mark(word[0], word[1], marks[-1].version + 1 if marks else 1, word[2])])
     return attrs.evolve(shard_map, hosts=tuple([each for each in shard_map.hosts if each.host in needed]), marks=marks)
+
+
+KINDS: Final[list[RequestKind]] = [
+    RequestKind("survey", SurveyRequest, SurveyReply, Right.PLAN),
+    RequestKind("tellMap", TellMapRequest, PlaceReply, Right.PLAN),
+    RequestKind("move", MoveRequest, ChangeMembersReply, Right.PLAN, (TransferReply,)),
+]

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import attrs
 
+from shardraft.requests.admin import AdminReply, AdminRequest
+from shardraft.requests.kinds import RequestKind, Right
 from shardraft.types import NO_REPLICA, HostId, Index, Member, Membership, ReplicaId, Revision, ShardId, Term
 
 _UNKNOWN = Membership((), ())
@@ -36,10 +40,8 @@ class Holding:
 
 
 @attrs.frozen(slots=True)
-class RescueRequest:
+class RescueRequest(AdminRequest):
     """Each is answered when it is done, however long that takes."""
-
-    request_id: int
 
 
 @attrs.frozen(slots=True)
@@ -99,12 +101,20 @@ class ReviveRequest(RescueRequest):
 
 
 @attrs.frozen(slots=True)
-class RescueReply:
+class RescueReply(AdminReply):
     """It is done. An inventory is answered with ``holdings``, a fetch with the other fields."""
 
-    request_id: int
     holdings: tuple[Holding, ...] = ()
     index: Index = 0
     term: Term = 0
     chunks: int = 0
     data: bytes = b""
+
+
+KINDS: Final[list[RequestKind]] = [
+    RequestKind("rescue", InventoryRequest, RescueReply, Right.COPY),
+    RequestKind("rescue", FetchRequest, RescueReply, Right.COPY),
+    RequestKind("rescue", BarRequest, RescueReply, Right.COPY),
+    RequestKind("rescue", StageRequest, RescueReply, Right.COPY),
+    RequestKind("rescue", ReviveRequest, RescueReply, Right.COPY),
+]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from enum import Enum
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
@@ -12,7 +11,8 @@ import attrs
 
 from shardraft import requests
 from shardraft.errors import ErrorCode, InvalidArgument, PermissionDenied, ProtocolError, Unavailable
-from shardraft.requests import placement, recovery
+from shardraft.requests.kinds import Right
+from shardraft.requests.table import REQUEST_KINDS
 from shardraft.shards.keyspace import LOCKS, KeyRange, prefix_range
 from shardraft.types import NO_HOST, HostId
 from shardraft.wire.batch import CapnpBatchCodec
@@ -26,17 +26,6 @@ _URI: Final = re.compile(
 _CODEC: Final = CapnpBatchCodec()
 
 
-class Right(Enum):
-    MAP = "ask for the shard map"
-    READ = "read"
-    WRITE = "write"
-    PLAN = "survey hosts or move replicas"
-    ADMINISTER = "administer"
-    COPY = "back up or recover whole shards"
-    VOTE = "speak as a voter host"
-    FOLLOW = "follow as a learner"
-
-
 RIGHTS: Final = {
     "host": (Right.MAP, Right.PLAN, Right.VOTE),
     "learner": (Right.MAP, Right.FOLLOW),
@@ -44,27 +33,7 @@ RIGHTS: Final = {
     "write": (Right.MAP, Right.READ, Right.WRITE),
     "admin": (Right.MAP, Right.READ, Right.WRITE, Right.PLAN, Right.ADMINISTER, Right.COPY),
 }
-NEEDED: Final[dict[type, Right]] = {
-    requests.MapRequest: Right.MAP,
-    requests.StatusRequest: Right.READ,
-    requests.ReadRequest: Right.READ,
-    requests.ScanRequest: Right.READ,
-    requests.ChangesRequest: Right.READ,
-    requests.WriteRequest: Right.WRITE,
-    placement.SurveyRequest: Right.PLAN,
-    placement.TellMapRequest: Right.PLAN,
-    placement.MoveRequest: Right.PLAN,
-    requests.TransferRequest: Right.ADMINISTER,
-    requests.SnapshotRequest: Right.ADMINISTER,
-    requests.ChangeMembersRequest: Right.ADMINISTER,
-    requests.PlaceRequest: Right.ADMINISTER,
-    requests.HoldLevelRequest: Right.ADMINISTER,
-    recovery.InventoryRequest: Right.COPY,
-    recovery.FetchRequest: Right.COPY,
-    recovery.BarRequest: Right.COPY,
-    recovery.StageRequest: Right.COPY,
-    recovery.ReviveRequest: Right.COPY,
-}
+NEEDED: Final = {request: kind.right for request, kind in REQUEST_KINDS.items()}
 _TO_CONNECT: Final = {Role.CLIENT: Right.MAP, Role.PEER: Right.VOTE, Role.LEARNER: Right.FOLLOW}
 _TO_PARENTS: Final = frozenset({"ChildHello", "Attach", "Detach", "FeedAck", "CopyReply", "Ask"})
 """What a learner may send upwards. By name, since a client's installation does not have these classes."""

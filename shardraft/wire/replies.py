@@ -35,25 +35,23 @@ from shardraft.requests import (
     ClientReply,
     ErrorReply,
     FollowerStatus,
-    HoldLevelReply,
     LearnerPlace,
     LevelStatus,
     MapReply,
-    PlaceReply,
     ReadReply,
     Refused,
     RoomStatus,
     ScanReply,
     ShardStatus,
-    SnapshotReply,
     StatusReply,
-    TransferReply,
     WriteReply,
 )
 from shardraft.requests.placement import SurveyReply
 from shardraft.requests.recovery import RescueReply
+from shardraft.requests.table import REPLY_NAMES
 from shardraft.types import INTEGER_MAX
 from shardraft.wire.changes import decode_changes_reply, encode_changes_reply
+from shardraft.wire.flat import FlatCodecs
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
 from shardraft.wire.reads import decode_read_reply, encode_read_reply
 from shardraft.wire.rescue import decode_rescue_reply, encode_rescue_reply
@@ -70,7 +68,8 @@ TEXT_CHARACTERS_MAX: Final = 1024
 
 def encode_reply(reply: ClientReply) -> bytes:
     """One framed message of a single segment."""
-    return _ENCODERS[type(reply)](reply)
+    encode = _ENCODERS.get(type(reply))
+    return _FLAT.get(REPLY_NAMES[type(reply)]).encode(reply) if encode is None else encode(reply)
 
 
 def decode_reply(frame: bytes) -> ClientReply:
@@ -94,6 +93,9 @@ def _read_reply(message: Any) -> ClientReply:
         which = str(message.which())
     except MALFORMED:
         raise ProtocolError(ErrorCode.UNIMPLEMENTED, "the reply is of a kind that this program does not know") from None
+    if which in _FLAT.classes:
+        reply: ClientReply = _FLAT.get(which).decode(message)
+        return reply
     decode = _DECODERS.get(which)
     if decode is None:
         raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the reply holds nothing")
@@ -307,35 +309,6 @@ def _read_shard_status(reader: Any) -> ShardStatus:
     )
 
 
-def _encode_transfer(reply: TransferReply) -> bytes:
-    message = _begin(reply.request_id)
-    transfer = message.init("transfer")
-    transfer.leader = reply.leader
-    transfer.term = reply.term
-    return _framed(message)
-
-
-def _decode_transfer(request_id: int, reader: Any) -> ClientReply:
-    return TransferReply(request_id, reader.leader, reader.term)
-
-
-def _encode_snapshot(reply: SnapshotReply) -> bytes:
-    message = _begin(reply.request_id)
-    snapshot = message.init("snapshot")
-    snapshot.index = reply.index
-    snapshot.firstIndex = reply.first_index
-    snapshot.logBytesBefore = reply.log_bytes_before
-    snapshot.logBytes = reply.log_bytes
-    snapshot.tookUs = reply.took_us
-    return _framed(message)
-
-
-def _decode_snapshot(request_id: int, reader: Any) -> ClientReply:
-    return SnapshotReply(
-        request_id, reader.index, reader.firstIndex, reader.logBytesBefore, reader.logBytes, reader.tookUs
-    )
-
-
 def _encode_change_members(reply: ChangeMembersReply) -> bytes:
     message = _begin(reply.request_id, 8 * len(reply.membership.members))
     change = message.init("changeMembers")
@@ -348,26 +321,6 @@ def _decode_change_members(request_id: int, reader: Any) -> ClientReply:
     return ChangeMembersReply(request_id, reader.index, read_membership(reader.membership))
 
 
-def _encode_place(reply: PlaceReply) -> bytes:
-    message = _begin(reply.request_id)
-    message.place = None
-    return _framed(message)
-
-
-def _decode_place(request_id: int, _: Any) -> ClientReply:
-    return PlaceReply(request_id)
-
-
-def _encode_hold_level(reply: HoldLevelReply) -> bytes:
-    message = _begin(reply.request_id)
-    message.holdLevel = None
-    return _framed(message)
-
-
-def _decode_hold_level(request_id: int, _: Any) -> ClientReply:
-    return HoldLevelReply(request_id)
-
-
 def _encode_error(reply: ErrorReply) -> bytes:
     message = _begin(reply.request_id, len(str(reply.error)) // 2)
     write_error(message.init("error"), reply.error)
@@ -378,6 +331,7 @@ def _decode_error(request_id: int, reader: Any) -> ClientReply:
     return ErrorReply(request_id, read_error(reader))
 
 
+# Only data replies and replies with nested structs have explicit codecs.
 _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     WriteReply: encode_write_reply,
     ReadReply: encode_read_reply,
@@ -385,12 +339,8 @@ _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     ChangesReply: encode_changes_reply,
     MapReply: _encode_map,
     StatusReply: _encode_status,
-    TransferReply: _encode_transfer,
-    SnapshotReply: _encode_snapshot,
     RescueReply: encode_rescue_reply,
     ChangeMembersReply: _encode_change_members,
-    PlaceReply: _encode_place,
-    HoldLevelReply: _encode_hold_level,
     SurveyReply: encode_survey,
     ErrorReply: _encode_error,
 }
@@ -401,15 +351,12 @@ _DECODERS: Final[dict[str, Callable[[int, Any], ClientReply]]] = {
     "changes": decode_changes_reply,
     "map": _decode_map,
     "status": _decode_status,
-    "transfer": _decode_transfer,
-    "snapshot": _decode_snapshot,
     "rescue": decode_rescue_reply,
     "changeMembers": _decode_change_members,
-    "place": _decode_place,
-    "holdLevel": _decode_hold_level,
     "survey": decode_survey,
     "error": _decode_error,
 }
+_FLAT: Final = FlatCodecs("Reply", {name: reply for reply, name in REPLY_NAMES.items() if name not in _DECODERS})
 
 
 class _PlainError(Protocol):

@@ -7,33 +7,20 @@ from typing import Any, Final
 
 from shardraft.errors import ErrorCode, ProtocolError, UnknownRequest
 from shardraft.requests import (
-    ChangeMembersRequest,
-    ChangesRequest,
     ClientRequest,
     Consistency,
-    HoldLevelRequest,
-    MapRequest,
-    PlaceRequest,
     ReadRequest,
     ScanRequest,
-    SnapshotRequest,
-    StatusRequest,
-    TransferRequest,
     WriteRequest,
 )
-from shardraft.requests.placement import MoveRequest, SurveyRequest, TellMapRequest
-from shardraft.requests.recovery import RescueRequest
+from shardraft.requests.table import REQUEST_KINDS, kind_of
 from shardraft.shards.keyspace import KeyRange
 from shardraft.wire.changes import decode_changes_request, encode_changes_request
+from shardraft.wire.flat import FlatCodecs
 from shardraft.wire.reads import decode_read_request, encode_read_request
 from shardraft.wire.rescue import decode_rescue_request, encode_rescue_request
 from shardraft.wire.schema import MALFORMED, data_list, load, open_message
-from shardraft.wire.surveys import (
-    decode_move,
-    decode_survey_request,
-    decode_tell_map,
-    encode_planning_request,
-)
+from shardraft.wire.surveys import decode_tell_map, encode_tell_map
 from shardraft.wire.writes import decode_write_request, pieces_of_write_request
 
 _FIXED_WORDS: Final = 24
@@ -54,30 +41,9 @@ def encode_request(request: ClientRequest) -> bytes:
         return b"".join(pieces_of_write_request(request))
     if isinstance(request, ReadRequest):
         return encode_read_request(request)
-    if isinstance(request, ScanRequest):
-        return _encode_scan(request)
-    if isinstance(request, ChangesRequest):
-        return encode_changes_request(request)
-    if isinstance(request, TransferRequest | SnapshotRequest | ChangeMembersRequest):
-        return _encode_administration(request)
-    if isinstance(request, SurveyRequest | TellMapRequest | MoveRequest):
-        return encode_planning_request(request)
-    if isinstance(request, RescueRequest):
-        return encode_rescue_request(request)
-    message = load("client").Request.new_message(_FIXED_WORDS)
-    message.requestId = request.request_id
-    if isinstance(request, MapRequest):
-        message.map = None
-    elif isinstance(request, PlaceRequest):
-        place = message.init("place")
-        place.host = request.host
-        place.endpoint = request.endpoint
-    elif isinstance(request, HoldLevelRequest):
-        message.holdLevel = request.level
-    else:
-        message.status = None
-        message.timeoutMs = request.timeout_ms
-    return _framed(message)
+    name = kind_of(request).name
+    encode = _ENCODERS.get(name)
+    return _FLAT.get(name).encode(request) if encode is None else encode(request)
 
 
 def decode_request(frame: bytes) -> ClientRequest:
@@ -102,6 +68,9 @@ def _read_request(message: Any) -> ClientRequest:
     except MALFORMED:
         # The message itself was readable, so only the union's tag can be at fault.
         raise UnknownRequest(request_id, "this host does not know the request") from None
+    if which in _FLAT.classes:
+        request: ClientRequest = _FLAT.get(which).decode(message)
+        return request
     decode = _DECODERS.get(which)
     if decode is None:
         raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the request asks for nothing")
@@ -132,22 +101,6 @@ def _encode_scan(request: ScanRequest) -> bytes:
         scan.withinStart, scan.withinEnd = within.start, within.end
     scan.ageUsMax = request.age_us_max
     scan.indexMin = request.index_min
-    return _framed(message)
-
-
-def _encode_administration(request: TransferRequest | SnapshotRequest | ChangeMembersRequest) -> bytes:
-    message = load("client").Request.new_message(_FIXED_WORDS)
-    message.requestId = request.request_id
-    message.shard = request.shard
-    message.timeoutMs = request.timeout_ms
-    if isinstance(request, TransferRequest):
-        message.init("transfer").host = request.host
-    elif isinstance(request, ChangeMembersRequest):
-        change = message.init("changeMembers")
-        change.add = request.add
-        change.remove = request.remove
-    else:
-        message.snapshot = None
     return _framed(message)
 
 
@@ -191,49 +144,19 @@ def _decode_scan(request_id: int, message: Any) -> ClientRequest:
     )
 
 
-def _decode_map(request_id: int, _: Any) -> ClientRequest:
-    return MapRequest(request_id)
-
-
-def _decode_status(request_id: int, reader: Any) -> ClientRequest:
-    return StatusRequest(request_id, reader.timeoutMs)
-
-
-def _decode_transfer(request_id: int, message: Any) -> ClientRequest:
-    return TransferRequest(request_id, message.shard, message.timeoutMs, message.transfer.host)
-
-
-def _decode_snapshot(request_id: int, message: Any) -> ClientRequest:
-    return SnapshotRequest(request_id, message.shard, message.timeoutMs)
-
-
-def _decode_change_members(request_id: int, message: Any) -> ClientRequest:
-    change = message.changeMembers
-    return ChangeMembersRequest(request_id, message.shard, message.timeoutMs, change.add, change.remove)
-
-
-def _decode_place(request_id: int, message: Any) -> ClientRequest:
-    return PlaceRequest(request_id, message.place.host, message.place.endpoint)
-
-
-def _decode_hold_level(request_id: int, message: Any) -> ClientRequest:
-    return HoldLevelRequest(request_id, message.holdLevel)
-
-
+# Only data requests and requests with nested structs have explicit codecs.
+_ENCODERS: Final[dict[str, Callable[[Any], bytes]]] = {
+    "scan": _encode_scan,
+    "changes": encode_changes_request,
+    "rescue": encode_rescue_request,
+    "tellMap": encode_tell_map,
+}
 _DECODERS: Final[dict[str, Callable[[int, Any], ClientRequest]]] = {
     "write": _decode_write,
     "read": _decode_read,
     "scan": _decode_scan,
     "changes": decode_changes_request,
-    "map": _decode_map,
-    "status": _decode_status,
-    "transfer": _decode_transfer,
-    "snapshot": _decode_snapshot,
     "rescue": decode_rescue_request,
-    "changeMembers": _decode_change_members,
-    "place": _decode_place,
-    "holdLevel": _decode_hold_level,
-    "survey": decode_survey_request,
     "tellMap": decode_tell_map,
-    "move": decode_move,
 }
+_FLAT: Final = FlatCodecs("Request", {k.name: k.request for k in REQUEST_KINDS.values() if k.name not in _DECODERS})

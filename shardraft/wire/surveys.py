@@ -7,48 +7,26 @@ from typing import Any
 from shardraft.config import PlannerConfig
 from shardraft.requests.placement import (
     Hearing,
-    MoveRequest,
     ReplicaReport,
     Setback,
     SurveyReply,
-    SurveyRequest,
     TellMapRequest,
 )
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
 from shardraft.wire.schema import load
 
 
-def encode_planning_request(request: SurveyRequest | TellMapRequest | MoveRequest) -> bytes:
+def encode_tell_map(request: TellMapRequest) -> bytes:
     """One framed message of a single segment."""
-    if isinstance(request, TellMapRequest):
-        message = load("client").Request.new_message(24 + shard_map_bytes(request.shard_map) // 8)
-        write_shard_map(message.init("tellMap"), request.shard_map)
-    elif isinstance(request, SurveyRequest):
-        message = load("client").Request.new_message(24)
-        message.shard, message.survey = request.shard, None
-    else:
-        message = load("client").Request.new_message(24 + len(request.add) + len(request.remove))
-        message.shard, message.timeoutMs = request.shard, request.timeout_ms
-        move = message.init("move")
-        move.membershipIndex, move.lead = request.membership_index, request.lead
-        move.add, move.remove = request.add, request.remove
+    message = load("client").Request.new_message(24 + shard_map_bytes(request.shard_map) // 8)
+    write_shard_map(message.init("tellMap"), request.shard_map)
     message.requestId = request.request_id
     framed: bytes = message.to_bytes()
     return framed
 
 
-def decode_survey_request(request_id: int, message: Any) -> SurveyRequest:
-    return SurveyRequest(request_id, message.shard)
-
-
 def decode_tell_map(request_id: int, message: Any) -> TellMapRequest:
     return TellMapRequest(request_id, read_shard_map(message.tellMap))
-
-
-def decode_move(request_id: int, message: Any) -> MoveRequest:
-    move = message.move
-    add, remove = tuple(move.add), tuple(move.remove)
-    return MoveRequest(request_id, message.shard, message.timeoutMs, move.membershipIndex, add, remove, move.lead)
 
 
 def encode_survey(reply: SurveyReply) -> bytes:

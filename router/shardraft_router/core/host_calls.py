@@ -7,35 +7,17 @@ from typing import Final
 
 from shardraft.errors import ErrorCode, ProtocolError, ShardraftError, Unavailable
 from shardraft.requests import (
-    ChangeMembersReply,
     ClientReply,
     ErrorReply,
-    HoldLevelReply,
     MapReply,
     MapRequest,
-    PlaceReply,
-    SnapshotReply,
-    StatusReply,
-    TransferReply,
-    WriteReply,
 )
-from shardraft.requests.placement import SurveyReply
+from shardraft.requests.kinds import RequestKind
+from shardraft.requests.table import kind_of
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Certainty, HostCall
 from shardraft_router.core.exchange import Exchange, deadline_exceeded, refusal
 from shardraft_router.core.links import Link, Links, LinkState
-
-_ANSWERS: Final = (
-    WriteReply,  # To the batch that closes a session.
-    MapReply,
-    StatusReply,
-    TransferReply,
-    SnapshotReply,
-    ChangeMembersReply,
-    PlaceReply,
-    HoldLevelReply,
-    SurveyReply,
-)
 
 _PATIENCE_US: Final = 5_000_000
 """A refresh this long after the one before has nothing to do with it: its wait begins anew."""
@@ -44,9 +26,10 @@ _PATIENCE_US: Final = 5_000_000
 class HostAttempt:
     """A question under way."""
 
-    __slots__ = ("_call", "_exchange", "left_us", "sent_us")
+    __slots__ = ("_call", "_exchange", "_kind", "left_us", "sent_us")
 
-    def __init__(self, call: HostCall, exchange: Exchange) -> None:
+    def __init__(self, call: HostCall, kind: RequestKind, exchange: Exchange) -> None:
+        self._kind = kind
         self._call = call
         self._exchange = exchange
         self.sent_us = self.left_us = 0
@@ -54,7 +37,7 @@ class HostAttempt:
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
         if isinstance(reply, ErrorReply):
             self._exchange.fail(self._call, refusal(reply.error, maybe_applied=False))
-        elif isinstance(reply, _ANSWERS):
+        elif type(reply) is self._kind.reply or type(reply) in self._kind.other_replies:
             self._call.reply = reply
             self._exchange.complete(self._call)
         else:
@@ -91,7 +74,7 @@ class HostCalls:
                 call.sent = True
                 self._asked.append(call)
                 request = call.question(self._exchange.take_request_id())
-                self._exchange.send(link, HostAttempt(call, self._exchange), request, now_us)
+                self._exchange.send(link, HostAttempt(call, kind_of(request), self._exchange), request, now_us)
             elif link.state is LinkState.DOWN:
                 self._exchange.fail(call, Unavailable(f"{link.endpoint}: {link.reason}"))
             else:
