@@ -10,6 +10,8 @@ kind.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any, Final
 
 from shardraft.host.events import CopyInstalled, PeerFrameReceived
@@ -117,12 +119,10 @@ class LevelLinks:
 
     # Frames.
 
-    def send(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> None:
-        """Send one frame between two voter hosts that have a link."""
+    def delivery(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> Callable[[], None]:
+        """What to call when a frame that is sent now arrives at ``target``."""
         receiver = self._processes[target]
-        self._network.send_frame(
-            source, target, self._arrive, source, receiver, receiver.boot, self._said[source], messages
-        )
+        return partial(self._arrive, source, receiver, receiver.boot, self._said[source], messages)
 
     def _arrive(
         self,
@@ -191,9 +191,17 @@ class LevelLinks:
                 f"{process.node} is raised to {raised} and keeps entry {index} of shard {shard}, of level {level}"
             )
 
-    def has_risen(self) -> bool:
-        """Whether every process uses the newest level."""
-        return all(_in_use(process) == FEATURE_LEVEL for process in self._processes.values())
+    def has_risen(self, absent: Collection[HostId] = ()) -> bool:
+        """Whether the feature level has risen as far as it must. ``absent`` hosts never joined, or are lost.
+
+        A lost host holds the level until it is replaced, which takes a spare. The others must then still agree.
+        """
+        present = [process for process in self._processes.values() if process.node not in absent]
+        levels = {_in_use(process) for process in present}
+        voters = [voter for process in present if process.host is not None for voter in process.host.voters.values()]
+        if any(member.host in absent for voter in voters for member in voter.raft.membership.members):
+            return len(levels) == 1
+        return levels == {FEATURE_LEVEL}
 
 
 def _in_use(process: Process) -> int:

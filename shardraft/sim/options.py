@@ -59,25 +59,24 @@ class SimulationOptions:
             command += f" --shards {self.shards}"
         if self.learners != default.learners:
             command += f" --learners {','.join(str(count) for count in self.learners) or '0'}"
-        if self.watchers:
-            command += f" --watchers {self.watchers}"
-        if self.readers:
-            command += f" --readers {self.readers}"
-        if self.locks:
-            command += " --locks"
-        if self.upgrades:
-            command += " --upgrades"
-        if self.disaster:
-            command += " --disaster"
+        for name in feature_flags():
+            value = getattr(self, name)
+            if value:
+                command += f" --{name.replace('_', '-')}" + ("" if value is True else f" {value}")
         if self.kinds is not None:
             command += f' --kinds "{",".join(self.kinds)}"'
         if self.only_faults is not None:
             command += f" --only-faults {','.join(map(str, self.only_faults)) or 'none'}"
-        if self.planner:
-            command += " --planner"
-        if self.crowded:
-            command += " --crowded"
         return command
+
+
+def feature_flags() -> dict[str, bool]:
+    """The options that add a workload or scenario, each with whether it is a switch rather than a count.
+
+    These are the fields that default to zero or False, so replay commands and the soak include new ones automatically.
+    """
+    defaults = attrs.asdict(SimulationOptions(seed=1))
+    return {name: value is False for name, value in defaults.items() if value == 0 and name != "spares"}
 
 
 def vary_config(random: Random) -> HostConfig:

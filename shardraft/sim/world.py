@@ -83,6 +83,10 @@ class World:
         self.copies_installed = 0
         self._standings = Standings()
         self.processes: dict[HostId, Process] = {}
+        self.reassigned: dict[str, Process] = {}
+        """Addresses that lead to another process than their name says."""
+        self.vacated: set[str] = set()
+        """Addresses that their process has left."""
         self.leases = Leases(self.processes)
         self.parents: dict[HostId, ParentDialer] = {}
         self.shard_map = self._make_map()
@@ -345,7 +349,7 @@ class World:
 
     def process_at(self, endpoint: str) -> Process:
         """The process that listens at ``endpoint`` while it is up."""
-        return self.processes[int(endpoint.removeprefix("node").partition(":")[0])]
+        return self.reassigned.get(endpoint) or self.processes[int(endpoint.removeprefix("node").partition(":")[0])]
 
     def voters(self) -> list[Process]:
         """The voter hosts' processes, whether up or not."""
@@ -370,7 +374,7 @@ class World:
 
     def has_settled(self) -> bool:
         """Has every shard a leader and settled members, and has every process applied all that is committed?"""
-        if self.levels is not None and not self.levels.has_risen():
+        if self.levels is not None and not self.levels.has_risen(self.absent):
             return False
         return all(is_settled(self.leader_of(shard.shard), shard.shard) for shard in self.shard_map.shards) and all(
             self.is_caught_up(process) for process in self.processes.values()
@@ -383,16 +387,17 @@ class World:
         if not self.peers.passes_on(source, target):
             return
         network, take = self.network, self.processes[target].take
+        deliver: Callable[[], None] = partial(take, PeerFrameReceived, source, messages)
         if self.levels is not None:
-            self.levels.send(source, target, messages)
-        elif not messages:
+            deliver = self.levels.delivery(source, target, messages)
+        if not messages:
             network.send_frame(source, target, take, PeerIsReceiving, source)
         elif network.narrow.holds_up((source, target)):
             hear = partial(self._hear_part, source, target)
-            leave = partial(network.send_frame, source, target, take, PeerFrameReceived, source, messages)
+            leave = partial(network.send_frame, source, target, deliver)
             network.narrow.send((source, target), messages, hear, leave)
         else:
-            network.send_frame(source, target, take, PeerFrameReceived, source, messages)
+            network.send_frame(source, target, deliver)
 
     def _hear_part(self, source: HostId, target: HostId) -> None:
         if self.network.reaches(source, target) and self.peers.are_connected(source, target):

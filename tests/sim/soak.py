@@ -14,15 +14,18 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from random import Random
 
 import attrs
 
+from shardraft.errors import InvalidArgument
 from shardraft.sim.failure import SimulationFailure
-from shardraft.sim.options import SimulationOptions
-from shardraft.sim.run import shrink, simulate
+from shardraft.sim.faults.schedule import name_of
+from shardraft.sim.options import SimulationOptions, feature_flags
+from shardraft.sim.run import Simulation, shrink, simulate
 from tests.sim.kept import DIRECTORY, save
 
 SAY_SECONDS = 10.0
@@ -35,26 +38,29 @@ Failed = tuple[SimulationOptions, str]
 
 
 def world_of(seed: int) -> SimulationOptions:
-    """The world of a seed: most like those of the tests, some larger, some smaller, some with moves or bad links."""
+    """A random combination of sizes, flags and kinds of faults, drawn again while the simulator refuses it."""
     random = Random(seed)
-    hosts = random.choice((1, 3, 3, 3, 3, 5))
+    while True:
+        with suppress(InvalidArgument):
+            return _draw(seed, random)
+
+
+def _draw(seed: int, random: Random) -> SimulationOptions:
+    share = random.choice((0.15, 0.3, 0.6))  # Some bugs need a quiet world, others everything at once.
     options = SimulationOptions(
         seed=seed,
-        hosts=hosts,
+        hosts=random.choice((1, 3, 3, 3, 3, 5)),
+        spares=random.choice((0, 0, 1, 2, 3)),
         shards=random.choice((1, 2, 2, 3, 5)),
         learners=random.choice(((), (1,), (1, 1), (1, 1), (2, 2))),
         seconds=random.choice((10.0, 20.0, 20.0, 60.0)),
-        upgrades=random.choice((False, False, False, True)),
+        **{name: True if is_switch else 2 for name, is_switch in feature_flags().items() if random.random() < share},
     )
-    spares = random.choice((0, 0, 2, 3)) if hosts == 3 else 0
-    stories = (*MOVES, *MEANWHILE, "transfer leadership") if spares else (*LINKS, *MEANWHILE)
-    kinds = random.choice((None, stories))
-    options = attrs.evolve(options, readers=random.choice((0, 0, 2)))
-    options = attrs.evolve(options, locks=options.seed % 4 == 0)
-    options = attrs.evolve(options, watchers=2 if options.seed % 3 == 0 else 0)
-    if seed % 5 == 0:
-        return attrs.evolve(options, spares=1 if hosts == 5 else 3, planner=True, upgrades=False)
-    return attrs.evolve(options, spares=spares, kinds=kinds, crowded=random.random() < 0.2)
+    available = [name_of(kind) for kind in Simulation(options).faults.available()]
+    stories = (*MOVES, *MEANWHILE, "transfer leadership") if options.spares else (*LINKS, *MEANWHILE)
+    any_kinds = tuple(random.sample(available, random.randint(1, 8)))
+    options = attrs.evolve(options, kinds=random.choice((None, None, stories, any_kinds)))
+    return Simulation(options).options
 
 
 def run(options: SimulationOptions) -> tuple[SimulationOptions, Failed | None]:

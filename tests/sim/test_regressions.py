@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 
+import attrs
 import pytest
 
-from shardraft.sim.options import SimulationOptions
+from shardraft.cli.sim import sim_command
+from shardraft.sim.options import SimulationOptions, feature_flags
 from shardraft.sim.run import Simulation, simulate
 from tests.sim.kept import DIRECTORY, load, save
 from tests.sim.soak import Soak, world_of
@@ -41,7 +44,17 @@ def test_a_soak_varies_its_worlds_and_a_seed_is_always_the_same_one() -> None:
     assert len({world.shards for world in worlds}) > 2
     assert len({world.learners for world in worlds}) > 2
     assert {bool(world.spares) and bool(world.kinds) for world in worlds} == {False, True}
-    assert {world.crowded for world in worlds} == {False, True}
+    for flag in feature_flags():
+        assert {bool(getattr(world, flag)) for world in worlds} == {False, True}, flag
+    assert any(world.planner and world.upgrades for world in worlds)
+
+
+def test_the_replay_command_and_the_file_of_any_world_give_the_same_options(tmp_path: Path) -> None:
+    for world in map(world_of, range(40)):
+        parsed = sim_command.make_context("sim", shlex.split(world.replay)[2:]).params
+        fields = parsed.keys() & attrs.fields_dict(SimulationOptions).keys()
+        assert SimulationOptions(**{name: parsed[name] for name in fields}) == world
+        assert load(save(world, "a reason", tmp_path)) == world
 
 
 def test_a_soak_counts_and_keeps_what_fails(tmp_path: Path) -> None:

@@ -75,12 +75,18 @@ class Faults:
 
     def _choose_kinds(self) -> list[Fault]:
         kinds, names = self.kinds(), self._world.options.kinds
-        stewards = self._world.stewards
-        of_hosts = [] if stewards is None else list(HostFaults(self, stewards, self.moves).kinds)
         if names is not None:
-            return named([*kinds, *of_hosts, *self.named_only()], names)
+            return named(self.available(), names)
         chosen = self.random.sample(kinds, self.random.randint(_KINDS_MIN, len(kinds)))
-        return chosen + of_hosts * (1 + len(chosen) // 8)  # Nearly every second fault gives the planner work.
+        return chosen + self._of_hosts() * (1 + len(chosen) // 8)  # Nearly every second fault gives the planner work.
+
+    def _of_hosts(self) -> list[Fault]:
+        stewards = self._world.stewards
+        return [] if stewards is None else list(HostFaults(self, stewards, self.moves).kinds)
+
+    def available(self) -> list[Fault]:
+        """The kinds that ``--kinds`` may name in this world."""
+        return [*self.kinds(), *self._of_hosts(), *self.named_only()]
 
     def kinds(self) -> list[Fault]:
         """Every kind of fault that this world can have."""
