@@ -9,27 +9,48 @@ Importing ``shardraft`` loads neither trio nor lmdb nor pycapnp.
 
 from importlib import import_module
 from importlib.util import find_spec
+from types import ModuleType
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from shardraft import testing as testing
     from shardraft_router import open_router as open_router
 
-__version__ = "0.1.0"
+RELEASE = "0.2.0"
+
+# A wheel includes this generated module (compiling/metadata.py); a checkout does not.
+_BUILD_INFO = import_module("shardraft._build_info") if find_spec("shardraft._build_info") else None
+
+__version__: str = _BUILD_INFO.VERSION if _BUILD_INFO else RELEASE
+"""The release. An installed wheel adds a hash of its sources: ``0.2.0+s1a2b3c4d``."""
 
 
 def build() -> str:
-    """How the pure rooms run: ``"compiled"`` (a wheel's) or ``"plain Python"`` (a checkout's).
-
-    See docs/architecture.md, "The compiled core".
-    """
+    """Which build is running: ``"compiled"`` or ``"plain Python"``."""
     spec = find_spec("shardraft.types")
     return "plain Python" if spec is None or str(spec.origin).endswith(".py") else "compiled"
 
 
+def why_plain() -> str:
+    """Why this build is plain Python; empty if it is compiled."""
+    if build() == "compiled":
+        return ""
+    if _BUILD_INFO is None:
+        return "running from a source checkout or an editable install"
+    return _BUILD_INFO.WHY_PLAIN or "the modules were compiled for another Python"
+
+
+def _import_lazily(name: str) -> ModuleType:
+    """Import from a module's ``__getattr__``, where Python would report an AttributeError as a missing name."""
+    try:
+        return import_module(name)
+    except AttributeError as error:
+        raise ImportError(f"importing {name} failed: {error}") from error
+
+
 def __getattr__(name: str) -> object:
     if name == "open_router":
-        return import_module("shardraft_router").open_router
+        return _import_lazily("shardraft_router").open_router
     if name == "testing" and find_spec("shardraft.testing"):
-        return import_module("shardraft.testing")
+        return _import_lazily("shardraft.testing")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

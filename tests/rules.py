@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parent.parent
 BASE = frozenset({"types", "errors", "config", "octets", "reporting"})
 KEYS = BASE | {"shards", "kv"}
 CORE = KEYS | {"requests", "raft", "learner", "placement", "admin", "host"}
-SHELL = CORE | {"wire", "tls", "storage", "transport", "server"}
+SHELL = CORE | {"wire", "tls", "storage", "transport", "server", "platform"}
 ROUTER_CORE = "router.core"
 ROUTER_FACES = "router"
 
@@ -22,6 +22,7 @@ ROOMS: dict[str, frozenset[str]] = {
     "errors": frozenset({"types"}),
     "config": frozenset({"types", "errors"}),
     "octets": frozenset(),
+    "platform": frozenset(),
     "reporting": frozenset({"types", "errors"}),
     "raft": BASE,
     "shards": BASE,
@@ -32,23 +33,25 @@ ROOMS: dict[str, frozenset[str]] = {
     "meta": frozenset({"placement"}),
     "admin": KEYS | {"requests", "placement"},
     "host": CORE - {"admin"},
-    "wire": CORE,
-    "storage": CORE | {"wire"},
-    "tls": KEYS | {"requests", "wire"},
-    "transport": CORE | {"wire", "tls"},
+    "wire": CORE | {"platform"},
+    "storage": CORE | {"wire", "platform"},
+    "tls": KEYS | {"requests", "wire", "platform"},
+    "transport": CORE | {"wire", "tls", "platform"},
     "server": SHELL,
     "sim": CORE | {ROUTER_CORE},
-    "gateway": KEYS | {"requests", "placement", "admin", "tls", ROUTER_FACES},
+    "gateway": KEYS | {"requests", "placement", "admin", "tls", "platform", ROUTER_FACES},
     "bulk": KEYS | {ROUTER_FACES, ROUTER_CORE},
     "local": SHELL | {ROUTER_FACES},
     "cli": SHELL | {"sim", "gateway", "bulk", "local", ROUTER_FACES, ROUTER_CORE},
     "testing": SHELL | {"local", ROUTER_FACES},
     ROUTER_CORE: KEYS | {"requests"},
-    ROUTER_FACES: KEYS | {"requests", "placement", "admin", ROUTER_CORE, "wire", "tls"},
+    ROUTER_FACES: KEYS | {"requests", "placement", "admin", ROUTER_CORE, "wire", "tls", "platform"},
 }
 """Who may import whom. A room may always import itself and the version in ``shardraft`` itself."""
 
-OF_ALL_ROOMS = frozenset({"shardraft", "shardraft.__version__", "shardraft.build"})
+OF_ALL_ROOMS = frozenset(
+    {"shardraft", "shardraft.__version__", "shardraft.build", "shardraft.why_plain", "shardraft._import_lazily"}
+)
 """What every room may know of the top package."""
 
 PURE = CORE | {"sim", ROUTER_CORE}

@@ -17,10 +17,9 @@ neither anyio nor pycapnp is installed.
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from shardraft import __version__
+from shardraft import __version__, _import_lazily
 
 if TYPE_CHECKING:
     from shardraft.errors import (
@@ -140,7 +139,7 @@ def __getattr__(name: str) -> object:
     home = _HOME_OF.get(name)
     if home is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = globals()[name] = getattr(import_module(home), name)
+    value = globals()[name] = getattr(_import_lazily(home), name)
     return value
 
 

@@ -7,12 +7,12 @@ it go on.
 
 from __future__ import annotations
 
-import os
-import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from shardraft.errors import InvalidArgument
+from shardraft.platform.clock import now_ns
+from shardraft.platform.processes import after_fork_in_child
 from shardraft.requests import Consistency
 from shardraft_router.core.calls import Call, ReadCall, ReadGroup
 from shardraft_router.core.core import RouterCore
@@ -21,14 +21,13 @@ from shardraft_router.core.limits import Given
 from shardraft_router.core.places import Places
 from shardraft_router.waiting import Waiting
 
-_CLOCK: Final = time.CLOCK_BOOTTIME
-_NANOSECONDS: Final = time.clock_gettime_ns
+_NANOSECONDS: Final = now_ns
 """Each call reads the clock, and compiled code finds a name of its own faster than another module's."""
 
 
 def now_us() -> int:
     """Microseconds of a clock that also runs while the machine is suspended."""
-    nanoseconds: int = _NANOSECONDS(_CLOCK)
+    nanoseconds: int = _NANOSECONDS()
     return nanoseconds // 1000
 
 
@@ -46,7 +45,7 @@ class Process:
 
 
 _PROCESS: Final = Process()
-os.register_at_fork(after_in_child=_PROCESS.count_fork)
+after_fork_in_child(_PROCESS.count_fork)
 
 
 class Dispatcher:

@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol
 import anyio
 from anyio.abc import ByteStream, SocketAttribute
 
-from shardraft.wire.send_queue import unsent_bytes
+from shardraft.platform.tcp import SOCKETS_ARE_FILES, unsent_bytes
 from shardraft_router.driver import RECEIVE_BYTES
 from shardraft_router.waiting import Awaited, Child, Waiting, elsewhere
 
@@ -50,7 +50,7 @@ class StreamChannel:
         self._socket: socket.socket = stream.extra(SocketAttribute.raw_socket)
         self._waiting = 0
         # Other loops may go on naming a descriptor that they have closed, and that another file has by now.
-        self._may_write = isinstance(asyncio.get_running_loop(), asyncio.SelectorEventLoop)
+        self._may_write = SOCKETS_ARE_FILES and isinstance(asyncio.get_running_loop(), asyncio.SelectorEventLoop)
 
     async def receive(self) -> bytes:
         return await self._stream.receive(RECEIVE_BYTES)
@@ -188,10 +188,21 @@ class AsyncioWaiting:
         return StreamChannel(stream)
 
 
+def _is_trio_running() -> bool:
+    """Works with any version of trio, since an asyncio program may have imported an old one."""
+    trio = sys.modules.get("trio")
+    if trio is None:
+        return False
+    try:
+        trio.lowlevel.current_task()
+    except RuntimeError:
+        return False
+    return True
+
+
 def waiting_here() -> EventLoop:
     """The form for the event loop that is running; RuntimeError when none is."""
-    trio = sys.modules.get("trio")
-    if trio is not None and trio.lowlevel.in_trio_run():
+    if _is_trio_running():
         from shardraft_router.waiting_trio import TrioWaiting
 
         return TrioWaiting()

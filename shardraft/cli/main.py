@@ -14,6 +14,7 @@ import click
 from shardraft import __version__, build
 from shardraft.cli.failures import discard_output, leaf_of
 from shardraft.errors import ShardraftError, StorageError
+from shardraft.platform.processes import NEEDS_WSL
 from shardraft.reporting import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, exit_code_of, line_of
 
 SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
@@ -74,6 +75,9 @@ SYNONYMS: Final = {
 
 COMMANDS: Final = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
+POSIX_MODULES: Final = ("dev", "serve", "gateway", "certificates", "backup", "snapshot")
+"""Command modules that run servers or write their files, and so cannot be imported on Windows."""
+
 
 class LazyGroup(click.Group):
     """A group that imports a command's module only when that command is invoked."""
@@ -84,6 +88,8 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
+        if sys.platform == "win32" and COMMANDS[cmd_name][0] in POSIX_MODULES:
+            raise click.ClickException(f"shardraft {cmd_name} {NEEDS_WSL}")
         module = importlib.import_module(f"shardraft.cli.{COMMANDS[cmd_name][0]}")
         command = getattr(module, f"{cmd_name}_command")
         assert isinstance(command, click.Command), cmd_name

@@ -7,7 +7,6 @@ not stop while a stream is open. ``BoundedProtocol`` rests on its internals, so 
 from __future__ import annotations
 
 import asyncio
-import resource
 import socket
 from collections.abc import Callable
 from functools import partial
@@ -23,6 +22,8 @@ from shardraft.gateway.app import Gateway
 from shardraft.gateway.exchange import Problem
 from shardraft.gateway.https import TlsTransport
 from shardraft.gateway.limits import GatewayLimits
+from shardraft.platform.files import raise_open_files_limit
+from shardraft.platform.tcp import set_tcp_option
 
 STOP_SECONDS_MAX: Final = 3
 """Requests that are under way when the gateway is told to stop get this long."""
@@ -294,8 +295,8 @@ class GatewayServer(uvicorn.Server):
         for listener in sockets or ():
             listener.listen(socket.SOMAXCONN)  # asyncio has one number for the queue and for how many it accepts.
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES_MAX)
-            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, self._gateway.limits.unread_ms_max)
+            set_tcp_option(listener, "TCP_NOTSENT_LOWAT", _UNSENT_BYTES_MAX)
+            set_tcp_option(listener, "TCP_USER_TIMEOUT", self._gateway.limits.unread_ms_max)
 
     async def on_tick(self, counter: int) -> bool:
         credentials = self._gateway.policy.credentials
@@ -313,9 +314,7 @@ class GatewayServer(uvicorn.Server):
 def _fit_open_files(connections_max: int) -> int:
     """Raise the limit on open files as far as needed and allowed; how many connections fit below it."""
     wanted = connections_max + _OTHER_FILES_MAX
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= wanted:
+    soft = raise_open_files_limit(wanted)
+    if soft >= wanted:
         return connections_max
-    soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     return max(soft // 4, soft - _OTHER_FILES_MAX)

@@ -25,13 +25,15 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final, NoReturn
 
+from shardraft.platform.polling import READABLE, new_poll
+from shardraft.platform.processes import child_environment
+
 SHARDRAFT: Final = (sys.executable, "-m", "shardraft")
 """A command line that begins so runs in the fork itself; any other is executed."""
 _PRELOADED: Final = ("shardraft.cli.main", "shardraft.cli.serve", "shardraft.server.app")
 _NOT_INHERITED: Final = ("PYTHONOPTIMIZE", "NOTIFY_SOCKET", "SHARDRAFT_HOST_", "SHARDRAFT_LEARNER_")
 """Local hosts need their assertions, and must not pick up the settings of a real deployment."""
 _NUMBER: Final = struct.Struct("i")
-_REQUEST_BYTES_MAX: Final = 64 << 10
 _DESCRIPTORS_MAX: Final = 8
 _TITLE_BYTES: Final = 1024
 """Room in the server's command line for that of a fork; ``ps`` shows a longer one cut short."""
@@ -56,8 +58,8 @@ class Fork:
     def wait(self, seconds: float | None = None) -> int | None:
         """The exit code, negative for a signal; None if it still runs after ``seconds``."""
         if self._returncode is None:
-            poller = select.poll()
-            poller.register(self.status, select.POLLIN)
+            poller = new_poll()
+            poller.register(self.status, READABLE)
             if poller.poll(None if seconds is None else seconds * 1000):
                 told = os.read(self.status, _NUMBER.size)
                 self._returncode = _NUMBER.unpack(told)[0] if told else 1  # Only the server could have told.
@@ -90,7 +92,10 @@ class ForkServer:
             try:
                 with self._lock:
                     descriptors = [their_status, their_stdin, output, *inherited]
-                    socket.send_fds(self._socket(), [json.dumps(list(command)).encode()], descriptors)
+                    request, requests = json.dumps(list(command)).encode(), self._socket()
+                    message = _NUMBER.pack(len(request)) + request
+                    if rest := message[socket.send_fds(requests, [message], descriptors) :]:
+                        requests.sendall(rest)
             finally:
                 os.close(their_stdin)
                 os.close(their_status)
@@ -115,8 +120,10 @@ class ForkServer:
         # In a fork of this process the server is no child, and so counts as gone.
         if self._running is None or self._running[0].poll() is not None:
             self.close()
-            ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-            environment = {name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)}
+            ours, theirs = socket.socketpair()
+            environment = {
+                name: value for name, value in child_environment().items() if not name.startswith(_NOT_INHERITED)
+            }
             command = [sys.executable, "-m", "shardraft.local.fork_server", *[""] * _TITLE_BYTES]
             with theirs:
                 process = subprocess.Popen(
@@ -134,7 +141,8 @@ def _serve() -> list[str]:
     """Fork for each request, and tell the pid and later the exit code. Returns in each fork, with its command line."""
     requests = socket.socket(fileno=os.dup(0))
     statuses: dict[int, int] = {}
-    woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    woken, wake = os.pipe()
+    os.set_blocking(wake, False)
     signal.set_wakeup_fd(wake)
     signal.signal(signal.SIGCHLD, lambda *_: None)
     while True:
@@ -144,10 +152,7 @@ def _serve() -> list[str]:
                 _tell(statuses[ended[0]], os.waitstatus_to_exitcode(ended[1]))
                 os.close(statuses.pop(ended[0]))
             continue
-        request, descriptors, _, _ = socket.recv_fds(requests, _REQUEST_BYTES_MAX, _DESCRIPTORS_MAX)
-        if not request:
-            sys.exit()
-        command: list[str] = json.loads(request)
+        command, descriptors = _receive(requests)
         if _is_ours(command):
             _preload()
         status, stdin, output, *inherited = descriptors
@@ -166,6 +171,17 @@ def _serve() -> list[str]:
         for descriptor in (stdin, output, *inherited):
             os.close(descriptor)
         _tell(status, pid)
+
+
+def _receive(requests: socket.socket) -> tuple[list[str], list[int]]:
+    """Read one request, or exit if the caller is gone. It is prefixed with its length: macOS has no SOCK_SEQPACKET."""
+    header, descriptors, _, _ = socket.recv_fds(requests, _NUMBER.size, _DESCRIPTORS_MAX)
+    if not header:
+        sys.exit()
+    request = b""
+    while missing := _NUMBER.unpack(header)[0] - len(request):
+        request += requests.recv(missing) or sys.exit()
+    return json.loads(request), descriptors
 
 
 def _is_ours(command: Sequence[str]) -> bool:

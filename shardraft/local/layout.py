@@ -19,6 +19,7 @@ import click
 
 from shardraft.admin.view import view_of
 from shardraft.local.fork_server import SHARDRAFT
+from shardraft.platform.files import sync
 from shardraft.requests import StatusReply
 from shardraft.storage.directory import sync_directory
 from shardraft.types import NO_HOST, Endpoint, HostId
@@ -222,7 +223,7 @@ def write_atomically(path: Path, text: str) -> None:
     with partial.open("w") as file:
         file.write(text)
         file.flush()
-        os.fsync(file.fileno())
+        sync(file.fileno())
     partial.replace(path)
 
 

@@ -22,6 +22,8 @@ import attrs
 import trio
 
 from shardraft.local.fork_server import FORK_SERVER, Fork
+from shardraft.platform.processes import process_exists
+from shardraft.platform.tcp import is_listening
 from shardraft.types import Endpoint
 
 STOP_SECONDS_MAX: Final = 10.0
@@ -37,8 +39,6 @@ LOG_BYTES_MAX: Final = 16 << 20
 """A child's log file above this becomes ``*.log.1`` when the child is started."""
 LINE_BYTES_MAX: Final = 64 << 10
 """A longer line of a child's log is cut into pieces of this size."""
-_LISTEN: Final = "0A"
-"""How the kernel calls the state of a listening socket (``TCP_LISTEN``)."""
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 
 
@@ -225,23 +225,8 @@ async def someone_listens(endpoints: Sequence[Endpoint]) -> None:
     """Wait until one of these local endpoints is listened on, but not for ever."""
     ports = {endpoint.port for endpoint in endpoints}
     with trio.move_on_after(AFTER_SECONDS_MAX):
-        while ports.isdisjoint(listening_ports()):
+        while not any(map(is_listening, ports)):
             await trio.sleep(0.05)
-
-
-def listening_ports() -> set[int]:
-    """The TCP ports that anyone on this machine listens on, as the kernel lists them; nobody is connected to."""
-    ports = set()
-    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
-        try:
-            lines = Path(table).read_text().splitlines()[1:]
-        except FileNotFoundError:  # A kernel without IPv6.
-            continue
-        for line in lines:
-            _, local, _, state, *_ = line.split()
-            if state == _LISTEN:
-                ports.add(int(local.rpartition(":")[2], 16))
-    return ports
 
 
 async def take_lock(path: Path) -> int:
@@ -278,4 +263,4 @@ def _try_lock(descriptor: int) -> bool:
 
 def _holder_runs(descriptor: int) -> bool:
     holder = os.pread(descriptor, 20, 0)
-    return holder.isdigit() and Path(f"/proc/{int(holder)}").exists()
+    return holder.isdigit() and process_exists(int(holder))

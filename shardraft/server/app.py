@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import resource
 import signal
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -15,9 +14,11 @@ from typing import Any, Final
 import attrs
 import trio
 
+from shardraft import why_plain
 from shardraft.config import HostConfig
 from shardraft.errors import InvalidArgument, StorageError
 from shardraft.host.ports import Recovered
+from shardraft.platform.files import raise_open_files_limit
 from shardraft.server.boot import is_first_start, open_joining_store, open_learner_store, open_voter_store
 from shardraft.server.certificates import check_certificates
 from shardraft.server.disk import as_storage_error
@@ -50,6 +51,11 @@ LONG_CHECK_BYTES_MIN: Final = 256 << 20
 OTHER_FILES_MAX: Final = 128
 """Environments, the newest files of the log and some older ones, copies on their way, links to other hosts, the event
 loop."""
+
+FAST_BUILD_REMEDY: Final = (
+    "for the faster compiled build, install a C compiler and Python's headers on Linux, then run: "
+    "SHARDRAFT_PLAIN=0 pip install --force-reinstall --no-deps --no-cache-dir <checkout or git URL>"
+)
 
 _HANDLER: Final = ctypes.CFUNCTYPE(None, ctypes.c_int)
 _kept: list[Any] = []
@@ -93,14 +99,11 @@ def fit_open_files(config: HostConfig, telemetry: Telemetry) -> HostConfig:
     """
     others = OTHER_FILES_MAX + config.transport.refusals_max
     wanted = config.limits.connections_max + others
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-        if soft < wanted:
-            connections_max = max(1, soft - others)
-            telemetry.warn("few-open-files", open_files_max=soft, connections_max=connections_max)
-            return attrs.evolve(config, limits=attrs.evolve(config.limits, connections_max=connections_max))
+    allowed = raise_open_files_limit(wanted)
+    if allowed < wanted:
+        connections_max = max(1, allowed - others)
+        telemetry.warn("few-open-files", open_files_max=allowed, connections_max=connections_max)
+        return attrs.evolve(config, limits=attrs.evolve(config.limits, connections_max=connections_max))
     return config
 
 
@@ -142,6 +145,8 @@ class ServerProcess:
             await background.start((await self._gateway_at(self._options.http)).run)
         with self._long_check():
             store, recovered = await self._open_store()
+        if reason := why_plain():
+            self._telemetry.say("plain-python-build", reason=reason, remedy=FAST_BUILD_REMEDY)
         running = self._running = Running(
             self._options, store, recovered, self._telemetry, on_failure=self._disk_failed
         )

@@ -6,7 +6,6 @@ The parent holds the listening socket, so callers only wait while the child star
 from __future__ import annotations
 
 import errno
-import os
 import socket
 import subprocess
 import sys
@@ -15,6 +14,7 @@ from typing import Final
 
 import trio
 
+from shardraft.platform.processes import child_environment
 from shardraft.server.options import ServerOptions
 from shardraft.types import Endpoint
 
@@ -103,7 +103,7 @@ class GatewayProcess:
                 stdout=subprocess.DEVNULL,
                 pass_fds=[self._listener.fileno()],
                 start_new_session=True,
-                env={**os.environ, "SHARDRAFT_CERTIFICATES": ""},  # Those are the operator's own.
+                env={**child_environment(), "SHARDRAFT_CERTIFICATES": ""},  # Those are the operator's own.
             )
         except OSError as error:
             self._warn(f"the HTTP gateway cannot be started: {error}")

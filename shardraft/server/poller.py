@@ -8,15 +8,16 @@ it waits with trio: whoever does waits for ``fileno()``.
 
 from __future__ import annotations
 
-import os
 import select
 from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from shardraft.platform.polling import PEER_CLOSED, READABLE, Waker, new_epoll
+
 SHORT_SECONDS: Final = 0.002
 """A sleep of less than that ends in time, and not up to a millisecond later: a block of the log may wait for it."""
-AT_THE_END: Final = select.EPOLLRDHUP
+AT_THE_END: Final = PEER_CLOSED
 """What makes nobody wake for bytes that can wait."""
 SELECTED_MAX: Final = 1024
 """``select`` knows no descriptors from this number on; that of the poller is among the first of a process."""
@@ -30,20 +31,20 @@ class Poller:
     """
 
     def __init__(self) -> None:
-        self._epoll = select.epoll()
+        self._epoll = new_epoll()
         self._readers: dict[int, Callable[[], None]] = {}
         self._called: deque[Callable[[], None]] = deque()
         self._ready: deque[int] = deque()
         """Those that were readable in this pass, or in the one before, and were not read yet."""
-        self._waker = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._epoll.register(self._waker, select.EPOLLIN)
-        self._readers[self._waker] = self._hear_waker
+        self._waker = Waker()
+        self._epoll.register(self._waker.descriptor, READABLE)
+        self._readers[self._waker.descriptor] = self._hear_waker
 
     def fileno(self) -> int:
         """Is readable when something that it polls is, or after ``wake``."""
         return self._epoll.fileno()
 
-    def add(self, fd: int, read: Callable[[], None], events: int = select.EPOLLIN) -> None:
+    def add(self, fd: int, read: Callable[[], None], events: int = READABLE) -> None:
         """Call ``read`` whenever the socket ``fd`` is readable, or at its end; with ``AT_THE_END`` only then."""
         assert fd not in self._readers, "a socket has one reader"
         self._epoll.register(fd, events)
@@ -92,7 +93,7 @@ class Poller:
 
     def wake(self) -> None:
         """Make it readable."""
-        os.eventfd_write(self._waker, 1)
+        self._waker.wake()
 
     def call_soon(self, call: Callable[[], None]) -> None:
         """Call it with the next ``read``, on the loop; for threads."""
@@ -100,14 +101,10 @@ class Poller:
         self.wake()
 
     def _hear_waker(self) -> None:
-        try:
-            os.eventfd_read(self._waker)
-        except BlockingIOError:
-            pass
+        self._waker.clear()
         # A thread adds its call before it raises the counter: whoever takes the counter makes the call.
         self._call()
 
     def close(self) -> None:
         self._epoll.close()
-        os.close(self._waker)
-        self._waker = -1  # Not the number of a file that is opened later.
+        self._waker.close()

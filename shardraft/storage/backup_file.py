@@ -27,6 +27,7 @@ from shardraft.errors import StorageError
 from shardraft.kv.machine import MachineState
 from shardraft.kv.records import check_record
 from shardraft.octets.functions import crc32
+from shardraft.platform import files
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.storage.directory import rename_file
 from shardraft.storage.incoming import CheckedCopy
@@ -109,9 +110,8 @@ class BackupWriter:
         """Sync the file, read it back from the disk, and only then give it its name. Raises ``StorageError``."""
         self._part(_END, self._hash.digest())
         self._file.flush()
-        os.fsync(self._file.fileno())
-        if hasattr(os, "posix_fadvise"):
-            os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        files.sync(self._file.fileno())
+        files.drop_cached_pages(self._file.fileno())
         backup = read_backup(self._partial, advance)
         rename_file(self._partial, self._path)
         return attrs.evolve(backup, path=self._path)

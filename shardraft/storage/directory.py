@@ -10,6 +10,7 @@ from typing import Final
 import attrs
 
 from shardraft.errors import StorageError
+from shardraft.platform.files import sync
 
 IDENTITY_NAME: Final = "identity"
 STARTING_NAME: Final = "identity.starting"
@@ -112,7 +113,7 @@ def replace_file(path: Path, content: bytes) -> None:
         view = memoryview(content)
         while view:
             view = view[os.write(descriptor, view) :]
-        os.fsync(descriptor)
+        sync(descriptor)
     finally:
         os.close(descriptor)
     rename_file(temporary, path)
@@ -128,6 +129,6 @@ def sync_directory(path: Path) -> None:
     """Make the names in a directory durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        sync(descriptor)
     finally:
         os.close(descriptor)

@@ -12,6 +12,7 @@ from typing import Any, Final, TypeAlias
 import lmdb
 
 from shardraft.errors import StorageError
+from shardraft.platform.files import flush_drive_cache_at
 from shardraft.storage.layout import FORMAT_KEY, IDENTITY_KEY, check_format, encode_format
 from shardraft.types import Identity
 from shardraft.wire.stored import decode_identity, encode_identity
@@ -102,6 +103,7 @@ class Environment:
         try:
             with self.lmdb.begin(write=True) as transaction:
                 yield transaction
+            flush_drive_cache_at(self.path)
         except (lmdb.Error, OSError) as error:
             self._failure = self._explain(error)
             raise StorageError(self._failure) from error

@@ -27,6 +27,8 @@ from pathlib import Path
 from typing import Final
 
 from shardraft.errors import StorageError
+from shardraft.platform import files
+from shardraft.platform.processes import child_environment
 from shardraft.storage.directory import LOCK_NAME
 from shardraft.storage.environment import explain_failure
 
@@ -106,11 +108,9 @@ def _newest_meta(path: Path, head: bytes) -> tuple[int, int]:
 
 def dry_run(environment: Path) -> None:
     """Have a child process read the whole environment. Raises ``StorageError`` when it cannot, or dies of it."""
-    root = str(Path(__file__).resolve().parents[2])
-    paths = [root, *filter(None, [os.environ.get("PYTHONPATH")])]
     finished = subprocess.run(
-        [sys.executable, "-P", "-m", "shardraft.storage.verify", str(environment)],
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
+        [sys.executable, "-m", "shardraft.storage.verify", str(environment)],
+        env=child_environment(),
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
@@ -155,9 +155,9 @@ def _drop(path: Path) -> None:
     except OSError:
         return
     try:
-        os.fsync(descriptor)  # First: pages that are not written yet are not let go of.
+        files.sync(descriptor)  # First: pages that are not written yet are not let go of.
         if not path.is_dir():
-            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+            files.drop_cached_pages(descriptor)
             _clear_lost_writes(path, descriptor)
     except OSError as error:
         raise StorageError(explain_failure(path, error)) from error
@@ -181,13 +181,13 @@ def _clear_lost_writes(path: Path, descriptor: int) -> None:
                     raise
                 with path.open("r+b", buffering=0) as file:
                     os.pwrite(file.fileno(), bytes(min(block_bytes, end - at)), at)
-                    os.fsync(file.fileno())
+                    files.sync(file.fileno())
 
 
 def _unplaced(descriptor: int) -> Iterator[tuple[int, int]]:
     """The ranges of a file that were written and have no place on the disk; none where the file system does not say."""
     at, size = 0, os.fstat(descriptor).st_size
-    while at < size:
+    while at < size and sys.platform == "linux":
         question = _FIEMAP.pack(at, size - at, 0, 0, _EXTENTS_AT_ONCE) + bytes(_EXTENTS_AT_ONCE * _EXTENT.size)
         try:
             answer = fcntl.ioctl(descriptor, _FS_IOC_FIEMAP, question)

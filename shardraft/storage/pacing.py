@@ -7,6 +7,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from shardraft.platform.clock import other_thread_cpu_seconds
+
 PAUSE_SECONDS_MAX: Final = 0.02
 """A pause is as long as the transaction before it took, and no longer than this."""
 SHARE_OF_IDLE_TIME: Final = 0.5
@@ -68,7 +70,7 @@ def loop_seconds() -> float:
     main = threading.main_thread()
     if main is threading.current_thread() or main.ident is None:
         return 0.0
-    return time.clock_gettime(time.pthread_getcpuclockid(main.ident))
+    return other_thread_cpu_seconds(main.ident)
 
 
 class LoopPace:

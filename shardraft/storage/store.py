@@ -19,6 +19,7 @@ from shardraft.host.turn import LogBatch, Room, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.kv.machine import MachineState
 from shardraft.kv.scan import Scan
+from shardraft.platform.files import sync
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
@@ -103,7 +104,7 @@ def shrink_state(directory: Path, limits: Limits) -> tuple[int, int]:
         with new.open("rb") as file:
             os.fchmod(file.fileno(), before.st_mode)
             os.fchown(file.fileno(), before.st_uid, before.st_gid)
-            os.fsync(file.fileno())
+            sync(file.fileno())
         rename_file(new, old)
         return before.st_size, old.stat().st_size
     except (OSError, lmdb.Error) as error:

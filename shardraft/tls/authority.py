@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from shardraft.errors import Conflict, InvalidArgument
+from shardraft.platform.files import sync
 from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED
 from shardraft.tls.roles import CLUSTER_NAME, Principal
 from shardraft.types import NO_HOST, HostId
@@ -147,5 +148,5 @@ def _write(path: Path, data: bytes, mode: int) -> None:
         file.write(data)
         file.flush()
         os.fchmod(file.fileno(), mode)
-        os.fsync(file.fileno())
+        sync(file.fileno())
     os.replace(file.name, path)

@@ -13,6 +13,7 @@ from typing import Final
 import trio
 
 from shardraft.errors import InvalidArgument
+from shardraft.platform.tcp import set_tcp_option, tcp_info
 from shardraft.types import Endpoint
 
 ACCEPTS_PER_PASS: Final = 16
@@ -118,9 +119,9 @@ def tune(stream: trio.SocketStream) -> None:
     """
     with suppress(OSError):
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_IDLE_SECONDS)
-        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_INTERVAL_SECONDS)
-        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _KEEPALIVE_PROBES_MAX)
+        set_tcp_option(stream, "TCP_KEEPIDLE", _KEEPALIVE_IDLE_SECONDS)
+        set_tcp_option(stream, "TCP_KEEPINTVL", _KEEPALIVE_INTERVAL_SECONDS)
+        set_tcp_option(stream, "TCP_KEEPCNT", _KEEPALIVE_PROBES_MAX)
 
 
 def is_cut_off(tcp: trio.socket.SocketType, unacknowledged_ms_max: int) -> bool:
@@ -128,8 +129,8 @@ def is_cut_off(tcp: trio.socket.SocketType, unacknowledged_ms_max: int) -> bool:
 
     The kernel alone would go on for a quarter of an hour, more and more rarely.
     """
-    told = tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_STATE.size)
-    return is_given_up(told, unacknowledged_ms_max)
+    told = tcp_info(tcp, _TCP_STATE.size)
+    return told is not None and is_given_up(told, unacknowledged_ms_max)
 
 
 def is_given_up(told: bytes, unacknowledged_ms_max: int) -> bool:

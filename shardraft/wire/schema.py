@@ -16,8 +16,7 @@ from typing import Any, Final
 import capnp
 
 from shardraft.octets.plain import ITEMS_MAX
-
-capnp.remove_import_hook()
+from shardraft.platform.working_directory import call_with_working_directory
 
 MALFORMED: Final = (
     capnp.KjException,
@@ -42,17 +41,24 @@ _WORDS_SLACK: Final = 128
 
 @cache
 def _parser() -> Any:
-    return capnp.SchemaParser()
+    parser = capnp.SchemaParser()
+    # On its first file the parser opens the working directory, and aborts the process if it cannot.
+    call_with_working_directory(lambda: _parse(parser, "common"))
+    return parser
+
+
+def _parse(parser: Any, name: str) -> Any:
+    packaged = files("shardraft") / "schema"
+    if packaged.is_dir():
+        with as_file(packaged) as directory:
+            return parser.load(str(directory / f"{name}.capnp"))
+    return parser.load(str(Path(__file__).resolve().parents[2] / "schema" / f"{name}.capnp"))
 
 
 @cache
 def load(name: str) -> Any:
     """The module of ``schema/<name>.capnp``."""
-    packaged = files("shardraft") / "schema"
-    if packaged.is_dir():
-        with as_file(packaged) as directory:
-            return _parser().load(str(directory / f"{name}.capnp"))
-    return _parser().load(str(Path(__file__).resolve().parents[2] / "schema" / f"{name}.capnp"))
+    return _parse(_parser(), name)
 
 
 def items_bytes(items: Sequence[bytes]) -> int:

@@ -6,23 +6,7 @@ is still on its way, and only when it is asked.
 
 from __future__ import annotations
 
-import fcntl
-import sys
-import termios
 from collections import deque
-from typing import Final
-
-_ASKED: Final = termios.TIOCOUTQ
-"""Linux calls it SIOCOUTQ where it is asked of a socket."""
-_ROOM: Final = bytes(4)
-
-
-def unsent_bytes(descriptor: int) -> int:
-    """How many bytes that a TCP socket took have not reached the other machine's kernel; 0 where nobody can tell."""
-    try:
-        return int.from_bytes(fcntl.ioctl(descriptor, _ASKED, _ROOM), sys.byteorder)
-    except (OSError, ValueError):  # The latter: asyncio has closed a broken socket before its reader has heard of it.
-        return 0
 
 
 class SendQueue:

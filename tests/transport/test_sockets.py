@@ -8,8 +8,8 @@ import struct
 import pytest
 import trio
 
+from shardraft.platform.tcp import unsent_bytes
 from shardraft.transport.sockets import is_cut_off, is_given_up, tune
-from shardraft.wire.send_queue import unsent_bytes
 
 pytestmark = pytest.mark.trio
 

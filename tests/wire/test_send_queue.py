@@ -5,7 +5,8 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 
-from shardraft.wire.send_queue import SendQueue, unsent_bytes
+from shardraft.platform.tcp import unsent_bytes
+from shardraft.wire.send_queue import SendQueue
 
 
 def test_the_kernel_tells_what_the_other_side_has_no_room_for() -> None:

@@ -5,9 +5,7 @@ All bytes go through ``_write`` and ``_read``.
 
 from __future__ import annotations
 
-import errno
 import os
-import select
 import socket
 import threading
 from collections.abc import Callable
@@ -17,12 +15,14 @@ from typing import Any
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ProtocolError
+from shardraft.platform.polling import READABLE, WRITABLE
+from shardraft.platform.tcp import CONNECT_STARTED, NO_SIGPIPE, unsent_bytes
 from shardraft.tls.session import TlsSession
 from shardraft.types import NEVER_US, Endpoint
 from shardraft.wire.client import decode_reply
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
-from shardraft.wire.send_queue import SendQueue, unsent_bytes
+from shardraft.wire.send_queue import SendQueue
 from shardraft_router.dispatcher import now_us
 from shardraft_router.driver import CONNECT_SECONDS_MAX, RECEIVE_BYTES, Driver, greeted_by, why_failed
 
@@ -86,7 +86,7 @@ class PolledConnection:
 
     @property
     def events(self) -> int:
-        return select.POLLIN | select.POLLOUT if self._unsent else select.POLLIN
+        return READABLE | WRITABLE if self._unsent else READABLE
 
     def send(self, frames: bytes, now_us: int) -> None:
         assert self._progress is _Progress.UP, f"{self.endpoint} is not connected"
@@ -143,9 +143,9 @@ class PolledConnection:
 
     def ready(self, events: int) -> None:
         try:
-            if events & ~select.POLLOUT:
+            if events & ~WRITABLE:
                 self._heard(self._read())
-            if events & select.POLLOUT and self._unsent:
+            if events & WRITABLE and self._unsent:
                 self._write()
         except BlockingIOError:
             pass
@@ -154,7 +154,7 @@ class PolledConnection:
 
     def _write(self) -> None:
         assert self.socket is not None
-        del self._unsent[: self.socket.send(self._unsent, socket.MSG_NOSIGNAL)]
+        del self._unsent[: self.socket.send(self._unsent, NO_SIGPIPE)]
 
     def _read(self) -> bytes:
         assert self.socket is not None
@@ -197,7 +197,7 @@ class PolledConnection:
             self.socket = socket.socket(family, kind, protocol)
             self.socket.setblocking(False)
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if (code := self.socket.connect_ex(address)) not in (0, errno.EINPROGRESS):
+            if (code := self.socket.connect_ex(address)) not in CONNECT_STARTED:
                 raise OSError(code, os.strerror(code))
         except OSError as error:
             self._fail(why_failed(error))

@@ -9,13 +9,13 @@ thread is never switched.
 from __future__ import annotations
 
 import os
-import select
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from shardraft.errors import Applied
+from shardraft.platform.polling import READABLE, Poll, Waker, new_poll
 from shardraft.types import NEVER_US
 from shardraft_router.blocking.connection import PolledConnection
 from shardraft_router.blocking.signals import SIGNALS
@@ -78,25 +78,6 @@ class _ThreadWaiting:
             self._driver.wake(sleeper)
 
 
-class _Doorbell:
-    """Ends a poll. It is closed with its last user, who may be a late lookup."""
-
-    def __init__(self) -> None:
-        self.descriptor = -1
-        self.descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-
-    def ring(self) -> None:
-        if self.descriptor >= 0:
-            os.eventfd_write(self.descriptor, 1)
-
-    def close(self, close: Callable[[int], None] = os.close) -> None:
-        descriptor, self.descriptor = self.descriptor, -1
-        if descriptor >= 0:
-            close(descriptor)
-
-    __del__ = close
-
-
 class BlockingDriver(Driver):
     """The driver of one process. Everything is done through ``run`` or ``call``."""
 
@@ -108,7 +89,7 @@ class BlockingDriver(Driver):
         self.pid = os.getpid()
         self._mutex = threading.Lock()
         self._holder = 0
-        self._bell: _Doorbell | None = _Doorbell()
+        self._bell: Waker | None = Waker()  # Closed with its last user, which may be a late name lookup.
         self._polling: _Sleeper | None = None
         self._sleeping: dict[_Sleeper, None] = {}
         self._driven_us = self._looked_us = now_us()
@@ -212,19 +193,19 @@ class BlockingDriver(Driver):
         finally:
             self._sleeping.pop(me, None)
 
-    def _drive(self, me: _Sleeper, bell: _Doorbell, deadline_us: int) -> None:
+    def _drive(self, me: _Sleeper, bell: Waker, deadline_us: int) -> None:
         poller, polled = self._poller()
-        poller.register(bell.descriptor, select.POLLIN)
+        poller.register(bell.descriptor, READABLE)
         self._tick_us = min([self.core.next_deadline_us, *(each.due_us for each in self._connections.values())])
         if self.core.next_deadline_us != NEVER_US:
             self._tick_us = min(self._tick_us, self._looked_us + self._look_us)
         self._polling = me
         try:
-            events = self._unlocked(lambda us: poller.poll(us / 1000), min(deadline_us, self._tick_us), bell.ring)
+            events = self._unlocked(lambda us: poller.poll(us / 1000), min(deadline_us, self._tick_us), bell.wake)
         finally:
             self._polling = None
         if any(descriptor == bell.descriptor for descriptor, _ in events):
-            os.eventfd_read(bell.descriptor)
+            bell.clear()
         self._work(self._serve, polled, events)
 
     def _unlocked(self, wait: Callable[[int], Result], until_us: int, wake: Callable[[], None]) -> Result:
@@ -267,13 +248,13 @@ class BlockingDriver(Driver):
             connection.tick(now)
         self._flush()
 
-    def _poller(self) -> tuple[select.poll, dict[int, tuple[PolledConnection, object]]]:
-        poller = select.poll()
+    def _poller(self) -> tuple[Poll, dict[int, tuple[PolledConnection, object]]]:
+        poller = new_poll()
         polled: dict[int, tuple[PolledConnection, object]] = {}
         for connection in self._connections.values():
             if connection.socket is not None:
                 polled[connection.socket.fileno()] = connection, connection.socket
-                poller.register(connection.socket, connection.events)
+                poller.register(connection.socket.fileno(), connection.events)
         return poller, polled
 
     def _read(self, polled: dict[int, tuple[PolledConnection, object]], events: list[tuple[int, int]]) -> None:
@@ -344,11 +325,11 @@ class BlockingDriver(Driver):
 
     def _connect(self, endpoint: str) -> PolledConnection:
         assert self._bell is not None, "a closed router connects to nobody"
-        return PolledConnection(endpoint, self, self._bell.ring)
+        return PolledConnection(endpoint, self, self._bell.wake)
 
     def _tick_sooner(self) -> None:
         if self._polling is not None and self._bell is not None:
-            self._bell.ring()
+            self._bell.wake()
 
     # --- the end
 

@@ -8,19 +8,13 @@ are replaced by one that takes a note and ends the wait; the real ones run as so
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # ``signal`` slowly tries to make an enum of each handler.
-import ctypes
-import os
-import signal
 import threading
 from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final
 
-_NUMBERS: Final = tuple(number for number in map(int, signal.valid_signals()) if number < signal.SIGRTMIN)
-_SIGACTION: Final = ctypes.PyDLL(None).sigaction
-_ACTION: Final = ctypes.create_string_buffer(512)
-"""Room for a ``struct sigaction``, which is not looked into."""
+from shardraft.platform.processes import after_fork_in_child
+from shardraft.platform.signals import STANDARD_SIGNALS, get_handler, replace_handler
 
 
 class HeldSignals:
@@ -43,12 +37,12 @@ class HeldSignals:
         if threading.get_ident() != threading.main_thread().ident:
             return
         self._holder = threading.get_ident()
-        for number in _NUMBERS:
-            handler = _signal.getsignal(number)
+        for number in STANDARD_SIGNALS:
+            handler = get_handler(number)
             if callable(handler) and handler is not self._stand_in:
                 self._handlers[number] = handler
                 try:
-                    _install(number, self._stand_in)
+                    replace_handler(number, self._stand_in)
                 except ValueError:  # A subinterpreter, as under mod_wsgi: no handler runs in it.
                     self._handlers.clear()
                     return
@@ -69,8 +63,8 @@ class HeldSignals:
     def _restore(self) -> None:
         try:
             for number, handler in list(self._handlers.items()):
-                if _signal.getsignal(number) is self._stand_in:
-                    _install(number, handler)
+                if get_handler(number) is self._stand_in:
+                    replace_handler(number, handler)
         finally:
             self._holder = 0
 
@@ -90,14 +84,5 @@ class HeldSignals:
             self.wake()
 
 
-def _install(number: int, handler: object) -> None:
-    """Change only what Python calls: ``siginterrupt`` (gunicorn) and handlers written in C stay as they are."""
-    _SIGACTION(number, None, _ACTION)
-    try:
-        _signal.signal(number, handler)
-    finally:
-        _SIGACTION(number, _ACTION, None)
-
-
 SIGNALS: Final = HeldSignals()
-os.register_at_fork(after_in_child=SIGNALS.after_fork)
+after_fork_in_child(SIGNALS.after_fork)

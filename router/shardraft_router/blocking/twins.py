@@ -23,6 +23,7 @@ from typing import (
 )
 
 import shardraft_router as original
+from shardraft.platform.processes import after_fork_in_child
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.driver import Settings
@@ -113,7 +114,7 @@ def _after_fork() -> None:
 
 
 _OPENED: Final[weakref.WeakSet[_Opened]] = weakref.WeakSet()
-os.register_at_fork(after_in_child=_after_fork)
+after_fork_in_child(_after_fork)
 
 
 class _Twin(Generic[Inner]):

@@ -15,6 +15,7 @@ from typing import Final
 
 import attrs
 
+from shardraft.platform import files
 from shardraft.storage.directory import sync_directory
 from shardraft.storage.log.blocks import BLOCK_HEADER_BYTES, SEAL_BYTES, Block, ItemKind
 from shardraft.storage.log.shard_logs import shard_item
@@ -87,7 +88,7 @@ class Spare:
         fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             if self._made_bytes == 0:
-                os.posix_fallocate(fd, 0, self._wanted_bytes)
+                files.allocate(fd, self._wanted_bytes)
             size = self._wanted_bytes - self._made_bytes
             written = 0
             if self._is_filled:
@@ -95,7 +96,7 @@ class Spare:
                 while written < size:
                     zeros = bytes(min(WRITE_BYTES, size - written))
                     written += os.pwrite(fd, zeros, self._made_bytes + written)
-            os.fsync(fd)
+            files.sync(fd)
             return size
         finally:
             os.close(fd)
@@ -131,13 +132,14 @@ def segment_numbers(directory: Path) -> list[int]:
 
 def write_all(fd: int, parts: tuple[bytes, ...], at: int) -> None:
     """Write the parts one behind the other from ``at``. Raises ``OSError``."""
-    written = os.pwritev(fd, parts, at)
+    written = files.write_parts(fd, parts, at)
     if written < sum(map(len, parts)):
         # A disk that takes only a part, because it is full, mostly says so when the rest is written.
         rest = memoryview(b"".join(parts))
         while rest := rest[written:]:
             at += written
             written = os.pwrite(fd, rest, at)
+    files.flush_drive_cache(fd)
 
 
 @attrs.frozen(slots=True, eq=False)
@@ -205,8 +207,8 @@ class Segment:
         path = segment_path(directory, number)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
-            os.posix_fallocate(fd, 0, segment_bytes)
-            os.fsync(fd)
+            files.allocate(fd, segment_bytes)
+            files.sync(fd)
         finally:
             os.close(fd)
         sync_directory(directory)
@@ -263,7 +265,7 @@ class Segment:
     def write_again(self, begin: int) -> None:
         """Write what was read from ``begin`` to the end of the last block, so that it is on the disk for certain."""
         self._write((self.read(begin, self.end - begin),), begin, self._fds[0])
-        os.fsync(self._fds[0])
+        files.sync(self._fds[0])
 
     def clear(self, end: int) -> None:
         """Zeros, durable, from the end of the last block to ``end``: what a crash left of one that was torn."""

@@ -7,13 +7,13 @@ which the loop and a thread of Python wait for each other (docs/storage.md, "The
 from __future__ import annotations
 
 import errno
-import os
 import threading
 import time
 from collections import deque
 from queue import SimpleQueue
 from typing import Final, Protocol
 
+from shardraft.platform.polling import Waker
 from shardraft.storage.log.segment import BLOCKS_UNDER_WAY_MAX, write_all
 
 try:
@@ -59,7 +59,7 @@ class ThreadsWriter:
     """``Writer`` with threads of Python."""
 
     def __init__(self, threads: int) -> None:
-        self._event = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._event = Waker()
         self._given: SimpleQueue[_Write | None] = SimpleQueue()
         self._under_way: deque[_Write] = deque()
         self._is_stopped = False
@@ -68,7 +68,7 @@ class ThreadsWriter:
             thread.start()
 
     def fileno(self) -> int:
-        return self._event
+        return self._event.descriptor
 
     def write(self, fd: int, parts: tuple[bytes, ...], at: int, /) -> None:
         if self._is_stopped or len(self._under_way) == WRITES_MAX:
@@ -78,10 +78,7 @@ class ThreadsWriter:
         self._given.put(write)
 
     def take_finished(self) -> list[int]:
-        try:
-            os.eventfd_read(self._event)
-        except BlockingIOError:
-            pass  # Who is finished from here on raises it again.
+        self._event.clear()  # A write that finishes from here on sets it again.
         taken = []
         while self._under_way and (error := self._under_way[0].error) is not None:
             self._under_way.popleft()
@@ -107,10 +104,7 @@ class ThreadsWriter:
             finally:
                 if write.error is None:
                     write.error = errno.EIO
-                os.eventfd_write(self._event, 1)
-
-    def __del__(self) -> None:
-        os.close(self._event)  # No thread is alive any more: each of them refers to this.
+                self._event.wake()
 
 
 def make_writer() -> Writer:

@@ -1,0 +1,26 @@
+"""A monotonic clock that keeps running while the machine is suspended, as leases and proved ages require."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+
+def _choose_clock() -> Callable[[], int]:
+    if sys.platform != "win32" and hasattr(time, "clock_gettime_ns"):
+        # On macOS CLOCK_MONOTONIC includes sleep (clock_gettime(3)), while time.monotonic() does not.
+        return partial(time.clock_gettime_ns, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+    return time.perf_counter_ns  # On Windows this is QueryPerformanceCounter, which includes standby and hibernation.
+
+
+now_ns: Final = _choose_clock()
+
+
+def other_thread_cpu_seconds(thread_id: int) -> float:
+    """The CPU time of another thread or, where that is not available, of all other threads together."""
+    if sys.platform == "linux" and hasattr(time, "pthread_getcpuclockid"):
+        return time.clock_gettime(time.pthread_getcpuclockid(thread_id))
+    return time.process_time() - time.thread_time()

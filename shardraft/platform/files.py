@@ -1,0 +1,74 @@
+"""Durable writes and file limits on Linux and macOS."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import resource
+import sys
+from pathlib import Path
+from typing import Final
+
+_FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
+"""On macOS ``fsync`` and ``O_DSYNC`` stop at the drive's cache. Only this command flushes it."""
+_MACOS_OPEN_MAX: Final = 10_240
+
+
+def sync(descriptor: int) -> None:
+    """Make a file or directory durable."""
+    os.fsync(descriptor)
+    flush_drive_cache(descriptor)
+
+
+def flush_drive_cache(descriptor: int) -> None:
+    """Complete an ``fsync`` or an ``O_DSYNC`` write. Does nothing on Linux, where those flush the cache themselves."""
+    if _FULL_SYNC is not None:
+        try:
+            fcntl.fcntl(descriptor, _FULL_SYNC)
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):  # Network file systems lack it.
+                raise
+
+
+def flush_drive_cache_at(path: Path) -> None:
+    """``flush_drive_cache`` for files that a library has synced."""
+    if _FULL_SYNC is not None:
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            flush_drive_cache(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def write_parts(descriptor: int, parts: tuple[bytes, ...], offset: int) -> int:
+    """``os.pwritev``, which builds of Python for macOS 10 lack."""
+    if hasattr(os, "pwritev"):
+        return os.pwritev(descriptor, parts, offset)
+    return os.pwrite(descriptor, b"".join(parts), offset)
+
+
+def allocate(descriptor: int, size: int) -> None:
+    """Extend a new file to ``size`` zero bytes. On Linux this also reserves the disk space."""
+    if sys.platform == "linux" and hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(descriptor, 0, size)
+    else:
+        os.ftruncate(descriptor, size)
+
+
+def drop_cached_pages(descriptor: int) -> None:
+    """Evict a synced file from the page cache, where the system allows that."""
+    if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def raise_open_files_limit(wanted: int) -> int:
+    """Raise the soft limit towards ``wanted``. Returns how many of that number may be opened."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY or soft >= wanted:
+        return wanted
+    allowed = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    if sys.platform == "darwin":  # It reports no hard limit, but may reject more than this.
+        allowed = max(soft, min(allowed, _MACOS_OPEN_MAX))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
+    return allowed

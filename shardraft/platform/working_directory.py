@@ -1,0 +1,64 @@
+"""Calling a library that needs a working directory, in a program whose own is deleted or inaccessible."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+from collections.abc import Callable
+from concurrent.futures import Future
+from threading import Thread
+from typing import Final
+
+_CLONE_FS: Final = 0x200
+
+
+def call_with_working_directory(function: Callable[[], object]) -> None:
+    """Call ``function`` where "." can be opened and named, then restore the program's state. Raises ``OSError``."""
+    # Cap'n Proto prints a warning when $PWD is out of date, as it is after any os.chdir().
+    pwd = os.environ.get("PWD")
+    os.unsetenv("PWD")
+    try:
+        _call(function)
+    finally:
+        if pwd is not None:
+            os.putenv("PWD", pwd)
+
+
+def _call(function: Callable[[], object]) -> None:
+    if sys.platform == "win32":  # A working directory cannot be deleted there.
+        function()
+    else:
+        try:
+            original = os.open(".", os.O_RDONLY)
+        except OSError:
+            _call_in_thread(function)  # After leaving this directory we could not return to it.
+            return
+        try:
+            try:
+                os.getcwd()
+            except OSError:
+                os.chdir("/")
+            function()
+        finally:
+            os.fchdir(original)
+            os.close(original)
+
+
+def _call_in_thread(function: Callable[[], object]) -> None:
+    """On Linux a thread can have its own working directory."""
+    outcome: Future[object] = Future()
+
+    def run() -> None:
+        try:
+            if sys.platform != "linux" or ctypes.CDLL(None).unshare(_CLONE_FS) != 0:
+                raise OSError("the working directory cannot be read; start the program in another one, such as /")
+            os.chdir("/")
+            outcome.set_result(function())
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    thread = Thread(target=run)
+    thread.start()
+    thread.join()
+    outcome.result()
