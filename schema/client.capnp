@@ -25,14 +25,15 @@ struct Batch {
   # shard may forget them. `epoch` is the version of the shard map that the client used. Flags: 1 the
   # session is opened (set until one batch of it was acknowledged by this shard), 2 atomic (all
   # operations apply or none), 4 `conditions` is used, 8 `positions` is used, 16 (alone, and without
-  # operations) the session is closed; others are 0. Kinds: 1 put, 2 delete, 3 put with expiry, 4 keep.
-  # Flag 16 and kinds 3 and 4 need feature level 1.
+  # operations) the session is closed; others are 0. Kinds: 1 put, 2 delete, 3 put with expiry, 4 keep,
+  # 5 add. Flag 16 and kinds 3 and 4 need feature level 1. Kind 5 needs level 2 and cannot be atomic.
   keys @1 :List(Data);
   # One routing key per operation.
   values @2 :List(Data);
   # One value per operation; empty for a delete. That of a put with expiry begins with a u64, its time to
   # live in milliseconds (0: the key keeps the expiry it has). That of a keep is such a u64 alone, which
   # renews the key, or empty, which only checks the condition; its outcome is 7 (kept) or a conflict.
+  # That of an add is a u64 time to live, used only if the add creates the key (0: none), and an i64 amount.
   conditions @3 :Data;
   # One u64 per operation: the revision that the key must have, 0 for a key that must be absent,
   # 2^64-1 for no condition.
@@ -212,9 +213,11 @@ struct WriteReply {
   # Operation i has revision firstRevision + i, whatever its outcome, unless `revisions` says more.
   outcomes @1 :Data;
   # One byte per operation: 1 written, 2 deleted, 3 missing (a delete of an absent key), 4 conflict,
-  # 5 wrong shard, 6 aborted (another operation of the same atomic batch failed).
+  # 5 wrong shard, 6 aborted (another operation of the same atomic batch failed), 7 kept, 8 added,
+  # 9 not added (the value is not a decimal integer, or the total would not fit in an i64).
   foundRevisions @2 :Data;
-  # One u64 per conflict, in order: the revision that the key had, 0 when it was absent.
+  # One u64 per outcome 4 or 8, in order. For a conflict: the revision that the key had, 0 when it was
+  # absent. For an add: the new total, in two's complement.
   revisions @3 :Data;
   # Empty, but for a retry of regrouped operations, which first applied at different times: then one
   # u64 per operation, its revision (0: not applied), and firstRevision is the first of them.
@@ -303,6 +306,8 @@ struct MapReply {
   # The learners below this host.
   valueBytesMax @2 :UInt32;
   # The largest value that this host takes; 0 from programs that do not tell it.
+  featureLevel @3 :UInt16;
+  # The feature level in use at this host; 0 from versions before 0.2.0.
 }
 
 struct FollowerStatus {

@@ -157,12 +157,15 @@ class Clients:
                 return
         pending = self._pending.admit(connection, request, now_us)
         if pending is not None:
-            voter.write(pending, request, now_us, None if self._levels.in_use else self._level_refusal)
+            voter.write(pending, request, now_us, self._levels.in_use, self._level_refusal)
             self._touch(voter)
 
-    def _level_refusal(self, now_us: int) -> ShardraftError:
+    def _level_refusal(self, needed: int, now_us: int) -> ShardraftError:
         """Where the level is about to rise, as in a cluster that has just begun, the client is to try again."""
         status = self._levels.status()
+        if needed > 1:
+            text = f"this write needs feature level {needed}, which is not in use yet: see `shardraft level`"
+            return Overloaded(text) if status.raised >= needed else InvalidArgument(text)
         is_young = now_us - self._started_us < _MEETING_US
         if status.raised or (status.known and is_young):
             return Overloaded(LEVEL_NOT_IN_USE)
@@ -218,7 +221,8 @@ class Clients:
             self._pending.refuse(connection, request, error)
             return
         learners = self._tree.learner_places()
-        self._outbox.reply(connection, MapReply(request.request_id, shard_map, learners, self._value_bytes_max))
+        reply = MapReply(request.request_id, shard_map, learners, self._value_bytes_max, self._levels.in_use)
+        self._outbox.reply(connection, reply)
 
     def _status(self, connection: int, request: StatusRequest, now_us: int) -> None:
         if self._tree.learner is None or not self._probes.begin(connection, request, now_us):

@@ -18,6 +18,10 @@ _TICK_US: Final = 250_000
 """While keys may expire, a leader reads its clock this often: so it can tell an idle group from a paused process."""
 _GATHER_US: Final = 20_000
 """Keys that are due within this time expire by one entry."""
+EXPIRY_SHARE: Final = 4
+"""While keys are due, the log gets expiry entries for this many times the keys, or bytes, that clients write."""
+CATCH_UP_ENTRIES: Final = 8
+"""Expiry entries per commit round while there is a backlog. Writes wait behind them, so they are few."""
 
 
 class ExpiryTimer:
@@ -27,6 +31,12 @@ class ExpiryTimer:
         self._raft = raft
         self._machine = machine
         self._budget = EXPIRY_BUDGET.pack(limits.expiry_rows_max, limits.page_bytes_max)
+        self._rows_max = limits.expiry_rows_max
+        self._bytes_max = limits.page_bytes_max
+        self._owed_rows = 0
+        """Expiry work that recent writes call for and that has not been proposed yet."""
+        self._round_time_us = 0
+        """The log's time at the last round of expiry. A remaining row that was due by then shows a backlog."""
         self._unlogged_us_max = 1000 * limits.unlogged_time_ms_max
         self._sessions_every_us = 1000 * limits.session_timeout_ms // _SESSION_CHECKS
         self._sessions_us = now_us + self._sessions_every_us
@@ -66,12 +76,29 @@ class ExpiryTimer:
             self._expire_keys(raft.leading.time_us, now_us)
         self.plan(now_us)
 
+    def before_write(self, operations: int, size_bytes: int, now_us: int) -> None:
+        """While keys are due, propose expiry entries in proportion to a write that is about to be appended.
+
+        A commit round takes any number of writes, so no fixed number of entries per round could keep up. These go
+        first, so that a full log refuses the write and not the expiry. Raises what ``Raft.propose`` raises.
+        """
+        earliest_ms, leading = self._machine.expiries.earliest_ms, self._raft.leading
+        if not 0 < earliest_ms < NEVER_MS or leading is None or 1000 * earliest_ms > leading.time_us:
+            return
+        self._owed_rows += EXPIRY_SHARE * max(operations, size_bytes * self._rows_max // self._bytes_max)
+        entries = self._owed_rows // self._rows_max
+        self._owed_rows %= self._rows_max
+        for _ in range(entries):
+            self._raft.propose(EntryKind.KEY_EXPIRY, self._budget, now_us)
+
     def _expire_keys(self, time_us: int, now_us: int) -> None:
         row = self._machine.expiries.first(self._machine.key_range)
         if row is None:
             return
         if 1000 * row[0] <= time_us:
-            self._propose(EntryKind.KEY_EXPIRY, self._budget, now_us)
+            for _ in range(CATCH_UP_ENTRIES if 1000 * row[0] <= self._round_time_us else 1):
+                self._propose(EntryKind.KEY_EXPIRY, self._budget, now_us)
+            self._round_time_us = time_us
         elif self._raft.clock.passed_us >= self._unlogged_us_max:
             self._propose(EntryKind.NOOP, b"", now_us)  # A host that restarts knows the time from its log alone.
 

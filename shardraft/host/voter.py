@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Final, TypeAlias
 
 from shardraft.config import HostConfig
-from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError
+from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError, TooLarge
 from shardraft.host.commits import Commits
 from shardraft.host.expiry import ExpiryTimer
 from shardraft.host.messages import CopyOrderReply, CopyReply, HashCheck, OrderedChunk
@@ -18,6 +18,7 @@ from shardraft.host.replica import AnswerableReads, Comparing, Replica
 from shardraft.host.turn import ReplicaStopped
 from shardraft.kv.commands import DELETE, KEEP, ApplyResult, Batch, BatchCodec, Refusal, level_of
 from shardraft.kv.machine import Machine
+from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWALS_LEVEL, RENEWED_BYTES_MAX
 from shardraft.raft.core import Raft
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
 from shardraft.raft.group import Group
@@ -31,7 +32,7 @@ from shardraft.raft.messages import (
 from shardraft.raft.progress import Progress, ProgressState
 from shardraft.raft.ready import RaftNote, Ready, Reconfigured, Role, StateLost
 from shardraft.requests import FollowerStatus, WriteReply, WriteRequest
-from shardraft.types import NEVER_US, NO_HOST, TERM_MAX, HostId, Index, ReplicaId, ShardId, Term
+from shardraft.types import FEATURE_LEVEL, NEVER_US, NO_HOST, TERM_MAX, HostId, Index, ReplicaId, ShardId, Term
 
 _ANSWERS: Final = (
     AppendEntriesReply,
@@ -44,8 +45,8 @@ _ANSWERS: Final = (
 )
 """What a replica says because another asked it, and not because it leads or stands for election."""
 
-LevelRefusal: TypeAlias = Callable[[int], ShardraftError]
-"""Given the time, the error for a write that needs a feature level which is not in use."""
+LevelRefusal: TypeAlias = Callable[[int, int], ShardraftError]
+"""Given the feature level that a write needs and the time, returns the error saying that it is not in use."""
 
 _LARGE_BYTES: Final = 16 << 10
 """A batch from this size on is looked for among those under way before it is appended."""
@@ -184,10 +185,10 @@ class Voter(Replica):
 
     # What clients ask.
 
-    def write(self, pending: Pending, request: WriteRequest, now_us: int, refusal: LevelRefusal | None = None) -> None:
+    def write(self, pending: Pending, request: WriteRequest, now_us: int, level: int, refusal: LevelRefusal) -> None:
         """Decode and validate at the door, then append: an invalid batch never reaches the log.
 
-        See docs/protocol.md, "Entries".
+        ``level`` is the feature level in use. See docs/protocol.md, "Entries".
         """
         try:
             if self.raft.role is not Role.LEADER:
@@ -195,9 +196,12 @@ class Voter(Replica):
             if len(request.payload) >= _LARGE_BYTES and self._is_under_way(pending, request.payload):
                 return
             batch = self._codec.decode_batch(request.payload)
-            if refusal is not None and level_of(batch):
-                raise refusal(now_us)
+            if level < FEATURE_LEVEL and level_of(batch) > level:
+                raise refusal(level_of(batch), now_us)
             self.machine.check(batch, self._slot_bytes)
+            if level < RENEWALS_LEVEL and KEEP in batch.kinds:
+                self._check_renewals(batch)
+            self.expiry.before_write(len(batch.kinds), len(request.payload), now_us)
             entry = self.raft.propose(EntryKind.BATCH, request.payload, now_us)
         except ShardraftError as error:
             error.shard = self.shard
@@ -206,6 +210,18 @@ class Voter(Replica):
         pending.batch = batch
         pending.term = entry.term
         self._appended[entry.index] = pending
+
+    def _check_renewals(self, batch: Batch) -> None:
+        """Limit what one entry makes replicas rewrite. Routers split a batch that is refused as ``TooLarge``."""
+        leading = self.raft.leading
+        is_low = self.raft.lacks_room and leading is not None and not leading.handover.makes_way
+        bytes_max = LOW_DISK_RENEWED_BYTES_MAX if is_low else RENEWED_BYTES_MAX
+        if self.machine.renews_more_than(batch, bytes_max):
+            remedy = "free disk space on the hosts" if is_low else "renew fewer keys in one batch"
+            raise TooLarge(
+                f"keep would rewrite more than {bytes_max} bytes of values: {remedy}, or finish the upgrade to "
+                f"feature level {RENEWALS_LEVEL} (see `shardraft level`)"
+            )
 
     def only_deletes(self, request: WriteRequest) -> bool:
         """Whether a write takes no room. One that is malformed takes none either: ``write`` refuses it."""

@@ -20,6 +20,7 @@ import attrs
 
 from shardraft.config import CLIENT_OPERATIONS_MAX, EXPIRING_KEY_BYTES_MAX, Limits
 from shardraft.errors import InvalidArgument, TooLarge, WrongShard
+from shardraft.kv.counters import ADD_VALUE
 from shardraft.octets.functions import is_all, measure
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.types import INTEGER_MAX, Revision, SessionId, ShardId
@@ -31,7 +32,11 @@ PUT_EXPIRING: Final = 3
 KEEP: Final = 4
 """Changes neither value nor revision. With a time to live as its value it renews a key, which must exist; with an empty
 value it only checks its condition."""
-KINDS: Final = bytes((PUT, DELETE, PUT_EXPIRING, KEEP))
+ADD: Final = 5
+"""Adds to the decimal integer stored under the key (``kv.counters``). Not allowed in an atomic batch."""
+ADD_LEVEL: Final = 2
+"""The feature level that ``ADD`` needs."""
+KINDS: Final = bytes((PUT, DELETE, PUT_EXPIRING, KEEP, ADD))
 """The kinds of operations, one byte each in ``Batch.kinds``. Numbers are never reused."""
 
 TTL_BYTES: Final = 8
@@ -75,6 +80,14 @@ class Outcome(IntEnum):
     """Another operation of the same atomic batch failed; not applied."""
     KEPT = 7
     """The condition of a ``KEEP`` held; the key's revision is as it was."""
+    ADDED = 8
+    """An ``ADD`` wrote the key; the new total is in ``BatchResult.found_revisions``."""
+    NOT_ADDED = 9
+    """The value is not a decimal integer, or the total would not fit in 64 bits; not applied."""
+
+
+OUTCOMES_WITH_NUMBER: Final = bytes((Outcome.CONFLICT, Outcome.ADDED))
+"""The outcomes that have an item in ``BatchResult.found_revisions``."""
 
 
 @attrs.frozen(slots=True)
@@ -110,8 +123,9 @@ class BatchResult:
     """What became of each operation of a batch, in order.
 
     Operation ``i`` of the batch has revision ``first_revision + i``, whatever its outcome: a batch of
-    n takes n consecutive ones. ``found_revisions`` has one number per CONFLICT outcome, in order:
-    the revision the key had (0: absent). ``revisions`` is empty but for a retry of *regrouped* operations,
+    n takes n consecutive ones. ``found_revisions`` has one number per CONFLICT or ADDED outcome, in order:
+    the revision the key had (0: absent), or the new total (``kv.counters.encode_total``).
+    ``revisions`` is empty but for a retry of *regrouped* operations,
     which first applied at different times: then it has one number per operation (0: not applied),
     and ``first_revision`` is the first of them.
     """
@@ -186,6 +200,8 @@ LEVEL_NOT_IN_USE: Final = "expiry, keep and locks need feature level 1, which is
 def level_of(batch: Batch) -> int:
     """The feature level that must be in use before ``batch`` may be appended."""
     kinds = batch.kinds
+    if ADD in kinds:
+        return ADD_LEVEL
     return 1 if not kinds or PUT_EXPIRING in kinds or KEEP in kinds else 0
 
 
@@ -226,6 +242,8 @@ def _check_shape(batch: Batch, limits: Limits) -> None:
         raise InvalidArgument(f"{count} operations have {len(batch.conditions)} conditions")
     if len(batch.positions) not in (0, count):
         raise InvalidArgument(f"{count} operations have {len(batch.positions)} positions")
+    if batch.atomic and ADD in batch.kinds:
+        raise InvalidArgument("an atomic batch cannot contain an add: use a transaction")
 
 
 def _check_identity(batch: Batch, limits: Limits) -> None:
@@ -269,6 +287,8 @@ def _value_bytes(kind: int, key: bytes, value: bytes) -> int:
     """The size of the user's value in one operation; ``InvalidArgument`` unless ``value`` fits the kind."""
     if kind not in KINDS:
         raise InvalidArgument("a batch has an operation of unknown kind")
+    if kind == ADD and len(value) != ADD_VALUE.size:
+        raise InvalidArgument(f"the value of an add must have {ADD_VALUE.size} bytes, not {len(value)}")
     if kind == PUT or (not value and kind != PUT_EXPIRING):
         return len(value)
     if kind == DELETE:

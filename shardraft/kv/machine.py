@@ -17,6 +17,7 @@ from shardraft.config import Limits
 from shardraft.errors import Overloaded
 from shardraft.kv.buffer import MISSING, WriteBuffer
 from shardraft.kv.commands import (
+    ADD,
     ANY_REVISION,
     DELETE,
     KEEP,
@@ -34,8 +35,10 @@ from shardraft.kv.commands import (
     ttl_in,
     written_value,
 )
+from shardraft.kv.counters import ADD_VALUE, AMOUNT_MAX, encode_total, parse_counter
 from shardraft.kv.expiries import EXPIRY_BUDGET, Ended, Expiries, ExpiryReader
 from shardraft.kv.records import Record, encode_record, stored_in
+from shardraft.kv.renewals import RENEWALS_LEVEL, REWRITTEN_VALUE_BYTES_MAX, Renewal, RenewalBuffer, renewed
 from shardraft.kv.scan import Page, Scan, read_page
 from shardraft.kv.sessions import OperationResult, Session, SessionRecord, SessionTable, join_results, split_result
 from shardraft.octets.functions import is_all, mix
@@ -46,16 +49,20 @@ __all__ = ["Machine", "MachineImage", "MachineState", "SessionRecord", "StateRea
 
 ORDER_BYTES: Final = 128
 """Putting a key of the buffer in order takes about as long as copying so many bytes."""
+LOOKUP_BYTES: Final = 8192
+"""Reading this many bytes of a value takes about as long as looking up a key."""
 HASH_CHECKS_MAX: Final = 8
 """Of so many indexes a replica remembers its rolling hash; a comparison that comes later says nothing."""
 _NOT_APPLIED: Final = OperationResult(Outcome.ABORTED, 0)
 
 Read: TypeAlias = Callable[[bytes], Stored | None]
-Changes: TypeAlias = Mapping[bytes, Record | None]
 
 
 class StateReader(ExpiryReader, Protocol):
     """Where flushed state is read from. Synchronous."""
+
+    @property
+    def level(self) -> int: ...
 
     def get(self, shard: ShardId, key: bytes) -> Stored | None: ...
 
@@ -100,11 +107,24 @@ class MachineImage:
     """One shard's part of a flush: its state and the records of keys changed since the last one (None: deleted).
 
     ``expiries`` are the rows by which keys that expire are found: True for one that is new, False for one that is done.
+    ``renewals`` apply on top of ``changes`` and of the records flushed earlier.
     """
 
     state: MachineState
     changes: Mapping[bytes, Record | None]
     expiries: Mapping[Expiry, bool] = attrs.field(factory=dict)
+    renewals: Mapping[bytes, Renewal] = attrs.field(factory=dict)
+
+
+class Effects:
+    """What a batch changes, as in ``MachineImage``. Each renewal comes with the size of its value."""
+
+    __slots__ = ("changes", "expiries", "renewals")
+
+    def __init__(self) -> None:
+        self.changes: dict[bytes, Record | None] = {}
+        self.expiries: dict[Expiry, bool] = {}
+        self.renewals: dict[bytes, tuple[Renewal, int]] = {}
 
 
 class Machine:
@@ -119,7 +139,7 @@ class Machine:
         self._limits = limits
         self._flushing_index: Index = 0
         self.lookups = 0
-        """How many keys operations had to look up in the store."""
+        """The cost of what operations had to read, in lookups of a small key in the store."""
         self._hash_check_entries = limits.hash_check_entries
         self.hash_checks: dict[Index, int] = {}
         """The rolling hash at the last few multiples of ``hash_check_entries``, ascending."""
@@ -148,13 +168,14 @@ class Machine:
         self.hash_checks.clear()
         self.checked_index = 0
         self._buffer = WriteBuffer()
+        self._renewals = RenewalBuffer()
         self.expiries = Expiries(state.shard, self._reader)
         self._sessions = SessionTable(state.sessions, self._limits)
 
     @property
     def buffer_bytes(self) -> int:
         """Applied state not known to be in the store: what waits for a flush and what is being flushed."""
-        return self._buffer.size_bytes + self.expiries.size_bytes
+        return self._buffer.size_bytes + self.expiries.size_bytes + self._renewals.size_bytes
 
     @property
     def is_flushing(self) -> bool:
@@ -204,6 +225,16 @@ class Machine:
         ):
             raise Overloaded("the shard remembers as many results of its clients as it may", retry_after_ms=1000)
         check_batch(batch, self._limits, self.shard, self.key_range, self.epoch, slot_bytes)
+
+    def renews_more_than(self, batch: Batch, bytes_max: int) -> bool:
+        """Whether the large values that ``batch`` would renew exceed ``bytes_max``. Stops reading once they do."""
+        for place, kind in enumerate(batch.kinds):
+            found = self.get(batch.keys[place]) if kind == KEEP and batch.values[place] else None
+            if found is not None and len(found.value) > REWRITTEN_VALUE_BYTES_MAX:
+                bytes_max -= len(found.value)
+                if bytes_max < 0:
+                    return True
+        return False
 
     def expirable_before(self, now_us: int) -> int | None:
         """The ``before_us`` of an expiry entry worth proposing at the leader's time ``now_us``, or None."""
@@ -257,6 +288,7 @@ class Machine:
             row = self.expiries.take_due(time_us // 1000, self.key_range)
             if row is None:
                 break
+            self.lookups += 1
             expires_ms, key = row
             found = self.get(key)
             rows_left -= 1
@@ -297,12 +329,17 @@ class Machine:
             self._buffer.put(batch.keys, batch.values, first_revision)
             result = BatchResult(first_revision, all_written(len(batch.keys)))
         else:
-            result, changes, expiries = evaluate(batch, first_revision, self.key_range, self.get, self.time_us)
-            if changes:
-                self._buffer.install(changes)
-                self.expiries.change(expiries)
+            result, effects = evaluate(batch, first_revision, self.key_range, self.get, self.time_us)
+            self._install(effects)
         session.keep(batch.sequence, batch.positions, result)
         return result
+
+    def _install(self, effects: Effects) -> None:
+        if effects.changes:
+            self._buffer.install(effects.changes)
+        self.expiries.change(effects.expiries)
+        for key, (renewal, value_bytes) in effects.renewals.items():
+            self._renewals.add(key, renewal, value_bytes if self._reader.level < RENEWALS_LEVEL else 0)
 
     def _apply_again(self, session: Session, batch: Batch) -> BatchResult:
         """Answer operations already applied with their first result and apply only the others.
@@ -333,8 +370,13 @@ class Machine:
         found = self._buffer.find(key)
         if found is MISSING:
             self.lookups += 1
-            return self._reader.get(self.shard, key)
-        return None if found is None else stored_in(found)
+            stored = self._reader.get(self.shard, key)
+        else:
+            stored = None if found is None else stored_in(found)
+        if stored is None or len(stored.value) <= REWRITTEN_VALUE_BYTES_MAX:
+            return stored
+        self.lookups += len(stored.value) // LOOKUP_BYTES
+        return self._renewals.apply_to(key, stored)
 
     def get_many(self, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
         """The first of ``keys`` as of ``last_applied``, up to the one whose value passes ``bytes_max`` in all."""
@@ -349,6 +391,10 @@ class Machine:
                 bytes_max -= len(stored.value)
                 if bytes_max < 0:
                     break  # At the latest where the store ended as well.
+        if self._renewals.size_bytes:
+            for place, stored in enumerate(found):
+                if stored is not None:
+                    found[place] = self._renewals.apply_to(keys[place], stored)
         return found
 
     def scan(self, start: bytes, end: bytes, entries_max: int, bytes_max: int, within: KeyRange | None = None) -> Page:
@@ -364,7 +410,11 @@ class Machine:
             return Page([], start, bytes_max)
         buffered = [scan for layer in reversed(layers) for scan in layer.scans(start, end, within)]
         with closing(self._reader.scan(self.shard, start, end, within)) as stored:
-            return read_page(buffered, stored, entries_max, bytes_max)
+            page = read_page(buffered, stored, entries_max, bytes_max)
+        if not self._renewals.size_bytes:
+            return page
+        rows = [(key, self._renewals.apply_to(key, found)) for key, found in page.rows]
+        return Page(rows, page.next_start, page.spent_bytes)
 
     # Flushing.
 
@@ -372,19 +422,20 @@ class Machine:
         """Move the buffer aside and return it with the state of this very moment; one flush at a time."""
         image = MachineImage(self.state(), self._buffer.begin_flush(), self.expiries.begin_flush())
         self._flushing_index = self.last_applied
-        return image
+        return attrs.evolve(image, renewals=self._renewals.begin_flush(image.expiries))
 
     def end_flush(self) -> None:
         """The image that ``begin_flush`` gave is durable: reads of its keys go to the store from here on."""
         self._buffer.end_flush()
         self.expiries.end_flush()
+        self._renewals.end_flush()
         self.flushed_index = self._flushing_index
 
 
 def evaluate(
     batch: Batch, first_revision: Revision, key_range: KeyRange, read: Read, time_us: int
-) -> tuple[BatchResult, Changes, Mapping[Expiry, bool]]:
-    """The result of ``batch`` at the log's time ``time_us``, the keys it changes (None: deleted), and their expiries.
+) -> tuple[BatchResult, Effects]:
+    """The result of ``batch`` at the log's time ``time_us``, and what it changes.
 
     Nothing is changed yet. Operations are taken in order and each sees the earlier ones. An unconditional put reads
     nothing, and a batch of nothing else (``only_puts``) needs no evaluation.
@@ -396,7 +447,7 @@ def evaluate(
     is_inside = key_range.holds_all(keys)
     if batch.atomic and not is_inside:
         outcomes = bytes(Outcome.ABORTED if key_range.holds(key) else Outcome.WRONG_SHARD for key in keys)
-        return BatchResult(first_revision, outcomes), {}, {}
+        return BatchResult(first_revision, outcomes), Effects()
     evaluation = _Evaluation(read, time_us)
     for place, key in enumerate(keys):
         if is_inside or key_range.holds(key):
@@ -404,9 +455,9 @@ def evaluate(
         else:
             evaluation.outcomes.append(Outcome.WRONG_SHARD)
         if batch.atomic and evaluation.found_revisions:
-            return _aborted(len(keys), place, first_revision, evaluation), {}, {}
+            return _aborted(len(keys), place, first_revision, evaluation), Effects()
     result = BatchResult(first_revision, bytes(evaluation.outcomes), tuple(evaluation.found_revisions))
-    return result, evaluation.changes, evaluation.expiries
+    return result, evaluation
 
 
 def only_puts(batch: Batch, key_range: KeyRange) -> bool:
@@ -435,16 +486,15 @@ def select(batch: Batch, places: Sequence[int]) -> Batch:
     )
 
 
-class _Evaluation:
+class _Evaluation(Effects):
     """The state as the next operation of one batch sees it, and what came of those before."""
 
-    __slots__ = ("_read", "_time_ms", "changes", "expiries", "found_revisions", "outcomes")
+    __slots__ = ("_read", "_time_ms", "found_revisions", "outcomes")
 
     def __init__(self, read: Read, time_us: int) -> None:
+        super().__init__()
         self._read = read
         self._time_ms = (time_us + 999) // 1000  # Rounded up, since no key may expire early.
-        self.changes: dict[bytes, Record | None] = {}
-        self.expiries: dict[Expiry, bool] = {}
         self.outcomes = bytearray()
         self.found_revisions: list[Revision] = []
 
@@ -464,8 +514,10 @@ class _Evaluation:
             self.outcomes.append(Outcome.WRITTEN)
         elif kind == KEEP:
             if value and found is not None:
-                self._write(key, found, found.revision, found.value, ttl_in(value))
+                self._renew(key, found, ttl_in(value))
             self.outcomes.append(Outcome.KEPT)
+        elif kind == ADD:
+            self._add(key, found, revision, value)
         else:
             assert kind == DELETE, f"an operation of unknown kind {kind} was appended"
             if found is not None:
@@ -473,15 +525,37 @@ class _Evaluation:
                 self._drop_expiry(key, found)
             self.outcomes.append(Outcome.MISSING if found is None else Outcome.DELETED)
 
+    def _add(self, key: bytes, found: Stored | None, revision: Revision, value: bytes) -> None:
+        ttl_ms, amount = ADD_VALUE.unpack(value)
+        before = parse_counter(None if found is None else found.value)
+        if before is None or abs(before + amount) > AMOUNT_MAX:
+            self.outcomes.append(Outcome.NOT_ADDED)
+            return
+        total: int = before + amount
+        self._write(key, found, revision, str(total).encode(), ttl_ms if found is None else 0)
+        self.outcomes.append(Outcome.ADDED)
+        self.found_revisions.append(encode_total(total))
+
+    def _renew(self, key: bytes, found: Stored, ttl_ms: int) -> None:
+        if len(found.value) <= REWRITTEN_VALUE_BYTES_MAX:
+            self._write(key, found, found.revision, found.value, ttl_ms)
+        else:
+            self.renewals[key] = Renewal(found.revision, self._move_expiry(key, found, ttl_ms)), len(found.value)
+
     def _write(self, key: bytes, found: Stored | None, revision: Revision, value: bytes, ttl_ms: int) -> None:
         """Write a key that expires in ``ttl_ms``, or with 0 when it would have."""
         expires_ms = found.expires_ms if isinstance(found, Expiring) else 0
         if ttl_ms:
-            expires_ms = self._time_ms + ttl_ms
-            self._drop_expiry(key, found)
-            self.expiries[expires_ms, key] = True
+            expires_ms = self._move_expiry(key, found, ttl_ms)
         stored = Expiring(revision, value, expires_ms) if expires_ms else Stored(revision, value)
         self.changes[key] = encode_record(key, stored)
+
+    def _move_expiry(self, key: bytes, found: Stored | None, ttl_ms: int) -> int:
+        """Replace the key's expiry row, and return the new expiry time."""
+        expires_ms = self._time_ms + ttl_ms
+        self._drop_expiry(key, found)
+        self.expiries[expires_ms, key] = True
+        return expires_ms
 
     def _drop_expiry(self, key: bytes, found: Stored | None) -> None:
         if isinstance(found, Expiring):
@@ -491,8 +565,12 @@ class _Evaluation:
         """The key as it is by now."""
         if key in self.changes:
             record = self.changes[key]
-            return None if record is None else stored_in(record)
-        return self._read(key)
+            found = None if record is None else stored_in(record)
+        else:
+            found = self._read(key)
+        if found is not None and key in self.renewals:
+            return renewed(found, self.renewals[key][0])
+        return found
 
 
 def _aborted(count: int, failed: int, first_revision: Revision, evaluation: _Evaluation) -> BatchResult:

@@ -18,7 +18,7 @@ from typing import Final, TypeAlias
 import attrs
 
 from shardraft.config import Limits
-from shardraft.kv.commands import Batch, BatchResult, Outcome, Refusal
+from shardraft.kv.commands import OUTCOMES_WITH_NUMBER, Batch, BatchResult, Outcome, Refusal
 from shardraft.types import Revision, SessionId
 
 
@@ -39,7 +39,7 @@ class SessionRecord:
 
 @attrs.frozen(slots=True)
 class OperationResult:
-    """What became of one operation. ``found_revision`` tells only with CONFLICT.
+    """What became of one operation. ``found_revision`` is its item of ``BatchResult.found_revisions``, if any.
 
     Not ``is_final``: certainly not applied because this shard did not hold the keys, its own or others of the
     same atomic batch; the operation applies if it comes back when the shard does.
@@ -243,7 +243,7 @@ def split_result(result: BatchResult) -> list[OperationResult]:
         OperationResult(
             outcome,
             result.revision_of(place),
-            next(found) if outcome == Outcome.CONFLICT else 0,
+            next(found) if outcome in OUTCOMES_WITH_NUMBER else 0,
             outcome not in passing,
         )
         for place, outcome in enumerate(result.outcomes)
@@ -257,6 +257,6 @@ def join_results(operations: Sequence[OperationResult]) -> BatchResult:
     return BatchResult(
         first,
         bytes(operation.outcome for operation in operations),
-        tuple(operation.found_revision for operation in operations if operation.outcome == Outcome.CONFLICT),
+        tuple(operation.found_revision for operation in operations if operation.outcome in OUTCOMES_WITH_NUMBER),
         () if revisions == tuple(range(first, first + len(revisions))) else revisions,
     )

@@ -109,6 +109,7 @@ class MapReply(AdminReply):
     shard_map: ShardMap
     learners: tuple[LearnerPlace, ...]
     value_bytes_max: int = 0
+    feature_level: int = 0
 
 
 @attrs.frozen(slots=True)

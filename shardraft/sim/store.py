@@ -19,6 +19,7 @@ from shardraft.host.turn import LogBatch, Room, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.records import decode_record, encode_record
+from shardraft.kv.renewals import renewed
 from shardraft.kv.scan import Scan
 from shardraft.raft.entry import EntryError, decode_entry
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
@@ -356,6 +357,9 @@ class SimStore:
                     kept.items.pop(key, None)
                 else:
                     kept.items[key] = decode_record(key, record)
+            for key, renewal in image.renewals.items():
+                if key in kept.items:
+                    kept.items[key] = renewed(kept.items[key], renewal)
             for expiry, is_new in image.expiries.items():
                 (kept.expiries.add if is_new else kept.expiries.discard)(expiry)
             self.on_flushed(image)

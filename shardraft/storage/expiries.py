@@ -14,7 +14,7 @@ from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.octets.functions import crc32
 from shardraft.storage.environment import Cursor
 from shardraft.storage.homes import Home
-from shardraft.storage.layout import EXPIRY_KEY
+from shardraft.storage.layout import EXPIRY_KEY, RENEWAL_MARK
 from shardraft.storage.runs import DELETED, Row
 
 
@@ -29,8 +29,9 @@ def expiries_of(cursor: Cursor, home: Home, after: Expiry = FIRST_EXPIRY) -> Ite
     start = EXPIRY_KEY.pack(home.number, after[0]) + after[1]
     if not cursor.set_range(start):
         return
+    renewals = home.prefix + RENEWAL_MARK
     for place, checksum in cursor:
-        if not place.startswith(home.prefix):
+        if not place.startswith(home.prefix) or place.startswith(renewals):
             return
         if checksum != _checksum_of(place):
             raise StorageError(

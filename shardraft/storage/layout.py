@@ -7,6 +7,7 @@ State environment::
     machines     shard u32 BE                     -> ``wire.stored`` machine state
     keys         home u32 BE | routing key        -> the key's record (``kv.records``)
     expiries     home u32 BE | expires u64 BE | routing key -> checksum u32 of the row's key: when a key may end
+                 home u32 BE | 8 bytes 0xff | routing key   -> a renewal of a large value (``renewals``)
     run0 ..      a leaf's last key in ``keys``    -> a leaf of rows, with empty records for deletions: flushes that
                  are not merged into ``keys`` yet (``runs``, ``octets.pack_leaves``)
 
@@ -48,6 +49,8 @@ ROUTING_KEY_BYTES_MAX: Final = 511 - SHARD_KEY.size
 """LMDB keys are 1 to 511 bytes; our longest routing key has 482 by default, so the prefix fits."""
 
 EXPIRY_KEY: Final = struct.Struct(">IQ")
+RENEWAL_MARK: Final = b"\xff" * 8
+"""In place of the expiry time, marks a renewal. These rows sort after all expiry rows."""
 
 _CHECKSUM: Final = struct.Struct("<I")
 _VERSION_MAX: Final = 255

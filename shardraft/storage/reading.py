@@ -17,6 +17,7 @@ from shardraft.errors import StorageError
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineState
 from shardraft.kv.records import decode_record
+from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, renewed
 from shardraft.kv.scan import Scan, skip_scan
 from shardraft.octets.functions import find_row
 from shardraft.shards.keyspace import KeyRange
@@ -39,6 +40,7 @@ from shardraft.storage.layout import (
     decode_runs,
     shard_key,
 )
+from shardraft.storage.renewals import StoredRenewals
 from shardraft.storage.runs import (
     CACHED_SECONDS,
     RUN_NAMES,
@@ -76,6 +78,8 @@ class StateReader(Environment):
         self._runs_to_read: Sequence[Database] = ()
         self._copied_runs: dict[int, float] = {}
         """When each was last checked for a copy: the copies of a thousand shards share one check."""
+        self._renewed_prefixes: set[bytes] = set()
+        """The storage prefixes that may have renewals; reads of the others skip that lookup."""
         self.homes = Homes(self._read_home)
 
     def _read_home(self, shard: ShardId) -> Home | None:
@@ -119,6 +123,8 @@ class StateReader(Environment):
                         bytes_max -= len(stored.value)
                         if bytes_max < 0:
                             break
+                if prefix in self._renewed_prefixes:
+                    self._apply_renewals(self._renewals(transaction, prefix), keys, found)
             finally:
                 transaction.abort()
         except lmdb.Error as error:
@@ -126,6 +132,15 @@ class StateReader(Environment):
         except ValueError as error:
             raise damaged_leaf(place) from error
         return found
+
+    def _renewals(self, transaction: Transaction, prefix: bytes) -> StoredRenewals:
+        return StoredRenewals(transaction.cursor(self._expiries), prefix)
+
+    @staticmethod
+    def _apply_renewals(renewals: StoredRenewals, keys: Sequence[bytes], found: list[Stored | None]) -> None:
+        for place, stored in enumerate(found):
+            if stored is not None and len(stored.value) > REWRITTEN_VALUE_BYTES_MAX:
+                found[place] = renewed(stored, renewals.find(keys[place]))
 
     def _begin_get(self) -> tuple[Transaction, Sequence[Database]]:
         # Asking the database which runs there are would cost as much as the read. If those known before the
@@ -158,11 +173,13 @@ class StateReader(Environment):
         with self.naming("runs"):
             runs = decode_runs(transaction.get(RUNS_KEY, db=self.database(META)))
         beyond = min(home.end, home.prefix + end) if end else home.end
+        renewals = self._renewals(transaction, home.prefix) if home.prefix in self._renewed_prefixes else None
 
         def read(cursor: Cursor, is_run: bool, start: bytes) -> Iterator[Row]:
             place = max(home.start, home.prefix + start)
             # Each source ends with the range: behind it may lie any number of deletions.
-            return _records_in(rows_of_run(cursor, place) if is_run else cursor if seek(cursor, place) else (), beyond)
+            rows = _records_in(rows_of_run(cursor, place) if is_run else cursor if seek(cursor, place) else (), beyond)
+            return rows if renewals is None else renewals.apply_to(rows)
 
         in_runs = [partial(read, transaction.cursor(self._run_databases[run]), True) for run in runs]
         return [*in_runs, partial(read, transaction.cursor(self._keys), False)]

@@ -19,7 +19,8 @@ from shardraft.host.ports import first_state, shards_kept_on
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiry
 from shardraft.kv.machine import MachineImage, MachineState
-from shardraft.kv.records import Record
+from shardraft.kv.records import Record, encode_record
+from shardraft.kv.renewals import RENEWALS_LEVEL, renewed
 from shardraft.octets.functions import crc32
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import Shard, ShardMap
@@ -63,6 +64,7 @@ from shardraft.storage.layout import (
 from shardraft.storage.pacing import Pace
 from shardraft.storage.pages import check_pages
 from shardraft.storage.reading import EXPIRIES, KEYS, MACHINES, StateReader
+from shardraft.storage.renewals import renewed_record
 from shardraft.storage.runs import (
     CACHED_SECONDS,
     DELETED,
@@ -119,6 +121,9 @@ class StateEnvironment(StateReader):
         super().__init__(path, map_bytes, create=create)
         try:
             self._digests = self._checked_digests(found)
+            with self.reading(EXPIRIES) as transaction:
+                prefixes = self._digests.expiries
+                self._renewed_prefixes.update(each for each in prefixes if self._renewals(transaction, each).exist())
         except BaseException:
             self.close()
             raise
@@ -214,7 +219,10 @@ class StateEnvironment(StateReader):
         self._pace.begin_flush()
         images = sorted(batch.images, key=_shard_of)
         records = sum(len(image.changes) for image in images)
-        if records > SMALL_FLUSH_RECORDS_MAX or (records and self._runs):
+        if self.level < RENEWALS_LEVEL and any(image.renewals for image in images):
+            records += sum(len(image.renewals) for image in images)
+            self._add_rewriting_run(images)
+        elif records > SMALL_FLUSH_RECORDS_MAX or (records and self._runs):
             self._add_run(images, is_small=records <= SMALL_FLUSH_RECORDS_MAX)
         else:
             with self._changing() as transaction:
@@ -240,7 +248,30 @@ class StateEnvironment(StateReader):
             changes = self._joined(others[0], changes)
             others = others[1:]  # It stays as it is, for who reads it at this moment, until it is filled again.
         leaves = chain.from_iterable(leaves_of(prefix, changes[prefix], _SLICE_BYTES) for prefix in sorted(changes))
-        filled = self._fill(run, leaves)
+        self._publish_run(images, run, self._fill(run, leaves), others)
+
+    def _add_rewriting_run(self, images: Sequence[MachineImage]) -> None:
+        """Write a run in which renewals are whole records, because older versions may still open this directory.
+
+        The values are streamed from the store, so memory use does not depend on their number.
+        """
+        run = self._run_to_fill()
+        leaves = chain.from_iterable(
+            leaves_of_rows(self.homes[image.state.shard].prefix, self._rewritten_rows(image), _SLICE_BYTES)
+            for image in sorted(images, key=lambda image: self.homes[image.state.shard].start)
+        )
+        self._publish_run(images, run, self._fill(run, leaves), self._runs)
+
+    def _rewritten_rows(self, image: MachineImage) -> Iterator[Row]:
+        for key in sorted({*image.changes, *image.renewals}):
+            renewal = image.renewals.get(key)
+            if key in image.changes:
+                record = image.changes[key]
+                yield key, renewed_record(key, record, renewal) if record else DELETED
+            elif (stored := self.get(image.state.shard, key)) is not None:
+                yield key, encode_record(key, renewed(stored, renewal))
+
+    def _publish_run(self, images: Sequence[MachineImage], run: int, filled: RunSum, others: RunNumbers) -> None:
         with self._changing() as transaction:
             for image in images:
                 self._put_all_but_keys(transaction, image)
@@ -252,7 +283,12 @@ class StateEnvironment(StateReader):
         if image.expiries:
             assert self.level, "programs that know nothing of keys that expire may still start from here"
             home = self.homes[image.state.shard]
-            self._expiry_tree.put(transaction, expiry_rows(home.number, image.expiries))
+            rows = expiry_rows(home.number, image.expiries)
+            if self.level >= RENEWALS_LEVEL:
+                rows += self._renewals(transaction, home.prefix).changes(image)
+                if image.renewals:
+                    self._renewed_prefixes.add(home.prefix)
+            self._expiry_tree.put(transaction, rows)
 
     def _changes_of(self, images: Sequence[MachineImage]) -> Changes:
         changes: dict[bytes, Mapping[bytes, Record | None]] = {}

@@ -177,6 +177,7 @@ def _encode_map(reply: MapReply) -> bytes:
     message = _begin(reply.request_id, (shard_map_bytes(reply.shard_map) + places) // 8)
     map_reply = message.init("map")
     map_reply.valueBytesMax = reply.value_bytes_max
+    map_reply.featureLevel = reply.feature_level
     write_shard_map(map_reply.init("shardMap"), reply.shard_map)
     for place, learner in zip(map_reply.init("learners", len(reply.learners)), reply.learners, strict=True):
         place.host = learner.host
@@ -188,7 +189,7 @@ def _encode_map(reply: MapReply) -> bytes:
 
 def _decode_map(request_id: int, reader: Any) -> ClientReply:
     learners = tuple(LearnerPlace(place.host, place.endpoint, place.tier, place.parent) for place in reader.learners)
-    return MapReply(request_id, read_shard_map(reader.shardMap), learners, reader.valueBytesMax)
+    return MapReply(request_id, read_shard_map(reader.shardMap), learners, reader.valueBytesMax, reader.featureLevel)
 
 
 def _encode_status(reply: StatusReply) -> bytes:

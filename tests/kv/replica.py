@@ -24,9 +24,11 @@ from shardraft.kv.commands import (
 from shardraft.kv.expiries import EXPIRY_BUDGET, Ended
 from shardraft.kv.machine import Machine, MachineImage, MachineState
 from shardraft.kv.records import decode_record, encode_record
+from shardraft.kv.renewals import renewed
 from shardraft.kv.scan import Scan
 from shardraft.shards.keyspace import KeyRange
 from shardraft.sim.store import look_up
+from shardraft.types import FEATURE_LEVEL
 
 SHARD = 7
 SESSION = b"session-0-------"
@@ -91,6 +93,7 @@ class MemoryStore:
         self.deleted: set[bytes] = set()
         self.keeps_deletions = False
         self.reads = 0
+        self.level = FEATURE_LEVEL
 
     def get(self, shard: int, key: bytes) -> Stored | None:
         assert shard == self.state.shard
@@ -125,6 +128,8 @@ class MemoryStore:
                     self.deleted.add(key)
             else:
                 self.rows[key] = decode_record(key, record)
+        for key in image.renewals.keys() & self.rows.keys():
+            self.rows[key] = renewed(self.rows[key], image.renewals[key])
 
 
 class LogEntry(Protocol):

@@ -66,7 +66,7 @@ def test_what_keeps_every_limit_passes(batch: Batch) -> None:
         (attrs.evolve(PLAIN, conditions=[1, -1]), InvalidArgument, "not a revision"),
         (attrs.evolve(PLAIN, conditions=[1, INTEGER_MAX + 1]), InvalidArgument, "not a revision"),
         (attrs.evolve(PLAIN, kinds=bytes([PUT, 0])), InvalidArgument, "unknown kind"),
-        (attrs.evolve(PLAIN, kinds=bytes([5, PUT])), InvalidArgument, "unknown kind"),
+        (attrs.evolve(PLAIN, kinds=bytes([99, PUT])), InvalidArgument, "unknown kind"),
         (attrs.evolve(PLAIN, kinds=bytes([PUT, DELETE])), InvalidArgument, "delete has a value"),
         (attrs.evolve(PLAIN, session=b"s" * 15), InvalidArgument, "16 bytes, not 15"),
         (attrs.evolve(PLAIN, session=b"s" * 17), InvalidArgument, "16 bytes, not 17"),

@@ -102,6 +102,13 @@ class RouterCore:
         """Operations that were sent again, each counted each time."""
         return self._exchange.writes_retried
 
+    def level_in_use(self, level: int, now_us: int) -> bool:
+        """Whether the connected voter hosts report that feature level ``level`` is in use.
+
+        False until the shard map is known. Hosts that reported less are asked again, so a later call sees an upgrade.
+        """
+        return self._maps.level_in_use(level, now_us)
+
     # --- calls
 
     def write(self, kind: int, key: Given, value: Given, condition: int, deadline_us: int) -> WriteCall:

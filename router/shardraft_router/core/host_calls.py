@@ -19,6 +19,8 @@ from shardraft_router.core.calls import Certainty, HostCall
 from shardraft_router.core.exchange import Exchange, deadline_exceeded, refusal
 from shardraft_router.core.links import Link, Links, LinkState
 
+_LEVEL_REFRESH_US: Final = 250_000
+"""How often hosts are asked for their feature level while callers want a higher one."""
 _PATIENCE_US: Final = 5_000_000
 """A refresh this long after the one before has nothing to do with it: its wait begins anew."""
 
@@ -110,6 +112,7 @@ class MapAttempt:
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
         self.source.ended()
         if isinstance(reply, MapReply):
+            link.feature_level = reply.feature_level
             self.source.is_fresh(now_us)
             self.source.heard(link, reply, now_us)
         elif not isinstance(reply, ErrorReply):
@@ -131,6 +134,7 @@ class MapSource:
 
     __slots__ = (
         "_asked_learners_us",
+        "_asked_level_us",
         "_due_us",
         "_exchange",
         "_failures",
@@ -150,6 +154,7 @@ class MapSource:
         self._resume_us = 0
         self._under_way = 0
         self._asked_learners_us = 0
+        self._asked_level_us = -_LEVEL_REFRESH_US
         self._due_us = NEVER_US
 
     def ask(self, link: Link, now_us: int) -> None:
@@ -189,6 +194,16 @@ class MapSource:
         self._failures = 1 if now_us > self._resume_us + _PATIENCE_US else self._failures + 1
         self._resume_us = now_us + self._exchange.back_off_us(self._failures)
         self.ask(chosen, now_us)
+
+    def level_in_use(self, level: int, now_us: int) -> bool:
+        """See ``RouterCore.level_in_use``. Any voter may be the next leader, so the lowest report counts."""
+        reported = [link for link in self._links.up_voters() if link.feature_level is not None]
+        lower = [link for link in reported if (link.feature_level or 0) < level]
+        if lower and now_us >= self._asked_level_us + _LEVEL_REFRESH_US:
+            self._asked_level_us = now_us
+            for link in lower:
+                self.ask(link, now_us)
+        return bool(reported) and not lower
 
     def refresh_learners(self, now_us: int) -> None:
         """Stale reads go on: ask all voter hosts now and then, since each knows only the learners below it."""

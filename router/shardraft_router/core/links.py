@@ -47,13 +47,16 @@ class Link:
     """
 
     __slots__ = (
-        "answered_us", "endpoint", "heard_us", "host", "parts_us", "pending", "reason", "state", "surveyed", "tier",
+        "answered_us", "endpoint", "feature_level", "heard_us", "host", "parts_us", "pending", "reason", "state",
+        "surveyed", "tier",
     )  # fmt: skip
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
         self.host: HostId = 0
         self.tier = 0
+        self.feature_level: int | None = None
+        """The level in use that the host last reported with its shard map."""
         self.state = LinkState.CONNECTING
         self.pending: dict[int, Attempt] = {}
         self.heard_us = 0

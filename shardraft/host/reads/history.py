@@ -12,7 +12,16 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from typing import Final
 
-from shardraft.kv.commands import PUT, ApplyResult, BatchCodec, BatchResult, Outcome, written_value
+from shardraft.kv.commands import (
+    OUTCOMES_WITH_NUMBER,
+    PUT,
+    ApplyResult,
+    BatchCodec,
+    BatchResult,
+    Outcome,
+    written_value,
+)
+from shardraft.kv.counters import decode_total
 from shardraft.kv.machine import Machine
 from shardraft.octets.functions import is_all
 from shardraft.raft.entry import HEADER_BYTES, EntryKind
@@ -21,6 +30,7 @@ from shardraft.types import Index, Revision
 
 _WRITTEN: Final = int(Outcome.WRITTEN)
 _DELETED: Final = int(Outcome.DELETED)
+_ADDED: Final = int(Outcome.ADDED)
 _REPEATED: Final = 0
 """In place of an outcome: the operation was applied by an earlier entry, and took no revision in this one."""
 _NOTE_BYTES: Final = 128
@@ -29,6 +39,7 @@ SAVED_BYTES_MAX: Final = 128 << 10
 """The newest history that each flush keeps for a restart: 8,192 entries of plain puts. Older positions are too old."""
 _SAVED: Final = struct.Struct("<QI")
 _SAVED_ENTRY_BYTES: Final = 16
+_TOTAL: Final = struct.Struct("<q")
 _KEY_LENGTH: Final = struct.Struct("<H")
 
 
@@ -83,7 +94,7 @@ class ChangeHistory:
         self._revisions = array("Q")
         """The shard's revision before each of these entries."""
         self._notes: dict[Index, bytes] = {}
-        """Of a batch, the outcome of each operation; of an expiry, the keys that it ended."""
+        """Of a batch, each operation's outcome and then each add's total; of an expiry, the keys that it ended."""
         self._notes_bytes = 0
 
     # Recording.
@@ -98,9 +109,9 @@ class ChangeHistory:
         outcomes = result.outcomes
         if taken < len(outcomes):
             fresh = [each if result.revision_of(n) > before else _REPEATED for n, each in enumerate(outcomes)]
-            self._note(index, bytes(fresh))
+            self._note(index, bytes(fresh) + _totals(result, before))
         elif not is_all(outcomes, _WRITTEN):
-            self._note(index, outcomes)
+            self._note(index, outcomes + _totals(result, before))
 
     def note_expiry(self, index: Index, keys: Sequence[bytes]) -> None:
         """The entry at ``index`` just ended ``keys``, each with a revision of its own."""
@@ -190,6 +201,7 @@ class ChangeHistory:
         keys: list[bytes] = []
         values: list[bytes | None] = []
         revisions: list[Revision] = []
+        totals = _TOTAL.iter_unpack(note[len(batch.keys) :])
         for number, key in enumerate(batch.keys):
             outcome = note[number] if note else _WRITTEN
             if outcome != _REPEATED:
@@ -198,7 +210,24 @@ class ChangeHistory:
                 keys.append(key)
                 values.append(None if outcome == _DELETED else written_value(batch.kinds[number], batch.values[number]))
                 revisions.append(reached)
+            elif outcome == _ADDED:
+                keys.append(key)
+                values.append(str(next(totals)[0]).encode())
+                revisions.append(reached)
         return EntryChanges(keys, values, revisions, reached, len(entry.encoded))
+
+
+def _totals(result: BatchResult, before: Revision) -> bytes:
+    """The totals of the adds that were applied after revision ``before``. The log has only their amounts."""
+    if _ADDED not in result.outcomes:
+        return b""
+    numbers = iter(result.found_revisions)
+    totals: list[bytes] = []
+    for place, outcome in enumerate(result.outcomes):
+        number = next(numbers) if outcome in OUTCOMES_WITH_NUMBER else 0
+        if outcome == _ADDED and result.revision_of(place) > before:
+            totals.append(_TOTAL.pack(decode_total(number)))
+    return b"".join(totals)
 
 
 def _expired(note: bytes, before: Revision) -> EntryChanges:

@@ -15,6 +15,7 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.kv.commands import (
+    ADD,
     ANY_REVISION,
     DELETE,
     KEEP,
@@ -24,8 +25,10 @@ from shardraft.kv.commands import (
     BatchCodec,
     Expiry,
     ttl_in,
+    with_ttl,
     written_value,
 )
+from shardraft.kv.counters import ADD_VALUE, parse_counter
 from shardraft.kv.expiries import EXPIRY_BUDGET
 from shardraft.raft.entry import Entry, EntryKind
 from shardraft.types import Index, Revision, SessionId
@@ -144,6 +147,12 @@ class ShardOracle:
         if not _holds(batch, place, found[0] if found else 0):
             return
         kind, value = batch.kinds[place], batch.values[place]
+        if kind == ADD:
+            ttl_ms, amount = ADD_VALUE.unpack(value)
+            count = parse_counter(found[1]) if found else 0
+            if count is None or (count + amount).bit_length() > 63:
+                return
+            kind, value = PUT_EXPIRING, with_ttl(0 if found else ttl_ms, str(count + amount).encode())
         self._set_expiry(kind, key, value)
         if kind in (PUT, PUT_EXPIRING):
             self.items[key] = (revision, written_value(kind, value))
