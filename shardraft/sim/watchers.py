@@ -20,8 +20,8 @@ from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import vary_router
 from shardraft.types import Revision, ShardId
 from shardraft_router.core.cohorts import Change, Watcher
+from shardraft_router.core.counters import AddCall
 from shardraft_router.core.positions import WatchPosition, decode_token
-from shardraft_router.core.transactions import AddCall
 
 if TYPE_CHECKING:
     from shardraft.sim.world import World

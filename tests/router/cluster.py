@@ -64,6 +64,8 @@ ShardRequest = WriteRequest | ReadRequest | ScanRequest
 class MemoryReader:
     """Flushed state of a shard: what a split copied."""
 
+    level = 2
+
     def __init__(self, entries: dict[bytes, Stored]) -> None:
         self._entries = entries
 
@@ -128,6 +130,7 @@ class FakeCluster:
         """Which host was told of which other, and where that listens."""
         self.dead: set[HostId] = set()
         """Hosts that take no leadership over."""
+        self.feature_level = 0
         self.time_us = 1
         self.page_entries_max = 1000
         self.page_bytes_max = 1 << 22
@@ -193,7 +196,7 @@ class FakeCluster:
         try:
             if isinstance(request, MapRequest):
                 known = self.reporters.get(endpoint, self.learners)
-                return MapReply(request.request_id, self.shard_map, known)
+                return MapReply(request.request_id, self.shard_map, known, feature_level=self.feature_level)
             if isinstance(request, StatusRequest):
                 return self._status(request, host, tier)
             if isinstance(request, OPERATORS_REQUESTS):

@@ -25,6 +25,7 @@ from shardraft_router.core.calls import (
     WriteCall,
     WriteGroup,
 )
+from shardraft_router.core.counters import AddCall, Additions
 from shardraft_router.core.exchange import Exchange, Output, expire_batch, expire_calls
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.host_calls import HostCalls, MapSource
@@ -37,7 +38,6 @@ from shardraft_router.core.polling import PollAttempt
 from shardraft_router.core.replicas import Replicas
 from shardraft_router.core.scans import Scan, plan_scan, wanted_range
 from shardraft_router.core.tasks import CoreTasks
-from shardraft_router.core.transactions import Additions
 from shardraft_router.core.watches import Watches
 from shardraft_router.core.writes import WriteLane
 
@@ -129,6 +129,10 @@ class RouterCore:
         call = WriteCall(kind, routing, value, condition, deadline_us)
         lanes.writes[shard.shard].submit(call)
         return call
+
+    def submit_write(self, call: WriteCall) -> None:
+        """Queue a write that has a user key and was already validated."""
+        self._start(call)
 
     def put_many(self, keys: Sequence[Given], values: Sequence[Given], deadline_us: int, ttl_ms: int = 0) -> WriteGroup:
         """Put ``values`` under as many ``keys``, at least one, each on its own. Nothing is sent unless all are good."""
@@ -256,6 +260,8 @@ class RouterCore:
         call.done = True
         if isinstance(call, Group):
             call.give_up()
+        elif isinstance(call, AddCall):
+            self.additions.abandoned(call)
         self._exchange.cancelled += len(call.keys) if isinstance(call, WriteGroup) else len(parts)
         if self._exchange.cancelled >= self.limits.cancelled_calls_max:
             self._sweep()

@@ -238,7 +238,7 @@ def check_result(batch: FrozenBatch, result: BatchResult) -> None:
     aborts = is_atomic and (conflicts or Outcome.WRONG_SHARD in outcomes)
     if (
         len(outcomes) != operations
-        or len(result.found_revisions) != conflicts
+        or len(result.found_revisions) != conflicts + outcomes.count(Outcome.ADDED)
         or (result.revisions and len(result.revisions) != operations)
         or outcomes.translate(None, _OUTCOMES if aborts else _OUTCOMES_UNLESS_ABORTED)
     ):

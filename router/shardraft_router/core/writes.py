@@ -7,6 +7,7 @@ from typing import Final, TypeAlias
 from shardraft.errors import (
     Conflict,
     ErrorCode,
+    InvalidArgument,
     Overloaded,
     ProtocolError,
     SessionExpired,
@@ -14,6 +15,7 @@ from shardraft.errors import (
     WrongShard,
 )
 from shardraft.kv.commands import ANY_REVISION, KEEP, LEVEL_NOT_IN_USE, Batch, BatchResult, Outcome
+from shardraft.kv.counters import decode_total
 from shardraft.requests import ClientReply, ErrorReply, WriteReply, WriteRequest
 from shardraft_router.core.batches import (
     BatchCalls,
@@ -26,6 +28,7 @@ from shardraft_router.core.batches import (
     singles,
 )
 from shardraft_router.core.calls import AtomicCall, PutsCall, Question, WriteCall
+from shardraft_router.core.counters import SumWrite
 from shardraft_router.core.exchange import (
     FINAL_ERRORS,
     Exchange,
@@ -185,6 +188,9 @@ class WriteLane:
                 operations += len(call.keys)
             if calls and (size > limits.coalesced_bytes_max or operations > limits.batch_operations_max):
                 break
+            if isinstance(call, SumWrite) and not call.prepare():
+                self._exchange.complete(call)
+                continue
             calls.append(call)
         else:
             place += 1
@@ -344,6 +350,11 @@ class WriteLane:
         for place, (call, outcome) in enumerate(zip(calls, result.outcomes, strict=True)):
             if outcome == Outcome.CONFLICT:
                 self._exchange.fail(call, self._conflict(next(found)))
+            elif outcome == Outcome.ADDED and isinstance(call, SumWrite):
+                call.total = decode_total(next(found))
+                self._exchange.complete(call)
+            elif outcome == Outcome.NOT_ADDED:
+                self._exchange.fail(call, InvalidArgument("the counter is not a 64-bit integer"))
             elif outcome == Outcome.WRONG_SHARD:
                 moved.append(call)
                 positions.append(batch.positions[place] if batch.positions else place)

@@ -1,0 +1,207 @@
+"""``add``: a router sums the additions that wait for one key into one write.
+
+From feature level 2 on, that write is an ``ADD``, which never conflicts. Otherwise, and for totals beyond 64 bits, the
+router reads the counter and writes it back with a condition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError
+from shardraft.kv.commands import ABSENT, ADD, ADD_LEVEL, ANY_REVISION, PUT_EXPIRING, with_ttl
+from shardraft.kv.counters import ADD_VALUE, AMOUNT_MAX, parse_counter
+from shardraft.requests import Consistency
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import NEVER_US
+from shardraft_router.core.calls import Call, ReadCall, WriteCall
+from shardraft_router.core.exchange import Exchange, deadline_exceeded, refusal
+from shardraft_router.core.limits import Given, check_key
+from shardraft_router.core.tasks import CoreTasks, Steps
+
+
+class KeyAccess(Protocol):
+    """What counters need from the router's core."""
+
+    @property
+    def shard_map(self) -> ShardMap | None: ...
+
+    def await_map(self, deadline_us: int) -> Call: ...
+
+    def level_in_use(self, level: int, now_us: int) -> bool: ...
+
+    def read(self, key: bytes, consistency: Consistency, deadline_us: int) -> ReadCall: ...
+
+    def submit_write(self, call: WriteCall) -> None: ...
+
+
+class AddCall(Call):
+    """One addition. ``total`` is the counter's value right after it; ``write`` carries it while it is in flight."""
+
+    __slots__ = ("amount", "total", "ttl_ms", "write")
+
+    def __init__(self, amount: int, ttl_ms: int, deadline_us: int) -> None:
+        super().__init__(deadline_us)
+        self.amount = amount
+        self.ttl_ms = ttl_ms
+        self.total = 0
+        self.write: SumWrite | None = None
+
+
+class SumWrite(WriteCall):
+    """The write for several additions: an ``ADD``, or a conditional put on top of the number ``base``.
+
+    ``total`` is the counter's value after it. ``waiting`` is how many of its additions still have a caller.
+    """
+
+    __slots__ = ("_base", "calls", "total", "waiting")
+
+    def __init__(self, kind: int, key: bytes, calls: list[AddCall], condition: int, base: int) -> None:
+        super().__init__(kind, key, bytes(ADD_VALUE.size), condition, _latest_deadline(calls))
+        self._base = base
+        self.calls = calls
+        self.total = 0
+        self.waiting = 0
+
+    def prepare(self) -> bool:
+        """Compute the value as the write leaves its queue; False if there is nothing left to add.
+
+        Any earlier, it could include an addition that is then cancelled, and apply it after its lock was released.
+        """
+        calls = self.calls = [call for call in self.calls if not call.done]
+        if not calls:
+            return False
+        self.waiting = len(calls)
+        amount = 0
+        for call in calls:
+            amount += call.amount
+            call.sent, call.write = True, self
+        if self.kind == ADD:
+            self.value = ADD_VALUE.pack(calls[0].ttl_ms, amount)
+        else:
+            self.total = self._base + amount
+            self.value = with_ttl(calls[0].ttl_ms if self.condition == ABSENT else 0, str(self.total).encode())
+        return True
+
+
+class Additions:
+    """The unfinished additions of a router. Each key has one write at a time, so they apply in the order of calling."""
+
+    def __init__(self, core: KeyAccess, tasks: CoreTasks, exchange: Exchange) -> None:
+        self._core = core
+        self._tasks = tasks
+        self._exchange = exchange
+        self._waiting: dict[bytes, list[AddCall]] = {}
+
+    def add(self, key: Given, amount: Given, ttl_ms: int, deadline_us: int) -> AddCall:
+        """``ttl_ms`` applies only if this addition creates the key; 0 means no expiry."""
+        check_key(key, self._exchange.limits)
+        if isinstance(amount, bool) or not isinstance(amount, int):
+            raise TypeError(f"an amount must be an int, not {type(amount).__name__}")
+        if abs(amount) > AMOUNT_MAX:
+            raise InvalidArgument("an amount must fit in 64 bits")
+        call = AddCall(amount, ttl_ms, deadline_us)
+        self._exchange.expiry_us = min(self._exchange.expiry_us, deadline_us)
+        if key not in self._waiting:
+            self._waiting[key] = []
+            self._tasks.spawn(self._count(key))
+        self._waiting[key].append(call)
+        return call
+
+    def abandoned(self, call: AddCall) -> None:
+        """``call`` was cancelled or timed out. A write that nobody waits for is not retried."""
+        write = call.write
+        if write is not None:
+            write.waiting -= 1
+            if not write.waiting:
+                self._exchange.complete(write)
+
+    def expire(self, now_us: int, why: ShardraftError | None) -> int:
+        """Fail the additions whose deadline has passed, and return the earliest remaining deadline."""
+        earliest = NEVER_US
+        for calls in self._waiting.values():
+            for call in calls:
+                if call.done:
+                    continue
+                if call.deadline_us <= now_us:
+                    self._exchange.fail(call, _timeout_error(call, why))
+                    self.abandoned(call)
+                else:
+                    earliest = min(earliest, call.deadline_us)
+        return earliest
+
+    def _live(self, key: bytes) -> list[AddCall]:
+        self._waiting[key] = [call for call in self._waiting[key] if not call.done]
+        return list(self._waiting[key])
+
+    def _count(self, key: bytes) -> Steps:
+        core = self._core
+        conflicts = 0
+        while calls := self._live(key):
+            if core.shard_map is None:
+                mapped = core.await_map(_latest_deadline(calls))
+                yield mapped
+                if mapped.error is not None:
+                    self._fail(calls, mapped.error)
+                continue
+            if _fit_one_add(calls) and core.level_in_use(ADD_LEVEL, self._tasks.now_us):
+                write = SumWrite(ADD, key, calls, ANY_REVISION, 0)
+                core.submit_write(write)
+                yield write
+                if self._settle(write):
+                    continue
+            read = core.read(key, Consistency.LINEARIZABLE, _latest_deadline(calls))
+            yield read
+            if read.error is not None:
+                self._fail(calls, read.error)
+            elif (base := parse_counter(read.values[0])) is None:
+                self._fail(calls, InvalidArgument(f"the value of {key!r} is not a whole number in decimal digits"))
+            elif calls := self._live(key):
+                write = SumWrite(PUT_EXPIRING, key, calls, read.revisions[0], base)
+                core.submit_write(write)
+                yield write
+                conflicts = 0 if self._settle(write) else conflicts + 1
+                if conflicts:
+                    yield self._tasks.sleep(self._tasks.conflict_wait_us(conflicts))
+        del self._waiting[key]
+
+    def _settle(self, write: SumWrite) -> bool:
+        """Finish the additions of ``write``; False if it was not applied and a compare-and-set should follow."""
+        calls, error = write.calls, write.error
+        for call in calls:
+            call.write = None
+        if error is None:
+            total = write.total - sum([call.amount for call in calls])
+            for call in calls:
+                total += call.amount
+                call.total = total
+                self._exchange.complete(call)
+            return True
+        is_declined = write.kind == ADD and isinstance(error, InvalidArgument) and error.applied == "no"
+        if is_declined or isinstance(error, Conflict):
+            for call in calls:
+                call.sent = False
+            return False
+        self._fail(calls, error)
+        return True
+
+    def _fail(self, calls: Sequence[AddCall], error: ShardraftError) -> None:
+        for call in calls:
+            self._exchange.fail(call, refusal(error, maybe_applied=False))
+
+
+def _timeout_error(call: AddCall, why: ShardraftError | None) -> ShardraftError:
+    """If the write timed out too, its error has the cause, such as a full disk, and knows whether it was applied."""
+    if call.write is not None and isinstance(call.write.error, DeadlineExceeded):
+        return refusal(call.write.error, maybe_applied=False)
+    return deadline_exceeded("unknown" if call.sent else "no", None, why)
+
+
+def _fit_one_add(calls: Sequence[AddCall]) -> bool:
+    """Whether the sum fits in 64 bits, whichever of ``calls`` are cancelled."""
+    return sum([abs(call.amount) for call in calls]) <= AMOUNT_MAX
+
+
+def _latest_deadline(calls: Sequence[AddCall]) -> int:
+    return max([call.deadline_us for call in calls])
