@@ -7,14 +7,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from shardraft.errors import InvalidArgument, ShardraftError
-from shardraft.kv.commands import ANY_REVISION, DELETE
-from shardraft.requests import Consistency
-from shardraft.shards.keyspace import prefix_range
 from shardraft.shards.shard_map import ShardMap
 from shardraft_router.core import Scan as Cursor
-from shardraft_router.core import WriteCall
 from shardraft_router.core.limits import check_scan
-from shardraft_router.core.scans import PAGE_BYTES_MAX, PagedScan, Row, ScanItem, ScanPage, cursor_after, item_of
+from shardraft_router.core.prefix_deletion import PrefixDeletion
+from shardraft_router.core.scans import PAGE_BYTES_MAX, Row, ScanItem, ScanPage, cursor_after, item_of
 from shardraft_router.readings import age_since
 
 if TYPE_CHECKING:
@@ -25,7 +22,7 @@ class Scan:
     """Keys and values as ``(key, value)``, page by page: ``async for key, value in router.scan(...)``.
 
     Each page is linearizable on its shard (or stale, if asked for); the whole is no snapshot. A key present
-    throughout appears exactly once. The timeout holds for each page, not for the whole. After an error or
+    throughout appears exactly once. The timeout applies to each wait for a page. After an error or
     ``aclose`` it yields nothing more. Leaving a loop early needs no ``aclose``, but ``async with`` frees
     what was read ahead at once. Entries of a page already read are yielded without a checkpoint.
     """
@@ -149,28 +146,16 @@ async def delete_prefix(driver: Driver, prefix: bytes, timeout_seconds: float | 
     check_scan(prefix, None, None, None)
     if not prefix:
         raise InvalidArgument("an empty prefix would delete every key")
-    core, count = driver.core, 0
-    deletes: list[WriteCall] = []
-
-    def plan(shard_map: ShardMap) -> Cursor:
-        return PagedScan(core, shard_map, prefix_range(prefix), Consistency.LINEARIZABLE, None, keys_only=True)
-
+    await driver.await_map(driver.dispatcher.begin(timeout_seconds) or await driver.take_turn(timeout_seconds))
+    deletion = PrefixDeletion(driver.core, prefix)
     try:
-        async with Scan(driver, plan, timeout_seconds) as scan:
-            while rows := await scan._next_rows():
-                deadline_us = driver.begin(timeout_seconds)
-                deletes = [core.write(DELETE, row[0], b"", ANY_REVISION, deadline_us) for row in rows]
-                for call in deletes:
-                    if not call.done:
-                        await driver.wait(call)
-                    if call.error is not None:
-                        raise call.error
-                    count += call.revision > 0
+        for call in deletion.run(lambda: driver.begin(timeout_seconds)):
+            if not call.done:
+                await driver.wait(call)
     except ShardraftError as error:
-        if deletes:
-            error.applied = "unknown"  # Some keys may be gone.
+        if deletion.may_have_deleted:
+            error.applied = "unknown"
         raise
     finally:
-        for call in deletes:
-            core.cancel(call)
-    return count
+        deletion.close()
+    return deletion.count

@@ -21,7 +21,7 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft.requests.placement import MoveRequest
-from shardraft.types import Index, Term
+from shardraft.types import Term
 
 WaitingRequest: TypeAlias = (
     WriteRequest | ReadRequest | ScanRequest | TransferRequest | SnapshotRequest | ChangeMembersRequest | MoveRequest
@@ -34,14 +34,13 @@ _BEGUN_AT_ONCE: Final = (TransferRequest, SnapshotRequest, ChangeMembersRequest,
 class Pending:
     """One request and where its answer goes. Answered exactly once.
 
-    A scan that has to pass over much goes on in later turns: ``request`` then begins where the rest does, and
-    ``scanned_index`` is what was applied when it began.
+    A scan that has to pass over much goes on in later turns: ``request`` then begins where the rest does.
 
     ``batch`` and ``term`` are set once a write was appended: from then on its outcome is unknown until
     it is applied, and the decoded batch is kept so that nobody decodes it twice.
     """
 
-    __slots__ = ("age_us", "answered", "batch", "connection", "request", "scanned_index", "serial", "term")
+    __slots__ = ("age_us", "answered", "batch", "connection", "request", "serial", "term")
 
     def __init__(self, serial: int, connection: int, request: WaitingRequest) -> None:
         self.serial = serial
@@ -50,7 +49,6 @@ class Pending:
         self.answered = False
         self.batch: Batch | None = None
         self.term: Term = 0
-        self.scanned_index: Index = 0
         self.age_us: int | None = 0
         """Of a read: how old its answer was at most when it arrived; None when that is not proved."""
 

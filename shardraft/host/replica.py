@@ -194,16 +194,14 @@ class Replica:
             self._pending.fail(pending, WrongShard(epoch=machine.epoch, shard=self.shard))
             return _READ_KEY_BYTES
         found, next_start = page.rows, page.next_start
-        applied_index = pending.scanned_index or machine.last_applied
         if next_start is not None and not found and not (request.goes_on and next_start > start):
             # The client goes on after the last key that it got, so the search for a first one goes on here.
             pending.request = attrs.evolve(request, start=next_start)
-            pending.scanned_index = applied_index
             return _SCAN_BYTES + page.spent_bytes
         ttls_ms = [self.time_left_ms(stored) for _, stored in found]
         reply = ScanReply(
             request.request_id,
-            applied_index,
+            machine.last_applied,
             pending.age_us,
             self.tier(),
             [key for key, _ in found],

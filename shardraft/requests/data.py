@@ -72,6 +72,8 @@ class ScanRequest:
     index_min: Index = 0
     within: KeyRange | None = None
     """Of each slot, only these user keys are wanted."""
+    lowest: bool = False
+    """With ``goes_on``: of the range that the page covers, the host may omit all but the ``limit`` lowest user keys."""
 
 
 NO_KEYS: Final = KeyRange(b"", b"\0")

@@ -110,7 +110,7 @@ def test_a_scan_over_many_deleted_keys_takes_several_turns_and_holds_up_nobody()
     reply = cluster.reply_to(process, 1)
     assert isinstance(reply, ScanReply)
     assert (reply.keys, reply.values, reply.more) == ([last], [b"job"], False)
-    assert reply.applied_index == applied_index, "what came later may be missing, so the reply does not claim it"
+    assert reply.applied_index == applied_index + 1, "a causal token must cover the state that the rows came from"
 
 
 def test_a_client_that_goes_on_at_a_place_is_told_one_instead_of_waiting() -> None:

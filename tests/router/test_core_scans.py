@@ -14,6 +14,7 @@ from shardraft.requests import ClientReply, ClientRequest, Consistency, ReadRepl
 from shardraft.shards.keyspace import Partitioning
 from shardraft_router.core import ReadGroup, RouterLimits
 from shardraft_router.core.calls import UNPROVED_US
+from shardraft_router.core.prefix_deletion import PrefixDeletion
 from tests.router.cluster import FakeCluster, World, learner_at
 
 
@@ -168,7 +169,7 @@ def test_a_merged_scan_tells_the_revision_of_the_value_that_it_gives() -> None:
     world = World(FakeCluster(shards=2), limits=RouterLimits(page_entries_max=2)).ready()
     fill(world, KEYS)
     cursor = world.core.scan(
-        prefix=b"", start=None, end=None, limit=1, ordered=True, consistency=Consistency.LINEARIZABLE
+        prefix=b"", start=None, end=None, limit=3, ordered=True, consistency=Consistency.LINEARIZABLE
     )
     while (call := cursor.step(world.deadline())) is not None:
         if isinstance(call, ReadGroup):  # The keys are listed, the values not yet read.
@@ -178,7 +179,7 @@ def test_a_merged_scan_tells_the_revision_of_the_value_that_it_gives() -> None:
             world.outbox.reverse()
             world.holding = False
         world.settle()
-    assert cursor.take_rows() == [(KEYS[0], b"new", written.revision, 0)]
+    assert cursor.take_rows()[0] == (KEYS[0], b"new", written.revision, 0)
 
 
 def test_a_page_without_keys_tells_where_to_go_on() -> None:
@@ -268,3 +269,42 @@ def test_what_several_shards_answer_is_as_old_as_the_oldest_answer(oldest_us: in
         seen.settle()
     expected = UNPROVED_US if oldest_us is None else pytest.approx(seen.now_us - oldest_us, abs=100)
     assert (group.as_of_us, cursor.as_of_us) == (expected, expected)
+
+
+@pytest.mark.parametrize("ordered", [True, False])
+def test_time_spent_by_the_consumer_does_not_count_against_the_timeout(seen, ordered):
+    cursor = seen.core.scan(
+        prefix=b"", start=None, end=None, limit=None, ordered=ordered, consistency=Consistency.LINEARIZABLE
+    )
+    found = []
+    while not cursor.finished:
+        deadline_us = seen.deadline(0.1)
+        while cursor.step(deadline_us) is not None:
+            seen.settle()
+        found += cursor.take()
+        seen.holding = True  # Like a blocking program, which reads no replies while it works.
+        seen.pass_time(0.2)
+        seen.holding = False
+    assert (found if ordered else sorted(found)) == expected(KEYS)
+
+
+@pytest.mark.parametrize(
+    ("partitioning", "key", "prefix", "is_deleted"),
+    [
+        (Partitioning.RANGE, b"{u}/export.locks/" + b"a" * 32, b"{u}/", False),
+        (Partitioning.RANGE, b"{u}/export.locks/" + b"a" * 32, b"{u}/export", False),
+        (Partitioning.RANGE, b"{u}/export.locks/" + b"a" * 32, b"{u}/export.locks/", True),
+        (Partitioning.RANGE, b"{u}/door.locks/front", b"{u}/", True),
+        (Partitioning.HASH, b"{u}/export.locks/" + b"a" * 32, b"{u}/", True),
+        (Partitioning.HASH, b".locks/{u}/" + b"a" * 32, b".", False),
+        (Partitioning.HASH, b".locks/{u}/" + b"a" * 32, b".locks/", True),
+    ],
+)
+def test_delete_prefix_skips_lock_keys_unless_it_names_them(partitioning, key, prefix, is_deleted):
+    world = World(FakeCluster(partitioning=partitioning), limits=RouterLimits(page_entries_max=1)).ready()
+    fill(world, [key, prefix + b"~"])
+    deletion = PrefixDeletion(world.core, prefix)
+    for _ in deletion.run(world.deadline):
+        world.settle()
+    assert deletion.count == 1 + is_deleted
+    assert scan(world) == expected([] if is_deleted else [key])

@@ -171,7 +171,7 @@ class PageCall(Call):
 
     __slots__ = (
         "age_us", "as_of_us", "consistency", "end", "found_keys", "found_revisions", "found_ttls_ms", "found_values",
-        "keys_only", "limit", "next_start", "revision", "shard_end", "start", "within",
+        "keys_only", "limit", "lowest", "next_start", "revision", "shard_end", "start", "within",
     )  # fmt: skip
 
     def __init__(
@@ -187,9 +187,10 @@ class PageCall(Call):
         self.found_values: Sequence[bytes] = ()
         self.found_revisions: Sequence[int] = ()
         self.found_ttls_ms: Sequence[int] = ()
+        self.lowest = False
         self.within: KeyRange | None = None
         self.revision: int | None = None
-        """These two as in ``ScanRequest`` and ``ScanReply``."""
+        """These three as in ``ScanRequest`` and ``ScanReply``."""
         self.next_start: bytes | None = None
         self.age_us: int | None = None
         self.as_of_us = UNPROVED_US

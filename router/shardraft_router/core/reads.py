@@ -273,6 +273,7 @@ class ReadLane:
             age_us_max=age_us_max,
             index_min=index_min,
             within=call.within,
+            lowest=call.lowest,
         )
         exchange.send(link, attempt, request, now_us)
 

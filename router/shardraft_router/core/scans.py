@@ -118,6 +118,9 @@ class Scan:
         self._consistency = consistency
         self._left = limit
         self._ready: list[Row] = []
+        self._deadline_us = 0
+        self._read_ahead_deadline_us = 0
+        """Calls with a deadline up to this one were started before the consumer last took rows."""
 
     def step(self, deadline_us: int) -> Call | None:
         """What to wait for; ``deadline_us`` is for the pages that it asks for. Raises the error of a failed page."""
@@ -125,6 +128,7 @@ class Scan:
 
     def take_rows(self) -> list[Row]:
         """The rows that are ready."""
+        self._read_ahead_deadline_us = self._deadline_us
         ready, self._ready = self._ready, []
         return ready
 
@@ -135,6 +139,10 @@ class Scan:
     def close(self) -> None:
         """Forget what is under way; nothing comes any more."""
         raise NotImplementedError
+
+    def _needs_retry(self, call: Call) -> bool:
+        """Whether a read-ahead failed. The consumer may have used up its time, so it is retried with a new deadline."""
+        return call.error is not None and call.deadline_us <= self._read_ahead_deadline_us < self._deadline_us
 
     def _check(self, call: PageCall | ReadGroup) -> None:
         if call.error is not None:
@@ -165,6 +173,10 @@ class PagedScan(Scan):
         self._slots = shard_map.slots
         self._slot_bytes = shard_map.partitioning.slot_bytes
         self._keys_only = keys_only
+        self.lowest = 0
+        """If not 0, hosts may omit all but this many lowest user keys of each page's range."""
+        self.candidates: KeyRange | None = None
+        """The user keys that can still be among the lowest, once that is known."""
         self._pages: deque[PageCall] = deque()
         span, within = span_of(shard_map, wanted)
         self.is_ordered = not self._slot_bytes or span != KeyRange()
@@ -173,6 +185,7 @@ class PagedScan(Scan):
         self._ahead = _RANGES_AHEAD if within is None else _PREFIXES_AHEAD
 
     def step(self, deadline_us: int) -> Call | None:
+        self._deadline_us = deadline_us
         while not self._ready and not self.finished:
             while self._ranges and len(self._pages) < min(self._ahead, self._core.limits.pages_in_flight_max):
                 key_range, within = self._ranges.popleft()
@@ -186,6 +199,9 @@ class PagedScan(Scan):
         return None
 
     def _absorb(self, page: PageCall, deadline_us: int) -> None:
+        if self._needs_retry(page):
+            self._pages.appendleft(self._page(page.start, page.end, page.within, deadline_us))
+            return
         self._check(page)
         if page.within is not None and page.revision is None:
             self._ask_each_slot(KeyRange(page.start, page.end), page.within)
@@ -202,6 +218,7 @@ class PagedScan(Scan):
 
     def _ask_each_slot(self, asked: KeyRange, within: KeyRange) -> None:
         """A host that is not upgraded yet has passed over ``within``."""
+        self.lowest = 0
         parts = [in_slot(slot, within).overlap(asked) for slot in range(self._slots)]
         self._ranges.extendleft([(part, None) for part in reversed(parts) if not part.is_empty()])
         self._ahead = self._core.limits.pages_in_flight_max
@@ -209,8 +226,9 @@ class PagedScan(Scan):
     def _page(self, start: bytes, end: bytes, within: KeyRange | None, deadline_us: int) -> PageCall:
         limits = self._core.limits
         limit = limits.page_entries_max if self._left is None else min(limits.page_entries_max, self._left)
-        page = PageCall(start, end, limit, self._keys_only, self._consistency, deadline_us)
-        page.within = within
+        page = PageCall(start, end, self.lowest or limit, self._keys_only, self._consistency, deadline_us)
+        page.within = (self.candidates or within) if self.lowest else within
+        page.lowest = self.lowest > 0
         self._core.submit_page(page)
         return page
 
@@ -222,7 +240,10 @@ class PagedScan(Scan):
 
 
 class SortedScan(Scan):
-    """Keys of many slots in order. Most prefixes are small: read all and sort. Else begin again, and merge slots."""
+    """Keys of many slots in order. Most prefixes are small: read all and sort. Else begin again, and merge slots.
+
+    With a limit of at most a page, each shard sends only its lowest keys, so the size of the prefix does not matter.
+    """
 
     def __init__(
         self, core: PageReader, shard_map: ShardMap, wanted: KeyRange, consistency: Freshness, limit: int | None
@@ -230,7 +251,10 @@ class SortedScan(Scan):
         super().__init__(core, consistency, limit)
         self._slots = shard_map.slots
         self._wanted = wanted
-        self._source: Scan = PagedScan(core, shard_map, wanted, consistency, None)
+        self._paged = PagedScan(core, shard_map, wanted, consistency, None)
+        if limit is not None and limit <= core.limits.page_entries_max:
+            self._paged.lowest = limit
+        self._source: Scan = self._paged
         self._unsorted: list[Row] = []
         self._unsorted_bytes = 0
 
@@ -254,6 +278,10 @@ class SortedScan(Scan):
     def _gather(self, rows: list[Row]) -> None:
         self._unsorted += rows
         self._unsorted_bytes += sum([len(row[1]) for row in rows])
+        if 0 < self._paged.lowest <= len(self._unsorted):
+            self._unsorted = sorted(self._unsorted)[: self._paged.lowest]
+            self._unsorted_bytes = sum([len(row[1]) for row in self._unsorted])
+            self._paged.candidates = KeyRange(self._wanted.start, self._unsorted[-1][0] + b"\0")
         rows_max = SORTED_PAGES_MAX * self._core.limits.page_entries_max
         if self._source.finished:
             self._ready, self._unsorted = sorted(self._unsorted)[: self._left], []
@@ -302,6 +330,7 @@ class MergedScan(Scan):
         self._rereads: dict[bytes, PageCall] = {}
 
     def step(self, deadline_us: int) -> Call | None:
+        self._deadline_us = deadline_us
         while not self._ready and not self.finished:
             self._absorb_pages()
             self._read_chunks(deadline_us)
@@ -336,8 +365,12 @@ class MergedScan(Scan):
     def _absorb_pages(self) -> None:
         for number in [number for number, page in self._under_way.items() if page.done]:
             page = self._under_way.pop(number)
-            self._check(page)
             stream = self._streams[number]
+            if self._needs_retry(page):
+                stream.next_start = page.start
+                self._hungry.append(number)
+                continue
+            self._check(page)
             stream.keys.extend(_rows_of(page, 0))
             stream.next_start = page.next_start
             if number in self._lacking:
@@ -374,6 +407,9 @@ class MergedScan(Scan):
     def _lacking_of_chunk(self, deadline_us: int) -> Call | None:
         """Only pages tell the time left, so a key that was written since its page is read as a page of its own."""
         rows, group = self._chunks[0]
+        if self._needs_retry(group):
+            group = self._core.read_many(group.keys, self._consistency, deadline_us)
+            self._chunks[0] = (rows, group)
         if not group.done:
             return group
         self._check(group)

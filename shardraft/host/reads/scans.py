@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from shardraft.kv.commands import Stored
 from shardraft.kv.machine import Machine
 from shardraft.kv.scan import Page
 from shardraft.requests import NO_KEYS, ScanRequest
@@ -11,6 +12,8 @@ from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange, slot_rang
 
 PAGE_SLOTS_MAX: Final = 1024
 """A page that picks keys out of slots ends after so many, and says that there is more."""
+LOWEST_PAGES_MAX: Final = 2
+"""A search for the lowest keys ends after the work of this many full pages, and says where to continue."""
 _SEEK_BYTES: Final = 16 << 10
 """Looking into a slot, in every run and every part of the buffer, takes about as long as copying so many bytes."""
 
@@ -21,27 +24,55 @@ def scan_page(machine: Machine, request: ScanRequest, entries_max: int, bytes_ma
     if held.is_empty():
         return None
     entries_max = min(request.limit, entries_max)
-    if request.within is None:
-        page = machine.scan(held.start, held.end, entries_max, bytes_max)
-    elif request.within == NO_KEYS:
+    if request.within == NO_KEYS:
         page = Page([], None, 0)
+    elif request.lowest and request.goes_on and entries_max == request.limit:
+        page = _scan_slots(machine, held, request.within or KeyRange(), entries_max, bytes_max, lowest=True)
+    elif request.within is None:
+        page = machine.scan(held.start, held.end, entries_max, bytes_max)
     else:
-        page = _scan_slots(machine, held, request.within, entries_max, bytes_max)
+        page = _scan_slots(machine, held, request.within, entries_max, bytes_max, lowest=False)
     if page.next_start is None and held.end != request.end:
         # The shard ends sooner than the client's map says. Told that nothing is left, it would miss the rest.
         return Page(page.rows, held.end, page.spent_bytes)
     return page
 
 
-def _scan_slots(machine: Machine, held: KeyRange, within: KeyRange, entries_max: int, bytes_max: int) -> Page:
+def _scan_slots(
+    machine: Machine, held: KeyRange, within: KeyRange, entries_max: int, bytes_max: int, *, lowest: bool
+) -> Page:
     first = _slot_at(held.start)
     slots = min(PAGE_SLOTS_MAX, (_slot_at(held.end) if held.end else SLOTS_MAX) - first)
     end = held.overlap(slot_range(first, min(first + PAGE_SLOTS_MAX, SLOTS_MAX))).end
-    page = machine.scan(held.start, end, entries_max, bytes_max, within)
+    if lowest:
+        page = _scan_lowest(machine, KeyRange(held.start, end), within, entries_max, bytes_max)
+    else:
+        page = machine.scan(held.start, end, entries_max, bytes_max, within)
     next_start = page.next_start
     if next_start is None and end != held.end:
         next_start = machine.scan(end, held.end, 0, bytes_max).next_start  # The last shard's range has no end.
     return Page(page.rows, next_start, page.spent_bytes + _SEEK_BYTES * slots)
+
+
+def _scan_lowest(machine: Machine, held: KeyRange, within: KeyRange, count: int, bytes_max: int) -> Page:
+    """The ``count`` lowest user keys between the start of ``held`` and the page's ``next_start``.
+
+    Once there are enough candidates, only keys below the highest of them are read, so most slots cost a single seek.
+    """
+    rows: list[tuple[bytes, Stored]] = []
+    start: bytes | None = held.start
+    spent_bytes = found_bytes = 0
+    while start is not None and found_bytes < bytes_max and spent_bytes < LOWEST_PAGES_MAX * bytes_max:
+        page = machine.scan(start, held.end, count, bytes_max - found_bytes, within)
+        start = page.next_start
+        spent_bytes += page.spent_bytes + _SEEK_BYTES
+        if not page.rows:
+            break
+        rows = sorted(rows + page.rows, key=lambda row: row[0][SLOT_BYTES:])[:count]
+        found_bytes = sum([len(key) + len(stored.value) for key, stored in rows])
+        if len(rows) == count:
+            within = within.overlap(KeyRange(b"", rows[-1][0][SLOT_BYTES:]))
+    return Page(sorted(rows, key=lambda row: row[0]), start, spent_bytes)
 
 
 def _slot_at(routing_key: bytes) -> int:

@@ -1,0 +1,71 @@
+"""``delete_prefix``: list a page of keys, delete them, and repeat."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+from shardraft.kv.commands import ANY_REVISION, DELETE
+from shardraft.requests import Consistency
+from shardraft.shards.keyspace import LOCKS, Partitioning, prefix_range
+from shardraft_router.core.calls import WriteCall
+from shardraft_router.core.core import RouterCore
+from shardraft_router.core.scans import PagedScan
+from shardraft_router.core.tasks import Steps
+
+_LEADING: Final = re.compile(b"(" + re.escape(LOCKS) + rb").*[0-9a-f]{32}", re.DOTALL)
+_AFTER_NAME: Final = re.compile(rb"([^{}]*\{[^}]+\}.*" + re.escape(LOCKS) + rb")[0-9a-f]{32}", re.DOTALL)
+
+
+def is_protected(key: bytes, prefix: bytes, partitioning: Partitioning) -> bool:
+    """Whether ``key`` belongs to a lock, and ``prefix`` does not extend through its ``.locks/``."""
+    if LOCKS not in key:
+        return False
+    match = _LEADING.fullmatch(key)
+    if match is None and partitioning is Partitioning.RANGE:
+        match = _AFTER_NAME.fullmatch(key)
+    return match is not None and len(prefix) < match.end(1)
+
+
+class PrefixDeletion:
+    """One call of ``delete_prefix``; the shard map must be known. ``count`` is the number of keys deleted so far."""
+
+    def __init__(self, core: RouterCore, prefix: bytes) -> None:
+        shard_map = core.shard_map
+        assert shard_map is not None
+        self.count = 0
+        self._core = core
+        self._prefix = prefix
+        self._partitioning = shard_map.partitioning
+        self._scan = PagedScan(core, shard_map, prefix_range(prefix), Consistency.LINEARIZABLE, None, keys_only=True)
+        self._deletes: list[WriteCall] = []
+
+    def run(self, next_deadline_us: Callable[[], int]) -> Steps:
+        """Each page, and each page's deletes, get a new deadline. Raises the first error."""
+        while not self._scan.finished:
+            deadline_us = next_deadline_us()
+            while (page := self._scan.step(deadline_us)) is not None:
+                yield page
+            keys = [key for key, _ in self._scan.take() if not is_protected(key, self._prefix, self._partitioning)]
+            if keys:
+                yield from self._delete(keys, next_deadline_us())
+
+    @property
+    def may_have_deleted(self) -> bool:
+        return bool(self._deletes)
+
+    def _delete(self, keys: list[bytes], deadline_us: int) -> Steps:
+        self._deletes = [self._core.write(DELETE, key, b"", ANY_REVISION, deadline_us) for key in keys]
+        for call in self._deletes:
+            yield call
+            if call.error is not None:
+                raise call.error
+            if call.revision:
+                self.count += 1
+
+    def close(self) -> None:
+        """Cancel whatever is still in flight."""
+        self._scan.close()
+        for call in self._deletes:
+            self._core.cancel(call)
