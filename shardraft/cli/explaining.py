@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import trio
 
 from shardraft.admin.view import ClusterView, ShardView, view_of
-from shardraft.errors import DeadlineExceeded, ShardraftError
+from shardraft.errors import DeadlineExceeded, ShardraftError, Unavailable
 from shardraft.reporting import line_of
 from shardraft.requests import StatusReply
 from shardraft.types import NO_HOST
@@ -48,6 +48,9 @@ async def explain_waiting(router: Router, timeout_seconds: float) -> None:
 def what_is_missing(answers: Answers) -> str:
     """Why such a cluster serves nobody, and what to do about it; empty when it works, or is about to."""
     silent = [answer for answer in answers if not isinstance(answer, StatusReply)]
+    for each in silent:
+        if isinstance(each.error.__cause__, Unavailable):  # The router found that no advertised address works here.
+            return line_of(each.error.__cause__)
     places = ", ".join(_reason(each) for each in silent)
     if len(silent) == len(answers):
         if "certificate" in places:

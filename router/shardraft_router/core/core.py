@@ -64,7 +64,7 @@ class RouterCore:
         self._replicas = Replicas(self._links, self._exchange)
         self._sessions = SessionSource(session)
         self._maps = MapSource(self._links, self._exchange, self._heard_map)
-        self._host_calls = HostCalls(self._links, self._exchange)
+        self._host_calls = HostCalls(self._links, self._exchange, self._maps)
         self.tasks = CoreTasks(self._exchange)
         self.watches = Watches(self, self.tasks, self._replicas, self._exchange)
         self.additions = Additions(self, self.tasks, self._exchange)
@@ -423,6 +423,7 @@ class RouterCore:
         self._replicas.report(link, reply.learners)
         if reply.value_bytes_max > self.limits.value_bytes_max:
             self.limits = self.limits.with_values_of(reply.value_bytes_max)
+        joined = self._links.merge(self.shard_map or shard_map, link, shard_map)
         if self._lanes is None:
             self._links.adopt(shard_map)
             self._lanes = Lanes(shard_map, self._links, self._replicas, self._sessions, self._exchange)
@@ -430,7 +431,7 @@ class RouterCore:
             for call in unmapped:
                 if not call.done:
                     self._map_call(call, self._lanes)
-        elif (joined := self._lanes.shard_map.joined_with(shard_map)) is not self._lanes.shard_map:
+        elif joined is not self._lanes.shard_map:
             self._links.adopt(joined)
             self._lanes.follow_map(joined)
         strays, self._exchange.strays = self._exchange.strays, []

@@ -28,9 +28,10 @@ _PATIENCE_US: Final = 5_000_000
 class HostAttempt:
     """A question under way."""
 
-    __slots__ = ("_call", "_exchange", "_kind", "left_us", "sent_us")
+    __slots__ = ("_call", "_exchange", "_kind", "_maps", "left_us", "sent_us")
 
-    def __init__(self, call: HostCall, kind: RequestKind, exchange: Exchange) -> None:
+    def __init__(self, call: HostCall, kind: RequestKind, exchange: Exchange, maps: MapSource) -> None:
+        self._maps = maps
         self._kind = kind
         self._call = call
         self._exchange = exchange
@@ -42,6 +43,8 @@ class HostAttempt:
         elif type(reply) is self._kind.reply or type(reply) in self._kind.other_replies:
             self._call.reply = reply
             self._exchange.complete(self._call)
+            if isinstance(reply, MapReply):
+                self._maps.heard(link, reply, now_us)
         else:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"{type(reply).__name__} cannot be the reply to a question")
 
@@ -52,7 +55,8 @@ class HostAttempt:
 class HostCalls:
     """The questions that are not answered; ``waiting`` ones wait for a connection."""
 
-    def __init__(self, links: Links, exchange: Exchange) -> None:
+    def __init__(self, links: Links, exchange: Exchange, maps: MapSource) -> None:
+        self._maps = maps
         self._links = links
         self._exchange = exchange
         self.waiting: list[HostCall] = []
@@ -76,9 +80,10 @@ class HostCalls:
                 call.sent = True
                 self._asked.append(call)
                 request = call.question(self._exchange.take_request_id())
-                self._exchange.send(link, HostAttempt(call, kind_of(request), self._exchange), request, now_us)
+                attempt = HostAttempt(call, kind_of(request), self._exchange, self._maps)
+                self._exchange.send(link, attempt, request, now_us)
             elif link.state is LinkState.DOWN:
-                self._exchange.fail(call, Unavailable(f"{link.endpoint}: {link.reason}"))
+                self._fail(call, Unavailable(f"{link.endpoint}: {link.reason}"))
             else:
                 self.waiting.append(call)
         self._asked = [call for call in self._asked if not call.done]
@@ -89,10 +94,14 @@ class HostCalls:
         for call in [*self.waiting, *self._asked]:
             if not call.done and call.deadline_us <= now_us:
                 certainty: Certainty = "unknown" if call.changes and call.sent else "no"
-                self._exchange.fail(call, deadline_exceeded(certainty, None, None))
+                self._fail(call, deadline_exceeded(certainty, None, None))
             elif not call.done and call.deadline_us < earliest:
                 earliest = call.deadline_us
         return earliest
+
+    def _fail(self, call: HostCall, error: ShardraftError) -> None:
+        error.__cause__ = self._links.address_problem()  # So that commands can explain it once, not for each host.
+        self._exchange.fail(call, error)
 
     def sweep(self) -> None:
         self.waiting = [call for call in self.waiting if not call.done]

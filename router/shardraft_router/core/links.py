@@ -6,10 +6,12 @@ from collections.abc import Iterable
 from enum import Enum
 from typing import Protocol
 
+import attrs
+
 from shardraft.errors import ShardraftError, Unavailable
 from shardraft.requests import ClientReply
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import HostId
+from shardraft.types import HostId, is_endpoint
 
 
 class Attempt(Protocol):
@@ -81,6 +83,8 @@ class Links:
         self.changed = True
         self.seeds = tuple(self.at(endpoint) for endpoint in dict.fromkeys(seeds))
         self._wanted: dict[str, None] = {}
+        self._listed: dict[str, set[HostId]] = {}
+        """By endpoint: the hosts in the last map received from there."""
         self._places: dict[HostId, Link] = {}
         """The voter hosts' links by the map's own endpoints."""
 
@@ -112,7 +116,7 @@ class Links:
         assert not link.pending, f"requests outlived the former connection to {endpoint}"
         link.host, link.tier = host, tier
         link.state, link.reason, link.heard_us = LinkState.UP, "", now_us
-        best = self.by_host.get(host)
+        best = self.of(host)
         # An endpoint given by the user and the one in the map may be the same host under two names.
         if best is None or not best.up:
             self.by_host[host] = link
@@ -128,6 +132,8 @@ class Links:
 
     def obstacle(self) -> Unavailable | None:
         """What stands in the way of all calls: most voter hosts, or while none is known all hosts, are unreachable."""
+        if (error := self.address_problem()) is not None:
+            return error
         if not self.voters:
             links = list(self.seeds)
         else:
@@ -140,13 +146,49 @@ class Links:
         reasons = [f"{link.endpoint}: {link.reason or 'not connected yet'}" for link in links]
         return Unavailable("no host can be reached: " + "; ".join(reasons))
 
+    def address_problem(self) -> Unavailable | None:
+        """The error for a client that reaches a given endpoint but no advertised one, as behind a forwarded port."""
+        answering = next((seed for seed in self.seeds if seed.up), None)
+        advertised = [self._places[host] for host in self.voters]
+        if answering is None or len(self.up_voters()) == len(self.voters) or any(link.up for link in advertised):
+            return None
+        reasons = "; ".join(f"{link.endpoint}: {link.reason or 'not connected yet'}" for link in advertised)
+        return Unavailable(
+            f"{answering.endpoint} answers, but the addresses that the cluster advertises are unreachable from here "
+            f"({reasons}). Clients connect to every host directly, so one forwarded port is not enough: check that "
+            "the hosts are running and advertise addresses that this client can reach, or use the HTTP gateway"
+        )
+
+    def merge(self, known: ShardMap, source: Link, told: ShardMap) -> ShardMap:
+        """``known`` updated with the map that ``source`` sent; the same object if nothing changes.
+
+        Addresses have no version, so one that works is kept and any other gives way to the latest heard. An
+        unreachable host is forgotten once it holds no replica and no connected process lists it.
+        """
+        addresses = {place.host: place for place in told.hosts}
+        self._listed[source.endpoint] = set(addresses)
+        joined = known.joined_with(told)
+        hosts = []
+        for place in joined.hosts:
+            link, latest = self.at(place.endpoint), addresses.get(place.host)
+            if link.up and link.host == place.host:
+                hosts.append(place)
+            elif latest is not None and is_endpoint(latest.endpoint):
+                hosts.append(latest)
+            elif self._is_listed(place.host) or any(each.membership.replica_on(place.host) for each in joined.shards):
+                hosts.append(place)
+        return joined if tuple(hosts) == joined.hosts else attrs.evolve(joined, hosts=tuple(hosts))
+
+    def _is_listed(self, host: HostId) -> bool:
+        return any(host in hosts and self.at(source).up for source, hosts in self._listed.items())
+
     def adopt(self, shard_map: ShardMap) -> None:
         """Know the voter hosts of ``shard_map``."""
         for place in shard_map.hosts:
             link = self._places[place.host] = self.at(place.endpoint)
             if not link.up:
                 link.host = place.host
-            best = self.by_host.get(place.host)
+            best = self.of(place.host)
             if best is None or not best.up:
                 self.by_host[place.host] = link
         self.voters = tuple(sorted(place.host for place in shard_map.hosts))
@@ -155,7 +197,11 @@ class Links:
     def wanted(self, others: Iterable[Link]) -> tuple[str, ...]:
         """The endpoints to be connected to: the voters', ``others``, and seeds as long as no voter is up."""
         links = [self.by_host[host] for host in self.voters]
-        has_voter = any(link.up for link in links)
+        has_voter = bool(self.up_voters())
+        if any(link.reason for link in links):
+            # Also try the advertised address of a host that is reached by another name: that tells dead hosts from
+            # addresses that do not work here.
+            links += [self._places[host] for host in self.voters]
         links += [seed for seed in self.seeds if self._seed_is_wanted(seed, has_voter)]
         links += others
         # A link that is not needed any more is left alone until what is on it was answered.

@@ -53,14 +53,29 @@ class Replicas:
     def report(self, reporter: Link, learners: Sequence[LearnerPlace]) -> None:
         """The host of ``reporter`` knows these below it, and no others."""
         self._reports[reporter.endpoint] = tuple(learners)
+        self._drop_superseded(learners)
         reporter.surveyed = True
         self._slow.clear()  # Who is not asked would never be found to be quick again.
         for place in learners:
             link = self._links.at(place.endpoint)
             if not link.up:
                 link.host = place.host
-            link.tier = place.tier
+            if link.host == place.host:
+                link.tier = place.tier
         self.choose()
+
+    def _drop_superseded(self, learners: Sequence[LearnerPlace]) -> None:
+        """A dead host never corrects its last report, so drop learners from it that have moved or been replaced."""
+        addresses = {place.host: place.endpoint for place in learners}
+        taken = set(addresses.values())
+        for source, report in self._reports.items():
+            if not self._links.at(source).up:
+                kept = [
+                    place
+                    for place in report
+                    if addresses.get(place.host) == (place.endpoint if place.endpoint in taken else None)
+                ]
+                self._reports[source] = tuple(kept)
 
     def known(self) -> tuple[LearnerPlace, ...]:
         """All learners that any host reported, each once, in order of tier and host id."""
@@ -186,7 +201,8 @@ class Replicas:
 
     def _is_surveyed(self) -> bool:
         voters = (self._links.of(host) for host in self._links.voters)
-        return all(link is not None and link.surveyed for link in voters)
+        # A host without a link has lost its address to another process, and will never answer.
+        return all(link is None or link.surveyed for link in voters)
 
 
 class FallbackBudget:

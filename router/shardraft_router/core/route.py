@@ -12,6 +12,8 @@ from shardraft_router.core.links import Link, Links, LinkState
 
 LONG_WAIT_MS: Final = 1_000
 """A host that is overloaded for so long lacks room, not time: the leadership goes to one that has some."""
+_MOVED_AFTER_US: Final = 5_000_000
+"""A host that still leads after being unreachable for this long may have a new address."""
 
 
 class ShardRoute:
@@ -70,7 +72,7 @@ class ShardRoute:
             # would be caught by a host that is cut off from the rest.
             others = [other for other in map(self._links.of, self.voters) if other is not None and other.up]
             if not others:
-                if self._links.up_voters():
+                if self._links.up_voters() or any(seed.up for seed in self._links.seeds):
                     self._exchange.map_is_old = True  # The shard may have moved to those.
                 return None
             link = self._exchange.random.choice(others)
@@ -91,7 +93,7 @@ class ShardRoute:
             return  # Old news: another refusal, or an answer, has already moved the guess.
         if isinstance(error, NotLeader) and self._is_known(error.leader) and error.leader != link.host:
             self.leader = error.leader
-            if error.leader not in self.voters:
+            if error.leader not in self.voters or self._may_have_moved(error.leader, now_us):
                 self._exchange.map_is_old = True
             self.redirects += 1
             if self.redirects > self._exchange.limits.redirects_max:
@@ -116,6 +118,10 @@ class ShardRoute:
     def _is_known(self, host: HostId) -> bool:
         """Whether the map says where ``host`` is; the voters of a shard may have changed since the map was heard."""
         return self._links.of(host) is not None
+
+    def _may_have_moved(self, host: HostId, now_us: int) -> bool:
+        link = self._links.of(host)
+        return link is not None and link.state is LinkState.DOWN and now_us > link.heard_us + _MOVED_AFTER_US
 
     def _fail(self, now_us: int) -> None:
         self.failures += 1

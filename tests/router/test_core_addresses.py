@@ -1,0 +1,134 @@
+"""An open router while addresses are reused, change, or are unreachable."""
+
+import attrs
+import pytest
+
+from shardraft.cli.explaining import what_is_missing
+from shardraft.requests import LearnerPlace, MapRequest, StatusRequest
+from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft_router import HostUnreachable
+from tests.router.cluster import CLUSTER_ID, FakeCluster, World, at, learner_at
+
+SERVICE = "service:7000"
+
+
+class Cluster(FakeCluster):
+    """``listening`` overrides who answers at an address."""
+
+    def __init__(self, **options):
+        super().__init__(shards=1, **options)
+        self.listening = {SERVICE: 1}
+
+    def host_of(self, endpoint):
+        return (self.listening[endpoint], 0) if endpoint in self.listening else super().host_of(endpoint)
+
+    def advertise(self, addresses):
+        known = {place.host: place.endpoint for place in self.shard_map.hosts} | addresses
+        self.shard_map = attrs.evolve(self.shard_map, hosts=tuple(HostPlace(*each) for each in sorted(known.items())))
+
+    def replace_voters(self, *hosts):
+        fresh = ShardMap.bootstrap(CLUSTER_ID, tuple(HostPlace(host, at(host)) for host in hosts), 1, slots=16)
+        self.shard_map = attrs.evolve(fresh, shards=(attrs.evolve(fresh.shards[0], membership_index=9),))
+        self.lead(hosts[0])
+
+
+def finished(world, call):
+    while not call.done:
+        world.refuse_connections()
+        world.pass_time(0.5)
+    return call
+
+
+def survey(world):
+    for endpoint in world.core.voters:
+        finished(world, world.core.ask_host(endpoint, MapRequest, world.deadline()))
+
+
+@pytest.mark.parametrize("already_open", [False, True])
+def test_stale_reads_continue_with_a_new_host_at_a_dead_hosts_address(already_open):
+    cluster = Cluster()
+    world = World(cluster).ready() if already_open else World(cluster)
+    cluster.advertise({4: at(3)})
+    cluster.listening[at(3)] = 4
+    world.cut(at(3))
+    world.settle()
+    assert finished(world, world.read(b"key", stale=True)).error is None
+
+
+def test_a_survey_finds_a_learner_that_started_later_and_its_successor_at_the_same_address():
+    world = World(Cluster()).ready()
+    for learner in (101, 102):
+        world.cluster.learners = (LearnerPlace(learner, learner_at(101), 1, 1),)
+        survey(world)
+        assert world.core.learners == world.cluster.learners
+        world.kill(at(3))  # Its last report still names the first one.
+
+
+@pytest.mark.parametrize("moved", [(2,), (1, 2, 3)])
+def test_hosts_are_found_at_their_new_addresses(moved):
+    world = World(Cluster(), endpoints=[SERVICE]).ready()
+    world.cluster.advertise({host: f"new{host}:7000" for host in moved})
+    world.cluster.lead(2)
+    for host in moved:
+        world.kill(at(host))
+    if 1 in moved:
+        world.cut(SERVICE)
+    assert finished(world, world.put(b"key")).error is None
+
+
+def test_hosts_may_swap_addresses():
+    world = World(Cluster()).ready()
+    world.cluster.advertise({1: at(2), 2: at(1)})
+    world.cut(at(1))
+    world.cut(at(2))
+    for leader in (1, 2):
+        world.cluster.lead(leader)
+        assert finished(world, world.put(b"key")).error is None
+
+
+@pytest.mark.parametrize("given", [SERVICE, learner_at(101)])
+def test_the_original_endpoint_leads_to_the_successors_of_all_known_hosts(given):
+    world = World(Cluster(learners={101: 1}), endpoints=[given]).ready()
+    for endpoint in (at(1), at(2), at(3), SERVICE):
+        world.kill(endpoint)
+    assert finished(world, world.put(b"key")).error is not None
+    world.cluster.replace_voters(4, 5, 6)
+    world.cluster.listening[SERVICE] = 5
+    world.unreachable.remove(SERVICE)
+    assert finished(world, world.put(b"key")).error is None
+    assert [place.host for place in world.core.shard_map.hosts] == [4, 5, 6]
+
+
+def test_a_dead_host_is_listed_until_the_cluster_has_removed_it():
+    world = World(Cluster()).ready()
+    world.kill(at(3))
+    world.cluster.replace_voters(1, 2, 4)
+    world.cluster.advertise({3: at(3)})
+    survey(world)
+    assert at(3) in world.core.voters
+    world.cluster.replace_voters(1, 2, 4)
+    survey(world)
+    assert world.core.voters == (at(1), at(2), at(4))
+
+
+def behind_one_address(*unreachable):
+    world = World(Cluster(), endpoints=[SERVICE])
+    world.unreachable.update(map(at, unreachable))
+    world.cluster.lead(2)
+    return world
+
+
+def test_the_error_says_that_only_the_given_address_answers():
+    world = behind_one_address(1, 2, 3)
+    error = finished(world, world.put(b"key")).error
+    calls = [finished(world, world.core.ask_host(each, StatusRequest, world.deadline())) for each in world.core.voters]
+    status = [call.reply or HostUnreachable(call.endpoint, call.error) for call in calls]
+    for text in (str(error), what_is_missing(status)):
+        assert f"{SERVICE} answers, but the addresses that the cluster advertises are unreachable" in text
+        assert f"{at(2)}: connection refused" in text
+        assert "majority" not in text
+
+
+def test_a_lost_majority_is_not_blamed_on_an_alias():
+    world = behind_one_address(2, 3)
+    assert "no majority" in str(finished(world, world.put(b"key")).error)
