@@ -433,6 +433,25 @@ struct StatusReply {
   # What it has room for.
   counters @9 :List(Counter);
   # What it has done since it started.
+  build @10 :Text;
+  # "compiled" or "plain Python"; empty if unknown.
+  readiness @11 :Readiness;
+  # Whether it is ready.
+  domain @12 :Text;
+  # Its failure domain; empty if it has none.
+}
+
+struct Readiness {
+  # Whether a rolling restart may move on from this process.
+
+  isKnown @0 :Bool;
+  # False from version 0.1.0, which does not report readiness.
+  isReady @1 :Bool;
+  # Whether it is ready.
+  code @2 :Text;
+  # Why it is not, for programs: "catching-up", "diverged", "refused" or another cause.
+  reason @3 :Text;
+  # The same for people.
 }
 
 struct Counter {

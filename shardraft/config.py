@@ -124,6 +124,8 @@ class Limits:
     """Keys and values in the answers to reads that one turn gives; the other reads wait for the next turn."""
     replica_wait_ms_max: int = 250
     """A read waits so long for a proof of its age, or for the index of its token; then it is TooStale or NotYet."""
+    ready_grace_ms: int = 10_000
+    """A shard that has had no leader for this long no longer keeps a starting host from being ready."""
     turns_in_flight_max: int = 4
     """Turns whose log commit is not finished; at the limit a turn writes nothing more.
 

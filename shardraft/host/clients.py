@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from shardraft import __version__
+from shardraft import __version__, build
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
 from shardraft.host.control.administration import Administration
 from shardraft.host.control.levels import Levels
@@ -16,6 +16,7 @@ from shardraft.host.events import RequestReceived
 from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
+from shardraft.host.readiness import ReadinessCheck
 from shardraft.host.reads.polls import Polls
 from shardraft.host.reads.proofs import Proofs, lineage_refusal
 from shardraft.host.replica import Replica
@@ -47,6 +48,7 @@ _MEETING_US: Final = 5_000_000
 """Hosts that are started together have agreed on their feature level after this long."""
 
 _PROBES_MAX: Final = 16
+_BUILD: Final = build()
 
 
 class _AgeProbes:
@@ -100,6 +102,7 @@ class Clients:
         levels: Levels,
         room: RoomWatch,
         surveys: Surveys,
+        readiness: ReadinessCheck,
         touch: Callable[[Voter], None],
         value_bytes_max: int,
         now_us: int,
@@ -117,6 +120,8 @@ class Clients:
         self._lifecycle = lifecycle
         self._levels = levels
         self._room = room
+        self._surveys = surveys
+        self._readiness = readiness
         self._touch = touch
         self._started_us = now_us
         self._dispatch: dict[type, Callable[..., None]] = {
@@ -244,6 +249,9 @@ class Clients:
             self._levels.status(),
             self._room.status(),
             self._outbox.counters.named({"requests_waiting": self._pending.count, "state_buffer_bytes": buffered}),
+            _BUILD,
+            self._readiness.probe(now_us),
+            self._surveys.domain,
         )
         self._outbox.reply(connection, reply)
 

@@ -35,6 +35,7 @@ from shardraft.host.messages import (
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, first_state
+from shardraft.host.readiness import ReadinessCheck
 from shardraft.host.reads.polls import Polls
 from shardraft.host.reads.proofs import Proofs
 from shardraft.host.replica import AnswerableReads, Replica
@@ -134,6 +135,7 @@ class Host:
         )
         self.polls = Polls(self.replicas, self.proofs, self.outbox, config.limits)
         self.surveys = self._make_surveys(store, now_us)
+        self.readiness = ReadinessCheck(config, self.voters, self.tree.learner, self.places.linked, self.proofs)
         self.clients = self._open_door(now_us)
         self.departure = Departure(self.voters, self.touch)
         self.backups, self.recovery = self._make_rescue(store, first_number)
@@ -193,6 +195,7 @@ class Host:
             self.levels,
             self.room,
             self.surveys,
+            self.readiness,
             self.touch,
             self.config.limits.value_bytes_max,
             now_us,

@@ -140,6 +140,8 @@ class Voter(Replica):
         self._leads = False
         self.stopped = False
         """It differs from what was agreed on, or has left: it steps, votes, applies and answers nothing any more."""
+        self.has_left = False
+        """It stopped because it was removed from its group, which is not a fault."""
         self.is_unanswered = False
         """It asked for votes, and for an election timeout nobody whom it knows decided the matter."""
         self.judged_membership: bytes | None = None
@@ -425,6 +427,7 @@ class Voter(Replica):
 
     def leave(self, now_us: int) -> None:
         """This replica has left its group: it is about to be removed, and nobody is to wait for it."""
+        self.has_left = True
         self._stop(now_us)
 
     def _stop(self, now_us: int) -> None:

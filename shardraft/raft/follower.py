@@ -134,6 +134,7 @@ class Follower(RoleState):
         if not follows or not raft.term_is_persisted or raft.restoring is not None:
             return False
         raft.resting_on = contact
+        raft.note_caught_up(raft.log.last_index)  # Only followers that hold the entire log are made quiescent.
         raft.clock.sign_of_life(raft.now_us)
         self._heard_us = raft.now_us
         self._connected = True
@@ -210,6 +211,8 @@ class Follower(RoleState):
         # What is committed matches every leader's log (section 5.4), even where this message ends earlier.
         match_index = max(last_new_index, raft.commit_index)
         raft.acknowledge(message.from_replica, match_index)
+        if not raft.caught_up_term and match_index >= message.leader_commit:
+            raft.note_caught_up(message.leader_commit)
 
     def _refuse_entries(self, message: AppendEntries) -> None:
         """Tell the leader where the logs can agree at the latest, so that it skips whole terms (end of 5.3)."""

@@ -31,6 +31,8 @@ class Group:
 
     __slots__ = (
         "acknowledged_term",
+        "caught_up_index",
+        "caught_up_term",
         "clock",
         "commit_index",
         "commit_push_us",
@@ -118,6 +120,9 @@ class Group:
         self.lacks_room = False
         self.feeds = False
         """The host says that learners follow this replica."""
+        self.caught_up_index: Index = 0
+        self.caught_up_term: Term = 0
+        """Where the log first held all that its leader had committed; term 0 until then. Used only for readiness."""
         self.lease_us = config.lease_ms * 1000
         # What this replica acknowledged before its start is unknown (docs/protocol.md, "Leases").
         self.promised_until_us = now_us + self.lease_us if self.lease_us else 0
@@ -129,6 +134,11 @@ class Group:
     def leader_host(self) -> HostId:
         """The host of the leader as far as known, 0 when unknown."""
         return self.host_of(self.leader) if self.leader else NO_HOST
+
+    def note_caught_up(self, index: Index) -> None:
+        """The log reaches ``index``, and the leader of this term has committed nothing beyond it."""
+        if not self.caught_up_term:
+            self.caught_up_index, self.caught_up_term = index, self.term
 
     def host_of(self, replica: ReplicaId) -> HostId:
         """The host of a present or former member, as far as the kept log tells; 0 when unknown."""

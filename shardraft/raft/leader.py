@@ -322,6 +322,7 @@ class Leader(RoleState):
         self.reconfiguration.follow()
         self.update_engagement()
         self.pulse.start(now_us)
+        raft.note_caught_up(raft.commit_index)
 
     def update_engagement(self) -> None:
         """Look anew whether proposals are taken, and whether a step may follow from an answer or a commit."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
 from typing import Final
 
@@ -202,9 +203,40 @@ UNKNOWN_LEVELS = LevelStatus()
 """What a program from before feature levels tells of them."""
 
 
+CATCHING_UP: Final = "catching-up"
+DIVERGED: Final = "diverged"
+REFUSED: Final = "refused"
+
+NAMED_MAX: Final = 12
+"""A message lists this many ids and counts the rest."""
+
+
+def named(noun: str, ids: Iterable[int]) -> str:
+    """Ids for a message, such as "shard 3" or "hosts 1, 2"."""
+    ordered = sorted(ids)
+    listed = ", ".join([str(each) for each in ordered[:NAMED_MAX]])
+    more = f" and {len(ordered) - NAMED_MAX} more" if len(ordered) > NAMED_MAX else ""
+    return f"{noun}{'' if len(ordered) == 1 else 's'} {listed}{more}"
+
+
+@attrs.frozen(slots=True)
+class Readiness:
+    """Whether a process is ready. ``ready`` is None for version 0.1.0, which does not report it.
+
+    If it is not ready, ``code`` names the cause for programs and ``reason`` explains it for people.
+    """
+
+    ready: bool | None = None
+    code: str = ""
+    reason: str = ""
+
+
 @attrs.frozen(slots=True)
 class StatusReply(AdminReply):
-    """``tier`` 0 is a voter host; ``parent`` is 0 there."""
+    """The state of one process. A voter host has ``tier`` 0 and ``parent`` 0.
+
+    ``build`` is "compiled" or "plain Python", and ``domain`` is the host's failure domain. Both are empty if unknown.
+    """
 
     host: HostId
     version: str
@@ -216,6 +248,9 @@ class StatusReply(AdminReply):
     level: LevelStatus = UNKNOWN_LEVELS
     room: RoomStatus = RoomStatus()
     counters: tuple[tuple[str, int], ...] = ()
+    build: str = ""
+    readiness: Readiness = Readiness()
+    domain: str = ""
 
 
 @attrs.frozen(slots=True)

@@ -38,6 +38,7 @@ from shardraft.requests import (
     LearnerPlace,
     LevelStatus,
     MapReply,
+    Readiness,
     ReadReply,
     Refused,
     RoomStatus,
@@ -197,6 +198,7 @@ def _encode_status(reply: StatusReply) -> bytes:
     members = sum(32 * len(shard.membership.members) + 32 * len(shard.followers) for shard in reply.shards)
     members += 4 * len(reply.level.awaited)
     texts = [reply.version, reply.room.reason, *[name for name, _ in reply.counters]]
+    texts += [reply.build, reply.domain, reply.readiness.code, reply.readiness.reason]
     texts += [shard.role + shard.following for shard in reply.shards]
     size = places + members + sum([32 + 4 * len(text) for text in texts])
     message = _begin(reply.request_id, 16 + 40 * len(reply.shards) + size // 8)
@@ -223,6 +225,10 @@ def _encode_status(reply: StatusReply) -> bytes:
         room.freeBytes = reply.room.free_bytes
     room.refused = int(reply.room.refused)
     room.reason = reply.room.reason
+    status.build, status.domain = reply.build, reply.domain
+    readiness = status.init("readiness")
+    readiness.isKnown, readiness.isReady = reply.readiness.ready is not None, bool(reply.readiness.ready)
+    readiness.code, readiness.reason = reply.readiness.code, reply.readiness.reason
     if reply.counters:
         for place, (name, value) in zip(status.init("counters", len(reply.counters)), reply.counters, strict=True):
             place.name, place.value = name, value
@@ -272,7 +278,14 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
         _read_level_status(reader.level),
         _read_room(reader.room),
         tuple((place.name, place.value) for place in reader.counters),
+        reader.build,
+        _read_readiness(reader.readiness),
+        reader.domain,
     )
+
+
+def _read_readiness(reader: Any) -> Readiness:
+    return Readiness(reader.isReady if reader.isKnown else None, reader.code, reader.reason)
 
 
 def _read_level_status(reader: Any) -> LevelStatus:

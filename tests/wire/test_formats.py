@@ -52,6 +52,12 @@ def test_a_status_from_before_memberships_were_told_is_understood() -> None:
     assert decoded == attrs.evolve(sample, shards=sample.shards[:1], level=LevelStatus(), room=RoomStatus())
 
 
+def test_build_and_readiness_of_version_0_1_0_are_unknown() -> None:
+    decoded = decode_reply((GOLDEN / "older" / "reply_status_0_1_0.bin").read_bytes())
+    assert decoded == samples.REPLIES["status"]
+    assert (decoded.build, decoded.readiness.ready) == ("", None)
+
+
 def test_maps_from_before_marks_are_understood() -> None:
     for name in ("shard_map", "reply_map"):
         assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == FORMATS[name].sample

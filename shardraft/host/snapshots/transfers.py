@@ -253,6 +253,8 @@ class Copying:
         own_index = raft.commit_index
         if raft.log.term_at(chunk.index) == chunk.index_term:
             own_index = max(own_index, chunk.index)  # It holds that very entry: the log is enough.
+        if chunk.index > own_index:
+            raft.caught_up_term = 0  # The host is not ready while a voter needs a snapshot.
         received = self._receiver(voter.shard).receive(host, chunk, own_index, now_us)
         if received.reply is not None:
             self._outbox.to_host(host, received.reply)

@@ -1,0 +1,112 @@
+"""Whether this process is ready, so that a rolling restart may move on to the next one (docs/monitoring.md)."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from shardraft.config import HostConfig
+from shardraft.errors import ShardraftError
+from shardraft.host.reads.proofs import Proofs
+from shardraft.host.voter import Voter
+from shardraft.learner.learner import Learner
+from shardraft.learner.ready import Following
+from shardraft.requests.admin import CATCHING_UP, DIVERGED, REFUSED, Readiness, named
+from shardraft.types import NO_HOST, HostId, ShardId
+
+_READY: Final = Readiness(True)
+_CONFIRM_TIMEOUT_MS: Final = 1_000
+
+
+class ReadinessCheck:
+    """Computes readiness on request, so it costs nothing per turn. ``peers`` is the live set of connected hosts."""
+
+    def __init__(
+        self,
+        config: HostConfig,
+        voters: dict[ShardId, Voter],
+        learner: Learner | None,
+        peers: set[HostId],
+        proofs: Proofs,
+    ) -> None:
+        self._grace_us = config.limits.ready_grace_ms * 1000
+        self._voters = voters
+        self._learner = learner
+        self._peers = peers
+        self._proofs = proofs
+        self._recovered = {shard: voter.raft.replica for shard, voter in voters.items()}
+        self._blocks: dict[str, str] = {}
+        self._confirming: set[ShardId] = set()
+        self.refusals: dict[str, str] = {}
+        """Set by the driver: the endpoints that reject this process for a lasting reason, and what each said."""
+
+    def block(self, code: str, reason: str) -> None:
+        """Report this process as not ready until ``unblock(code)``. ``reason`` names the problem and the remedy."""
+        self._blocks[code] = reason
+
+    def unblock(self, code: str) -> None:
+        self._blocks.pop(code, None)
+
+    def status(self, now_us: int) -> Readiness:
+        """The current readiness. Changes nothing."""
+        for code, reason in self._blocks.items():
+            return Readiness(False, code, reason)
+        diverged = self._diverged()
+        if diverged:
+            return Readiness(False, DIVERGED, f"its data for {named('shard', diverged)} has diverged from the cluster")
+        if self.refusals and self._is_isolated():
+            endpoint = min(self.refusals)
+            return Readiness(False, REFUSED, f"it is rejected by {endpoint}: {self.refusals[endpoint]}")
+        if self._learner is not None:
+            if min([shard.last_index for shard in self._learner.shards()], default=0):
+                return _READY
+            return Readiness(False, CATCHING_UP, "this learner has not received every shard yet")
+        waiting = [voter for voter in self._voters.values() if self._is_awaited(voter, now_us)]
+        behind = [voter.shard for voter in waiting if voter.raft.leader]
+        if behind:
+            return Readiness(False, CATCHING_UP, f"it is catching up on {named('shard', behind)}")
+        if waiting:
+            shards = named("shard", [voter.shard for voter in waiting])
+            return Readiness(False, CATCHING_UP, f"it is waiting for a leader of {shards}")
+        return _READY
+
+    def probe(self, now_us: int) -> Readiness:
+        """Like ``status``, but also asks the leaders whether the awaited replicas are up to date, for the next probe.
+
+        A follower normally learns that from new entries, or when its group becomes quiescent. A group that serves only
+        reads, or uses leases, may do neither, and heartbeats look the same to a follower that needs a snapshot.
+        """
+        for shard, voter in self._voters.items():
+            is_idle = voter.raft.clock.passed_us >= voter.raft.election_timeout_us
+            if is_idle and voter.raft.leader and shard not in self._confirming and self._is_awaited(voter, now_us):
+                self._confirming.add(shard)
+                self._proofs.wait(voter, 0, 0, _CONFIRM_TIMEOUT_MS, now_us, partial(self._confirmed, voter))
+        return self.status(now_us)
+
+    def _confirmed(self, voter: Voter, age_us: int | None, error: ShardraftError | None) -> None:
+        self._confirming.discard(voter.shard)
+        if error is None:
+            voter.raft.note_caught_up(voter.machine.last_applied)
+
+    def _diverged(self) -> list[ShardId]:
+        if self._learner is not None:
+            return [shard.shard for shard in self._learner.shards() if shard.following is Following.DIVERGED]
+        return [shard for shard, voter in self._voters.items() if voter.stopped and not voter.has_left]
+
+    def _is_isolated(self) -> bool:
+        """A rejection matters only then: one peer's old address may simply have been reused by another cluster."""
+        if self._learner is not None:
+            return self._learner.parent == NO_HOST
+        return not self._peers and not any(voter.raft.leader for voter in self._voters.values())
+
+    def _is_awaited(self, voter: Voter, now_us: int) -> bool:
+        raft, machine = voter.raft, voter.machine
+        # A replica that was staging when the host stopped may have been promoted since.
+        may_vote = self._recovered.get(voter.shard) == raft.replica and raft.replica in raft.membership.staging
+        if voter.stopped or not (raft.is_voter or may_vote):
+            return False
+        # A new leader's commit index is complete only once an entry of its own term is committed.
+        if 0 < raft.caught_up_term <= machine.last_applied_term and machine.last_applied >= raft.caught_up_index:
+            return False
+        # The grace period runs from the last sign of a leader, so an election during a long snapshot changes nothing.
+        return now_us - raft.clock.seen_us < self._grace_us
