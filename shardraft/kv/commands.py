@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Final, Protocol, TypeAlias
 
 import attrs
@@ -38,6 +38,8 @@ ADD_LEVEL: Final = 2
 """The feature level that ``ADD`` needs."""
 KINDS: Final = bytes((PUT, DELETE, PUT_EXPIRING, KEEP, ADD))
 """The kinds of operations, one byte each in ``Batch.kinds``. Numbers are never reused."""
+GROUPS_LEVEL: Final = 2
+"""The feature level that ``Batch.groups`` needs."""
 
 TTL_BYTES: Final = 8
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000
@@ -102,6 +104,9 @@ class Batch:
     else one number per operation. ``positions`` is empty unless the batch was regrouped after a
     map change: then it names, ascending, each operation's position in the batch first sent.
 
+    ``groups`` is empty unless several atomic batches share this one. It then holds the size of each, in order, and
+    ``atomic`` is false. Each group applies entirely or not at all, and sees the groups before it.
+
     A batch without operations *closes* its session: the shard forgets it.
     """
 
@@ -116,6 +121,12 @@ class Batch:
     values: Sequence[bytes]
     conditions: Sequence[int] = ()
     positions: Sequence[int] = ()
+    groups: Sequence[int] = ()
+
+
+def group_ranges(groups: Sequence[int]) -> list[range]:
+    """The indexes of the operations of each of ``Batch.groups``."""
+    return [range(end - size, end) for size, end in zip(groups, accumulate(groups), strict=True)]
 
 
 @attrs.frozen(slots=True)
@@ -200,6 +211,8 @@ LEVEL_NOT_IN_USE: Final = "expiry, keep and locks need feature level 1, which is
 def level_of(batch: Batch) -> int:
     """The feature level that must be in use before ``batch`` may be appended."""
     kinds = batch.kinds
+    if batch.groups:
+        return GROUPS_LEVEL
     if ADD in kinds:
         return ADD_LEVEL
     return 1 if not kinds or PUT_EXPIRING in kinds or KEEP in kinds else 0
@@ -242,7 +255,9 @@ def _check_shape(batch: Batch, limits: Limits) -> None:
         raise InvalidArgument(f"{count} operations have {len(batch.conditions)} conditions")
     if len(batch.positions) not in (0, count):
         raise InvalidArgument(f"{count} operations have {len(batch.positions)} positions")
-    if batch.atomic and ADD in batch.kinds:
+    if batch.groups and (batch.atomic or min(batch.groups) < 1 or sum(batch.groups) != count):
+        raise InvalidArgument("the groups of a batch must cover all its operations, without the atomic flag")
+    if (batch.atomic or batch.groups) and ADD in batch.kinds:
         raise InvalidArgument("an atomic batch cannot contain an add: use a transaction")
 
 

@@ -32,6 +32,7 @@ from shardraft.kv.commands import (
     Refusal,
     Stored,
     check_batch,
+    group_ranges,
     ttl_in,
     written_value,
 )
@@ -328,11 +329,24 @@ class Machine:
         if only_puts(batch, self.key_range):
             self._buffer.put(batch.keys, batch.values, first_revision)
             result = BatchResult(first_revision, all_written(len(batch.keys)))
+        elif batch.groups:
+            result = self._apply_groups(batch, first_revision)
         else:
             result, effects = evaluate(batch, first_revision, self.key_range, self.get, self.time_us)
             self._install(effects)
         session.keep(batch.sequence, batch.positions, result)
         return result
+
+    def _apply_groups(self, batch: Batch, first_revision: Revision) -> BatchResult:
+        outcomes: list[bytes] = []
+        found_revisions: list[Revision] = []
+        for group in group_ranges(batch.groups):
+            alone = select(batch, group, atomic=True)
+            result, effects = evaluate(alone, first_revision + group.start, self.key_range, self.get, self.time_us)
+            self._install(effects)
+            outcomes.append(result.outcomes)
+            found_revisions += result.found_revisions
+        return BatchResult(first_revision, b"".join(outcomes), tuple(found_revisions))
 
     def _install(self, effects: Effects) -> None:
         if effects.changes:
@@ -355,13 +369,16 @@ class Machine:
             if (first := known.get(position)) is None
             or (not first.is_final and self.key_range.holds(batch.keys[place]))
         ]
-        if batch.atomic and len(pending) < len(positions):
-            known = {position: known.get(position, _NOT_APPLIED) for position in positions}
-        elif pending:
-            others = select(batch, pending)
+        whole: list[range] = []
+        if batch.atomic or batch.groups:
+            unapplied = set(pending)
+            whole = [group for group in group_ranges(batch.groups or [len(positions)]) if unapplied.issuperset(group)]
+            pending = [place for group in whole for place in group]
+        if pending:
+            others = select(batch, pending, groups=[len(group) for group in whole])
             result = self._apply_fresh(session, others)
             known.update(zip(others.positions, split_result(result), strict=True))
-        return join_results([known[position] for position in positions])
+        return join_results([known.get(position, _NOT_APPLIED) for position in positions])
 
     # Reading.
 
@@ -474,10 +491,16 @@ def all_written(count: int) -> bytes:
     return bytes([Outcome.WRITTEN]) * count
 
 
-def select(batch: Batch, places: Sequence[int]) -> Batch:
+def select(batch: Batch, places: Sequence[int], atomic: bool = False, groups: Sequence[int] = ()) -> Batch:
     """The batch of only the operations at ``places``, each with the position it had when first sent."""
-    return attrs.evolve(
-        batch,
+    return Batch(
+        session=batch.session,
+        sequence=batch.sequence,
+        answered_below=batch.answered_below,
+        opens_session=batch.opens_session,
+        atomic=atomic,
+        epoch=batch.epoch,
+        groups=groups,
         kinds=bytes(batch.kinds[place] for place in places),
         keys=[batch.keys[place] for place in places],
         values=[batch.values[place] for place in places],

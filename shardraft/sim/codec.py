@@ -2,7 +2,7 @@
 
 Equal batches have equal bytes. The layout, little-endian: session, sequence, answered_below,
 epoch, flags, then the number of operations, conditions and positions, then the columns: kinds,
-key lengths, value lengths, conditions, positions, keys, values.
+key lengths, value lengths, conditions, positions, keys, values, and the sizes of groups if there are any.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from shardraft.kv.commands import Batch
 _HEADER: Final = struct.Struct("<16sQQQBIII")
 _OPENS_SESSION: Final = 1
 _ATOMIC: Final = 2
+_GROUPS: Final = 4
 
 
 class PlainCodec:
@@ -25,7 +26,7 @@ class PlainCodec:
     def encode_batch(self, batch: Batch) -> bytes:
         """The bytes of ``batch``; deterministic."""
         count = len(batch.kinds)
-        flags = _OPENS_SESSION * batch.opens_session + _ATOMIC * batch.atomic
+        flags = _OPENS_SESSION * batch.opens_session + _ATOMIC * batch.atomic + _GROUPS * bool(batch.groups)
         header = _HEADER.pack(
             batch.session,
             batch.sequence,
@@ -43,7 +44,8 @@ class PlainCodec:
             *batch.conditions,
             *batch.positions,
         )
-        return b"".join((header, batch.kinds, columns, *batch.keys, *batch.values))
+        groups = struct.pack(f"<{len(batch.groups)}I", *batch.groups)
+        return b"".join((header, batch.kinds, columns, *batch.keys, *batch.values, groups))
 
     def decode_batch(self, payload: bytes, start: int = 0) -> Batch:
         """See ``BatchCodec``."""
@@ -58,7 +60,7 @@ def _decode(payload: bytes) -> Batch:
     """Every host decodes every batch; equal bytes are an equal value, and nobody can change it."""
     fields = _HEADER.unpack_from(payload)
     session, sequence, answered_below, epoch, flags, count, conditions_count, positions_count = fields
-    if conditions_count not in (0, count) or positions_count not in (0, count) or flags & ~3:
+    if conditions_count not in (0, count) or positions_count not in (0, count) or flags & ~7:
         raise ValueError("columns of different lengths")
     at = _HEADER.size
     kinds = payload[at : at + count]
@@ -71,12 +73,16 @@ def _decode(payload: bytes) -> Batch:
     values_at = at + sum(columns[:count])
     keys = _cut(payload, at, columns[:count])
     values = _cut(payload, values_at, columns[count : 2 * count])
-    if values_at + sum(columns[count : 2 * count]) != len(payload):
+    end = values_at + sum(columns[count : 2 * count])
+    groups = tuple([size for (size,) in struct.iter_unpack("<I", payload[end:])])
+    if end > len(payload) or sum(groups) != (count if flags & _GROUPS else 0) or 0 in groups:
         raise ValueError("the batch is longer or shorter than it says")
     conditions = columns[2 * count : 2 * count + conditions_count]
     positions = columns[2 * count + conditions_count :]
     opens, atomic = bool(flags & _OPENS_SESSION), bool(flags & _ATOMIC)
-    return Batch(session, sequence, answered_below, opens, atomic, epoch, kinds, keys, values, conditions, positions)
+    return Batch(
+        session, sequence, answered_below, opens, atomic, epoch, kinds, keys, values, conditions, positions, groups
+    )
 
 
 @lru_cache(maxsize=256)

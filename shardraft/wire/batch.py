@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
 from typing import Any, Final
 
+from shardraft.config import CLIENT_OPERATIONS_MAX
 from shardraft.errors import InvalidArgument
 from shardraft.kv.commands import DELETE, KINDS, PUT, Batch
 from shardraft.octets.functions import is_all, take_columns
@@ -26,7 +29,10 @@ _ATOMIC: Final = 2
 _CONDITIONS: Final = 4
 _POSITIONS: Final = 8
 _CLOSES_SESSION: Final = 16
-_FLAGS: Final = _OPENS_SESSION | _ATOMIC | _CONDITIONS | _POSITIONS
+_GROUPS: Final = 32
+_FLAGS: Final = _OPENS_SESSION | _ATOMIC | _CONDITIONS | _POSITIONS | _GROUPS
+_ENDS_GROUP: Final = 0x80
+"""Marks the kind of a group's last operation. A column for groups would make every other batch longer."""
 _LAYOUT: Final = layout_of(load("client").Batch)
 assert [*_LAYOUT.places.items()] == [("conditions", 3), ("head", 0), ("keys", 1), ("positions", 4), ("values", 2)]
 
@@ -47,8 +53,12 @@ class CapnpBatchCodec:
         if batch.positions:
             flags |= _POSITIONS
             message.put_data("positions", pack_positions(batch.positions))
+        kinds = batch.kinds
+        if batch.groups:
+            flags |= _GROUPS
+            kinds = _mark_groups(kinds, batch.groups)
         head = _HEAD.pack(batch.session, batch.sequence, batch.answered_below, batch.epoch, flags)
-        message.put_data("head", head + batch.kinds)
+        message.put_data("head", head + kinds)
         message.put_items("keys", batch.keys)
         message.put_items("values", batch.values)
         return message.framed()
@@ -85,8 +95,12 @@ def _read(columns: tuple[Any, ...]) -> Batch:
     if len(head) == _HEAD.size:
         if flags != _CLOSES_SESSION:
             raise InvalidArgument("the batch holds no operation")
-    elif flags > _FLAGS:
+    elif flags & ~_FLAGS:
         raise InvalidArgument("the batch has a flag that this program does not know")
+    kinds = head[_HEAD.size :]
+    groups: Sequence[int] = ()
+    if flags & _GROUPS:
+        kinds, groups = _unmark_groups(kinds)
     return Batch(
         session,
         sequence,
@@ -94,12 +108,28 @@ def _read(columns: tuple[Any, ...]) -> Batch:
         flags & _OPENS_SESSION != 0,
         flags & _ATOMIC != 0,
         epoch,
-        head[_HEAD.size :],
+        kinds,
         keys,
         values,
         unpack_numbers(conditions) if flags & _CONDITIONS else (),
         unpack_positions(positions) if flags & _POSITIONS else (),
+        groups,
     )
+
+
+def _mark_groups(kinds: bytes, groups: Sequence[int]) -> bytes:
+    marked = list(kinds)
+    for end in accumulate(groups):
+        marked[end - 1] |= _ENDS_GROUP
+    return bytes(marked)
+
+
+def _unmark_groups(marked: bytes) -> tuple[bytes, Sequence[int]]:
+    if len(marked) > CLIENT_OPERATIONS_MAX or not marked[-1] & _ENDS_GROUP:
+        raise InvalidArgument("the groups of the batch are too long, or the last one does not end")
+    ends = [number + 1 for number, kind in enumerate(marked) if kind & _ENDS_GROUP]
+    sizes = [end - start for start, end in pairwise([0, *ends])]
+    return bytes([kind & ~_ENDS_GROUP for kind in marked]), tuple(sizes)
 
 
 def _fault(batch: Batch) -> str | None:

@@ -19,6 +19,7 @@ from shardraft.requests import ClientReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import SessionId, ShardId
 from shardraft_router.core.calls import AtomicCall, PutsCall, WriteCall, WriteGroup
+from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.links import Link
 
 SESSION_BYTES: Final = 16
@@ -26,7 +27,8 @@ NO_POSITIONS: Final[Sequence[int]] = ()
 _PUTS: Final = bytes([PUT])
 
 BatchCalls: TypeAlias = Sequence[WriteCall | PutsCall] | Sequence[AtomicCall]
-"""What one batch carries: coalesced calls, or one that is all or nothing."""
+"""What one batch carries: coalesced calls, or calls that are each all or nothing."""
+AtomicMember: TypeAlias = tuple[AtomicCall, Sequence[int]]
 
 
 class Session:
@@ -109,7 +111,7 @@ class BatchOwner(Protocol):
 class FrozenBatch:
     """Operations that keep one identity, (``session``, ``sequence``, position), through every retry.
 
-    ``calls`` are coalesced puts and deletes, or one ``AtomicCall``; ``operations`` is how many operations they are.
+    ``calls`` are coalesced puts and deletes, or ``AtomicCall``s; ``operations`` is how many operations they are.
     ``regrouped``: it is a piece of a batch that met a change of the map; ``positions`` then names its operations,
     unless it is the whole.
     ``under_way``: an attempt is sent and not answered; ``lost_attempts``: so many were never answered.
@@ -147,7 +149,7 @@ class FrozenBatch:
     @property
     def paced(self) -> int:
         """How many operations a ``Pace`` counts: what is all or nothing is one."""
-        return 1 if isinstance(self.calls[0], AtomicCall) else self.operations
+        return len(self.calls) if isinstance(self.calls[0], AtomicCall) else self.operations
 
     @property
     def is_live(self) -> bool:
@@ -169,14 +171,14 @@ class FrozenBatch:
 
     def encode(self, codec: BatchCodec, epoch: int) -> None:
         """Fix the payload for the shard map's version ``epoch``."""
-        first = self.calls[0]
-        if isinstance(first, AtomicCall):
-            kinds, keys, values, conditions = first.kinds, first.keys, first.values, first.conditions
-        else:
-            kinds, keys, values, conditions = _columns(self.calls)
+        kinds, keys, values, conditions = _columns(self.calls)
+        atomic = isinstance(self.calls[0], AtomicCall)
+        groups: Sequence[int] = ()
+        if atomic and (len(self.calls) > 1 or self.positions):
+            atomic, groups = False, [len(positions) for _, positions in atomic_members(self)]
         self.operations = len(kinds)
         if conditions.count(ANY_REVISION) == len(conditions):
-            conditions = ()
+            conditions = []
         session = self.session
         # The shard that a piece goes to may never have seen the session. Operations of which no attempt may
         # have been applied cannot apply twice, so they may open it; others must not, lest a shard that
@@ -188,13 +190,14 @@ class FrozenBatch:
                 self.sequence,
                 session.answered_below,
                 opens,
-                isinstance(first, AtomicCall),
+                atomic,
                 epoch,
                 kinds,
                 keys,
                 values,
-                conditions,
+                conditions or (),
                 self.positions,
+                groups,
             )
         )
 
@@ -211,6 +214,11 @@ def _columns(calls: BatchCalls) -> tuple[bytes, list[bytes], list[bytes], list[i
             keys.append(call.key)
             values.append(call.value)
             conditions.append(call.condition)
+        elif isinstance(call, AtomicCall):
+            kinds += call.kinds
+            keys += call.keys
+            values += call.values
+            conditions += call.conditions
         else:
             assert isinstance(call, PutsCall)
             kinds += _PUTS * len(call.keys)
@@ -240,16 +248,17 @@ def freeze(session: Session, calls: BatchCalls, lane: BatchOwner) -> FrozenBatch
     return FrozenBatch(session, session.begin(), calls, NO_POSITIONS, lane)
 
 
-def regroup(batch: FrozenBatch, shard_map: ShardMap) -> dict[ShardId, FrozenBatch] | None:
+def regroup(batch: FrozenBatch, shard_map: ShardMap) -> dict[ShardId, FrozenBatch]:
     """The pieces of ``batch`` by the shard that owns them under ``shard_map``; done calls are left out.
 
-    Operations keep their identity by naming their positions. None: it is all or nothing, and its keys
-    lie in several shards.
+    Operations keep their identity by naming their positions. The keys of each atomic call must lie in one shard.
     """
-    first = batch.calls[0]
-    if isinstance(first, AtomicCall):
-        owners = {shard_map.shard_of(key).shard for key in first.keys}
-        return {owners.pop(): _piece(batch, batch.calls, NO_POSITIONS)} if len(owners) == 1 else None
+    if isinstance(batch.calls[0], AtomicCall):
+        owned: dict[ShardId, list[AtomicMember]] = {}
+        for member in atomic_members(batch):
+            if not member[0].done:
+                owned.setdefault(shard_map.shard_of(member[0].keys[0]).shard, []).append(member)
+        return {shard: atomic_piece(batch, each) for shard, each in owned.items()}
     members: dict[ShardId, tuple[list[WriteCall], list[int]]] = {}
     batch.calls = singles(batch.calls)
     for place, call in enumerate(batch.calls):
@@ -266,10 +275,14 @@ def regroup(batch: FrozenBatch, shard_map: ShardMap) -> dict[ShardId, FrozenBatc
 
 
 def halve(batch: FrozenBatch) -> list[FrozenBatch]:
-    """What somebody still waits for of ``batch``, coalesced writes, in two pieces, or in one if that is one operation.
+    """What somebody still waits for of ``batch``, in two pieces, or in one if that is one operation.
 
     Operations keep their identity by naming their positions.
     """
+    if isinstance(batch.calls[0], AtomicCall):
+        members = [member for member in atomic_members(batch) if not member[0].done]
+        middle = (len(members) + 1) // 2
+        return [atomic_piece(batch, half) for half in (members[:middle], members[middle:]) if half]
     calls = batch.calls = singles(batch.calls)
     live = [place for place, call in enumerate(calls) if not call.done]
     middle = (len(live) + 1) // 2
@@ -285,6 +298,54 @@ def part_by_level(batch: FrozenBatch) -> list[FrozenBatch]:
         if not call.done:
             (plain if call.kind in (PUT, DELETE) else others).append(place)
     return _pieces(batch, calls, [plain, others])
+
+
+def atomic_members(batch: FrozenBatch) -> list[AtomicMember]:
+    """The calls of a batch of atomic calls, each with the positions of its operations."""
+    members: list[AtomicMember] = []
+    start = 0
+    for call in batch.calls:
+        assert isinstance(call, AtomicCall)
+        end = start + len(call.keys)
+        members.append((call, batch.positions[start:end] or range(start, end)))
+        start = end
+    return members
+
+
+def atomic_piece(batch: FrozenBatch, members: list[AtomicMember]) -> FrozenBatch:
+    """The piece of ``batch`` that has only ``members``."""
+    if len(members) == len(batch.calls):
+        return _piece(batch, batch.calls, batch.positions)
+    return _piece(batch, [call for call, _ in members], [each for _, positions in members for each in positions])
+
+
+def take_atomic_calls(pending: list[WriteCall | PutsCall | AtomicCall], limits: RouterLimits) -> list[AtomicCall]:
+    """Remove from ``pending``, which starts with an atomic call, the atomic calls that can share a request.
+
+    They overtake plain writes of other keys; otherwise a mixed workload would need a request for each call.
+    """
+    taken: list[AtomicCall] = []
+    passed: list[WriteCall | PutsCall | AtomicCall] = []
+    passed_keys: set[bytes] = set()
+    size = operations = examined = 0
+    for call in pending:
+        if not call.done:
+            keys: Sequence[bytes] = [call.key] if isinstance(call, WriteCall) else call.keys
+            operations += len(keys)
+            if isinstance(call, AtomicCall):
+                size += sum(map(len, keys)) + sum(map(len, call.values))
+            if taken and (size > limits.coalesced_bytes_max or operations > limits.batch_operations_max):
+                break
+            if not isinstance(call, AtomicCall):
+                passed.append(call)
+                passed_keys.update(keys)
+            elif passed_keys.isdisjoint(keys):
+                taken.append(call)
+            else:
+                break
+        examined += 1
+    pending[:examined] = passed
+    return taken
 
 
 def _pieces(batch: FrozenBatch, calls: list[WriteCall], parts: list[list[int]]) -> list[FrozenBatch]:

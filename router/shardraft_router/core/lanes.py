@@ -126,12 +126,11 @@ class Lanes:
             self._kept = len(self._demanding)
 
     def _route_batch(self, batch: FrozenBatch) -> None:
-        pieces = regroup(batch, self.shard_map)
-        if pieces is None:
-            certainty: Certainty = "unknown" if batch.maybe_applied else "no"
-            for call in batch.calls:
+        for call in batch.calls:
+            if isinstance(call, AtomicCall) and len({self.shard_map.shard_of(key).shard for key in call.keys}) > 1:
+                certainty: Certainty = "unknown" if batch.maybe_applied else "no"
                 self._exchange.fail(call, InvalidArgument(NOT_ONE_SHARD, applied=certainty))
-            pieces = {}
+        pieces = regroup(batch, self.shard_map)
         batch.session.divide(batch.sequence, len(pieces))
         for shard, piece in pieces.items():
             self.writes[shard].accept(piece)

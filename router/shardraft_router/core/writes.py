@@ -14,18 +14,22 @@ from shardraft.errors import (
     ShardraftError,
     WrongShard,
 )
-from shardraft.kv.commands import ANY_REVISION, KEEP, LEVEL_NOT_IN_USE, Batch, BatchResult, Outcome
+from shardraft.kv.commands import ANY_REVISION, GROUPS_LEVEL, KEEP, LEVEL_NOT_IN_USE, Batch, BatchResult, Outcome
 from shardraft.kv.counters import decode_total
 from shardraft.requests import ClientReply, ErrorReply, WriteReply, WriteRequest
 from shardraft_router.core.batches import (
+    AtomicMember,
     BatchCalls,
     FrozenBatch,
     Session,
     SessionSource,
+    atomic_members,
+    atomic_piece,
     freeze,
     halve,
     part_by_level,
     singles,
+    take_atomic_calls,
 )
 from shardraft_router.core.calls import AtomicCall, PutsCall, Question, WriteCall
 from shardraft_router.core.counters import SumWrite
@@ -56,6 +60,7 @@ class WriteLane:
 
     __slots__ = (
         "_exchange",
+        "_may_group",
         "_sessions",
         "_target",
         "closed",
@@ -75,6 +80,7 @@ class WriteLane:
         self._target = LeaderTarget(route, exchange)
         self.pace = pace
         self._sessions = sessions
+        self._may_group = False
         self._exchange = exchange
         self.session: Session = sessions.fresh()
         self.pending: list[Writing] = []
@@ -129,6 +135,7 @@ class WriteLane:
         link = self._target.link(now_us)
         if link is None:
             return
+        self._may_group = (link.feature_level or 0) >= GROUPS_LEVEL
         while self._may_send():
             batch = self._next_batch()
             if batch is None:
@@ -168,7 +175,7 @@ class WriteLane:
         return batch
 
     def _take_calls(self, pending: list[Writing]) -> BatchCalls:
-        """The calls of the next batch: one atomic call, or as many others as one batch may hold."""
+        """The calls of the next batch: as many as it may hold, either all atomic or none."""
         limits = self._exchange.limits
         calls: list[WriteCall | PutsCall] = []
         size = operations = place = 0
@@ -178,6 +185,8 @@ class WriteLane:
             if isinstance(call, AtomicCall):
                 if calls:
                     break
+                if self._may_group:
+                    return take_atomic_calls(pending, limits)
                 del pending[: place + 1]
                 return (call,)
             if isinstance(call, WriteCall):
@@ -272,7 +281,7 @@ class WriteLane:
             if waits_for_level:
                 self._target.reached(link)  # Else it would stay the one probe for the leader, ahead of all others.
             self._target.refused(link, error, now_us)
-            if waits_for_level and batch.paced > 1:
+            if waits_for_level and batch.paced > 1 and not isinstance(batch.calls[0], AtomicCall):
                 self._divide(batch, part_by_level(batch))
             else:
                 self._again(batch)
@@ -335,7 +344,7 @@ class WriteLane:
         first = batch.calls[0]
         outcomes = result.outcomes
         if isinstance(first, AtomicCall):
-            self._take_atomic_result(batch, first, result)
+            self._take_atomic_results(batch, result)
         elif outcomes.count(Outcome.WRITTEN) == len(outcomes) and not result.revisions:
             self._settle(batch)
             complete_all(batch.calls, result.first_revision, self._exchange)
@@ -370,18 +379,27 @@ class WriteLane:
         del self.unsettled[id(batch)]
         self._exchange.strays.append(rest)
 
-    def _take_atomic_result(self, batch: FrozenBatch, call: AtomicCall, result: BatchResult) -> None:
-        if Outcome.WRONG_SHARD in result.outcomes:
-            batch.maybe_applied, batch.cause = False, WrongShard(shard=self.route.shard.shard)
-            self._leave(batch)
+    def _take_atomic_results(self, batch: FrozenBatch, result: BatchResult) -> None:
+        moved: list[AtomicMember] = []
+        start = conflicts = 0
+        for call, positions in atomic_members(batch):
+            outcomes = result.outcomes[start : start + len(positions)]
+            if Outcome.WRONG_SHARD in outcomes:
+                moved.append((call, positions))
+            elif Outcome.CONFLICT in outcomes:
+                call.conflict_at = outcomes.index(Outcome.CONFLICT)
+                self._exchange.fail(call, self._conflict(result.found_revisions[conflicts]))
+            else:
+                call.revisions = tuple([_revision_after(call, result, start, place) for place in range(len(outcomes))])
+                self._exchange.complete(call)
+            start += len(outcomes)
+            conflicts += outcomes.count(Outcome.CONFLICT)
+        if not moved:
+            self._settle(batch)
             return
-        self._settle(batch)
-        if result.found_revisions:
-            call.conflict_at = result.outcomes.index(Outcome.CONFLICT)
-            self._exchange.fail(call, self._conflict(result.found_revisions[0]))
-        else:
-            call.revisions = tuple([_revision_after(call, result, place) for place in range(len(result.outcomes))])
-            self._exchange.complete(call)
+        batch.maybe_applied, batch.cause = False, WrongShard(shard=self.route.shard.shard)
+        del self.unsettled[id(batch)]
+        self._exchange.strays.append(atomic_piece(batch, moved))
 
     def _conflict(self, found_revision: int) -> Conflict:
         state = f"is at revision {found_revision}" if found_revision else "is absent"
@@ -424,10 +442,10 @@ class WriteLane:
         return left
 
 
-def _revision_after(call: AtomicCall, result: BatchResult, place: int) -> int:
+def _revision_after(call: AtomicCall, result: BatchResult, start: int, place: int) -> int:
     """A keep leaves its key at the revision that it names; 0 where it names none."""
     if call.kinds[place] != KEEP:
-        return result.revision_of(place)
+        return result.revision_of(start + place)
     return 0 if call.conditions[place] == ANY_REVISION else call.conditions[place]
 
 

@@ -108,16 +108,20 @@ class ShardOracle:
         positions = list(batch.positions) or list(range(len(batch.keys)))
         fresh = [place for place, position in enumerate(positions) if position not in applied]
         self.duplicates += len(positions) - len(fresh)
-        if not fresh or (batch.atomic and len(fresh) < len(positions)):
-            return
-        applied.update(positions)
-        self.operations += len(fresh)
+        start = 0
+        for size in batch.groups or ([len(positions)] if batch.atomic else [1] * len(positions)):
+            if applied.isdisjoint(positions[start : start + size]):
+                applied.update(positions[start : start + size])
+                self._apply_group(batch, list(range(start, start + size)))
+            start += size
+
+    def _apply_group(self, batch: Batch, places: list[int]) -> None:
         first = self.revision + 1
-        self.revision += len(fresh)
-        if batch.atomic and not self._all_hold(batch, first):
-            return
-        for revision, place in enumerate(fresh, first):
-            self._apply_operation(batch, place, revision)
+        self.operations += len(places)
+        self.revision += len(places)
+        if len(places) == 1 or self._all_hold(batch, places, first):
+            for revision, place in enumerate(places, first):
+                self._apply_operation(batch, place, revision)
 
     def _admit(self, batch: Batch, time_us: int) -> _Session | None:
         session = self._sessions.get(batch.session)
@@ -170,14 +174,15 @@ class ShardOracle:
                 self.expires_ms[key] = -(-self.time_us // 1000) + ttl_in(value)
                 self._rows.add((self.expires_ms[key], key))
 
-    def _all_hold(self, batch: Batch, first: Revision) -> bool:
+    def _all_hold(self, batch: Batch, places: list[int], first: Revision) -> bool:
         """Would every condition of an atomic batch hold, each operation seeing the earlier ones?"""
-        revisions = {key: self.items[key][0] for key in batch.keys if key in self.items}
-        for place, key in enumerate(batch.keys):
-            if not _holds(batch, place, revisions.get(key, 0)):
+        revisions: dict[bytes, Revision] = {}
+        for revision, place in enumerate(places, first):
+            key = batch.keys[place]
+            if not _holds(batch, place, revisions.get(key, self.items.get(key, _ABSENT)[0])):
                 return False
             if batch.kinds[place] != KEEP:
-                revisions[key] = 0 if batch.kinds[place] == DELETE else first + place
+                revisions[key] = 0 if batch.kinds[place] == DELETE else revision
         return True
 
     def _remember(self, key: bytes, revision: Revision, value: bytes | None) -> None:
