@@ -208,13 +208,15 @@ class HostCall(Call):
     ``changes``: it asks for something to be done, so that without an answer its outcome is unknown.
     """
 
-    __slots__ = ("changes", "endpoint", "question", "reply")
+    __slots__ = ("changes", "endpoint", "patience_us", "question", "reply")
 
     def __init__(self, endpoint: str, question: Question, deadline_us: int, changes: bool) -> None:
         super().__init__(deadline_us)
         self.endpoint = endpoint
         self.question = question
         self.changes = changes
+        self.patience_us = 0
+        """If not 0, the reply may take any time, provided that the host answers each probe within this time."""
         self.reply: ClientReply | None = None
 
 

@@ -28,7 +28,7 @@ from shardraft_router.core.calls import (
 from shardraft_router.core.counters import AddCall, Additions
 from shardraft_router.core.exchange import Exchange, Output, expire_batch, expire_calls
 from shardraft_router.core.freshness import Demand, Freshness
-from shardraft_router.core.host_calls import HostCalls, MapSource
+from shardraft_router.core.host_calls import HostAttempt, HostCalls, MapSource
 from shardraft_router.core.lanes import Lanes, to_routing_keys
 from shardraft_router.core.limits import Given, RouterLimits, check_key, check_keys, check_puts, check_value
 from shardraft_router.core.links import Link, Links, LinkState
@@ -232,6 +232,23 @@ class RouterCore:
         self._note_deadline(deadline_us)
         self._host_calls.submit(call)
         return call
+
+    def pin(self, endpoint: str) -> None:
+        """Stay connected to ``endpoint`` until ``unpin``. A host drops a snapshot when its connection closes."""
+        self._host_calls.pinned.append(endpoint)
+
+    def unpin(self, endpoint: str) -> None:
+        self._host_calls.pinned.remove(endpoint)
+        self._links.changed = True
+
+    @property
+    def has_pins(self) -> bool:
+        return bool(self._host_calls.pinned)
+
+    @property
+    def seeds(self) -> tuple[str, ...]:
+        """The endpoints that the router was opened with."""
+        return tuple([seed.endpoint for seed in self._links.seeds])
 
     def write_lane(self, routing_key: bytes) -> WriteLane:
         """The lane of the shard that has a key; the map must be known."""
@@ -447,6 +464,11 @@ class RouterCore:
         """
         silence_us, unanswered_us = self.limits.silence_ms_max * 1000, self.limits.unanswered_ms_max * 1000
         for request_id, attempt in list(link.pending.items()):
+            if isinstance(attempt, HostAttempt) and attempt.is_long_running:
+                if attempt.check_alive(link, now_us):
+                    continue
+                self._drop(link, now_us, "it stopped responding")
+                return
             silent_us = max(attempt.left_us, link.heard_us) + silence_us
             if now_us >= silent_us:
                 self._drop(link, now_us, f"it said nothing for {self.limits.silence_ms_max} ms")

@@ -28,14 +28,31 @@ _PATIENCE_US: Final = 5_000_000
 class HostAttempt:
     """A question under way."""
 
-    __slots__ = ("_call", "_exchange", "_kind", "_maps", "left_us", "sent_us")
+    __slots__ = ("_call", "_exchange", "_kind", "_maps", "_probed_us", "left_us", "sent_us")
 
     def __init__(self, call: HostCall, kind: RequestKind, exchange: Exchange, maps: MapSource) -> None:
         self._maps = maps
         self._kind = kind
         self._call = call
         self._exchange = exchange
-        self.sent_us = self.left_us = 0
+        self.sent_us = self.left_us = self._probed_us = 0
+
+    @property
+    def is_long_running(self) -> bool:
+        return self._call.patience_us > 0 and not self._call.done
+
+    def check_alive(self, link: Link, now_us: int) -> bool:
+        """Probe a host that has gone quiet during a long-running request. False if a probe has timed out."""
+        exchange, quiet_since_us = self._exchange, max(self.left_us, link.heard_us)
+        interval_us = exchange.limits.silence_ms_max * 1000
+        exchange.wake_at(now_us + interval_us)
+        if self._probed_us > quiet_since_us:
+            return now_us < self._probed_us + self._call.patience_us
+        if now_us >= quiet_since_us + interval_us:
+            self._probed_us = now_us
+            # Not registered as pending: any reply updates ``link.heard_us``, which is all that is needed.
+            exchange.requests.append((link.endpoint, MapRequest(exchange.take_request_id())))
+        return True
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
         if isinstance(reply, ErrorReply):
@@ -61,6 +78,8 @@ class HostCalls:
         self._exchange = exchange
         self.waiting: list[HostCall] = []
         self._asked: list[HostCall] = []
+        self.pinned: list[str] = []
+        """Endpoints that stay connected between calls."""
 
     def submit(self, call: HostCall) -> None:
         self._links.revive(call.endpoint)
@@ -68,7 +87,8 @@ class HostCalls:
 
     def links(self) -> list[Link]:
         """The links that must stay wanted for the sake of questions."""
-        return [self._links.at(call.endpoint) for call in [*self.waiting, *self._asked] if not call.done]
+        endpoints = [call.endpoint for call in [*self.waiting, *self._asked] if not call.done]
+        return [self._links.at(endpoint) for endpoint in endpoints + self.pinned]
 
     def flush(self, now_us: int) -> None:
         waiting, self.waiting = self.waiting, []
