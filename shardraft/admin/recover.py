@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import attrs
 
-from shardraft.requests.recovery import Holding, ReviveRequest
+from shardraft.requests.recovery import ForceRecoverRequest, Holding
 from shardraft.shards.lineage import SMALL_GAP, first_number
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Member, ShardId
 
@@ -20,7 +20,7 @@ class Revival:
 
     host: HostId
     source: Holding | None
-    request: ReviveRequest
+    request: ForceRecoverRequest
 
 
 def can_elect(holdings: Sequence[Holding]) -> bool:
@@ -65,7 +65,7 @@ def _revival(shard: ShardId, held: list[Holding], spare: HostId, wall_us: int) -
         for each in voters[1:]
         if voters[0].membership.host_of(each.replica) == each.host
     ]
-    request = ReviveRequest(
+    request = ForceRecoverRequest(
         1,
         shard,
         lineage=max([each.lineage for each in held], default=0),

@@ -18,7 +18,7 @@ from shardraft.cli.operating import Done, Report
 from shardraft.cli.terminal import progress
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable, Unimplemented
 from shardraft.requests import PlaceReply, PlaceRequest
-from shardraft.requests.recovery import BarRequest, Holding, RescueReply, StageRequest
+from shardraft.requests.recovery import FenceRequest, Holding, RescueReply, StageRequest
 from shardraft.storage.backup_file import Backup
 from shardraft.types import NO_HOST, HostId
 
@@ -143,7 +143,7 @@ def _bar(found: Inventory, lost: list[HostId]) -> None:
     for is_trial in (True, False):
         for host in found.hosts:
             with found.line_to(host) as line:
-                line.ask(BarRequest(1, tuple(lost), is_trial), RescueReply)
+                line.ask(FenceRequest(1, tuple(lost), is_trial), RescueReply)
 
 
 def _recover(

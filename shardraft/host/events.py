@@ -11,7 +11,7 @@ from typing import TypeAlias
 import attrs
 
 from shardraft.host.messages import LinkMessage, PeerMessage
-from shardraft.host.turn import HoldLevel, Room
+from shardraft.host.turn import FenceHosts, HoldLevel, Room
 from shardraft.kv.machine import MachineState
 from shardraft.requests import ClientRequest
 from shardraft.shards.shard_map import ShardMap
@@ -246,6 +246,14 @@ class LevelHeld:
 
 
 @attrs.frozen(slots=True)
+class HostsFenced:
+    """The hosts in ``command`` are fenced durably, and no further frame from them will arrive."""
+
+    now_us: int
+    command: FenceHosts
+
+
+@attrs.frozen(slots=True)
 class DiskSpace:
     """So much room the disk has; told when that changed."""
 
@@ -287,6 +295,7 @@ Event: TypeAlias = (
     | ShardMapKept
     | LevelRaised
     | LevelHeld
+    | HostsFenced
     | DiskSpace
     | StopAsked
 )

@@ -12,6 +12,7 @@ from shardraft.host.commits import Commits
 from shardraft.host.compaction import Compaction
 from shardraft.host.control.administration import Administration, CompactionOnRequest, Departure
 from shardraft.host.control.backups import Backups
+from shardraft.host.control.fencing import Fencing
 from shardraft.host.control.levels import Levels
 from shardraft.host.control.places import Places
 from shardraft.host.control.recovery import Recovery
@@ -50,7 +51,7 @@ from shardraft.kv.expiries import NEVER_MS
 from shardraft.learner.learner import Learner
 from shardraft.raft.messages import RequestPreVote, ShardMessage
 from shardraft.raft.ready import HardState, LogSummary, Role
-from shardraft.requests.recovery import FetchRequest, InventoryRequest, ReviveRequest, StageRequest
+from shardraft.requests.recovery import FenceRequest, FetchRequest, ForceRecoverRequest, InventoryRequest, StageRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, NO_HOST, HostId, Index, ShardId
 
@@ -138,6 +139,7 @@ class Host:
         self.readiness = ReadinessCheck(config, self.voters, self.tree.learner, self.places.linked, self.proofs)
         self.clients = self._open_door(now_us)
         self.departure = Departure(self.voters, self.touch)
+        self.fencing = Fencing(self.host, self.outbox)
         self.backups, self.recovery = self._make_rescue(store, first_number)
         self._steps = self._step_table()
 
@@ -159,7 +161,8 @@ class Host:
         self.clients.route(FetchRequest, backups.fetch)
         self.clients.route(InventoryRequest, recovery.inventory)
         self.clients.route(StageRequest, recovery.stage)
-        self.clients.route(ReviveRequest, recovery.revive)
+        self.clients.route(ForceRecoverRequest, recovery.revive)
+        self.clients.route(FenceRequest, self.fencing.requested)
         return backups, recovery
 
     def _make_levels(self, recovered: Recovered, known: int, hold: int) -> Levels:
@@ -246,6 +249,7 @@ class Host:
             events.ShardMapKept: self._shard_map_kept,
             events.LevelRaised: self._level_raised,
             events.LevelHeld: self.levels.held,
+            events.HostsFenced: self.fencing.fenced,
             events.DiskSpace: self._disk_space,
             events.StopAsked: self.departure.asked,
         }
@@ -462,6 +466,7 @@ class Host:
             notes=outbox.take_notes(),
             levels=levels,
             dials=self.tree.take_dials(),
+            fences=self.fencing.take_commands(),
         )
 
     def _turn_of(self, voter: Voter, now_us: int) -> None:

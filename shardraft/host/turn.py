@@ -144,6 +144,15 @@ ReplicaCommand: TypeAlias = CreateReplica | RemoveReplica
 
 
 @attrs.frozen(slots=True)
+class FenceHosts:
+    """Record on disk that these hosts are refused, and close their connections; answered with ``HostsFenced``."""
+
+    hosts: tuple[HostId, ...]
+    connection: int
+    request_id: int
+
+
+@attrs.frozen(slots=True)
 class RaiseLevel:
     """Raise the data directory to a feature level (``Store.raise_level``); answered with ``LevelRaised``."""
 
@@ -277,6 +286,7 @@ class Turn:
     notes: tuple[HostNote, ...] = ()
     levels: LevelTurn | None = None
     dials: tuple[str, ...] = ()
+    fences: tuple[FenceHosts, ...] = ()
 
 
 @attrs.frozen(slots=True)

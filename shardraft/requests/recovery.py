@@ -62,10 +62,10 @@ class FetchRequest(RescueRequest):
 
 
 @attrs.frozen(slots=True)
-class BarRequest(RescueRequest):
-    """Never let these voter hosts in again; ``Conflict`` while one of them is connected, and then none is barred.
+class FenceRequest(RescueRequest):
+    """Refuse these voter hosts permanently. If one is still connected, returns ``Conflict`` and fences none.
 
-    With ``is_trial`` that is only looked at.
+    With ``is_trial``, only checks whether the request would succeed.
     """
 
     hosts: tuple[HostId, ...]
@@ -74,7 +74,7 @@ class BarRequest(RescueRequest):
 
 @attrs.frozen(slots=True)
 class StageRequest(RescueRequest):
-    """Keep chunk ``number`` of a snapshot for the ``ReviveRequest`` that follows."""
+    """Keep chunk ``number`` of a snapshot for the ``ForceRecoverRequest`` that follows."""
 
     shard: ShardId
     number: int
@@ -82,7 +82,7 @@ class StageRequest(RescueRequest):
 
 
 @attrs.frozen(slots=True)
-class ReviveRequest(RescueRequest):
+class ForceRecoverRequest(RescueRequest):
     """Begin a new life of the shard at index and revision ``start``, with this host as its only voter.
 
     It goes on from the snapshot that was staged, if ``staged_index`` is not 0, else from all that is in the log here.
@@ -114,7 +114,7 @@ class RescueReply(AdminReply):
 KINDS: Final[list[RequestKind]] = [
     RequestKind("rescue", InventoryRequest, RescueReply, Right.COPY),
     RequestKind("rescue", FetchRequest, RescueReply, Right.COPY),
-    RequestKind("rescue", BarRequest, RescueReply, Right.COPY),
+    RequestKind("rescue", FenceRequest, RescueReply, Right.COPY),
     RequestKind("rescue", StageRequest, RescueReply, Right.COPY),
-    RequestKind("rescue", ReviveRequest, RescueReply, Right.COPY),
+    RequestKind("rescue", ForceRecoverRequest, RescueReply, Right.COPY),
 ]

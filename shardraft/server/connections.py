@@ -8,11 +8,12 @@ from typing import Final, TypeAlias
 
 import attrs
 
-from shardraft.errors import Conflict, ErrorCode, ProtocolError, ShardraftError
+from shardraft.errors import ErrorCode, ProtocolError, ShardraftError
 from shardraft.host.events import (
     ConnectionClosed,
     Event,
     HostMet,
+    HostsFenced,
     LinkFrameReceived,
     PeerConnected,
     PeerDisconnected,
@@ -20,8 +21,8 @@ from shardraft.host.events import (
 from shardraft.host.host import Host
 from shardraft.host.messages import LevelNotice
 from shardraft.host.met_starts import Start
+from shardraft.host.turn import FenceHosts
 from shardraft.requests import ClientRequest, ErrorReply, PlaceRequest
-from shardraft.requests.recovery import BarRequest, RescueReply
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import ClientIntake, Gate, LinkIntake, PeerIntake
 from shardraft.server.joining import PlaceChecks
@@ -67,6 +68,7 @@ class Connections:
         self._book = book
         self._inbox = inbox
         self._network = network
+        host.fencing.is_connected = lambda peer: peer in network.peers
         self._place_checks = place_checks
         self._record = record
         self.gate = Gate()
@@ -170,11 +172,8 @@ class Connections:
             if not connection.send(encode_reply(ErrorReply(request_id, error))):
                 connection.close()  # It does not read its replies.
 
-        def check(request: PlaceRequest | BarRequest) -> None:
-            if isinstance(request, PlaceRequest):
-                self._place_checks.begin(request, number, refuse)
-            elif not connection.send(encode_reply(self._bar(request))):
-                connection.close()
+        def check(request: PlaceRequest) -> None:
+            self._place_checks.begin(request, number, refuse)
 
         def permits(principal: Principal, request: ClientRequest) -> bool:
             shard_map = self._host.places.shard_map if principal.prefix else None
@@ -190,17 +189,12 @@ class Connections:
         intake = ClientIntake(self._inbox.put, number, self.gate, refuse, check, guard)
         await connection.serve_frames(intake.take, self._inbox)
 
-    def _bar(self, request: BarRequest) -> RescueReply | ErrorReply:
-        here = self._identity.host
-        for host in request.hosts:
-            if host == here or host in self._network.peers:
-                text = f"host {here} is still connected to host {host}: stop that for good, then try again"
-                return ErrorReply(request.request_id, Conflict(text))
-        if not request.is_trial:
-            self._book.bar(request.hosts)
-            for host in self._peer_links.keys() & set(request.hosts):
-                self._peer_links[host].close()
-        return RescueReply(request.request_id)
+    def fence(self, command: FenceHosts) -> None:
+        """Carry out the host's decision to fence peers. Raises ``StorageError``."""
+        self._book.bar(command.hosts)
+        for host in self._peer_links.keys() & set(command.hosts):
+            self._peer_links[host].close()
+        self._inbox.put(HostsFenced(now_us(), command))
 
     async def _serve_child(self, connection: Connection, number: int, hello: Hello) -> None:
         heartbeat_ms = self._host.config.raft.heartbeat_ms

@@ -28,6 +28,7 @@ from shardraft.host.ports import Store, install
 from shardraft.host.turn import (
     CopyCommand,
     DropCopy,
+    FenceHosts,
     HoldLevel,
     HostNote,
     InstallCopy,
@@ -95,6 +96,7 @@ class Driver:
         self._on_places = on_places
         self._on_levels = on_levels
         self._on_dial = on_dial
+        self.on_fence: Callable[[FenceHosts], None] = lambda command: None
         self._log_thread = DiskThread("shardraft-log", on_failure, inbox.call_soon)
         self._writer = make_writer()
         linger_us = LEARNER_LINGER_US if host.tier else 0
@@ -148,6 +150,8 @@ class Driver:
             self._network.close(connection)
         for endpoint in turn.dials:
             self._on_dial(endpoint)
+        for fence in turn.fences:
+            self.on_fence(fence)
         if turn.notes:
             self._on_notes(turn.notes)
 

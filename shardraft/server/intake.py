@@ -20,7 +20,6 @@ from shardraft.host.events import (
 )
 from shardraft.host.silence import ANSWER_US
 from shardraft.requests import ClientRequest, PlaceRequest
-from shardraft.requests.recovery import BarRequest
 from shardraft.storage.log.clock import now_us
 from shardraft.types import HostId
 from shardraft.wire.client import decode_request, refusal_of
@@ -128,9 +127,8 @@ class LinkIntake:
 class ClientIntake:
     """The requests of one client; ``refuse`` answers those that go no further. ``take`` raises ``ProtocolError``.
 
-    ``check`` gets what says where a host listens: it goes on only once that host was found there. It also gets who
-    is barred, which concerns connections alone. On a connection with a certificate, ``permits`` sees each request
-    first, and answers those that it does not let on.
+    ``check`` gets what says where a host listens: it goes on only once that host was found there. On a connection
+    with a certificate, ``permits`` sees each request first, and answers those that it does not let on.
     """
 
     def __init__(
@@ -139,7 +137,7 @@ class ClientIntake:
         number: int,
         gate: Gate,
         refuse: Callable[[int, ShardraftError], None],
-        check: Callable[[PlaceRequest | BarRequest], None],
+        check: Callable[[PlaceRequest], None],
         permits: Callable[[ClientRequest], bool] | None,
     ) -> None:
         self._put = put
@@ -161,7 +159,7 @@ class ClientIntake:
                 continue
             if self._gate.is_closed:
                 self._refuse(request.request_id, Unavailable("this host is stopping"))
-            elif isinstance(request, BarRequest) or (type(request) is PlaceRequest and request.endpoint):
+            elif type(request) is PlaceRequest and request.endpoint:
                 self._check(request)
             else:
                 self._put(RequestReceived(time_us, self._number, request))

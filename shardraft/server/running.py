@@ -101,6 +101,7 @@ class Running:
             self._tell_levels,
             self._parent_links.dial,
         )
+        self._driver.on_fence = self._connections.fence
         self._listener = self._make_listener()
         self._certificates = None if options.credentials is None else CertificateWatch(options.credentials, telemetry)
         self._stewardship = Stewardship(self._host, options, telemetry)

@@ -153,4 +153,4 @@ def _has_more(turn: Turn) -> bool:
     """Whether there is anything of it that is rare."""
     if turn.state_batch is not None or turn.shard_map is not None or turn.places is not None:
         return True
-    return bool(turn.copies or turn.replicas or turn.closes or turn.notes or turn.dials)
+    return bool(turn.copies or turn.replicas or turn.closes or turn.notes or turn.dials or turn.fences)

@@ -97,6 +97,8 @@ class PeerLinks:
 
     def process_started(self, process: Process) -> None:
         """It connects to every peer that it can reach."""
+        assert process.host is not None
+        process.host.fencing.is_connected = lambda peer: self.are_connected(process.node, peer)
         for host in self._voters:
             if host != process.node:
                 self._connect_later(process.node, host)

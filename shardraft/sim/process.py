@@ -18,6 +18,7 @@ from shardraft.config import HostConfig
 from shardraft.errors import StorageError
 from shardraft.host.events import (
     ConnectionClosed,
+    HostsFenced,
     LinkFrameReceived,
     LinkIsReceiving,
     LinkIsSending,
@@ -314,6 +315,10 @@ class Process:
             self.close(number)
         for endpoint in turn.dials:
             self.on_dial(endpoint)
+        for fence in turn.fences:
+            for peer in fence.hosts:
+                self.disk.store.met.bar(peer)
+            self.take(HostsFenced, fence)
 
     def _carry_out_levels(self, levels: LevelTurn) -> None:
         if levels.notice is not None:

@@ -7,13 +7,13 @@ from typing import Any, Final
 from shardraft.errors import UnknownRequest
 from shardraft.requests import ClientReply, ClientRequest
 from shardraft.requests.recovery import (
-    BarRequest,
+    FenceRequest,
     FetchRequest,
+    ForceRecoverRequest,
     Holding,
     InventoryRequest,
     RescueReply,
     RescueRequest,
-    ReviveRequest,
     StageRequest,
 )
 from shardraft.types import Membership
@@ -33,10 +33,10 @@ def encode_rescue_request(request: RescueRequest) -> bytes:
         rescue.shard, rescue.number, rescue.fetch = request.shard, request.number, request.index_min
     elif isinstance(request, StageRequest):
         rescue.shard, rescue.number, rescue.stage = request.shard, request.number, request.data
-    elif isinstance(request, BarRequest):
+    elif isinstance(request, FenceRequest):
         bar = rescue.init("bar")
         bar.hosts, bar.trial = request.hosts, request.is_trial
-    elif isinstance(request, ReviveRequest):
+    elif isinstance(request, ForceRecoverRequest):
         rescue.shard = request.shard
         revive = rescue.init("revive")
         revive.lineage, revive.start, revive.term = request.lineage, request.start, request.term
@@ -61,9 +61,9 @@ def decode_rescue_request(request_id: int, message: Any) -> ClientRequest:
     if which == "stage":
         return StageRequest(request_id, rescue.shard, rescue.number, rescue.stage)
     if which == "bar":
-        return BarRequest(request_id, tuple(rescue.bar.hosts), rescue.bar.trial)
+        return FenceRequest(request_id, tuple(rescue.bar.hosts), rescue.bar.trial)
     revive = rescue.revive
-    return ReviveRequest(
+    return ForceRecoverRequest(
         request_id,
         rescue.shard,
         revive.lineage,

@@ -10,22 +10,24 @@ import pytest
 from shardraft.admin.recover import can_elect
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, Unavailable
 from shardraft.host.control.backups import APPLY_US_MAX, FETCH_IDLE_US_MAX, FETCHES_MAX
-from shardraft.host.events import ConnectionClosed, RequestReceived
+from shardraft.host.events import ConnectionClosed, HostsFenced, RequestReceived
 from shardraft.requests import ClientRequest, ErrorReply
 from shardraft.requests.recovery import (
+    FenceRequest,
     FetchRequest,
+    ForceRecoverRequest,
     Holding,
     InventoryRequest,
     RescueReply,
-    ReviveRequest,
     StageRequest,
 )
+from shardraft.requests.table import REQUEST_KINDS
 from shardraft.shards.lineage import NUMBERS_GAP, NUMBERS_PER_SECOND, first_number
 from shardraft.types import TERM_MAX, Member, Membership
 from tests.host.cluster import Cluster, put_batch, write_request
 
 KEY, VALUE = b"\0\0key", b"value" * 2000
-REVIVE = ReviveRequest(1, 1, lineage=0, start=NUMBERS_GAP, term=1000, last_replica=1000)
+REVIVE = ForceRecoverRequest(1, 1, lineage=0, start=NUMBERS_GAP, term=1000, last_replica=1000)
 NOW_US = 1_800_000_000_000_000
 
 
@@ -109,3 +111,21 @@ def test_each_life_begins_above_all_before_it_whichever_it_comes_from() -> None:
 @pytest.mark.parametrize("highest", [5000, first_number(0, NOW_US)])
 def test_a_clock_that_is_far_behind_is_not_believed(highest: int) -> None:
     assert first_number(highest, 20_000_000) > first_number(highest, 10_000_000) >= highest + NUMBERS_GAP
+
+
+def test_every_declared_request_has_a_handler(cluster):
+    assert set(cluster.processes[1].host.clients._dispatch) == set(REQUEST_KINDS)
+
+
+def test_fencing_refuses_connected_hosts_and_replies_only_when_it_is_durable(cluster):
+    host = cluster.processes[1].host
+    host.fencing.is_connected = lambda peer: peer == 2
+    for hosts in ((1,), (3, 2)):
+        assert ask(cluster, FenceRequest(1, hosts)) is Conflict
+    assert ask(cluster, FenceRequest(1, (3,), is_trial=True)) == RescueReply(1)
+
+    host.step(RequestReceived(cluster.now_us, 1, FenceRequest(2, (3,))))
+    turn = host.begin_turn(cluster.now_us)
+    assert ([each.hosts for each in turn.fences], turn.replies) == ([(3,)], ())
+    host.step(HostsFenced(cluster.now_us, turn.fences[0]))
+    assert host.begin_turn(cluster.now_us).replies == ((1, (RescueReply(2),)),)

@@ -17,7 +17,7 @@ from shardraft.cli.inventory import Inventory, take_inventory
 from shardraft.cli.recover import recover_command
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
 from shardraft.requests import LearnerPlace
-from shardraft.requests.recovery import BarRequest, RescueReply
+from shardraft.requests.recovery import FenceRequest, RescueReply
 from shardraft.shards.lineage import NUMBERS_GAP
 from shardraft.testing import BlockingCluster, cluster
 from shardraft_router import AtLeast
@@ -204,7 +204,7 @@ def test_no_connected_host_is_barred_and_a_shard_of_which_nothing_is_left_may_be
         with take_inventory(Target((hosts.endpoint_of(4),), PATIENCE)).line_to(4) as line:
             for is_trial in (True, False):
                 with pytest.raises(Conflict, match="host 4 is still connected to host 5"):
-                    line.ask(BarRequest(1, (5,), is_trial), RescueReply)
+                    line.ask(FenceRequest(1, (5,), is_trial), RescueReply)
 
         done = run("recover", "--lost", "1,2,3", "--allow-empty", "--endpoint", hosts.endpoint, "--timeout", PATIENCE)
         assert [(each["shard"], each["source"]) for each in done["done"]] == [(1, "nothing")]

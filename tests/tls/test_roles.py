@@ -44,9 +44,9 @@ TABLE: list[tuple[Any, str]] = [
     (r.HoldLevelRequest(1, LEVEL_NOT_HELD), "admin"),
     (recovery.InventoryRequest(1), "admin"),
     (recovery.FetchRequest(1, NOWHERE, 0), "admin"),
-    (recovery.BarRequest(1, (9,), True), "admin"),
+    (recovery.FenceRequest(1, (9,), True), "admin"),
     (recovery.StageRequest(1, NOWHERE, 0, b"x"), "admin"),
-    (recovery.ReviveRequest(1, NOWHERE, 0, 1, 1, 1), "admin"),
+    (recovery.ForceRecoverRequest(1, NOWHERE, 0, 1, 1, 1), "admin"),
 ]
 SHOP = Principal("c", "admin", prefix=b"shop/")
 

@@ -24,11 +24,11 @@ from shardraft.raft.membership import encode_membership
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.requests import ErrorReply
 from shardraft.requests.recovery import (
+    ForceRecoverRequest,
     Holding,
     InventoryRequest,
     RescueReply,
     RescueRequest,
-    ReviveRequest,
     StageRequest,
 )
 from shardraft.types import NO_REPLICA, TERM_MAX, HostId, Member, Membership, ReplicaId, ShardId
@@ -47,13 +47,13 @@ class _Withdrawn:
     voter: Voter | None
     replica: ReplicaId
     image: MachineImage | None = None
-    request: ReviveRequest | None = None
+    request: ForceRecoverRequest | None = None
     connection: int = 0
     is_written: bool = False
 
 
 class Recovery:
-    """Answers ``InventoryRequest``, ``StageRequest`` and ``ReviveRequest``.
+    """Answers ``InventoryRequest``, ``StageRequest`` and ``ForceRecoverRequest``.
 
     A shard whose snapshot proves bad stays withdrawn, with all that it held, until the next request or the next start.
     """
@@ -106,7 +106,7 @@ class Recovery:
         self._staging[request.shard] = (connection, request)
         self._outbox.copies.append(StageChunk(request.shard, request.number, request.data, _OURS, is_awaited=True))
 
-    def revive(self, connection: int, request: ReviveRequest, now_us: int) -> None:
+    def revive(self, connection: int, request: ForceRecoverRequest, now_us: int) -> None:
         """Withdraw the replica; answered once its new life is durable."""
         shard = request.shard
         former = self.withdrawn.get(shard)
@@ -132,7 +132,7 @@ class Recovery:
             return Conflict(f"the replica of shard {shard} on host {self._host} is damaged: count that host as lost")
         return None
 
-    def _mistake_in(self, request: ReviveRequest, former: _Withdrawn) -> ShardraftError | None:
+    def _mistake_in(self, request: ForceRecoverRequest, former: _Withdrawn) -> ShardraftError | None:
         highest, term = request.staged_index, request.staged_term
         if former.voter is not None:
             held = self._holding(former.voter)
@@ -170,7 +170,7 @@ class Recovery:
             else:
                 self._write(request, former)
 
-    def _write(self, request: ReviveRequest, former: _Withdrawn) -> None:
+    def _write(self, request: ForceRecoverRequest, former: _Withdrawn) -> None:
         shard, voter = request.shard, former.voter
         if former.image is None:
             empty = self._lifecycle.empty_state(shard)

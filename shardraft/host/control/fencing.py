@@ -1,0 +1,45 @@
+"""Fences the hosts that ``recover`` declares lost, so that their old votes and logs never count again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from shardraft.errors import Conflict
+from shardraft.host.events import HostsFenced
+from shardraft.host.outbox import Outbox
+from shardraft.host.turn import FenceHosts
+from shardraft.requests import ErrorReply
+from shardraft.requests.recovery import FenceRequest, RescueReply
+from shardraft.types import HostId
+
+
+class Fencing:
+    """Handles ``FenceRequest``."""
+
+    def __init__(self, host: HostId, outbox: Outbox) -> None:
+        self._host = host
+        self._outbox = outbox
+        self._commands: tuple[FenceHosts, ...] = ()
+        self.is_connected: Callable[[HostId], bool] = lambda peer: False
+        """Set by the driver: whether the outgoing connection to a peer is up.
+
+        ``PeerConnected`` reports incoming connections, which can stay open long after a machine has lost power.
+        """
+
+    def requested(self, connection: int, request: FenceRequest, now_us: int) -> None:
+        for peer in request.hosts:
+            if peer == self._host or self.is_connected(peer):
+                text = f"host {self._host} is still connected to host {peer}: stop host {peer} permanently, then retry"
+                self._outbox.reply(connection, ErrorReply(request.request_id, Conflict(text)))
+                return
+        if request.is_trial:
+            self._outbox.reply(connection, RescueReply(request.request_id))
+        else:
+            self._commands = (*self._commands, FenceHosts(request.hosts, connection, request.request_id))
+
+    def fenced(self, event: HostsFenced) -> None:
+        self._outbox.reply(event.command.connection, RescueReply(event.command.request_id))
+
+    def take_commands(self) -> tuple[FenceHosts, ...]:
+        commands, self._commands = self._commands, ()
+        return commands
