@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from shardraft.admin.health import Health, health_of
+from shardraft.admin.view import ClusterView
 from shardraft.errors import (
     Applied,
     Conflict,
@@ -36,6 +38,7 @@ from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequ
 from shardraft.shards.marks import AWAY_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
+from shardraft_router.cluster_view import collect_view
 from shardraft_router.core import Question
 from shardraft_router.core.limits import check_key
 from shardraft_router.dispatcher import now_us
@@ -58,6 +61,23 @@ class Admin:
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
+
+    async def view(
+        self, *, prove_ages: bool = False, learners: bool = True, timeout_seconds: float | None = None
+    ) -> ClusterView:
+        """Leaders, lag and missing replicas of every shard. Unreachable hosts are listed and raise no error.
+
+        With ``prove_ages`` learners refresh their age first; with ``learners=False`` they are not asked at all.
+        """
+        deadline_us = self._driver.begin(timeout_seconds)
+        return await collect_view(self._driver, deadline_us, prove_ages=prove_ages, learners=learners)
+
+    async def health(self, *, can_stop: HostId | None = None, timeout_seconds: float | None = None) -> Health:
+        """The cluster's verdict with reasons and remedies. An unreachable cluster is a verdict, not an error.
+
+        With ``can_stop``, the result's ``can_stop.safe`` says whether that host can be stopped now.
+        """
+        return health_of(await self.view(prove_ages=True, timeout_seconds=timeout_seconds), can_stop)
 
     async def transfer(self, shard: ShardId, host: HostId, *, timeout_seconds: float | None = None) -> TransferReply:
         """Let the voter on ``host`` lead ``shard``, and keep it in office until another leads or it restarts.

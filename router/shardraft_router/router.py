@@ -8,13 +8,13 @@ from typing import Final, Literal, overload
 
 from shardraft.errors import InvalidArgument, PartialWrite, ShardraftError
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
-from shardraft.requests import Consistency, LearnerPlace, MapRequest, StatusReply, StatusRequest
+from shardraft.requests import Consistency, LearnerPlace, StatusReply, StatusRequest
 from shardraft_router.admin import Admin
-from shardraft_router.core import Call, HostCall, Question, WriteGroup
+from shardraft_router.cluster_view import PROVE_AGES_MS, ask_hosts, ask_statuses, discover
+from shardraft_router.core import Call, HostCall, WriteGroup
 from shardraft_router.core.limits import check_scan, expiring, ttl_ms_of
 from shardraft_router.core.locks import Contender
 from shardraft_router.core.scans import Item, ScanPage, plan_scan, start_of, wanted_range
-from shardraft_router.dispatcher import now_us
 from shardraft_router.driver import Driver
 from shardraft_router.endpoints import parse_endpoint, parse_endpoints
 from shardraft_router.lock import Lease
@@ -38,8 +38,6 @@ from shardraft_router.watch import Watch, watched_keys
 
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 """This module is not compiled, and Python looks an enum's member up at five times the cost of a constant."""
-
-_PROVE_AGES_MS = 2_000
 
 
 class Router:
@@ -450,11 +448,7 @@ class Router:
         With ``prove_ages`` learners prove their age anew; else they tell the one that the last reader left.
         """
         deadline_us = self._driver.begin(timeout_seconds)
-        await self._survey((now_us() + deadline_us) // 2)  # A silent host must leave time to ask the others.
-        core = self._driver.core
-        endpoints = dict.fromkeys([*core.voters, *(learner.endpoint for learner in core.learners)])
-        timeout_ms = _PROVE_AGES_MS if prove_ages else 0
-        calls = await self._ask(list(endpoints), lambda number: StatusRequest(number, timeout_ms), deadline_us)
+        _, calls = await ask_statuses(self._driver, deadline_us, prove_ages=prove_ages)
         return tuple(map(_status_of, calls))
 
     async def status_of(
@@ -462,8 +456,8 @@ class Router:
     ) -> StatusReply | HostUnreachable:
         """What the one host or learner at ``endpoint`` says of itself; nobody else is asked."""
         place, deadline_us = str(parse_endpoint(endpoint)), self._driver.begin(timeout_seconds)
-        timeout_ms = _PROVE_AGES_MS if prove_ages else 0
-        (call,) = await self._ask([place], lambda number: StatusRequest(number, timeout_ms), deadline_us)
+        timeout_ms = PROVE_AGES_MS if prove_ages else 0
+        (call,) = await ask_hosts(self._driver, [place], lambda number: StatusRequest(number, timeout_ms), deadline_us)
         return _status_of(call)
 
     @property
@@ -473,7 +467,7 @@ class Router:
 
     async def learners(self, *, timeout_seconds: float | None = None) -> tuple[LearnerPlace, ...]:
         """The learners below all reachable voter hosts, in order of tier and host id."""
-        await self._survey(self._driver.begin(timeout_seconds))
+        await discover(self._driver, self._driver.begin(timeout_seconds))
         return self._driver.core.learners
 
     async def value_bytes_max(self, *, timeout_seconds: float | None = None) -> int:
@@ -487,20 +481,6 @@ class Router:
         usual = self._core.limits.value_bytes_max
         if not self._knows_limits and any(isinstance(value, bytes) and len(value) > usual for value in values):
             await self._driver.await_map(deadline_us)
-
-    async def _survey(self, deadline_us: int) -> None:
-        """Hear from every voter host which learners it knows; only the first answer tells who the voters are."""
-        core = self._driver.core
-        asked: list[str] = []
-        while new := [endpoint for endpoint in core.voters if endpoint not in asked]:
-            asked += new
-            await self._ask(new, MapRequest, deadline_us)
-
-    async def _ask(self, endpoints: Sequence[str], question: Question, deadline_us: int) -> list[HostCall]:
-        driver = self._driver
-        calls = [driver.core.ask_host(endpoint, question, deadline_us) for endpoint in endpoints]
-        await driver.wait_for_hosts(calls)
-        return calls
 
 
 def _no_text(keys: Iterable[bytes], what: str) -> dict[bytes, None]:

@@ -1,13 +1,33 @@
-"""What the processes of a cluster say of themselves, put together: who leads, who lags, who is silent."""
+"""The cluster view: leaders, lag and missing replicas, computed once for the commands, the gateway and programs."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
+from typing import Final
 
 import attrs
 
 from shardraft.requests import ShardStatus, StatusReply
-from shardraft.types import NO_HOST, HostId, Index, ReplicaId, ShardId, Term
+from shardraft.shards.shard_map import Shard, ShardMap
+from shardraft.types import NO_HOST, HostId, Index, Membership, ReplicaId, ShardId, Term
+
+IN_SYNC_LAG_ENTRIES_MAX: Final = 1_000
+"""A follower that lacks more committed entries than this is not in sync."""
+IN_SYNC_SILENCE_MS_MAX: Final = 3_000
+"""Nor is one that its leader has not heard from for longer than this."""
+
+
+@attrs.frozen(slots=True)
+class Unreachable:
+    """A process that did not report its status. ``host`` is NO_HOST if only its endpoint is known."""
+
+    host: HostId
+    endpoint: str
+    reason: str
+    is_learner: bool = False
+
+    def __str__(self) -> str:
+        return self.reason if self.endpoint in self.reason else f"{self.endpoint}: {self.reason}"
 
 
 @attrs.frozen(slots=True)
@@ -44,7 +64,31 @@ class ShardView:
     staging: tuple[StagingView, ...] = ()
     leaving: tuple[HostId, ...] = ()
     is_settled: bool = True
-    """The configuration is committed, as the one who told it knows."""
+    """The configuration is committed, as far as the reporting replica knows."""
+    missing: tuple[HostId, ...] = ()
+    """Voters without a working replica: unreachable, diverged or empty."""
+    stalled: tuple[HostId, ...] = ()
+    """Voters that cannot acknowledge writes, because they need a snapshot or the leader does not hear them."""
+    in_sync: tuple[HostId, ...] = ()
+    """The leader and the voters that keep up with it."""
+    majority_domain: str = ""
+    """The failure domain that holds a majority of the voters, if the cluster has others too."""
+
+    @property
+    def voting(self) -> set[HostId]:
+        """The hosts whose votes count, in either half of a joint configuration."""
+        return {*self.voters, *self.voters_outgoing}
+
+    @property
+    def follower_lags(self) -> dict[HostId, int | None]:
+        """The lag of every replica but the leader; None where it is unknown."""
+        behind = dict(self.behind)
+        return {host: behind.get(host) for host in sorted({*self.hosts, *behind} - {self.leader})}
+
+    def is_quorum(self, hosts: Set[HostId]) -> bool:
+        """Whether these hosts alone can commit."""
+        halves = (self.voters, self.voters_outgoing or self.voters)
+        return all(2 * len(hosts & set(half)) > len(half) for half in halves)
 
     @property
     def hosts(self) -> set[HostId]:
@@ -65,6 +109,24 @@ class LearnerView:
     tier: int
     parent: HostId
     lag_entries: int | None
+    age_seconds: float | None = None
+
+
+@attrs.frozen(slots=True)
+class Edge:
+    """The ``shards`` that ``child`` has from ``parent``; None stands for what is not there, or not known.
+
+    ``lag_entries``: committed at the leaders, and not applied at the child. ``age_seconds``: that of its oldest shard.
+    """
+
+    parent: HostId | None
+    child: HostId
+    endpoint: str | None
+    tier: int
+    shards: tuple[ShardId, ...]
+    state: str
+    lag_entries: int | None
+    age_seconds: float | None
 
 
 @attrs.frozen(slots=True)
@@ -84,20 +146,46 @@ class ClusterView:
     shards: tuple[ShardView, ...]
     learners: tuple[LearnerView, ...]
     level: LevelView = LevelView()
+    edges: tuple[Edge, ...] = ()
+    processes: tuple[StatusReply, ...] = ()
+    """The replies of the hosts, followed by those of the learners."""
+    unreachable: tuple[Unreachable, ...] = ()
+
+    def unreachable_as_value(self) -> list[dict[str, str]]:
+        """The unreachable processes as JSON."""
+        return [{"endpoint": each.endpoint, "reason": each.reason} for each in self.unreachable]
+
+    def lag_of(self, reply: StatusReply) -> int | None:
+        """The committed entries that a host or learner has not applied; None if a leader is unknown."""
+        return _process_lag(reply, self.shards)
 
     @property
     def all_led(self) -> bool:
         return bool(self.shards) and all(shard.leader != NO_HOST for shard in self.shards)
 
 
-def view_of(replies: Sequence[StatusReply]) -> ClusterView:
-    """Put the answers of all reachable processes together."""
-    ordered = sorted(replies, key=lambda reply: (reply.tier, reply.host))
+def view_of(
+    replies: Sequence[StatusReply], shard_map: ShardMap | None = None, unreachable: Sequence[Unreachable] = ()
+) -> ClusterView:
+    """Combine the replies of all reachable processes. Only ``shard_map`` reveals shards with no reachable replica."""
+    ordered = sorted({reply.host: reply for reply in replies}.values(), key=lambda reply: (reply.tier, reply.host))
     hosts = tuple(reply for reply in ordered if reply.tier == 0)
-    numbers = sorted({status.shard for reply in hosts for status in reply.shards})
-    shards = tuple(_shard_view(number, hosts) for number in numbers)
-    learners = tuple(_learner_view(reply, shards) for reply in ordered if reply.tier > 0)
-    return ClusterView(hosts, shards, learners, _level_view(hosts))
+    mapped = {shard.shard: shard for shard in shard_map.shards} if shard_map else {}
+    replicas: dict[ShardId, dict[HostId, ShardStatus]] = {number: {} for number in mapped}
+    for reply in hosts:
+        for status in reply.shards:
+            replicas.setdefault(status.shard, {})[reply.host] = status
+    shards = tuple(_shard_view(number, replicas[number], mapped.get(number)) for number in sorted(replicas))
+    domains = {reply.host: reply.domain for reply in hosts}
+    if len(set(domains.values())) > 1:
+        shards = tuple(attrs.evolve(shard, majority_domain=_majority_domain(shard, domains)) for shard in shards)
+    learners = tuple(
+        LearnerView(reply.host, reply.tier, reply.parent, _process_lag(reply, shards), _age_seconds(reply.shards))
+        for reply in ordered
+        if reply.tier > 0
+    )
+    edges = tuple(_edges(ordered, _commits(shards)))
+    return ClusterView(hosts, shards, learners, _level_view(hosts), edges, tuple(ordered), tuple(unreachable))
 
 
 def _level_view(hosts: Sequence[StatusReply]) -> LevelView:
@@ -127,55 +215,157 @@ def level_in_words(level: LevelView) -> str:
     return f"{line}; {level.known} " + (f"waits, since {awaited}" if awaited else "is about to be")
 
 
-def _shard_view(number: ShardId, hosts: Sequence[StatusReply]) -> ShardView:
-    replicas = [(host.host, status) for host in hosts for status in host.shards if status.shard == number]
-    leading = [(status.term, host, status) for host, status in replicas if status.role == "leader"]
-    if not leading:
-        latest = max((status for _, status in replicas), key=lambda status: status.membership_index)
-        term = max(status.term for _, status in replicas)
-        return _with_members(ShardView(number, NO_HOST, term, 0, 0, 0, 0, ()), latest)
-    # A deposed leader that does not know it yet is of an older term.
-    term, leader, status = max(leading, key=lambda item: item[0])
-    behind = tuple((host, _behind(status, other)) for host, other in replicas if host != leader)
-    led = ShardView(
-        number,
+def change_of(shard: ShardView) -> str:
+    """The membership change in progress, in words; empty when there is none."""
+    if shard.voters_outgoing:
+        return f"joint: {_numbers(shard.voters_outgoing)} -> {_numbers(shard.voters)}"
+    parts = [f"staging {staging_in_words(each)}" for each in shard.staging]
+    if shard.leaving:
+        parts.append(f"then {_numbers(shard.leaving)} leaves")
+    return ", ".join(parts)
+
+
+def staging_in_words(staging: StagingView) -> str:
+    """A host that is catching up, and how far it is."""
+    if staging.copying:
+        return f"{staging.host} (gets a full copy)"
+    lag = "unknown" if staging.lag_entries is None else f"{staging.lag_entries:,}"
+    return f"{staging.host} ({lag} behind)"
+
+
+def _numbers(hosts: Sequence[HostId]) -> str:
+    return " ".join(map(str, hosts))
+
+
+def _shard_view(number: ShardId, replicas: dict[HostId, ShardStatus], mapped: Shard | None) -> ShardView:
+    # A deposed leader may not know it yet, and its commit index would understate every lag.
+    led_term = max((each.term for each in replicas.values() if each.leader or each.role == "leader"), default=0)
+    for host, status in replicas.items():
+        if status.role == "leader" and status.term == led_term:
+            return _led_view(host, replicas)
+    known = [(each.membership_index, each.commit_index, each.membership) for each in replicas.values()]
+    if mapped is not None:
+        known.append((mapped.membership_index, mapped.membership_index, mapped.membership))
+    index, commit_index, membership = max(known, key=lambda each: (bool(each[2].voters), each[0]))
+    term = max((status.term for status in replicas.values()), default=0)
+    view = ShardView(number, NO_HOST, term, 0, 0, 0, 0, (), is_settled=index <= commit_index)
+    return _with_members(view, membership, replicas)
+
+
+def _led_view(leader: HostId, replicas: dict[HostId, ShardStatus]) -> ShardView:
+    status = replicas[leader]
+    view = ShardView(
+        status.shard,
         leader,
-        term,
+        status.term,
         status.commit_index,
         status.applied_index,
         status.revision,
         status.log_bytes,
-        behind,
+        tuple((host, _behind(status.commit_index, other)) for host, other in replicas.items() if host != leader),
+        is_settled=status.membership_index <= status.commit_index,
     )
-    return _with_members(led, status)
+    view = _with_members(view, status.membership, replicas)
+    working = view.voting - set(view.missing)
+    # A match index of 0 means that this leader does not know yet where the follower's log ends.
+    match_index_min = max(1, status.commit_index - IN_SYNC_LAG_ENTRIES_MAX)
+    in_sync, stalled = {leader}, set()
+    for follower in status.followers:
+        host = status.membership.host_of(follower.replica)
+        if follower.copying or follower.silent_ms > IN_SYNC_SILENCE_MS_MAX:
+            stalled.add(host)
+        elif host in working and replicas[host].leader == leader and follower.match_index >= match_index_min:
+            in_sync.add(host)
+    return attrs.evolve(view, in_sync=tuple(sorted(in_sync & working)), stalled=tuple(sorted(stalled & working)))
 
 
-def _with_members(view: ShardView, status: ShardStatus) -> ShardView:
-    """``view`` with the configuration that ``status`` knows, its replicas named by their hosts."""
-    membership = status.membership
-    followers = {follower.replica: follower for follower in status.followers}
+def _with_members(view: ShardView, membership: Membership, replicas: dict[HostId, ShardStatus]) -> ShardView:
+    """``view`` with that configuration, its replicas named by their hosts."""
+    leader = replicas.get(view.leader)
+    followers = {follower.replica: follower for follower in leader.followers} if leader else {}
 
     def staging_view(replica: ReplicaId) -> StagingView:
         follower = followers.get(replica)
-        lag_entries = None if follower is None else max(0, status.last_index - follower.match_index)
+        lag_entries = max(0, leader.last_index - follower.match_index) if leader and follower else None
         return StagingView(membership.host_of(replica), lag_entries, follower is not None and follower.copying)
 
+    voting = set(map(membership.host_of, membership.voters + membership.voters_outgoing))
     return attrs.evolve(
         view,
         voters=tuple(sorted(map(membership.host_of, membership.voters))),
         voters_outgoing=tuple(sorted(map(membership.host_of, membership.voters_outgoing))),
         staging=tuple(map(staging_view, membership.staging)),
         leaving=tuple(sorted(map(membership.host_of, membership.leaving))),
-        is_settled=status.membership_index <= status.commit_index,
+        missing=tuple(sorted(host for host in voting if host not in replicas or replicas[host].role == "stopped")),
     )
 
 
-def _behind(leader: ShardStatus, follower: ShardStatus) -> int:
-    return max(0, leader.commit_index - follower.applied_index)
+def _majority_domain(shard: ShardView, domains: dict[HostId, str]) -> str:
+    """A shard with a single voter is exempt, because no placement could help it."""
+    held = [domains.get(host, "") for host in shard.voters]
+    return next((domain for domain in held if 2 * held.count(domain) > len(held) > 1), "")
 
 
-def _learner_view(reply: StatusReply, shards: Sequence[ShardView]) -> LearnerView:
-    applied = {status.shard: status.applied_index for status in reply.shards}
-    known = all(shard.leader != NO_HOST and shard.shard in applied for shard in shards)
-    lag = sum(max(0, shard.commit_index - applied[shard.shard]) for shard in shards) if known else None
-    return LearnerView(reply.host, reply.tier, reply.parent, lag)
+def _commits(shards: Sequence[ShardView]) -> dict[ShardId, Index]:
+    return {shard.shard: shard.commit_index for shard in shards if shard.leader != NO_HOST}
+
+
+def _behind(commit_index: Index, replica: ShardStatus) -> int:
+    return max(0, commit_index - replica.applied_index)
+
+
+def _lag(replicas: Sequence[ShardStatus], commits: dict[ShardId, Index]) -> int | None:
+    if any(replica.shard not in commits for replica in replicas):
+        return None
+    return sum(_behind(commits[replica.shard], replica) for replica in replicas)
+
+
+def _process_lag(reply: StatusReply, shards: Sequence[ShardView]) -> int | None:
+    expected = {shard.shard for shard in shards if reply.tier or reply.host in shard.voting}
+    if not shards or expected - {replica.shard for replica in reply.shards}:
+        return None
+    return _lag(reply.shards, _commits(shards))
+
+
+def _age_seconds(replicas: Sequence[ShardStatus]) -> float | None:
+    """The age of the oldest replica, if each has proved one."""
+    ages_us = [replica.age_us for replica in replicas if replica.age_us is not None]
+    return max(ages_us) / 1e6 if ages_us and len(ages_us) == len(replicas) else None
+
+
+def _edges(replies: Sequence[StatusReply], commits: dict[ShardId, Index]) -> list[Edge]:
+    """The tree as the learners see it; of one that did not answer, what its parent says."""
+    endpoints = {child.host: child.endpoint or None for reply in replies for child in reply.children}
+    answered = {reply.host for reply in replies}
+    edges = []
+    for reply in replies:
+        for child in reply.children:
+            if child.host not in answered:
+                endpoint = endpoints[child.host]
+                state = "unreachable" if endpoint else "not advertised"
+                edges.append(Edge(reply.host, child.host, endpoint, child.tier, (), state, child.lag_entries, None))
+        if reply.tier:
+            fed: dict[HostId, list[ShardStatus]] = {} if reply.shards else {reply.parent: []}
+            for shard in reply.shards:
+                # An older version has one parent for all its shards, and says nothing of each.
+                fed.setdefault(shard.parent if shard.following else reply.parent, []).append(shard)
+            edges += [_edge(parent, reply, endpoints.get(reply.host), fed[parent], commits) for parent in fed]
+    return sorted(edges, key=lambda edge: (edge.tier, edge.child, edge.shards))
+
+
+def _edge(
+    parent: HostId, child: StatusReply, endpoint: str | None, shards: list[ShardStatus], commits: dict[ShardId, Index]
+) -> Edge:
+    states = {shard.following for shard in shards}
+    if not parent or not shards or "unknown" in states:
+        states.add("searching")
+    return Edge(
+        parent or None,
+        child.host,
+        endpoint,
+        child.tier,
+        tuple(shard.shard for shard in shards),
+        next((state for state in ("diverged", "copying", "searching", "attaching") if state in states), "streaming"),
+        _lag(shards, commits) if shards else None,
+        _age_seconds(shards),
+    )

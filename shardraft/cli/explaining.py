@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import trio
 
-from shardraft.admin.view import ClusterView, ShardView, view_of
-from shardraft.errors import DeadlineExceeded, ShardraftError, Unavailable
+from shardraft.admin.view import ClusterView, Unreachable, view_of
+from shardraft.errors import DeadlineExceeded, ShardraftError
 from shardraft.reporting import line_of
 from shardraft.requests import StatusReply
 from shardraft.types import NO_HOST
@@ -47,32 +47,23 @@ async def explain_waiting(router: Router, timeout_seconds: float) -> None:
 
 def what_is_missing(answers: Answers) -> str:
     """Why such a cluster serves nobody, and what to do about it; empty when it works, or is about to."""
+    replies = [answer for answer in answers if isinstance(answer, StatusReply)]
     silent = [answer for answer in answers if not isinstance(answer, StatusReply)]
-    for each in silent:
-        if isinstance(each.error.__cause__, Unavailable):  # The router found that no advertised address works here.
-            return line_of(each.error.__cause__)
-    places = ", ".join(_reason(each) for each in silent)
-    if len(silent) == len(answers):
+    unreachable = [Unreachable(NO_HOST, each.endpoint, line_of(each.error)) for each in silent]
+    return why_unavailable(view_of(replies, None, unreachable))
+
+
+def why_unavailable(view: ClusterView) -> str:
+    """The same for a cluster view."""
+    places = ", ".join(map(str, view.unreachable))
+    if not view.processes:
         if "certificate" in places:
             return f"no host can be reached ({places})"
         return f"no host can be reached ({places}): is the cluster running? shardraft dev starts a local one"
-    view = view_of([answer for answer in answers if isinstance(answer, StatusReply)])
-    stuck = next((shard for shard in view.shards if _lacks_majority(shard, view)), None)
-    if stuck is None:
-        return ""
-    running = " ".join(str(host.host) for host in view.hosts)
-    voters = " ".join(map(str, stuck.voters))
-    return f"there is no majority: of hosts {voters} only {running} can be reached ({places}); start the others"
-
-
-def _reason(silent: HostUnreachable) -> str:
-    reason = line_of(silent.error)
-    return reason if silent.endpoint in reason else f"{silent.endpoint}: {reason}"
-
-
-def _lacks_majority(shard: ShardView, view: ClusterView) -> bool:
     running = {host.host for host in view.hosts}
-    return shard.leader == NO_HOST and any(
-        voters and 2 * len(running.intersection(voters)) <= len(voters)
-        for voters in (shard.voters, shard.voters_outgoing)
-    )
+    for shard in view.shards:
+        if shard.leader == NO_HOST and shard.voters and not shard.is_quorum(running):
+            voters, left = (" ".join(map(str, sorted(hosts))) for hosts in (shard.voting, shard.voting & running))
+            reached, rest = (f"only {left}", "the others") if left else ("none", "them")
+            return f"there is no majority: of hosts {voters} {reached} can be reached ({places}); start {rest}"
+    return ""

@@ -34,6 +34,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "import": ("import_export", "Store a directory tree, JSON, CSV or TSV."),
         "export": ("import_export", "Write all keys and values as JSON lines or a directory."),
         "status": ("status", "Show shards, leaders and learners."),
+        "health": ("health", "Check the cluster, or whether a host can be stopped."),
         "tree": ("tree", "Draw the learners, with lag and age."),
     },
     "Change a running cluster": {

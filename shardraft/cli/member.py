@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import attrs
 import click
 
-from shardraft.admin.view import ClusterView, ShardView
+from shardraft.admin.view import ClusterView, ShardView, change_of
 from shardraft.cli.common import Target, target_of, target_options
 from shardraft.cli.common import endpoint as endpoint_type
 from shardraft.cli.operating import Done, Report, for_each, operate, view
-from shardraft.cli.status import change_of
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError
 from shardraft.placement.state import ClusterState, state_of
 from shardraft.reporting import line_of

@@ -5,62 +5,61 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
-from shardraft.admin.view import ClusterView, ShardView, StagingView, level_in_words, view_of
+from shardraft.admin.health import domain_warnings
+from shardraft.admin.view import ClusterView, ShardView, change_of, level_in_words
 from shardraft.cli.common import print_json, target_of, target_options, with_router
-from shardraft.cli.explaining import what_is_missing
+from shardraft.cli.explaining import why_unavailable
 from shardraft.cli.tree import tree_as_value
-from shardraft.reporting import EXIT_UNAVAILABLE, line_of
+from shardraft.reporting import EXIT_UNAVAILABLE
 from shardraft.requests import StatusReply
-from shardraft.types import NO_HOST, HostId
-
-if TYPE_CHECKING:
-    from shardraft_router import HostUnreachable
+from shardraft.types import NO_HOST
 
 
 @click.command("status")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @target_options
 def status_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> int:
-    """Show the shards with their leaders, voters, terms and indexes, and the learners with tier and lag.
+    """Show the hosts with their version, build and readiness, the shards with their leaders and lag, and the learners.
 
     \b
     shardraft status
     shardraft status --json
 
-    The feature level says what all voter hosts understand; while they are upgraded, it says who keeps it from rising.
-    A host that has little room is shown with what it refuses, and why.
-    A change of voters that is under way is shown with the hosts that are catching up (staging), or the two sets of
-    voters whose majorities both count (joint). The exit code is 3 when a shard has no leader that can be
-    reached.
+    During a rolling upgrade, the feature level line names the hosts that keep the level from rising. A membership
+    change in progress is shown with the hosts that are catching up (staging), or with the two sets of voters whose
+    majorities both count (joint). The exit code is 3 when a shard has no reachable leader. For a verdict with
+    remedies, see shardraft health.
     """
-    answers = with_router(target_of(endpoints, timeout_seconds), lambda router: router.status(prove_ages=as_json))
-    replies = [answer for answer in answers if isinstance(answer, StatusReply)]
-    silent = [answer for answer in answers if not isinstance(answer, StatusReply)]
-    view = view_of(replies)
-    tls = _tls_of(replies)
+    view = with_router(target_of(endpoints, timeout_seconds), lambda router: router.admin.view(prove_ages=as_json))
+    tls = _tls_of(view.processes)
     if as_json:
-        print_json({**as_value(view, silent), "tree": tree_as_value(replies), **({"tls": tls} if tls else {})})
+        print_json({**as_value(view), "tree": tree_as_value(view), **({"tls": tls} if tls else {})})
     else:
-        _print_tables(view, silent)
+        _print_tables(view)
         if tls:
             _print_tls(tls)
-    missing = what_is_missing(answers)
+        for warning in domain_warnings(view):
+            print(f"warning: {warning.reason}", file=sys.stderr)
+    missing = why_unavailable(view)
     if missing:
         print(f"error: {missing}", file=sys.stderr)
     return 0 if view.all_led else EXIT_UNAVAILABLE
 
 
-def as_value(view: ClusterView, silent: Sequence[HostUnreachable]) -> dict[str, Any]:
+def as_value(view: ClusterView) -> dict[str, Any]:
     """The status as JSON."""
     return {
         "hosts": [
             {
                 "id": host.host,
                 "version": host.version,
+                "build": host.build or None,
+                "ready": host.readiness.ready,
+                "not_ready_reason": host.readiness.reason or None,
                 "uptime_ms": host.uptime_ms,
                 "leads": sum(shard.leader == host.host for shard in view.shards),
                 "feature_level": host.level.known,
@@ -79,12 +78,13 @@ def as_value(view: ClusterView, silent: Sequence[HostUnreachable]) -> dict[str, 
             {
                 "shard": shard.shard,
                 "leader": shard.leader or None,
-                "term": shard.term,
-                "commit_index": shard.commit_index,
-                "applied_index": shard.applied_index,
-                "revision": shard.revision,
-                "log_bytes": shard.log_bytes,
-                "followers": [{"id": host, "lag_entries": entries} for host, entries in shard.behind],
+                "term": shard.term or None,
+                "commit_index": shard.commit_index if shard.leader else None,
+                "applied_index": shard.applied_index if shard.leader else None,
+                "revision": shard.revision if shard.leader else None,
+                "log_bytes": shard.log_bytes if shard.leader else None,
+                "followers": [{"id": host, "lag_entries": entries} for host, entries in shard.follower_lags.items()],
+                "missing": list(shard.missing),
                 "voters": list(shard.voters),
                 "voters_outgoing": list(shard.voters_outgoing),
                 "staging": [
@@ -99,11 +99,30 @@ def as_value(view: ClusterView, silent: Sequence[HostUnreachable]) -> dict[str, 
             {"id": learner.host, "tier": learner.tier, "parent": learner.parent, "lag_entries": learner.lag_entries}
             for learner in view.learners
         ],
-        "unreachable": [{"endpoint": each.endpoint, "reason": line_of(each.error)} for each in silent],
+        "unreachable": view.unreachable_as_value(),
     }
 
 
-def _print_tables(view: ClusterView, silent: Sequence[HostUnreachable]) -> None:
+def _host_cells(host: StatusReply) -> tuple[str, ...]:
+    ready = {True: "yes", False: "no", None: "unknown"}[host.readiness.ready]
+    return host.version, host.build or "unknown", ready, _duration(host.uptime_ms), _free(host)
+
+
+def _shard_cells(shard: ShardView) -> tuple[str, ...]:
+    voters = " ".join(map(str, shard.voters)) or "unknown"
+    if shard.leader == NO_HOST:
+        return str(shard.shard), "[red]none[/red]", voters, f"{shard.term:,}" if shard.term else "?", *"????", "unknown"
+    behind = [
+        f"{host}: " + ("unknown" if lag is None else "diverged" if host in shard.missing else f"{lag:,}")
+        for host, lag in shard.follower_lags.items()
+        if lag != 0 or host in shard.missing
+    ]
+    numbers = [f"{number:,}" for number in (shard.term, shard.commit_index, shard.applied_index, shard.revision)]
+    log = f"{shard.log_bytes / 1e6:.1f} MB"
+    return str(shard.shard), str(shard.leader), voters, *numbers, log, ", ".join(behind) or "none"
+
+
+def _print_tables(view: ClusterView) -> None:
     from rich.console import Console
     from rich.text import Text
 
@@ -111,27 +130,19 @@ def _print_tables(view: ClusterView, silent: Sequence[HostUnreachable]) -> None:
 
     console = Console()
     leads = Counter(shard.leader for shard in view.shards)
-    hosts = [
-        (str(host.host), str(leads[host.host]), host.version, _duration(host.uptime_ms), _free(host))
-        for host in view.hosts
-    ]
-    print_table(console, ("host", "leads", "version", "up", "free"), hosts)
+    hosts = [(str(host.host), str(leads[host.host]), *_host_cells(host)) for host in view.hosts]
+    print_table(console, ("host", "leads", "version", "build", "ready", "up", "free"), hosts)
     console.print(f"{level_in_words(view.level)}\n", highlight=False, soft_wrap=True)
     for host in view.hosts:
         if host.room.reason:
             console.print(f"{room_in_words(host)}\n", highlight=False, markup=False, soft_wrap=True)
+    for reply in view.processes:
+        if reply.readiness.reason:
+            line = f"{'learner' if reply.tier else 'host'} {reply.host} is not ready: {reply.readiness.reason}\n"
+            console.print(Text(line), soft_wrap=True)
     changes = [change_of(shard) for shard in view.shards]
     columns = ["shard", "leader", "voters", "term", "commit", "applied", "revision", "log", "behind"]
-    shards = []
-    for shard in view.shards:
-        leader = str(shard.leader) if shard.leader != NO_HOST else "[red]none[/red]"
-        behind = ", ".join(f"{host}: {entries:,}" for host, entries in shard.behind if entries) or "none"
-        numbers = (shard.term, shard.commit_index, shard.applied_index, shard.revision)
-        cells = [f"{number:,}" for number in numbers]
-        voters = " ".join(map(str, shard.voters)) or "unknown"
-        log = f"{shard.log_bytes / 1e6:.1f} MB"
-        change = [change_of(shard)] if any(changes) else []
-        shards.append((str(shard.shard), leader, voters, *cells, log, behind, *change))
+    shards = [(*_shard_cells(shard), *([change_of(shard)] if any(changes) else [])) for shard in view.shards]
     print_table(console, [*columns, *(["change"] if any(changes) else [])], shards)
     if view.learners:
         learners = []
@@ -139,9 +150,9 @@ def _print_tables(view: ClusterView, silent: Sequence[HostUnreachable]) -> None:
             lag = "unknown" if learner.lag_entries is None else f"{learner.lag_entries:,}"
             learners.append((str(learner.host), str(learner.tier), str(learner.parent), lag))
         print_table(console, ("learner", "tier", "parent", "entries behind"), learners)
-    for each in silent:
+    for each in view.unreachable:
         # Not as markup: an IPv6 address in brackets would look like some.
-        console.print(Text.assemble(("unreachable", "red"), f" {each.endpoint}: {line_of(each.error)}"))
+        console.print(Text.assemble(("unreachable", "red"), f" {each}"))
 
 
 def _tls_of(replies: Sequence[StatusReply]) -> list[dict[str, int]]:
@@ -180,28 +191,6 @@ def room_in_words(host: StatusReply) -> str:
 
 def _free(host: StatusReply) -> str:
     return "unknown" if host.room.free_bytes is None else f"{host.room.free_bytes / 1e9:,.1f} GB"
-
-
-def change_of(shard: ShardView) -> str:
-    """The change of voters that is under way, in words; empty when there is none."""
-    if shard.voters_outgoing:
-        return f"joint: {_numbers(shard.voters_outgoing)} -> {_numbers(shard.voters)}"
-    parts = [f"staging {staging_in_words(each)}" for each in shard.staging]
-    if shard.leaving:
-        parts.append(f"then {_numbers(shard.leaving)} leaves")
-    return ", ".join(parts)
-
-
-def staging_in_words(staging: StagingView) -> str:
-    """A host that is catching up, and how far it is."""
-    if staging.copying:
-        return f"{staging.host} (gets a full copy)"
-    lag = "unknown" if staging.lag_entries is None else f"{staging.lag_entries:,}"
-    return f"{staging.host} ({lag} behind)"
-
-
-def _numbers(hosts: Sequence[HostId]) -> str:
-    return " ".join(map(str, hosts))
 
 
 def _duration(milliseconds: int) -> str:

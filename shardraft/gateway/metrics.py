@@ -10,10 +10,11 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from shardraft.admin.view import ClusterView, ShardView
 from shardraft.gateway.exchange import Backend
 from shardraft.gateway.limits import DURATION_BOUNDS_SECONDS
 from shardraft.requests import ShardStatus, StatusReply
-from shardraft.types import NO_HOST, HostId, ShardId
+from shardraft.types import NO_HOST
 
 PROMETHEUS: Final = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -44,11 +45,23 @@ TLS_GAUGES: Final = {
     "plain_connections": "Connections to this process without TLS.",
 }
 
+_OF_CLUSTER: Final[dict[str, tuple[str, Callable[[ShardView], int]]]] = {
+    "shards_without_majority": ("Shards of the cluster with no reachable leader.", lambda shard: not shard.leader),
+    "replicas_missing": (
+        "Voting replicas of the cluster that are unreachable, diverged or absent.",
+        lambda shard: len(shard.missing),
+    ),
+    "shards_with_majority_in_one_domain": (
+        "Shards whose majority is in one of several failure domains.",
+        lambda shard: bool(shard.majority_domain),
+    ),
+}
 _OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]]] = {
     "uptime_seconds": ("Time since the process started.", lambda reply: reply.uptime_ms / 1000),
+    "ready": ("1 while the process is ready.", lambda reply: reply.readiness.ready),
     "feature_level": ("The feature level in use.", lambda reply: reply.level.in_use),
-    "disk_free_bytes": ("Room left for data.", lambda reply: reply.room.free_bytes),
-    "disk_refusing": ("1 while writes are refused for lack of room.", lambda reply: bool(reply.room.refused)),
+    "disk_free_bytes": ("Free disk space for data.", lambda reply: reply.room.free_bytes),
+    "disk_refusing": ("1 while writes are refused for lack of disk space.", lambda reply: bool(reply.room.refused)),
     "tree_tier": ("The place in the read tree; 0 is a voter host.", lambda reply: reply.tier),
     "tree_has_parent": ("1 while a learner has a parent.", lambda reply: bool(reply.parent) if reply.tier else None),
     "tree_children": ("Learners fed by this process.", lambda reply: sum(each.connected for each in reply.children)),
@@ -73,7 +86,10 @@ _OF_SHARDS: Final[dict[str, tuple[str, Callable[[ShardStatus], float | None]]]] 
         "How old a learner's state is at most, as it has proved.",
         lambda shard: None if shard.role != "learner" or shard.age_us is None else shard.age_us / 1e6,
     ),
-    "replica_stopped": ("1 for a replica that differs from the others.", lambda shard: shard.role == "stopped"),
+    "replica_stopped": (
+        "1 for a replica that has diverged.",
+        lambda shard: shard.role == "stopped" or shard.following == "diverged",
+    ),
     "log_bytes": ("The size of the shard's log.", lambda shard: shard.log_bytes),
     "state_applied_index": ("The last entry applied.", lambda shard: shard.applied_index),
     "state_flushed_index": ("The last entry that the state on disk holds.", lambda shard: shard.flushed_index),
@@ -83,15 +99,11 @@ _OF_SHARDS: Final[dict[str, tuple[str, Callable[[ShardStatus], float | None]]]] 
 _SYNC_BUCKET: Final = "log_sync_us_le_"
 
 
-def leaders_of(replies: Sequence[StatusReply]) -> dict[ShardId, HostId]:
-    """The leader of each shard as the voters with the latest term know it; ``NO_HOST`` where they know none."""
-    known = [(shard.shard, shard.term, shard.leader) for reply in replies if not reply.tier for shard in reply.shards]
-    return {shard: leader for shard, _, leader in sorted(known)}
-
-
-def render(replies: Sequence[StatusReply], unreachable: int, backend: Backend) -> bytes:
+def render(own: ClusterView, cluster: ClusterView, backend: Backend) -> bytes:
+    """``own`` has the processes that the gateway represents, and ``cluster`` all voter hosts."""
     registry = CollectorRegistry()
-    registry.register(_Scrape([*_of_cluster(replies, unreachable), _syncs(replies), *_of_gateway(backend)]))
+    families = [*_of_cluster(cluster), *_of_processes(own.processes, len(own.unreachable)), _syncs(own.processes)]
+    registry.register(_Scrape([*families, *_of_gateway(backend)]))
     ProcessCollector(namespace="shardraft_gateway", registry=registry)
     return generate_latest(registry)
 
@@ -114,11 +126,13 @@ def _family(name: str, text: str, samples: dict[tuple[int, ...], float | None]) 
     return family
 
 
-def _of_cluster(replies: Sequence[StatusReply], unreachable: int) -> Iterator[Metric]:
+def _of_cluster(view: ClusterView) -> Iterator[Metric]:
+    for name, (text, count) in _OF_CLUSTER.items():
+        yield _family(name, text, {(): sum(map(count, view.shards)) if view.shards else None})
+
+
+def _of_processes(replies: Sequence[StatusReply], unreachable: int) -> Iterator[Metric]:
     yield _family("processes_unreachable", "Processes that this gateway speaks for and cannot ask.", {(): unreachable})
-    leaders = list(leaders_of(replies).values())
-    leaderless = leaders.count(NO_HOST) if leaders else None
-    yield _family("shards_without_majority", "Shards of which no leader is known.", {(): leaderless})
     for name, (text, of_process) in _OF_PROCESSES.items():
         yield _family(name, text, {(reply.host,): of_process(reply) for reply in replies})
     shards = [(reply.host, shard) for reply in replies for shard in reply.shards]

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from enum import Enum
 from typing import Any, Final
 
 import attrs
 
+from shardraft.admin.view import ClusterView, Unreachable, view_of
 from shardraft.gateway.exchange import TEXT, Backend, HttpRequest, HttpResponse, Problem, json_response
-from shardraft.gateway.metrics import PROMETHEUS, leaders_of, render
+from shardraft.gateway.metrics import PROMETHEUS, render
 from shardraft.requests import StatusReply
 from shardraft.types import NO_HOST
-from shardraft_router import HostUnreachable
 
 PROBE_SECONDS_MAX: Final = 2.0
 """A process that does not tell its status within this long is reported as down."""
@@ -25,70 +24,91 @@ async def health(request: HttpRequest) -> HttpResponse:
 
 async def readiness(request: HttpRequest) -> HttpResponse:
     """A shard without a majority is only mentioned: it must not take every gateway out of service."""
-    replies, silent = await _own_status(request.backend)
+    view = await _own_view(request.backend)
+    replies = view.processes
     if not replies:
         raise Problem(
-            503, "unavailable", "; ".join(f"{each.endpoint} does not answer: {each.error}" for each in silent)
+            503,
+            "unavailable",
+            "; ".join(f"{each.endpoint} does not answer: {each.reason}" for each in view.unreachable),
         )
-    if all(_is_empty_learner(reply) for reply in replies):
-        raise Problem(503, "unavailable", "this learner has not received every shard yet")
+    reasons = [f"{_name(reply)} is not ready: {reason}" for reply in replies if (reason := _why_not_ready(reply))]
+    if len(reasons) == len(replies):
+        raise Problem(503, "unavailable", "; ".join(reasons))
     lines = ["ready"]
-    leaderless = [str(shard) for shard, leader in leaders_of(replies).items() if leader == NO_HOST]
+    # A probe of one host must not wait for the others, so it reports the leaders that this host knows.
+    shards = view.shards if request.backend.near is None else [each for host in view.hosts for each in host.shards]
+    leaderless = [str(shard.shard) for shard in shards if shard.leader == NO_HOST]
     if leaderless:
         lines.append(f"shards without a majority: {', '.join(leaderless)}")
     lines += [f"learner {reply.host} has no parent" for reply in replies if reply.tier and reply.parent == NO_HOST]
-    return HttpResponse(200, TEXT, "".join(f"{line}\n" for line in lines).encode())
+    lines += [f"{_name(reply)} is too old to report readiness" for reply in replies if reply.readiness.ready is None]
+    return HttpResponse(200, TEXT, "".join(f"{line}\n" for line in lines + reasons).encode())
 
 
-def _is_empty_learner(reply: StatusReply) -> bool:
-    return reply.tier > 0 and not min((shard.applied_index for shard in reply.shards), default=0)
+def _name(reply: StatusReply) -> str:
+    return f"{'learner' if reply.tier else 'host'} {reply.host}"
+
+
+def _why_not_ready(reply: StatusReply) -> str:
+    if reply.readiness.ready is not None:
+        return "" if reply.readiness.ready else reply.readiness.reason or reply.readiness.code
+    # Version 0.1.0 does not report readiness, but its shards show the worst cases.
+    if any(shard.role == "stopped" or shard.following == "diverged" for shard in reply.shards):
+        return "it has diverged from the cluster"
+    is_empty = not min((shard.applied_index for shard in reply.shards), default=0)
+    return "this learner has not received every shard yet" if reply.tier and is_empty else ""
 
 
 async def metrics(request: HttpRequest) -> HttpResponse:
-    replies, silent = await _own_status(request.backend, prove_ages=True)
-    return HttpResponse(200, PROMETHEUS, render(replies, len(silent), request.backend))
+    backend = request.backend
+    own = cluster = await _own_view(backend, prove_ages=True)
+    if backend.near is not None and own.hosts:
+        # When all hosts of a shard are down, only the other hosts can raise the alert.
+        cluster = await backend.router.admin.view(learners=False, timeout_seconds=PROBE_SECONDS_MAX)
+    return HttpResponse(200, PROMETHEUS, render(own, cluster, backend))
+
+
+async def cluster_health(request: HttpRequest) -> HttpResponse:
+    can_stop = request.arguments.get("can_stop")
+    verdict = await request.router.admin.health(can_stop=can_stop, timeout_seconds=request.timeout_seconds)
+    return json_response(verdict.as_value())
 
 
 async def status(request: HttpRequest) -> HttpResponse:
-    replies, silent = _apart(await request.router.status(timeout_seconds=request.timeout_seconds))
+    view = await request.router.admin.view(timeout_seconds=request.timeout_seconds)
     return json_response(
         {
-            "shards": [{"shard": shard, "leader": leader or None} for shard, leader in leaders_of(replies).items()],
-            "hosts": [_process(reply) for reply in replies if not reply.tier],
-            "learners": [_process(reply) for reply in replies if reply.tier],
-            "unreachable": _reasons(silent),
+            "shards": [{"shard": shard.shard, "leader": shard.leader or None} for shard in view.shards],
+            "hosts": [_process(reply) for reply in view.hosts],
+            "learners": [_process(reply) for reply in view.processes if reply.tier],
+            "unreachable": view.unreachable_as_value(),
         }
     )
 
 
 async def tree(request: HttpRequest) -> HttpResponse:
-    replies, silent = _apart(await request.router.status(prove_ages=True, timeout_seconds=request.timeout_seconds))
-    committed = dict(sorted((shard.shard, shard.commit_index) for reply in replies for shard in reply.shards))
-    parents = {reply.host: sorted({shard.parent for shard in reply.shards} - {NO_HOST}) for reply in replies}
+    view = await request.router.admin.view(prove_ages=True, timeout_seconds=request.timeout_seconds)
+    ages = {learner.host: learner.age_seconds for learner in view.learners}
+    links = sorted((edge.parent, edge.child) for edge in view.edges if edge.parent and edge.shards)
     nodes = [
         {
             "id": reply.host,
             "tier": reply.tier,
-            "parents": parents[reply.host],
-            "children": [host for host, feeding in parents.items() if reply.host in feeding],
-            "age_seconds": _age_seconds(reply),
-            "lag_entries": sum(max(0, committed[shard.shard] - shard.applied_index) for shard in reply.shards),
+            "parents": [parent for parent, child in links if child == reply.host],
+            "children": [child for parent, child in links if parent == reply.host],
+            "age_seconds": ages.get(reply.host),
+            "lag_entries": view.lag_of(reply),
         }
-        for reply in replies
+        for reply in view.processes
     ]
-    return json_response({"nodes": nodes, "unreachable": _reasons(silent)})
-
-
-def _age_seconds(reply: StatusReply) -> float | None:
-    """That of a learner's oldest shard, if each has proved one."""
-    ages = [shard.age_us for shard in reply.shards if shard.age_us is not None]
-    return max(ages) / 1e6 if reply.tier and ages and len(ages) == len(reply.shards) else None
+    return json_response({"nodes": nodes, "unreachable": view.unreachable_as_value()})
 
 
 def _process(reply: StatusReply) -> dict[str, Any]:
     told = attrs.asdict(reply, value_serializer=_plain)
     del told["request_id"]
-    return {"id": told.pop("host"), **told, "counters": dict(reply.counters)}
+    return {"id": told.pop("host"), **told, "build": reply.build or None, "counters": dict(reply.counters)}
 
 
 def _plain(_owner: object, _field: object, value: object) -> object:
@@ -97,19 +117,11 @@ def _plain(_owner: object, _field: object, value: object) -> object:
     return value.hex() if isinstance(value, bytes) else value
 
 
-def _reasons(silent: Sequence[HostUnreachable]) -> list[dict[str, str]]:
-    return [{"endpoint": each.endpoint, "reason": str(each.error)} for each in silent]
-
-
-async def _own_status(backend: Backend, *, prove_ages: bool = False) -> tuple[list[StatusReply], list[HostUnreachable]]:
-    """Of the process that the gateway stands for; one that stands for none speaks for the whole cluster."""
+async def _own_view(backend: Backend, *, prove_ages: bool = False) -> ClusterView:
+    """The process that this gateway represents, or the whole cluster if it represents none."""
     if backend.near is None:
-        return _apart(await backend.router.status(prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX))
-    return _apart(
-        [await backend.router.status_of(backend.near, prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX)]
-    )
-
-
-def _apart(answers: Sequence[StatusReply | HostUnreachable]) -> tuple[list[StatusReply], list[HostUnreachable]]:
-    replies = {answer.host: answer for answer in answers if isinstance(answer, StatusReply)}
-    return list(replies.values()), [answer for answer in answers if isinstance(answer, HostUnreachable)]
+        return await backend.router.admin.view(prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX)
+    answer = await backend.router.status_of(backend.near, prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX)
+    if isinstance(answer, StatusReply):
+        return view_of([answer])
+    return view_of([], None, [Unreachable(NO_HOST, answer.endpoint, str(answer.error))])

@@ -63,10 +63,27 @@ SCHEMAS: Final[dict[str, Json]] = {
             "parents": _list(_INTEGER),
             "children": _list(_INTEGER),
             "age_seconds": _or_null(_NUMBER),
-            "lag_entries": _INTEGER,
+            "lag_entries": _or_null(_INTEGER),
         }
     ),
     "Tree": _object({"nodes": _list(_named("Node")), "unreachable": _UNREACHABLE}),
+    "Finding": _object(
+        {
+            "severity": {"enum": ["unavailable", "degraded", "warning"]},
+            "code": _TEXT,
+            "reason": _TEXT,
+            "remedy": _TEXT,
+            "hosts": _list(_INTEGER),
+            "shards": _list(_INTEGER),
+        }
+    ),
+    "Health": _object(
+        {
+            "verdict": {"enum": ["healthy", "degraded", "unavailable"]},
+            "findings": _list(_named("Finding")),
+            "can_stop": _or_null(_object({"host": _INTEGER, "safe": _BOOLEAN, "findings": _list(_named("Finding"))})),
+        }
+    ),
     "Process": _object(
         {
             "id": _INTEGER,
@@ -119,6 +136,7 @@ ANSWERS: Final = {
     "Holder": _answer("Who holds the lock, and how many wait.", _named("Holder")),
     "Tree": _answer("Every host and learner that answers.", _named("Tree")),
     "Status": _answer("Leaders, and what each process says.", _named("Status")),
+    "Health": _answer("The verdict, also when it is a bad one.", _named("Health")),
     "Text": _answer("Lines of text.", _TEXT, media_type="text/plain"),
     "Document": _answer("A description of this interface.", {"type": "object"}),
 }

@@ -125,6 +125,8 @@ ROUTES: Final = (
               "The read tree: who feeds whom, and how far behind each is", "Tree", (p.TIMEOUT,)),
     HttpRoute("GET", "/v1/status", Access.READ, Touches.NOTHING, monitoring.status,
               "What every host and learner says of itself", "Status", (p.TIMEOUT,)),
+    HttpRoute("GET", "/v1/health", Access.READ, Touches.NOTHING, monitoring.cluster_health,
+              "The cluster's health, with reasons and remedies", "Health", (p.CAN_STOP, p.TIMEOUT)),
     HttpRoute("GET", "/healthz", Access.PROBE, Touches.NOTHING, monitoring.health,
               "Whether the gateway lives", "Text"),
     HttpRoute("GET", "/readyz", Access.PROBE, Touches.NOTHING, monitoring.readiness,

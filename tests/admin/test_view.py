@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import attrs
 
-from shardraft.admin.view import level_in_words, view_of
-from shardraft.cli.status import as_value, change_of, room_in_words
-from shardraft.errors import Unavailable
+from shardraft.admin.view import Unreachable, change_of, level_in_words, view_of
+from shardraft.cli.status import as_value, room_in_words
 from shardraft.local.layout import Layout, Place, all_work
 from shardraft.requests import FollowerStatus, LevelStatus, Refused, RoomStatus, ShardStatus, StatusReply
 from shardraft.types import Endpoint, Member, Membership
-from shardraft_router import HostUnreachable
 
 THREE = Membership.of({1: 1, 2: 2, 3: 3})
 STAGING = Membership((*THREE.members, Member(4, 9)), (1, 2, 3), staging=(4,), leaving=(3,))
@@ -133,8 +131,8 @@ def test_a_cluster_does_not_work_yet_while_anything_is_missing() -> None:
 
 
 def test_the_json_has_shards_learners_and_who_is_silent() -> None:
-    silent = [HostUnreachable("h:4", Unavailable("connection refused"))]
-    value = as_value(view_of(HEALTHY), silent)
+    silent = [Unreachable(4, "h:4", "connection refused")]
+    value = as_value(view_of(HEALTHY, None, silent))
     assert [host["leads"] for host in value["hosts"]] == [1, 1, 0]
     assert value["shards"][0] == {
         "shard": 1,
@@ -145,6 +143,7 @@ def test_the_json_has_shards_learners_and_who_is_silent() -> None:
         "revision": 7,
         "log_bytes": 2_000_000,
         "followers": [{"id": 2, "lag_entries": 0}, {"id": 3, "lag_entries": 0}],
+        "missing": [],
         "voters": [1, 2, 3],
         "voters_outgoing": [],
         "staging": [],
@@ -176,7 +175,7 @@ def test_without_a_leader_the_latest_configuration_that_anybody_knows_is_told() 
 
 def test_the_json_tells_a_change_by_hosts() -> None:
     far = FollowerStatus(replica=4, match_index=3, silent_ms=5, copying=False)
-    (told,) = as_value(view_of([process(1, shard(1, "leader", membership=STAGING, followers=(far,)))]), [])["shards"]
+    (told,) = as_value(view_of([process(1, shard(1, "leader", membership=STAGING, followers=(far,)))]))["shards"]
     assert (told["voters"], told["leaving"]) == ([1, 2, 3], [3])
     assert told["staging"] == [{"id": 9, "lag_entries": 7, "copying": False}]
 
@@ -194,7 +193,7 @@ def test_the_status_says_who_keeps_the_feature_level_from_rising() -> None:
         "feature level 0 is in use; 1 waits, since host 2 runs an older program, host 3 is held at 0, "
         "host 4 cannot be reached"
     )
-    assert as_value(view, [])["feature_level"] == {
+    assert as_value(view)["feature_level"] == {
         "in_use": 0,
         "known": 1,
         "awaited": [
@@ -211,6 +210,6 @@ def test_the_status_says_how_much_room_hosts_have_and_what_they_refuse() -> None
     reason = "its disk has 100 MiB left, and 256 MiB are needed"
     low = attrs.evolve(process(3), room=RoomStatus(100 << 20, Refused.PUTS, reason))
     view = view_of([process(1), attrs.evolve(process(2), room=RoomStatus(7 << 30)), low])
-    told = [(host["free_bytes"], host["refuses"], host["reason"]) for host in as_value(view, [])["hosts"]]
+    told = [(host["free_bytes"], host["refuses"], host["reason"]) for host in as_value(view)["hosts"]]
     assert told == [(None, None, None), (7 << 30, None, None), (100 << 20, "puts", reason)]
     assert room_in_words(low) == f"host 3 has little room: {reason}; it refuses puts where no other host can lead"

@@ -52,11 +52,11 @@ def test_a_command_says_so_long_before_its_deadline() -> None:
 async def test_one_silent_host_leaves_time_to_ask_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     deadlines = []
 
-    async def ask(_: object, question: object, deadline_us: int) -> list[object]:
+    async def ask(driver: object, _: object, question: object, deadline_us: int) -> list[object]:
         deadlines.append(deadline_us)
         return []
 
     async with serving() as server, open_router(server.endpoints) as router:
-        monkeypatch.setattr(router, "_ask", ask)
+        monkeypatch.setattr("shardraft_router.cluster_view.ask_hosts", ask)
         await router.status(timeout_seconds=60)
     assert deadlines[-1] - deadlines[0] > 10_000_000

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import attrs
 
+from shardraft.admin.view import view_of
 from shardraft.cli.tree import draw
 from shardraft.requests import ChildStatus, ShardStatus
 from tests.admin.test_view import process, shard
@@ -18,7 +19,7 @@ def fed(number: int, parent: int, age_us: int | None, following: str = "streamin
 def test_a_learner_stands_below_each_parent_and_its_children_below_the_first() -> None:
     upper = process(101, fed(1, 1, 900), fed(2, 1, 1_500, applied=7), fed(3, 2, 2_500_000), tier=1, parent=1)
     lower = process(201, fed(1, 101, 10), fed(2, 0, 20_000, "unknown"), fed(3, 101, None, "copying"), tier=2)
-    assert draw([*HOSTS, upper, lower]) == [
+    assert draw(view_of([*HOSTS, upper, lower])) == [
         "host 1 (leads 1-2)",
         "└─ 101       shards 1-2  lag 3  age 1.5 ms",
         "   └─ 201    shards 1,3  lag 0  age ?        copying",
@@ -31,7 +32,7 @@ def test_a_learner_stands_below_each_parent_and_its_children_below_the_first() -
 
 def test_a_silent_learner_is_drawn_as_its_parent_sees_it_and_an_older_one_without_an_age() -> None:
     host = attrs.evolve(HOSTS[1], children=(ChildStatus(101, "a:1", 1, 1_200, True),))
-    assert draw([host, process(201, shard(3, "learner"), tier=2, parent=101)])[1:] == [
+    assert draw(view_of([host, process(201, shard(3, "learner"), tier=2, parent=101)]))[1:] == [
         "└─ 101     a:1  shards ?  lag 1,200  age ?  unreachable",
         "   └─ 201       shards 3  lag 0      age ?",
     ]

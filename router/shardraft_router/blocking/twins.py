@@ -352,6 +352,8 @@ class _ForkingCausal(original.Causal):
 class BlockingAdmin(_Twin[original.Admin]):
     """Changes to a running cluster. See ``shardraft_router.Admin``."""
 
+    view = _blocking(original.Admin.view)
+    health = _blocking(original.Admin.health)
     transfer = _blocking(original.Admin.transfer)
     snapshot = _blocking(original.Admin.snapshot)
     change_members = _blocking(original.Admin.change_members)

@@ -1,0 +1,212 @@
+"""The health verdict for a cluster, and whether one host can be stopped safely (docs/monitoring.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, Literal, TypeAlias
+
+import attrs
+
+from shardraft.admin.view import ClusterView, ShardView
+from shardraft.requests.admin import CATCHING_UP, DIVERGED, REFUSED, StatusReply, named
+from shardraft.types import NO_HOST, HostId, ShardId
+
+Verdict: TypeAlias = Literal["healthy", "degraded", "unavailable"]
+Severity: TypeAlias = Literal["unavailable", "degraded", "warning"]
+
+LEARNER_AGE_SECONDS_MAX: Final = 30
+"""A learner whose data may be older than this is reported as stale."""
+
+_WORST_FIRST: Final = ("unavailable", "degraded", "warning")
+_REMEDIES: Final = {
+    "cluster-unreachable": "check the endpoints and certificates, and that the hosts are running",
+    "no-quorum": "bring these hosts back; if their data is lost for good, run `shardraft recover`",
+    "no-leader": "wait for the election; if none succeeds, check the network between the hosts, and their disks",
+    "replicas-missing": "bring the host back, or replace it with `shardraft member replace`",
+    "replicas-behind": "wait; if the lag in `shardraft status` does not shrink, check that host's network and disk",
+    "host-unreachable": "start it; if it is gone for good, see `shardraft member --help`",
+    "learner-unreachable": "start it, or check the address that it advertises",
+    "learner-stale": "find the slow or broken link with `shardraft tree`",
+    "disk-space": "free disk space on that machine, delete keys, or add a host",
+    "certificate": "renew the certificate; the log of that process has the details",
+    "domain-majority": "run hosts in at least three failure domains; `shardraft plan` shows pending moves",
+    "readiness-unknown": "upgrade it; until then use `shardraft health --can-stop` instead of its /readyz",
+    "would-lose-quorum": "wait until the other voters are running and have caught up",
+    "too-few-voters": "add voters with `shardraft member add`, or accept the outage",
+    "unknown-host": "look the id up with `shardraft status`",
+    CATCHING_UP: "wait until it is ready before you stop another host",
+    DIVERGED: "keep its data directory for diagnosis, and replace it with a new host or learner",
+    REFUSED: "correct its id, addresses, version or certificate; if it was removed from the cluster, stop it",
+}
+
+
+@attrs.frozen(slots=True)
+class Finding:
+    """One problem. ``code`` is stable and meant for programs; ``reason`` and ``remedy`` are for people."""
+
+    severity: Severity
+    code: str
+    reason: str
+    remedy: str
+    hosts: tuple[HostId, ...] = ()
+    shards: tuple[ShardId, ...] = ()
+
+
+@attrs.frozen(slots=True)
+class StopCheck:
+    """Whether every shard of ``host`` keeps a working quorum without it. If not, ``findings`` says why."""
+
+    host: HostId
+    safe: bool
+    findings: tuple[Finding, ...]
+
+
+@attrs.frozen(slots=True)
+class Health:
+    """The verdict and its findings, worst first. Warnings alone leave a cluster healthy."""
+
+    verdict: Verdict
+    findings: tuple[Finding, ...]
+    can_stop: StopCheck | None = None
+
+    def as_value(self) -> dict[str, Any]:
+        """The JSON of ``shardraft health --json`` and ``GET /v1/health``."""
+        return attrs.asdict(self)
+
+
+def health_of(view: ClusterView, can_stop: HostId | None = None) -> Health:
+    """Judge the cluster and, if ``can_stop`` is given, whether that host can be stopped now."""
+    stop = None if can_stop is None else check_stop(view, can_stop)
+    if not view.hosts or not view.shards:
+        return Health("unavailable", (_cluster_unreachable(view),), stop)
+    findings = [*_leaderless(view.shards), *_unreachable(view), *_replicas(view), *_stale_learners(view)]
+    findings += [finding for reply in view.processes for finding in _of_process(reply)]
+    findings += domain_warnings(view)
+    findings.sort(key=lambda finding: _WORST_FIRST.index(finding.severity))
+    worst: Severity = findings[0].severity if findings else "warning"
+    return Health("healthy" if worst == "warning" else worst, tuple(findings), stop)
+
+
+def check_stop(view: ClusterView, host: HostId) -> StopCheck:
+    """Whether ``host`` can be stopped now. Whatever is unknown counts against it."""
+    findings = tuple(_obstacles(view, host))
+    return StopCheck(host, not findings, findings)
+
+
+def domain_warnings(view: ClusterView) -> list[Finding]:
+    """One warning for each failure domain that holds a majority of some shard's voters."""
+    findings = []
+    for domain in sorted({shard.majority_domain for shard in view.shards} - {""}):
+        shards = [shard.shard for shard in view.shards if shard.majority_domain == domain]
+        hosts = [reply.host for reply in view.hosts if reply.domain == domain]
+        reason = f"failure domain {domain!r} holds a majority of the voters of {named('shard', shards)}"
+        findings.append(_finding("warning", "domain-majority", reason, hosts, shards))
+    return findings
+
+
+def _finding(
+    severity: Severity, code: str, reason: str, hosts: Iterable[HostId] = (), shards: Iterable[ShardId] = ()
+) -> Finding:
+    remedy = _REMEDIES.get(code, "see the log of that process")
+    return Finding(severity, code, reason, remedy, tuple(hosts), tuple(shards))
+
+
+def _grouped(pairs: Iterable[tuple[Iterable[HostId], ShardView]]) -> list[tuple[tuple[HostId, ...], list[ShardId]]]:
+    """Shards grouped by the hosts at fault, so that a thousand shards do not make a thousand findings."""
+    groups: dict[tuple[HostId, ...], list[ShardId]] = {}
+    for hosts, shard in pairs:
+        groups.setdefault(tuple(sorted(hosts)), []).append(shard.shard)
+    return sorted(groups.items())
+
+
+def _cluster_unreachable(view: ClusterView) -> Finding:
+    causes = "; ".join(map(str, view.unreachable))
+    return _finding("unavailable", "cluster-unreachable", "no voter is reachable" + (f" ({causes})" if causes else ""))
+
+
+def _leaderless(shards: Iterable[ShardView]) -> Iterator[Finding]:
+    leaderless = [shard for shard in shards if shard.leader == NO_HOST]
+    electing = [shard.shard for shard in leaderless if shard.is_quorum(shard.voting - set(shard.missing))]
+    for hosts, ids in _grouped((shard.missing, shard) for shard in leaderless if shard.shard not in electing):
+        reason = f"no quorum for {named('shard', ids)}: no working replica is reachable on {named('host', hosts)}"
+        yield _finding("unavailable", "no-quorum", reason, hosts, ids)
+    if electing:
+        yield _finding("unavailable", "no-leader", f"no reachable leader for {named('shard', electing)}", (), electing)
+
+
+def _replicas(view: ClusterView) -> Iterator[Finding]:
+    led = [shard for shard in view.shards if shard.leader != NO_HOST]
+    # A leader keeps its role for an election timeout after its quorum is gone, and commits nothing while the
+    # quorum depends on a replica that still needs a snapshot.
+    stalled = [shard for shard in led if not shard.is_quorum(shard.voting - {*shard.missing, *shard.stalled})]
+    for hosts, ids in _grouped(({*shard.missing, *shard.stalled}, shard) for shard in stalled):
+        reason = f"no quorum for {named('shard', ids)}: {named('host', hosts)} cannot acknowledge writes"
+        yield _finding("unavailable", "no-quorum", reason, hosts, ids)
+    for hosts, ids in _grouped(([host], shard) for shard in led for host in shard.missing):
+        reason = f"host {hosts[0]} provides no working replica of {named('shard', ids)}"
+        yield _finding("degraded", "replicas-missing", reason, hosts, ids)
+    for hosts, ids in _grouped(([host], each) for each in led for host in each.voting - {*each.in_sync, *each.missing}):
+        reason = f"host {hosts[0]} is behind, or cut off from, the leader of {named('shard', ids)}"
+        yield _finding("degraded", "replicas-behind", reason, hosts, ids)
+
+
+def _unreachable(view: ClusterView) -> Iterator[Finding]:
+    voting = {host for shard in view.shards for host in shard.voting}
+    for each in view.unreachable:
+        if each.host != NO_HOST:
+            kind = "learner" if each.is_learner else "host"
+            severity: Severity = "degraded" if each.is_learner or each.host in voting else "warning"
+            yield _finding(severity, f"{kind}-unreachable", f"{kind} {each.host} is unreachable ({each})", [each.host])
+
+
+def _stale_learners(view: ClusterView) -> Iterator[Finding]:
+    for learner in view.learners:
+        if learner.parent == NO_HOST:
+            yield _finding("degraded", "learner-stale", f"learner {learner.host} has no parent", [learner.host])
+        elif learner.lag_entries != 0 and (learner.age_seconds or 0) > LEARNER_AGE_SECONDS_MAX:
+            reason = f"learner {learner.host} may be {learner.age_seconds:.0f} s behind"
+            yield _finding("degraded", "learner-stale", reason, [learner.host])
+        elif learner.lag_entries and learner.age_seconds is None:
+            reason = f"learner {learner.host} is {learner.lag_entries:,} entries behind, and its age is unknown"
+            yield _finding("degraded", "learner-stale", reason, [learner.host])
+
+
+def _of_process(reply: StatusReply) -> Iterator[Finding]:
+    name, hosts, readiness = f"{'learner' if reply.tier else 'host'} {reply.host}", [reply.host], reply.readiness
+    if readiness.ready is None:
+        reason = f"{name} runs version {reply.version}, which does not report readiness"
+        yield _finding("warning", "readiness-unknown", reason, hosts)
+        if any(shard.following == "diverged" for shard in reply.shards):
+            yield _finding("degraded", DIVERGED, f"{name} has diverged from the cluster", hosts)
+    elif not readiness.ready:
+        yield _finding("degraded", readiness.code, f"{name} is not ready: {readiness.reason}", hosts)
+    if reply.room.reason:
+        reason = f"{name} is low on disk space: {reply.room.reason}"
+        yield _finding("degraded" if reply.room.refused else "warning", "disk-space", reason, hosts)
+    if dict(reply.counters).get("certificate_warning"):
+        yield _finding("warning", "certificate", f"the certificate of {name} expires soon or failed to reload", hosts)
+
+
+def _obstacles(view: ClusterView, host: HostId) -> Iterator[Finding]:
+    if not view.hosts or not view.shards:
+        yield _cluster_unreachable(view)
+        return
+    shards = [shard for shard in view.shards if host in shard.voting]
+    known = {each.host for each in view.processes} | {each.host for each in view.unreachable}
+    if not shards and host not in known | {edge.child for edge in view.edges}:
+        yield _finding("unavailable", "unknown-host", f"this cluster has no host or learner {host}", [host])
+    yield from _leaderless(shards)
+    small = [shard.shard for shard in shards if not shard.is_quorum(shard.voting - {host})]
+    if small:
+        reason = f"too few voters in {named('shard', small)} to form a quorum without host {host}"
+        yield _finding("unavailable", "too-few-voters", reason, [host], small)
+    excluded = {host, *(reply.host for reply in view.hosts if reply.readiness.ready is False)}
+    at_risk = []
+    for shard in shards:
+        remaining = set(shard.in_sync) - excluded
+        if shard.leader != NO_HOST and shard.shard not in small and not shard.is_quorum(remaining):
+            at_risk.append((shard.voting - remaining - {host}, shard))
+    for hosts, ids in _grouped(at_risk):
+        verb = "is" if len(hosts) == 1 else "are"
+        reason = f"{named('shard', ids)} would have no quorum: {named('host', hosts)} {verb} down, behind or not ready"
+        yield _finding("unavailable", "would-lose-quorum", reason, hosts, ids)

@@ -1,0 +1,55 @@
+"""``shardraft health``: a verdict with reasons and remedies."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import click
+
+from shardraft.admin.health import Health
+from shardraft.cli.common import print_json, target_of, target_options, with_router
+from shardraft.reporting import EXIT_REFUSED, EXIT_UNAVAILABLE
+from shardraft.types import HostId
+
+_EXIT_CODES: Final = {"healthy": 0, "degraded": EXIT_REFUSED, "unavailable": EXIT_UNAVAILABLE}
+
+
+@click.command("health")
+@click.option(
+    "--can-stop", type=click.IntRange(1, 2**32 - 1), metavar="ID", help="Check whether this host can be stopped now."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@target_options
+def health_command(can_stop: HostId | None, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> int:
+    """Check the cluster, and print a verdict with a reason and a remedy for each problem.
+
+    \b
+    shardraft health
+    shardraft health --can-stop 2
+
+    \b
+    Exit codes:
+      0  healthy, possibly with warnings
+      1  degraded: every shard has a quorum, but something needs attention
+      3  unavailable: a shard has no leader or no quorum, or no host is reachable
+
+    With --can-stop the exit code is 0 if every shard of that host keeps a quorum of up-to-date voters without it,
+    and 1 if not or if that is unknown. The check reserves nothing, so stop one host at a time.
+    """
+    health = with_router(target_of(endpoints, timeout_seconds), lambda router: router.admin.health(can_stop=can_stop))
+    if as_json:
+        print_json(health.as_value())
+    else:
+        print("\n".join(_lines_of(health)))
+    if health.can_stop is not None:
+        return 0 if health.can_stop.safe else EXIT_REFUSED
+    return _EXIT_CODES[health.verdict]
+
+
+def _lines_of(health: Health) -> list[str]:
+    stop = health.can_stop
+    lines = [health.verdict if stop is None else f"{'safe' if stop.safe else 'not safe'} to stop host {stop.host}"]
+    for finding in (stop or health).findings:
+        label = "warning: " if finding.severity == "warning" else ""
+        lines += [f"- {label}{finding.reason}", f"  remedy: {finding.remedy}"]
+    return lines
