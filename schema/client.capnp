@@ -541,6 +541,8 @@ struct ReplicaReport {
   # The host to which it is about to hand its leadership, or 0.
   followers @13 :List(Hearing);
   # The other replicas; only the leader knows them.
+  lastReplica @14 :UInt32;
+  # From a leader: the highest replica number that the shard has given out. 0 before version 0.2.0.
 }
 
 struct SurveyReply {

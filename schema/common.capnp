@@ -61,6 +61,41 @@ struct Hello {
   # did, or the same with another nonce, runs from a copy of its disk and is refused.
   featureLevel @9 :UInt16;
   # The highest feature level that the sender knows; 0 for programs from before there were levels.
+  foundingId @10 :Data;
+  # Clients only: the founding id that the cluster must have; empty when the client knows none yet.
+  identity @11 :PeerIdentity;
+  # Hosts and learners only; absent before version 0.2.0.
+  isProbe @12 :Bool;
+  # The sender only asks for the receiver's `identity`. The connection is closed after the reply.
+}
+
+struct PeerIdentity {
+  # The identity that a host or learner presents to another (docs/protocol.md, "Cluster identity").
+
+  foundingId @0 :Data;
+  # As in HelloReply.
+  directory @1 :UInt64;
+  # The random id of the sender's data directory.
+  generation @2 :UInt64;
+  # 0, or where the count of starts began in a directory that replaced an emptied one.
+  promised @3 :UInt64;
+  # While a cluster is being founded: the highest ballot that the sender has promised.
+  accepted @4 :UInt64;
+  # The ballot in which it accepted `proposal`, or 0.
+  proposal @5 :Data;
+  # The founding id that it accepted.
+  founders @6 :Data;
+  # The first directory of each founding host, in records of 12 bytes: host u32 | directory u64
+  metIncarnation @7 :UInt64;
+  # The highest start in which the sender has met the receiver, or 0.
+  metDirectory @8 :UInt64;
+  # The directory with which it met the receiver, or 0.
+  metGeneration @9 :UInt64;
+  # That directory's generation.
+  isConnected @10 :Bool;
+  # Whether the sender has a link to a process with the receiver's host id.
+  isUnwelcome @11 :Bool;
+  # Whether the sender would refuse the receiver as a voter host.
 }
 
 struct HelloReply {
@@ -86,6 +121,11 @@ struct HelloReply {
   # The constant `magic`: an answer without it comes from something else.
   featureLevel @9 :UInt16;
   # The highest feature level that the receiver knows; 0 for programs from before there were levels.
+  foundingId @10 :Data;
+  # The cluster's founding id, 16 bytes. The single byte 2 in an upgraded cluster that has none yet; empty from a host
+  # that has not joined a cluster, and before version 0.2.0.
+  identity @11 :PeerIdentity;
+  # Present if the Hello had one.
 }
 
 enum ErrorCode {

@@ -82,4 +82,6 @@ struct MachineState {
   # For watchers, of the last entries that took revisions (shardraft/host/reads/history.py); empty in copies:
   #     revision u64 | entries u32 | an index u64 each | the revision before it u64 each
   # and then any number of notes: index u64 | length u32 | bytes.
+  foundingId @21 :Data;
+  # The founding id that an upgraded cluster committed in this shard, if any; from feature level 2.
 }

@@ -122,6 +122,8 @@ class Replica:
         elif entry.kind == EntryKind.KEY_EXPIRY:
             ended = machine.apply_key_expiry(entry.index, entry.term, entry.time_us, entry.checksum, entry.payload)
             self.history.note_expiry(entry.index, ended.keys)
+        elif entry.kind == EntryKind.FOUNDING:
+            machine.apply_founding(entry.index, entry.term, entry.time_us, entry.checksum, entry.payload)
         else:
             raise UnknownEntryKind(
                 f"shard {self.shard}: entry {entry.index} is of kind {entry.kind}, which a newer program wrote; "

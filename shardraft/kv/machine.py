@@ -101,6 +101,8 @@ class MachineState:
     splits: bytes = b""
     history: bytes = attrs.field(default=b"", eq=False, repr=False)
     """What this host knows for watchers of the last entries (``host.reads.history``); it differs between replicas."""
+    founding_id: bytes = b""
+    """Set only in the lowest shard of a cluster that got its founding id in an upgrade."""
 
 
 @attrs.frozen(slots=True)
@@ -165,6 +167,7 @@ class Machine:
         self.last_replica = state.last_replica
         self.lineage = state.lineage
         self.splits = state.splits
+        self.founding_id = state.founding_id
         self.flushed_index = state.last_applied
         self.hash_checks.clear()
         self.checked_index = 0
@@ -207,6 +210,7 @@ class Machine:
             last_replica=self.last_replica,
             lineage=self.lineage,
             splits=self.splits,
+            founding_id=self.founding_id,
         )
 
     # Before an entry is proposed.
@@ -259,6 +263,11 @@ class Machine:
         if batch.sequence in session.results:
             return self._apply_again(session, batch)
         return self._apply_fresh(session, batch)
+
+    def apply_founding(self, index: Index, term: Term, time_us: int, checksum: int, founding_id: bytes) -> None:
+        """Store the cluster's founding id, unless an earlier entry has set one."""
+        self.apply_noop(index, term, time_us, checksum)
+        self.founding_id = self.founding_id or founding_id
 
     def apply_noop(self, index: Index, term: Term, time_us: int, checksum: int) -> None:
         """Pass over a committed entry that changes nothing here."""

@@ -41,6 +41,8 @@ class EntryKind(IntEnum):
     """Sessions last used before the time in the payload (u64, microseconds of leader time) end here."""
     KEY_EXPIRY = 5
     """Keys that are due at this entry's time end here, as many as the payload allows (``kv.expiries``); level 1."""
+    FOUNDING = 6
+    """Proposes the founding id of an upgraded cluster; only the first such entry has an effect. Level 2."""
 
 
 class EntryError(ValueError):

@@ -84,6 +84,8 @@ class ReplicaReport:
     sends_copy: bool = False
     heir: HostId = 0
     followers: tuple[Hearing, ...] = ()
+    last_replica: ReplicaId = 0
+    """From a leader: the highest replica number that the shard has given out."""
 
 
 @attrs.frozen(slots=True)

@@ -41,8 +41,10 @@ def encode_copy(
         state.membership,
         state.last_replica,
     )
-    if state.lineage or state.splits:
+    if state.lineage or state.splits or state.founding_id:
         fields += (state.lineage, state.splits)
+    if state.founding_id:
+        fields += (state.founding_id,)
     ordered = tuple((key, *_to_tuple(items[key])) for key in sorted(items))
     later = (tuple(sorted(expiries)),) if expiries else ()
     whole = marshal.dumps((fields, sessions, ordered, *later), _MARSHAL_VERSION)
@@ -120,7 +122,7 @@ class StagedCopy:
 def _state(fields: tuple[Any, ...], sessions: tuple[Any, ...]) -> MachineState:
     shard, start, end, epoch, last_applied, last_applied_term, applied_hash, revision, time_us, *members = fields
     membership, last_replica, *later = members
-    lineage, splits = later or (b"", b"")
+    lineage, splits, founding_id = [*later, b"", b"", b""][:3]
     return MachineState(
         shard=shard,
         key_range=KeyRange(start, end),
@@ -138,4 +140,5 @@ def _state(fields: tuple[Any, ...], sessions: tuple[Any, ...]) -> MachineState:
         last_replica=last_replica,
         lineage=lineage,
         splits=splits,
+        founding_id=founding_id,
     )

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import struct
 from enum import IntEnum
-from typing import Final
+from typing import Any, Final
 
 import attrs
 
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.shards.founding import UPGRADED, Directory, PeerIdentity, Vote, is_complete
 from shardraft.types import FEATURE_LEVEL, NO_HOST, HostId
 from shardraft.wire.schema import MALFORMED, load, open_message
 
@@ -19,6 +21,7 @@ MAGIC: Final = int.from_bytes(b"shrdraft", "little")
 HELLO_BYTES_MAX: Final = 4096
 """A hello and its answer are smaller than this; before the hello nobody may send more."""
 _TEXT_CHARACTERS_MAX: Final = 1024
+_FOUNDER: Final = struct.Struct("<IQ")
 
 
 class Role(IntEnum):
@@ -44,6 +47,9 @@ class Hello:
     incarnation: int = 0
     boot_nonce: int = 0
     feature_level: int = FEATURE_LEVEL
+    founding_id: bytes = b""
+    identity: PeerIdentity | None = None
+    is_probe: bool = False
 
 
 @attrs.frozen(slots=True)
@@ -66,6 +72,8 @@ class HelloReply:
     boot_nonce: int = 0
     feature_level: int = FEATURE_LEVEL
     error: HelloRefused | None = None
+    founding_id: bytes = b""
+    identity: PeerIdentity | None = None
 
 
 def choose_version(hello: Hello) -> int:
@@ -92,6 +100,8 @@ def encode_hello(hello: Hello) -> bytes:
     message.incarnation = hello.incarnation
     message.bootNonce = hello.boot_nonce
     message.featureLevel = hello.feature_level
+    message.isProbe = hello.is_probe
+    _write_identity(message, hello.founding_id, hello.identity)
     encoded: bytes = message.to_bytes()
     return encoded
 
@@ -118,6 +128,9 @@ def decode_hello(frame: bytes) -> Hello:
             incarnation=message.incarnation,
             boot_nonce=message.bootNonce,
             feature_level=message.featureLevel,
+            founding_id=_checked(message.foundingId),
+            identity=_read_identity(message.identity),
+            is_probe=message.isProbe,
         )
     except MALFORMED:
         raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "this is no hello of this protocol") from None
@@ -133,6 +146,7 @@ def encode_hello_reply(reply: HelloReply) -> bytes:
     message.incarnation = reply.incarnation
     message.bootNonce = reply.boot_nonce
     message.featureLevel = reply.feature_level
+    _write_identity(message, reply.founding_id, reply.identity)
     if reply.error is not None:
         message.error = int(reply.error.code)
         message.text = reply.error.text[:_TEXT_CHARACTERS_MAX]
@@ -156,9 +170,49 @@ def decode_hello_reply(frame: bytes) -> HelloReply:
             boot_nonce=message.bootNonce,
             feature_level=message.featureLevel,
             error=HelloRefused(_known(code), message.text) if code else None,
+            founding_id=_checked(message.foundingId),
+            identity=_read_identity(message.identity),
         )
     except MALFORMED:
         raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the answer to the hello is none of this protocol") from None
+
+
+def _write_identity(message: Any, founding_id: bytes, identity: PeerIdentity | None) -> None:
+    if founding_id:
+        message.foundingId = founding_id
+    if identity is None:
+        return
+    builder, vote = message.init("identity"), identity.vote
+    builder.foundingId = identity.founding_id
+    builder.directory, builder.generation = identity.directory.id, identity.directory.generation
+    builder.promised, builder.accepted, builder.proposal = vote.promised, vote.accepted, vote.proposal
+    builder.founders = b"".join([_FOUNDER.pack(host, directory) for host, directory in identity.founders])
+    builder.metIncarnation = identity.met_incarnation
+    builder.metDirectory, builder.metGeneration = identity.met_directory.id, identity.met_directory.generation
+    builder.isConnected, builder.isUnwelcome = identity.is_connected, identity.is_unwelcome
+
+
+def _read_identity(reader: Any) -> PeerIdentity | None:
+    if not reader.directory:
+        return None
+    if len(reader.founders) % _FOUNDER.size:
+        raise ValueError("truncated list of founders")
+    return PeerIdentity(
+        founding_id=_checked(reader.foundingId),
+        directory=Directory(reader.directory, reader.generation),
+        vote=Vote(reader.promised, reader.accepted, _checked(reader.proposal)),
+        founders=tuple([(host, directory) for host, directory in _FOUNDER.iter_unpack(reader.founders)]),
+        met_incarnation=reader.metIncarnation,
+        met_directory=Directory(reader.metDirectory, reader.metGeneration),
+        is_connected=reader.isConnected,
+        is_unwelcome=reader.isUnwelcome,
+    )
+
+
+def _checked(founding_id: bytes) -> bytes:
+    if founding_id not in (b"", UPGRADED) and not is_complete(founding_id):
+        raise ValueError("invalid founding id")
+    return founding_id
 
 
 def _known(code: int) -> ErrorCode:

@@ -140,6 +140,8 @@ def encode_machine_state(state: MachineState, home: int = 0) -> bytes:
     message.home = home
     message.lineage = state.lineage
     message.splits = state.splits
+    if state.founding_id:
+        message.foundingId = state.founding_id
     if state.history:
         message.history = state.history
     return _enclose(_MACHINE_STATE, message.to_bytes())
@@ -177,6 +179,7 @@ def _read_machine_state(message: Any) -> MachineState:
         membership=_read_membership(message.membership),
         last_replica=message.lastReplica,
         lineage=message.lineage,
+        founding_id=message.foundingId,
         splits=message.splits,
         history=message.history,
     )

@@ -96,6 +96,7 @@ def _write_report(builder: Any, report: ReplicaReport) -> None:
     builder.membershipIndex, builder.commitIndex = report.membership_index, report.commit_index
     builder.revision, builder.sizeBytes = report.revision, report.size_bytes
     builder.chunks, builder.sendsCopy, builder.heir = report.chunks, report.sends_copy, report.heir
+    builder.lastReplica = report.last_replica
     _write_hearings(builder.init("followers", len(report.followers)), report.followers)
 
 
@@ -115,6 +116,7 @@ def _read_report(reader: Any) -> ReplicaReport:
         reader.sendsCopy,
         reader.heir,
         _read_hearings(reader.followers),
+        reader.lastReplica,
     )
 
 

@@ -58,6 +58,11 @@ def test_build_and_readiness_of_version_0_1_0_are_unknown() -> None:
     assert (decoded.build, decoded.readiness.ready) == ("", None)
 
 
+@pytest.mark.parametrize("name", ["hello", "hello_reply", "hello_reply_refused", "machine_state", "reply_survey"])
+def test_messages_from_before_founding_ids_are_understood(name: str) -> None:
+    assert FORMATS[name].decode((GOLDEN / "older" / f"{name}_0_1_0.bin").read_bytes()) == FORMATS[name].sample
+
+
 def test_maps_from_before_marks_are_understood() -> None:
     for name in ("shard_map", "reply_map"):
         assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == FORMATS[name].sample

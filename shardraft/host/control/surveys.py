@@ -10,7 +10,7 @@ from typing import Final
 
 from shardraft.config import HostConfig
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError
-from shardraft.host.control.administration import Administration
+from shardraft.host.control.administration import Administration, next_replica
 from shardraft.host.control.levels import Levels
 from shardraft.host.control.places import Places
 from shardraft.host.disk_space import RoomWatch
@@ -175,6 +175,7 @@ class Surveys:
             self._copying.sends_to_follower(voter.shard),
             _heir(voter, now_us),
             tuple([Hearing(voter.host_of(each.replica), each.silent_ms, each.match_index) for each in followers]),
+            next_replica(voter) - 1 if _leads(voter) else 0,
         )
 
 
