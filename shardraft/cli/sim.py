@@ -75,6 +75,11 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
 @click.option("--disaster", is_flag=True, help="In the end a majority is lost for good, and the rest is recovered.")
 @click.option("--locks", is_flag=True, help="Clients also take locks and keep keys that expire.")
 @click.option("--planner", is_flag=True, help="Run the planner while the spares join and hosts are drained and lost.")
+@click.option(
+    "--addresses",
+    is_flag=True,
+    help="A learner starts late and the cluster moves; with --planner, spares reuse the addresses of lost hosts.",
+)
 @click.option("--crowded", is_flag=True, help="More tasks than may call at a time, slow lines, and low limits.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per seed.")
 def sim_command(seed: int, seeds: int, trace: bool, shrink: bool, as_json: bool, **world: Any) -> int:

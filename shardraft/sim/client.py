@@ -92,6 +92,8 @@ class Crowd:
 class Directory(Protocol):
     """Where endpoints are."""
 
+    vacated: set[str]
+
     def process_at(self, endpoint: str) -> Process:
         """The process that listens at ``endpoint`` while it is up."""
         ...
@@ -196,7 +198,8 @@ class SimClient:
             return  # It is not wanted any more, or another attempt was faster.
         process = self._directory.process_at(endpoint)
         now_us = self.clock.now_us()
-        if not process.is_up or not self._network.reaches_both_ways(self.node, process.node):
+        is_listening = process.is_up and endpoint not in self._directory.vacated
+        if not is_listening or not self._network.reaches_both_ways(self.node, process.node):
             self.core.host_disconnected(endpoint, now_us, "connection refused")
             self._agenda.after(self._random.randrange(*_RETRY_US), self._try_again, endpoint)
             self.pump()

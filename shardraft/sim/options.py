@@ -7,6 +7,7 @@ from random import Random
 import attrs
 
 from shardraft.config import HostConfig, Limits, PlannerConfig, RaftConfig
+from shardraft.errors import InvalidArgument
 from shardraft.sim.workload import WorkloadOptions
 from shardraft_router.core import RouterLimits
 
@@ -26,6 +27,7 @@ class SimulationOptions:
     None let the seed choose: limits small enough that logs are compacted and copies sent within seconds.
     ``locks``: further clients contend for a lock, keep keys alive, and close their sessions.
     ``planner``: the real stewards run, the spares join, and hosts are drained and lost for good.
+    ``addresses``: a learner starts late, addresses are reused, and the cluster moves (``sim.addresses``).
     ``crowded``: clients have more tasks than may call at a time, slow lines, and hosts with limits unknown to them.
     """
 
@@ -47,6 +49,13 @@ class SimulationOptions:
     workload: WorkloadOptions | None = None
     crowded: bool = False
     planner: bool = False
+    addresses: bool = False
+
+    def __attrs_post_init__(self) -> None:
+        if not 0 <= self.seconds < float("inf"):
+            raise InvalidArgument("--seconds must be a finite, positive number")
+        if self.addresses and self.disaster:
+            raise InvalidArgument("--addresses cannot be combined with --disaster: each has its own ending")
 
     @property
     def replay(self) -> str:

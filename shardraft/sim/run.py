@@ -10,6 +10,7 @@ import attrs
 
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import Consistency
+from shardraft.sim.addresses import AddressChanges
 from shardraft.sim.checks.history import Operation, OperationKind
 from shardraft.sim.checks.linearizable import check
 from shardraft.sim.client import SimClient
@@ -71,7 +72,10 @@ class Simulation:
     def run(self, progress: Progress | None = None) -> Report:
         """All three acts."""
         world = self.world
+        addresses = AddressChanges(world) if self.options.addresses else None
         world.start()
+        if addresses is not None:
+            addresses.start()
         if self.options.faults:
             self.faults.start()
         end_us = int(self.options.seconds * 1e6)
@@ -93,6 +97,8 @@ class Simulation:
         if world.watchers is not None:
             world.watchers.demand_changes()
         compared = self._judge()
+        if addresses is not None:
+            addresses.finish()
         return self._report(recovery_ms, compared)
 
     def _check_clients(self) -> None:

@@ -31,6 +31,8 @@ class HostFaults:
             self._lose_host,
             self._lose_replica,
         )
+        if self._world.options.addresses:
+            self.kinds += (self._reuse_address,)
 
     def _present(self) -> list[Process]:
         return [process for process in self._world.voters() if process.node not in self._world.absent]
@@ -96,7 +98,18 @@ class HostFaults:
         return True
 
     def _lose_host(self) -> bool:
-        process = self._schedule.random.choice(self._present())
+        return self._lose(self._schedule.random.choice(self._present()))
+
+    def _reuse_address(self) -> bool:
+        """A disk dies, and the same machine joins again under a new id."""
+        old = self._schedule.random.choice(self._present())
+        if not self._stewards.spares or not self._lose(old):
+            return False
+        new = self._world.reassigned[old.endpoint] = self._world.processes[self._stewards.spares[0]]
+        new.endpoint = old.endpoint
+        return self._join_host()
+
+    def _lose(self, process: Process) -> bool:
         if not self._is_whole():
             return False
         self._world.note(f"host {process.node} is lost for good")

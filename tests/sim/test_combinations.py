@@ -1,0 +1,39 @@
+"""Flags of the simulator work together, or are refused before the run starts."""
+
+import pytest
+
+from shardraft.cli import main
+from shardraft.sim.options import SimulationOptions
+from shardraft.sim.run import simulate
+
+
+@pytest.mark.parametrize(
+    ("flags", "problem"),
+    [
+        (["--addresses", "--disaster"], "cannot be combined"),
+        (["--seconds=inf"], "finite"),
+        (["--seconds=nan"], "--seconds"),
+        (["--kinds=reuse address"], "reuse address"),
+    ],
+)
+def test_an_impossible_combination_is_refused_before_any_event(flags, problem, capsys):
+    assert main.run(["sim", "--trace", *flags]) == 2
+    output = capsys.readouterr()
+    assert problem in output.err
+    assert not output.out
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_an_open_client_follows_late_learners_reused_addresses_and_a_moved_cluster(seed):
+    options = SimulationOptions(
+        seed=seed, seconds=4.0, spares=1, planner=True, addresses=True, kinds=("reuse address",)
+    )
+    assert {"reuse address", "late learner", "cluster moved"} <= set(simulate(options).faults_by_kind)
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_upgrades_finish_with_a_lost_host_and_a_spare_that_never_joins(seed):
+    options = SimulationOptions(seed=seed, seconds=4.0, spares=1, planner=True, upgrades=True, kinds=("lose host",))
+    assert "lose host" in simulate(options).faults_by_kind
