@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
+from shardraft.host.control.surveys import PLANNER_LEVEL
 from shardraft.host.events import HostMet
 from shardraft.placement.coordinator import Move
 from shardraft.placement.planner import describe
@@ -73,6 +74,8 @@ class Stewards:
         """All is healed: let the planner finish, and judge what it leaves."""
         world = self._world
         self._late_share = 0.0
+        if world.options.upgrades:
+            self._unblock_planner()
         self._acted_us = began_us = world.agenda.now_us
         while world.agenda.now_us < self._acted_us + _QUIET_US:
             world.run_until(self._acted_us + _QUIET_US)
@@ -82,6 +85,19 @@ class Stewards:
             self.placement.check_end()
         except SimulationFailure as failure:
             raise world.failure(failure.reason) from failure
+
+    def _unblock_planner(self) -> None:
+        """Remove absent members by hand while they hold the feature level below the planner's, as the manual says."""
+        world = self._world
+        deadline_us = world.agenda.now_us + SILENT_WITHIN_US
+        while any(each.host is not None and each.host.levels.in_use < PLANNER_LEVEL for each in world.voters()):
+            if world.agenda.now_us > deadline_us:
+                raise world.failure("the feature level does not rise far enough for the planner to start")
+            for shard in world.shard_map.shards:
+                for member in world.invariants.members.committed(shard.shard).members:
+                    if member.host in world.absent:
+                        world.operator.change_members(shard.shard, remove=member.host)
+            world.run(0.5)
 
     def _look(self) -> None:
         world = self._world
