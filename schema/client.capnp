@@ -94,6 +94,21 @@ struct ScanRequest {
   # and only those below this one; empty means no end. No key is below one zero byte: that asks for `revision` only.
 }
 
+struct LockRequest {
+  # Asks the leader who is ahead of a claim. It answers once the claim is in the queue or is gone.
+
+  prefix @0 :Data;
+  # The routing keys of the lock's claims are this prefix and an id of 32 bytes.
+  claim @1 :Data;
+  # The id of the claim; empty to ask only for the holder.
+  claimRevision @2 :UInt64;
+  # The revision of the claim's key; 0 while its put is in flight.
+  untilFirst @3 :Bool;
+  # Do not answer while the claim is behind others.
+  holdMs @4 :UInt32;
+  # Answer after this many milliseconds in any case.
+}
+
 struct ChangesRequest {
   # A long poll for the changes of some keys in several shards, at any replica.
 
@@ -203,6 +218,8 @@ struct Request {
     # One step of a plan. Answered like `transfer`, or like `changeMembers`.
     rescue @19 :Rescue.RescueRequest;
     # What backup and recovery ask.
+    lock @20 :LockRequest;
+    # Wait in the queue of a lock.
   }
 }
 
@@ -263,6 +280,25 @@ struct ScanReply {
   # The shard's revision at this page; 2^64-1 from a host that knows neither this nor `withinStart` and `withinEnd`.
   ttlsMs @9 :Data;
   # One u64 per key: the milliseconds that it has left, 0 if it does not expire. Empty when none does.
+}
+
+struct LockReply {
+  # The queue of a lock.
+
+  revision @0 :UInt64;
+  # The revision of the shard that this reply describes.
+  claimRevision @1 :UInt64;
+  # The revision of the requested claim; 0 if it is not in the queue.
+  holder @2 :Data;
+  # The id of the first claim.
+  holderRevision @3 :UInt64;
+  # Its revision; 0 if the queue is empty.
+  holderName @4 :Data;
+  # The first 256 bytes of its value, if the requested claim is behind it.
+  previous @5 :Data;
+  # The id of the claim directly ahead of the requested one.
+  previousRevision @6 :UInt64;
+  # Its revision; 0 if there is none.
 }
 
 struct ChangesReply {
@@ -670,5 +706,7 @@ struct Reply {
     # To a survey.
     rescue @15 :Rescue.RescueReply;
     # To what backup and recovery ask.
+    lock @16 :LockReply;
+    # To a lock request.
   }
 }

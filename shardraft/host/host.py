@@ -37,6 +37,7 @@ from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, first_state
 from shardraft.host.readiness import ReadinessCheck
+from shardraft.host.reads.lock_queues import LockQueues
 from shardraft.host.reads.polls import Polls
 from shardraft.host.reads.proofs import Proofs
 from shardraft.host.replica import AnswerableReads, Replica
@@ -51,6 +52,7 @@ from shardraft.kv.expiries import NEVER_MS
 from shardraft.learner.learner import Learner
 from shardraft.raft.messages import RequestPreVote, ShardMessage
 from shardraft.raft.ready import HardState, LogSummary, Role
+from shardraft.requests.locks import LockRequest
 from shardraft.requests.recovery import FenceRequest, FetchRequest, ForceRecoverRequest, InventoryRequest, StageRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, NO_HOST, HostId, Index, ShardId
@@ -138,6 +140,8 @@ class Host:
         self.surveys = self._make_surveys(store, now_us)
         self.readiness = ReadinessCheck(config, self.voters, self.tree.learner, self.places.linked, self.proofs)
         self.clients = self._open_door(now_us)
+        self.lock_queues = LockQueues(self.voters, self.outbox, config.limits)
+        self.clients.route(LockRequest, self.lock_queues.requested)
         self.departure = Departure(self.voters, self.touch)
         self.fencing = Fencing(self.host, self.outbox)
         self.backups, self.recovery = self._make_rescue(store, first_number)
@@ -420,7 +424,12 @@ class Host:
             return 0
         if self._touched or self.tree.busy or self.reads.waiting or self.places.has_changed:
             return 0
-        return min(self._timing.next_deadline_us(), self.proofs.deadline_us, self.polls.deadline_us)
+        return min(
+            self._timing.next_deadline_us(),
+            self.proofs.deadline_us,
+            self.polls.deadline_us,
+            self.lock_queues.deadline_us,
+        )
 
     def begin_turn(self, now_us: int) -> Turn:
         """Step all touched shards and hand out everything that came of it."""
@@ -441,6 +450,7 @@ class Host:
         self._piggybacking.turn()
         self.reads.turn()
         self.polls.turn(now_us)
+        self.lock_queues.turn(now_us)
         self.administration.turn(now_us)
         if self.backups.fetches:
             self.backups.turn(now_us)

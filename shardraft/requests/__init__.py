@@ -50,6 +50,7 @@ from shardraft.requests.data import (
     WriteReply,
     WriteRequest,
 )
+from shardraft.requests.locks import LockReply, LockRequest
 
 __all__ = [
     "ChangeMembersReply",
@@ -67,6 +68,8 @@ __all__ = [
     "HoldLevelRequest",
     "LearnerPlace",
     "LevelStatus",
+    "LockReply",
+    "LockRequest",
     "MapReply",
     "MapRequest",
     "NO_KEYS",
@@ -94,5 +97,5 @@ __all__ = [
     "WriteRequest",
 ]
 
-ClientRequest: TypeAlias = WriteRequest | ReadRequest | ScanRequest | ChangesRequest | AdminRequest
-ClientReply: TypeAlias = WriteReply | ReadReply | ScanReply | ChangesReply | ErrorReply | AdminReply
+ClientRequest: TypeAlias = WriteRequest | ReadRequest | ScanRequest | ChangesRequest | LockRequest | AdminRequest
+ClientReply: TypeAlias = WriteReply | ReadReply | ScanReply | ChangesReply | LockReply | ErrorReply | AdminReply

@@ -139,6 +139,8 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int | None) -> Iterato
     elif isinstance(request, requests.ScanRequest):
         if request.within != requests.NO_KEYS:
             yield _scanned(request, slot_bytes)
+    elif isinstance(request, requests.LockRequest):
+        yield prefix_range(request.prefix[slot_bytes:])
     elif isinstance(request, requests.ChangesRequest) and request.slot_bytes == slot_bytes:
         # Without bounds it goes on with those that were checked on the same connection.
         yield from (KeyRange(*request.bounds[start : start + 2]) for start in range(0, len(request.bounds), 2))

@@ -31,6 +31,7 @@ TABLE: list[tuple[Any, str]] = [
     (r.ReadRequest(1, NOWHERE, 1, 100, r.Consistency.STALE, [b"..k"]), READERS),
     (r.ScanRequest(1, NOWHERE, 1, 100, r.Consistency.STALE, b"", b"", 1), READERS),
     (r.ChangesRequest(1, 1, [b"k"], 2, (), 1, 0, 0), READERS),
+    (r.LockRequest(1, NOWHERE, 0, b"..k", b"", 0, False), READERS),
     (r.WriteRequest(1, NOWHERE, 1, 100, samples.CODEC.encode_batch(samples.BATCH)), "write admin"),
     (placement.SurveyRequest(1), "host admin"),
     (placement.TellMapRequest(1, samples.SHARD_MAP), "host admin"),
@@ -122,6 +123,8 @@ def test_no_scan_or_poll_reaches_beyond_a_prefix() -> None:
     assert not scans(0, b"shop/", b"")
     assert scans(2, b"", b"", prefix_range(b"shop/"))
     assert not scans(0, b"", b"", prefix_range(b"shop/"))
+    for prefix, is_allowed in ((b"...locks/{shop/a}/", True), (b"...locks/{bank}/", False), (b".", False)):
+        assert passes(SHOP.check_request, r.LockRequest(1, 1, 0, prefix, b"", 0, False), 2) == is_allowed
     assert polls(2, b"shop/", b"shop0")
     assert not polls(3, b"shop/", b"shop0")
     assert not polls(2, b"shop/a", b"shop/b", b"shop/c")

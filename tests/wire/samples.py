@@ -114,6 +114,7 @@ from shardraft.requests import (
     WriteReply,
     WriteRequest,
 )
+from shardraft.requests.locks import LockReply, LockRequest
 from shardraft.requests.placement import (
     Hearing,
     MoveRequest,
@@ -252,6 +253,7 @@ LINK_MESSAGES: Final[tuple[LinkMessage, ...]] = (
 REQUESTS: Final[dict[str, ClientRequest]] = {
     "write": WriteRequest(1, 7, 5, 9_000, CODEC.encode_batch(BATCH)),
     "read": ReadRequest(2, 7, 5, 9_000, Consistency.STALE, [b"\x00\x01a", b""]),
+    "lock": LockRequest(4, 7, 1000, b"\0\1.locks/{a}/", b"c" * 32, 42, True),
     "changes": ChangesRequest(4, 2, [b"a", b"b", b"x"], 2, (ShardCursor(7, b"\1\0", 40),), 100, 1000, 3000, (1,)),
     "scan_within": ScanRequest(3, 7, 1, 50, Consistency.STALE, b"", b"", 9, within=KeyRange(b"a", b"b")),
     "scan": ScanRequest(
@@ -271,6 +273,7 @@ REQUESTS: Final[dict[str, ClientRequest]] = {
 REPLIES: Final[dict[str, ClientReply]] = {
     "write": WriteReply(1, BatchResult(40, b"\x01\x04\x06", (39,), (40, 0, 42))),
     "read": ReadReply(2, 13, 250, 2, [b"one", None, b""], (40, 0, 41)),
+    "lock": LockReply(4, 44, 42, b"a" * 32, 40, b"worker", b"b" * 32, 41),
     "changes": ChangesReply(
         4,
         (

@@ -1,0 +1,53 @@
+"""The request with which a client learns its position in the queue of a lock (docs/protocol.md, "Locks")."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from shardraft.requests.kinds import RequestKind, Right
+from shardraft.types import Revision, ShardId
+
+CLAIM_ID_BYTES: Final = 32
+"""The key of a claim is the prefix of its lock followed by an id of this length."""
+HOLDER_NAME_BYTES_MAX: Final = 256
+"""A reply truncates the holder's name, which clients use only in error messages."""
+
+
+@attrs.frozen(slots=True)
+class LockRequest:
+    """Asks the leader who is ahead of the claim with the routing key ``prefix + claim``.
+
+    The leader answers once the claim is in the queue or, with ``until_first``, at its front; once the claim is gone; or
+    after ``hold_ms``. ``claim_revision`` is 0 while the claim's put is in flight. An empty ``claim`` asks only for the
+    holder.
+    """
+
+    request_id: int
+    shard: ShardId
+    hold_ms: int
+    prefix: bytes
+    claim: bytes
+    claim_revision: Revision
+    until_first: bool
+
+
+@attrs.frozen(slots=True)
+class LockReply:
+    """The queue as of the shard's ``revision``. The revision of a claim is 0 if there is no such claim.
+
+    ``holder`` and ``previous`` are the ids of the first claim and of the one directly ahead of the requested claim.
+    """
+
+    request_id: int
+    revision: Revision
+    claim_revision: Revision
+    holder: bytes
+    holder_revision: Revision
+    holder_name: bytes
+    previous: bytes
+    previous_revision: Revision
+
+
+KINDS: Final[list[RequestKind]] = [RequestKind("lock", LockRequest, LockReply, Right.READ)]
