@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, NoReturn, TypeVar
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
-from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError
-from shardraft.requests import Consistency
+from shardraft.errors import DeadlineExceeded, InvalidArgument, ShardraftError, Unavailable
 from shardraft_router.core.limits import check_key, check_value, ttl_ms_of
-from shardraft_router.core.transactions import Workspace
+from shardraft_router.core.tasks import Steps
+from shardraft_router.core.transaction_runs import Pause, TransactionRun
 from shardraft_router.dispatcher import now_us
+from shardraft_router.waiting import Signal
 
 if TYPE_CHECKING:
     from shardraft_router.driver import Driver
 
 Result = TypeVar("Result")
 
+_ENCLOSING: Final[ContextVar[Transaction | None]] = ContextVar("shardraft_transaction", default=None)
+"""The attempt whose function is running in this task or thread, or started this task."""
+
 
 class Transaction:
     """One attempt of ``Router.transact``. Reads see its own writes; nothing is written until the function returns."""
 
-    def __init__(self, driver: Driver, deadline_us: int) -> None:
+    def __init__(self, driver: Driver, run: TransactionRun) -> None:
         self._driver = driver
-        self._deadline_us = deadline_us
-        self._workspace = Workspace()
+        self._run = run
+        self._workspace = run.workspace
         self._is_over = False
 
     async def get(self, key: bytes) -> bytes | None:
@@ -36,14 +41,7 @@ class Transaction:
         for key in wanted:
             self._check(key)
         if unread := [key for key in dict.fromkeys(wanted) if not workspace.has(key)]:
-            await self._take_turn()
-            group = self._driver.core.read_many(unread, Consistency.LINEARIZABLE, self._deadline_us)
-            await self._driver.wait(group)
-            if group.error is not None:
-                raise group.error
-            found = group.found()
-            for key, revision in zip(unread, group.revisions(), strict=True):
-                workspace.note_read(key, found.get(key), revision)
+            await self._perform(self._run.read(workspace, unread))
         return {key: value for key in wanted if (value := workspace.value_of(key)) is not None}
 
     def put(self, key: bytes, value: bytes, *, ttl_seconds: float | None = None) -> None:
@@ -69,28 +67,33 @@ class Transaction:
             raise RuntimeError("this Transaction is over: use it only inside the function given to transact")
         check_key(key, self._driver.limits)
 
-    async def _take_turn(self) -> None:
-        left_seconds = (self._deadline_us - now_us()) / 1e6
+    async def _perform(self, steps: Steps) -> None:
+        driver, left_seconds = self._driver, (self._run.deadline_us - now_us()) / 1e6
         if left_seconds <= 0:
             raise DeadlineExceeded("the deadline passed before the transaction could commit; it was not applied")
-        if not self._driver.dispatcher.begin(left_seconds):
-            await self._driver.take_turn(left_seconds)
+        if not driver.dispatcher.begin(left_seconds):
+            await driver.take_turn(left_seconds)
+        for call in steps:
+            await driver.wait(call)
+
+    async def _call(self, function: Callable[[Transaction], Awaitable[Result]]) -> Result:
+        enclosing = _ENCLOSING.get()
+        _ENCLOSING.set(self)
+        try:
+            return await function(self)
+        finally:
+            self._is_over = True
+            _ENCLOSING.set(enclosing)
 
     async def _commit(self) -> bool:
-        """False when something that was read has changed."""
-        self._is_over = True
-        operations = self._workspace.operations()
-        if not operations:
+        """False when the function must run again."""
+        if not self._workspace.reads and not self._workspace.writes:
             return True
-        await self._take_turn()
-        call = self._driver.core.write_atomic(operations, self._deadline_us, strict=True)
-        await self._driver.wait(call)
-        if call.error is not None and not isinstance(call.error, Conflict):
-            raise call.error
-        return call.error is None
+        await self._perform(self._run.commit())
+        return self._run.committed
 
     async def _has_read_stale(self) -> bool:
-        self._workspace.forget_writes()
+        self._workspace.writes.clear()
         try:
             return not await self._commit()
         except ShardraftError:
@@ -103,19 +106,35 @@ async def transact(
     """See ``Router.transact``."""
     deadline_us = driver.begin(timeout_seconds)
     await driver.await_map(deadline_us)
-    conflicts = 0
-    while True:
-        transaction = Transaction(driver, deadline_us)
-        try:
-            result = await function(transaction)
-        except Exception:  # It may have met values that never stood together; then its error means nothing.
-            if not await transaction._has_read_stale():
-                raise
+    enclosing, signal = _ENCLOSING.get(), driver.signal()
+    is_nested = enclosing is not None and not enclosing._is_over
+    run = TransactionRun(driver.core.transactions, deadline_us, now_us, signal.set, is_nested)
+    try:
+        while True:
+            run.begin()
+            transaction = Transaction(driver, run)
+            try:
+                result = await transaction._call(function)
+            except Exception:  # If the function saw inconsistent values, its error means nothing.
+                if not await transaction._has_read_stale():
+                    raise
+            else:
+                if await transaction._commit():
+                    return result
+            await _prepare_retry(driver, run, signal)
+    finally:
+        run.leave_queues()
+        if driver.core.wants_flush and not driver.dispatcher.closed:
+            driver.dispatcher.flush_soon()  # A reservation may have been released.
+
+
+async def _prepare_retry(driver: Driver, run: TransactionRun, signal: Signal) -> None:
+    for call in run.prepare_retry():
+        if isinstance(call, Pause):
+            driver.dispatcher.flush_soon()
+            await driver.wait_until(signal, call.deadline_us)
         else:
-            if await transaction._commit():
-                return result
-        conflicts += 1
-        wait_us = driver.core.tasks.conflict_wait_us(conflicts)
-        if now_us() + wait_us >= deadline_us:
-            raise DeadlineExceeded(f"others changed what the transaction read, {conflicts} times; it was not applied")
-        await driver.sleep(wait_us / 1e6)
+            await driver.wait(call)
+        if driver.dispatcher.closed:
+            raise Unavailable("the Router was closed while the transaction was waiting to retry", applied="no")
+    driver.dispatcher.flush_soon()  # The driver must learn when the turn ends, even if the function sends nothing.

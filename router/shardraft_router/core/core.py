@@ -38,6 +38,7 @@ from shardraft_router.core.polling import PollAttempt
 from shardraft_router.core.replicas import Replicas
 from shardraft_router.core.scans import Scan, plan_scan, wanted_range
 from shardraft_router.core.tasks import CoreTasks
+from shardraft_router.core.transaction_runs import Transactions
 from shardraft_router.core.watches import Watches
 from shardraft_router.core.writes import WriteLane
 
@@ -68,6 +69,7 @@ class RouterCore:
         self.tasks = CoreTasks(self._exchange)
         self.watches = Watches(self, self.tasks, self._replicas, self._exchange)
         self.additions = Additions(self, self.tasks, self._exchange)
+        self.transactions = Transactions(self, self.tasks, self._exchange)
         self.locks = Locks(self, self.tasks, self.watches, self._sessions, self._exchange)
         self._lanes: Lanes | None = None
         self._unmapped: list[Call] = []
@@ -497,6 +499,7 @@ class RouterCore:
         """Fail every call whose deadline has passed, wherever it waits."""
         exchange = self._exchange
         why = self._links.obstacle()
+        turn_ends_us = self.transactions.expire(now_us)  # First, because it may start writes.
         unrouted = [stray for stray in exchange.strays if not isinstance(stray, FrozenBatch)]
         earliest = expire_calls([*self._unmapped, *unrouted], now_us, None, why, exchange)
         for batch in self._stray_batches():
@@ -506,7 +509,7 @@ class RouterCore:
         earliest = min(earliest, self._host_calls.expire(now_us))
         earliest = min(earliest, self.additions.expire(now_us, why))
         self._sweep()
-        exchange.expiry_us = earliest
+        exchange.expiry_us = min(earliest, turn_ends_us)
 
     def _stray_batches(self) -> list[FrozenBatch]:
         return [stray for stray in self._exchange.strays if isinstance(stray, FrozenBatch)]
