@@ -28,6 +28,7 @@ class SimulationOptions:
     ``locks``: further clients contend for a lock, keep keys alive, and close their sessions.
     ``planner``: the real stewards run, the spares join, and hosts are drained and lost for good.
     ``addresses``: a learner starts late, addresses are reused, and the cluster moves (``sim.addresses``).
+    ``probes``: an operator probes readiness, which is checked, and compacts logs.
     ``crowded``: clients have more tasks than may call at a time, slow lines, and hosts with limits unknown to them.
     """
 
@@ -49,6 +50,7 @@ class SimulationOptions:
     workload: WorkloadOptions | None = None
     crowded: bool = False
     planner: bool = False
+    probes: bool = False
     addresses: bool = False
 
     def __attrs_post_init__(self) -> None:

@@ -18,6 +18,7 @@ from shardraft.sim.disaster import Disaster
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.schedule import Faults
 from shardraft.sim.options import SimulationOptions
+from shardraft.sim.probes import Probes
 from shardraft.sim.report import Report
 from shardraft.sim.trace import Listener
 from shardraft.sim.workload import COLD_KEYS, HOT_KEYS, TAGGED_KEYS
@@ -68,12 +69,15 @@ class Simulation:
         self.options = options
         self.world = World(options, listener)
         self.faults = Faults(self.world)
+        self.probes = Probes(self.world)
 
     def run(self, progress: Progress | None = None) -> Report:
         """All three acts."""
         world = self.world
         addresses = AddressChanges(world) if self.options.addresses else None
         world.start()
+        if self.options.probes:
+            self.probes.tick()
         if addresses is not None:
             addresses.start()
         if self.options.faults:
@@ -84,6 +88,7 @@ class Simulation:
             if progress is not None:
                 progress(world.agenda.now_us / end_us)
         self.faults.stop()
+        self.probes.is_running = False
         self._check_clients()
         if self.options.disaster:
             compared = Disaster(world).run()
@@ -96,6 +101,8 @@ class Simulation:
             world.readers.demand_proofs()
         if world.watchers is not None:
             world.watchers.demand_changes()
+        if self.options.probes:
+            self.probes.demand_readiness()
         compared = self._judge()
         if addresses is not None:
             addresses.finish()
@@ -235,6 +242,7 @@ class Simulation:
             checked |= world.locks.counts
         if world.watchers is not None:
             checked.update(world.watchers.counts)
+        checked.update(self.probes.counts)
         checked["replicas_compared"] = compared
         checked["operations_linearized"] = len(world.workload.history.operations)
         return Report(

@@ -73,7 +73,7 @@ class PlantedBug:
             name = option.removeprefix("--")
             if name in ("hosts", "spares", "readers", "watchers", "shards"):
                 given[name] = int(value)
-            elif name in ("upgrades", "locks", "crowded", "planner", "disaster"):
+            elif name in ("upgrades", "locks", "crowded", "probes", "planner", "disaster"):
                 given[name] = value == "yes"
             elif name == "seconds":
                 given[name] = float(value)

@@ -37,7 +37,7 @@ _RETRY_MS: Final = 50
 
 
 class CompactionOnRequest:
-    """Cuts a log at the flushed state, but for what somebody who lives lacks: a cut would cost him a full copy."""
+    """Compacts a log up to the flushed state, except for what live followers, learners and open watches need."""
 
     def __init__(self, voters: dict[ShardId, Voter], feed: Feed, copying: Copying, commits: Commits) -> None:
         self._voters = voters
@@ -64,8 +64,8 @@ class CompactionOnRequest:
         voter = self._voters.get(shard)
         if voter is not None:
             held += held_by_live_followers(voter, now_us)
-        copied = self._copying.needed_above(shard)
-        return held if copied is None else [*held, copied]
+        others = (self._copying.needed_above(shard), replica.history.pinned_above(now_us))
+        return held + [index for index in others if index is not None]
 
 
 @attrs.frozen(slots=True)

@@ -41,6 +41,8 @@ _SAVED: Final = struct.Struct("<QI")
 _SAVED_ENTRY_BYTES: Final = 16
 _TOTAL: Final = struct.Struct("<q")
 _KEY_LENGTH: Final = struct.Struct("<H")
+PIN_US: Final = 30_000_000
+"""An operator's compaction spares a watch's position for at least this long after it was used, and at most twice."""
 
 
 class EntryChanges:
@@ -96,6 +98,27 @@ class ChangeHistory:
         self._notes: dict[Index, bytes] = {}
         """Of a batch, each operation's outcome and then each add's total; of an expiry, the keys that it ended."""
         self._notes_bytes = 0
+        self._pins: dict[int, Revision] = {}
+        """The lowest pinned revision in each of the last two periods of ``PIN_US``."""
+
+    # Positions of watches.
+
+    def pin(self, revision: Revision, now_us: int) -> None:
+        """A watch may ask for the changes after ``revision`` again: when it regroups, reconnects or ends a pause."""
+        if revision < self.first_revision():
+            return
+        period = now_us // PIN_US
+        if period not in self._pins:
+            self._pins = {each: pinned for each, pinned in self._pins.items() if each == period - 1}
+        self._pins[period] = min(revision, self._pins.get(period, revision))
+
+    def pinned_above(self, now_us: int) -> Index | None:
+        """Watches may still need the entries above this index; None if they need none."""
+        pins = [revision for period, revision in self._pins.items() if period >= now_us // PIN_US - 1]
+        if not pins or not self._indexes or min(pins) >= self._machine.revision:
+            return None
+        first_needed: Index = self._indexes[max(0, bisect_right(self._revisions, min(pins)) - 1)]
+        return first_needed - 1
 
     # Recording.
 

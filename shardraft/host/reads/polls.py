@@ -147,6 +147,8 @@ class Polls:
                 self._shards[search.shard] = WatchedShard()
             self._shards[search.shard].polls[poll.serial] = poll
             self._is_proved(search.shard, request, now_us)  # Asks for a proof in time for the answer.
+            if search.shard in self._replicas:
+                self._replicas[search.shard].history.pin(search.revision, now_us)
 
     def _subscribe(self, connection: int, request: ChangesRequest, now_us: int) -> Subscription:
         if not self._proofs.can_ask:

@@ -22,7 +22,7 @@ from shardraft.host.pending import Pending
 from shardraft.host.replica import AnswerableReads, Replica
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter
-from shardraft.requests import Consistency, ReadRequest, ScanRequest
+from shardraft.requests import NO_KEYS, Consistency, ReadRequest, ScanRequest
 from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
 
 ASKS_MAX: Final = 8
@@ -251,6 +251,9 @@ class Proofs:
             pending.age_us = age_us
             self._reads.add(replica, pending)
         else:
+            if isinstance(request, ScanRequest) and request.within == NO_KEYS:
+                # This is how a watch learns its starting position; its first poll has yet to arrive.
+                replica.history.pin(replica.machine.revision, now_us)
             done = partial(self._reads.waited, replica, pending)
             self.wait(replica, age_us_max, request.index_min, request.timeout_ms, now_us, done)
 

@@ -1,0 +1,88 @@
+"""An operator who probes readiness and compacts logs among the faults, and the check that readiness is truthful."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+from random import Random
+from typing import Final
+
+from shardraft.host.host import Host
+from shardraft.requests import ClientReply, SnapshotRequest, StatusReply, StatusRequest
+from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.process import Process
+from shardraft.sim.world import World
+from shardraft.types import HostId, Index, ShardId
+
+_INTERVAL_US_MAX: Final = 100_000
+_COMPACTION_CHANCE: Final = 0.05
+_READY_US_MAX: Final = 30_000_000
+
+
+class Probes:
+    """A ready host has applied what was committed before it started, and a healed cluster becomes ready."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._random = Random(f"probes {world.options.seed}")
+        self._committed: dict[ShardId, Index] = {}
+        self._starts: dict[HostId, tuple[Host, dict[ShardId, Index]]] = {}
+        """Each running host, with the commit indexes at the last probe before it started."""
+        self.counts: Counter[str] = Counter()
+        self.is_running = True
+
+    def tick(self) -> None:
+        """Probe every voter host, now and then compact all logs, and schedule the next round."""
+        if not self.is_running:
+            return
+        world = self._world
+        compacts = self._random.random() < _COMPACTION_CHANCE
+        for process in world.voters():
+            host = process.host
+            if host is None or process.impersonates:
+                continue
+            if process.node not in self._starts or self._starts[process.node][0] is not host:
+                self._starts[process.node] = host, self._committed
+            world.operator.pass_on(process, StatusRequest(0), partial(self._check, *self._starts[process.node]))
+            if compacts:
+                for shard in sorted(host.voters):
+                    world.operator.pass_on(process, SnapshotRequest(0, shard, 5_000), self._compacted)
+        self._committed = {each.shard: world.invariants.commit_index(each.shard) for each in world.shard_map.shards}
+        world.agenda.after(self._random.randrange(_INTERVAL_US_MAX), self.tick)
+
+    def _compacted(self, reply: ClientReply) -> None:
+        self.counts["compactions_requested"] += 1
+
+    def _check(self, host: Host, committed: dict[ShardId, Index], reply: ClientReply) -> None:
+        assert isinstance(reply, StatusReply), reply
+        self.counts["probes_ready" if reply.readiness.ready else "probes_not_ready"] += 1
+        if not reply.readiness.ready:
+            return
+        for status in reply.shards:
+            index, voter = committed.get(status.shard, 0), host.voters.get(status.shard)
+            if voter is None or voter.has_left or status.replica not in status.membership.voters:
+                continue
+            if status.role == "stopped":
+                raise SimulationFailure(f"host {reply.host} reports ready although shard {status.shard} has diverged")
+            if not status.leader or status.applied_index >= index:
+                continue
+            # A host cannot know that the leader which it caught up with had just been deposed.
+            if not 0 < voter.raft.caught_up_term < self._world.invariants.committed_term(status.shard, index):
+                raise SimulationFailure(
+                    f"host {reply.host} reports ready at index {status.applied_index} of shard {status.shard}, "
+                    f"but {index} was committed before it started"
+                )
+
+    def demand_readiness(self) -> None:
+        """The world is healed, so every running process must become ready."""
+        world = self._world
+        deadline_us = world.agenda.now_us + _READY_US_MAX
+        for process in world.processes.values():
+            while reason := self._why_not_ready(process):
+                if world.agenda.now_us >= deadline_us:
+                    raise world.failure(f"after healing, {process.node} is not ready: {reason}")
+                world.operator.tell(process, StatusRequest)
+                world.run(0.1)
+
+    def _why_not_ready(self, process: Process) -> str:
+        return "" if process.host is None else process.host.readiness.status(process.clock.now_us()).reason
