@@ -25,7 +25,9 @@ struct Batch {
   # shard may forget them. `epoch` is the version of the shard map that the client used. Flags: 1 the
   # session is opened (set until one batch of it was acknowledged by this shard), 2 atomic (all
   # operations apply or none), 4 `conditions` is used, 8 `positions` is used, 16 (alone, and without
-  # operations) the session is closed; others are 0. Kinds: 1 put, 2 delete, 3 put with expiry, 4 keep,
+  # operations) the session is closed, 32 groups (feature level 2, not with flag 2: bit 0x80 of a kind marks
+  # the last operation of a group, and each group is all or nothing); others are 0.
+  # Kinds: 1 put, 2 delete, 3 put with expiry, 4 keep,
   # 5 add. Flag 16 and kinds 3 and 4 need feature level 1. Kind 5 needs level 2 and cannot be atomic.
   keys @1 :List(Data);
   # One routing key per operation.
@@ -92,6 +94,9 @@ struct ScanRequest {
   # With hash partitioning: of each slot, only the user's keys from this one on are wanted,
   withinEnd @9 :Data;
   # and only those below this one; empty means no end. No key is below one zero byte: that asks for `revision` only.
+  lowest @10 :Bool;
+  # With hash partitioning and `goesOn`: of the range that the page covers (up to `next`), the host may omit all but
+  # the `limit` lowest user keys.
 }
 
 struct LockRequest {

@@ -97,6 +97,7 @@ def _encode_scan(request: ScanRequest) -> bytes:
     scan.limit = request.limit
     scan.keysOnly = request.keys_only
     scan.goesOn = request.goes_on
+    scan.lowest = request.lowest
     if request.within is not None:
         scan.withinStart, scan.withinEnd = within.start, within.end
     scan.ageUsMax = request.age_us_max
@@ -141,6 +142,7 @@ def _decode_scan(request_id: int, message: Any) -> ClientRequest:
         scan.ageUsMax,
         scan.indexMin,
         within if within.start or within.end else None,
+        scan.lowest,
     )
 
 
