@@ -23,7 +23,7 @@ from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
 from shardraft_router.dispatcher import now_us
-from shardraft_router.driver import CONNECT_SECONDS_MAX, Driver, Settings, greeted_by, why_failed
+from shardraft_router.driver import CONNECT_SECONDS_MAX, Driver, Settings, why_failed
 from shardraft_router.endpoints import Certificates, find_credentials, find_endpoints, parse_endpoint
 from shardraft_router.event_loops import Channel, waiting_here
 from shardraft_router.router import Router
@@ -326,7 +326,7 @@ class AsyncConnection:
             finally:
                 if tls is not None and (step := tls.output()):
                     await stream.send(step)
-        return greeted_by(frames[0], tls)
+        return self._owner.greeted_by(self.endpoint, frames[0], tls)
 
     async def _serve(self, stream: ByteStream, host: int, tier: int) -> None:
         channel = self._owner.channel(stream)

@@ -294,7 +294,17 @@ class Driver(ABC):
 
     def hello(self) -> bytes:
         """What a connection says first."""
-        return encode_hello(Hello(role=Role.CLIENT, cluster_id=self.cluster_id))
+        return encode_hello(Hello(role=Role.CLIENT, cluster_id=self.cluster_id, founding_id=self.core.founding_id))
+
+    def greeted_by(self, endpoint: str, frame: bytes, tls: TlsSession | None) -> tuple[int, int]:
+        """The host and tier that answered a hello so. Raises ``ProtocolError`` for a refusal."""
+        reply = decode_hello_reply(frame)
+        if reply.error is not None:
+            raise ProtocolError(reply.error.code, reply.error.text)
+        if tls is not None:
+            tls.principal.check_answer(reply)
+        self.core.check_founding(endpoint, reply.founding_id)
+        return reply.host, reply.tier
 
     def retry_seconds(self, failures: int) -> float:
         """The wait before the next attempt to connect."""
@@ -330,16 +340,6 @@ class Driver(ABC):
         """It is gone, or could not be made."""
         self.core.host_disconnected(connection.endpoint, now_us(), reason)
         self.pump()
-
-
-def greeted_by(frame: bytes, tls: TlsSession | None) -> tuple[int, int]:
-    """The host and tier that answered a hello so. Raises ``ProtocolError`` for a refusal."""
-    reply = decode_hello_reply(frame)
-    if reply.error is not None:
-        raise ProtocolError(reply.error.code, reply.error.text)
-    if tls is not None:
-        tls.principal.check_answer(reply)
-    return reply.host, reply.tier
 
 
 def why_failed(error: Exception) -> str:

@@ -133,6 +133,17 @@ def serve_options(command: Decorated) -> Decorated:
     help="This host's failure domain, such as a machine, rack or zone: replicas of a shard are kept apart.  "
     "[default: its address]",
 )
+@click.option(
+    "--no-bootstrap",
+    is_flag=True,
+    help="Never found a new cluster, even if the data directory is empty. Recommended after the cluster's first start.",
+)
+@click.option(
+    "--rejoin-if-empty",
+    is_flag=True,
+    help="If the data directory was emptied, rejoin the cluster under the same id and copy the data from the other "
+    "hosts, instead of exiting.",
+)
 @click.option("--empty", is_flag=True, help="Say that the host starts without shards; --join implies it.")
 @click.option(
     "--shards",

@@ -17,9 +17,16 @@ import trio
 from shardraft import why_plain
 from shardraft.config import HostConfig
 from shardraft.errors import InvalidArgument, StorageError
+from shardraft.host.identity.rejoin import RejoinPlan
 from shardraft.host.ports import Recovered
 from shardraft.platform.files import raise_open_files_limit
-from shardraft.server.boot import is_first_start, open_joining_store, open_learner_store, open_voter_store
+from shardraft.server.boot import (
+    is_first_start,
+    open_joining_store,
+    open_learner_store,
+    open_voter_store,
+    prepare_rejoin,
+)
 from shardraft.server.certificates import check_certificates
 from shardraft.server.disk import as_storage_error
 from shardraft.server.gateway_process import GatewayProcess, gateway_arguments, wait_for_port
@@ -143,6 +150,12 @@ class ServerProcess:
         if self._options.http is not None:
             # Before the log is read, which may take long: /healthz must answer meanwhile.
             await background.start((await self._gateway_at(self._options.http)).run)
+        while plan := await self._serve(listeners):
+            self._running = None
+            listeners = await self._listen()
+            prepare_rejoin(self._options, plan)
+
+    async def _serve(self, listeners: list[trio.SocketListener]) -> RejoinPlan | None:
         with self._long_check():
             store, recovered = await self._open_store()
         if reason := why_plain():
@@ -156,6 +169,7 @@ class ServerProcess:
             if not await running.close_disks():
                 self._end_at_once()
             store.close()
+        return running.rejoin_plan
 
     async def _listen(self) -> list[trio.SocketListener]:
         options = self._options

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Final
 
 import attrs
 
 from shardraft.errors import StorageError
+from shardraft.host.identity.guard import IdentityGuard, JoinPolicy
+from shardraft.host.identity.record import IdentityRecord, record_at_start
+from shardraft.host.identity.rejoin import RejoinPlan, install
 from shardraft.host.ports import Recovered
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.storage.directory import DataDirectory
-from shardraft.storage.identity import check_directory, create_data_directory, has_identity
+from shardraft.storage.identity import check_directory, create_data_directory, discard_unused, has_identity
+from shardraft.storage.identity_record import read_record, write_record
 from shardraft.storage.store import DiskStore, open_store
 from shardraft.types import HostId
 
@@ -103,14 +109,15 @@ async def open_joining_store(
     heard = None
     if is_first_start(options.data_dir):
         heard = await hear()
-        _check_newcomer(options, heard)
+        _lost_its_disk(options, heard)
         create_data_directory(options.data_dir, heard.cluster_id, options.host)
     store = open_store(options.data_dir, cluster_id=None, host=options.host, limits=options.config.limits)
     recovered = store.recover()
     shard_map = recovered.shard_map
     if shard_map is None:
         heard = heard or await hear()
-        _check_newcomer(options, heard)
+        if _lost_its_disk(options, heard):
+            write_record(options.data_dir, IdentityRecord(emptied_from=b""))
         others = [place for place in heard.hosts if place.host != options.host]
         own = HostPlace(options.host, str(options.place))
         shard_map = attrs.evolve(
@@ -123,19 +130,23 @@ async def open_joining_store(
     return store, (recovered if moved == recovered.shard_map else _keep(store, moved))
 
 
-def _check_newcomer(options: ServerOptions, shard_map: ShardMap) -> None:
+def _lost_its_disk(options: ServerOptions, shard_map: ShardMap) -> bool:
     """An id that votes and has no disk is a host that lost its disk, and with it votes that it gave.
 
     One that is only staging never voted: it was added before it ran. If it did run, those who met it refuse it.
-    See docs/protocol.md, "Host identity".
+    Raises ``StorageError`` instead of returning True, unless the host may rejoin.
     """
     for shard in shard_map.shards_on(options.host):
         membership = shard.membership
         if membership.replica_on(options.host) not in membership.staging:
+            if options.rejoin_if_empty:
+                return True
             raise StorageError(
                 f"host {options.host} votes in that cluster already, and {options.data_dir} is empty: bring back its "
-                f"data directory, or start under an id that was never used and replace host {options.host} by it"
+                "data directory, add --rejoin-if-empty, or start under an id that was never used and replace "
+                f"host {options.host} by it"
             )
+    return False
 
 
 def _kept_cluster_id(options: ServerOptions) -> bytes:
@@ -144,6 +155,9 @@ def _kept_cluster_id(options: ServerOptions) -> bytes:
     cluster_id = check_directory(directory, None, None).cluster_id
     if directory.restored.exists() or cluster_id in (cluster_id_of(options), cluster_id_of(options, VOTERS_BEFORE)):
         return cluster_id
+    record = read_record(options.data_dir)
+    if record is not None and record.directory.generation:
+        return cluster_id  # The host has rejoined, and its cluster may be a restored one.
     raise StorageError(
         f"{directory.path} belongs to another cluster than these options describe: it was made with other --peer ids, "
         "--shards, --partitioning or --cluster; give those again (addresses may change), or another --data-dir"
@@ -156,6 +170,34 @@ def open_learner_store(options: ServerOptions, cluster_id: bytes | None) -> tupl
         create_data_directory(options.data_dir, cluster_id, options.host)
     store = open_store(options.data_dir, cluster_id=cluster_id, host=options.host, limits=options.config.limits)
     return store, store.recover()
+
+
+def open_guard(options: ServerOptions, recovered: Recovered, book: PeerBook, random: Random) -> IdentityGuard:
+    """Load the directory's identity, or create it. Raises ``StorageError``."""
+    stored = read_record(options.data_dir)
+    record = record_at_start(stored, recovered, has_met_peers=bool(book.met.in_order()))
+    if record != stored:
+        write_record(options.data_dir, record)
+    founders = tuple(host for host, _ in options.peers)
+    policy = JoinPolicy(founders=founders, may_found=not options.no_bootstrap, may_rejoin=options.rejoin_if_empty)
+    save = partial(write_record, options.data_dir)
+    return IdentityGuard(options.host, record, policy, book.met, book.meet, save, random)
+
+
+def prepare_rejoin(options: ServerOptions, plan: RejoinPlan) -> None:
+    """Replace a pending directory with the one of ``plan``. A crash before the last step leaves it pending."""
+    data_dir, record = options.data_dir, plan.record
+    write_record(data_dir, IdentityRecord(directory=record.directory, emptied_from=record.founding_id))
+    discard_unused(data_dir)
+    # Opening the store counts as a start, so the host's first real one is generation + 1.
+    create_data_directory(data_dir, plan.shard_map.cluster_id, options.host, record.directory.generation - 1)
+    store = open_store(data_dir, cluster_id=None, host=options.host, limits=options.config.limits)
+    try:
+        store.recover()
+        install(plan, store)
+    finally:
+        store.close()
+    write_record(data_dir, record)
 
 
 def is_first_start(data_dir: Path) -> bool:

@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 
 import attrs
 
-from shardraft.errors import ErrorCode, ProtocolError, ShardraftError
+from shardraft.errors import ErrorCode, ProtocolError, ShardraftError, Unavailable
 from shardraft.host.events import (
     ConnectionClosed,
     Event,
@@ -19,17 +19,20 @@ from shardraft.host.events import (
     PeerDisconnected,
 )
 from shardraft.host.host import Host
+from shardraft.host.identity.guard import IdentityGuard
 from shardraft.host.messages import LevelNotice
 from shardraft.host.met_starts import Start
 from shardraft.host.turn import FenceHosts
-from shardraft.requests import ClientRequest, ErrorReply, PlaceRequest
+from shardraft.requests import ClientRequest, ErrorReply, PlaceRequest, StatusRequest
+from shardraft.requests.kinds import Right
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import ClientIntake, Gate, LinkIntake, PeerIntake
-from shardraft.server.joining import PlaceChecks
+from shardraft.server.joining import PlaceChecks, Refuse
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.turns import Network
+from shardraft.shards.founding import FRESH, PeerIdentity, may_match
 from shardraft.storage.log.clock import now_us
-from shardraft.tls.roles import Principal
+from shardraft.tls.roles import NEEDED, Principal
 from shardraft.transport.connection import Connection
 from shardraft.transport.flow import nothing
 from shardraft.transport.handshake import check_cluster
@@ -41,6 +44,8 @@ from shardraft.wire.peer import SIGN_OF_LIFE, encode_link_frame
 
 ANSWERS_LEVEL: Final = 1
 """Hosts of a lower feature level do not answer. Voters among them close a connection on which anything comes back."""
+
+_DATA_RIGHTS: Final = (Right.READ, Right.WRITE)
 
 EncodeNotice: TypeAlias = Callable[[tuple[LevelNotice]], bytes]
 """Makes the frame in which a kind of connection takes a notice."""
@@ -61,11 +66,13 @@ class Connections:
         inbox: Inbox,
         network: Network,
         place_checks: PlaceChecks,
+        guard: IdentityGuard,
         record: Record = lambda note: None,
     ) -> None:
         self._host = host
         self._identity = identity
         self._book = book
+        self._guard = guard
         self._inbox = inbox
         self._network = network
         host.fencing.is_connected = lambda peer: peer in network.peers
@@ -86,20 +93,21 @@ class Connections:
 
     def admit(self, hello: Hello) -> HelloReply:
         """Judge a hello (its version is fine); raises ``ProtocolError`` with what the other side is told."""
-        self._book.check_newest(hello, self._identity.cluster_id)
-        check_cluster(hello.cluster_id, self._identity.cluster_id)
+        if not self._is_emptied_member(hello):
+            self._book.check_newest(hello, self._identity.cluster_id)
+            check_cluster(hello.cluster_id, self._identity.cluster_id)
         self._check_endpoint(hello)
-        if hello.role is not Role.CLIENT:
+        if hello.role is Role.CLIENT:
+            self._guard.admit_client(hello.founding_id)
+        else:
             self._check_level(hello.host, hello.feature_level)
-        if hello.role is Role.PEER:
-            if not self._host.places.welcomes(hello.host, hello.endpoint):
-                text = f"host {hello.host} is no voter host of this cluster besides host {self._identity.host}"
-                raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
-            self._book.meet(hello.host, Start(hello.incarnation, hello.boot_nonce))
+        if hello.role is Role.PEER and not hello.is_probe:
+            self._admit_peer(hello)
         elif hello.role is Role.LEARNER and (not hello.host or self._host.places.knows(hello.host)):
             text = f"a learner needs an id that no voter host has, not {hello.host}"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
         elif hello.role is Role.LEARNER:
+            self._guard.admit_child(hello.host, hello.identity)
             self._host.tree.feed.check_room(hello.host, hello.feature_level)
         identity = self._identity
         return HelloReply(
@@ -108,7 +116,45 @@ class Connections:
             tier=self._host.tier,
             incarnation=identity.incarnation,
             boot_nonce=identity.boot_nonce,
+            founding_id=self._guard.record.founding_id,
+            identity=self._present(hello) if hello.role is not Role.CLIENT else None,
         )
+
+    def _admit_peer(self, hello: Hello) -> None:
+        guard, places, host = self._guard, self._host.places, hello.host
+        if guard.has_rejoined(host, hello.identity):
+            places.readmit(host)
+        if not places.welcomes(host, hello.endpoint):
+            guard.check_barred(host, hello.identity)
+            text = f"host {host} is no voter host of this cluster besides host {self._identity.host}"
+            raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
+        if hello.identity is None and not guard.may_dial(host) and places.lacks(host):
+            self._inbox.put(HostMet(now_us(), host, hello.endpoint))  # It is admitted once it has been probed there.
+        guard.admit_peer(host, Start(hello.incarnation, hello.boot_nonce), hello.identity)
+
+    def _is_emptied_member(self, hello: Hello) -> bool:
+        """An emptied host derives its cluster id from its options, which is wrong if the cluster was restored."""
+        if not hello.is_probe or hello.identity is None or hello.identity.founding_id:
+            return False
+        shard_map = self._host.places.shard_map
+        place = None if shard_map is None else shard_map.host_by_id(hello.host)
+        is_known = place is not None and place.endpoint == hello.endpoint and hello.host in self._guard.record.peers
+        return is_known and not may_match(self._guard.record.founding_id, FRESH)
+
+    def _present(self, hello: Hello) -> PeerIdentity:
+        return attrs.evolve(
+            self._guard.present_to(hello.host),
+            is_connected=hello.host in self._network.peers,
+            is_unwelcome=not self._host.places.welcomes(hello.host, hello.endpoint),
+        )
+
+    def introduce(self, hello: Hello, peer: HostId) -> Hello:
+        """``hello`` with the identity that this process presents to ``peer``."""
+        return attrs.evolve(hello, identity=self._guard.present_to(peer))
+
+    def note_conflict(self, peer: HostId, text: str) -> None:
+        """A peer, or a parent (``NO_HOST``), refused this process as one of another cluster."""
+        self._guard.conflicts.setdefault(peer, text.removeprefix("refused the hello: "))
 
     def _check_endpoint(self, hello: Hello) -> None:
         """Others would be told it. Where a voter host listens that is known already, its hello does not decide."""
@@ -122,6 +168,9 @@ class Connections:
 
     async def serve(self, connection: Connection, hello: Hello) -> None:
         """Take in the frames of one connection until it ends."""
+        if hello.is_probe:
+            self.on_peer(hello.host)
+            return
         if hello.role is not Role.CLIENT:
             self._others[connection] = hello
         try:
@@ -139,7 +188,7 @@ class Connections:
         self._network.connections[number] = connection
         try:
             if hello.role is Role.CLIENT:
-                await self._serve_client(connection, number)
+                await self._serve_client(connection, number, hello)
             else:
                 await self._serve_child(connection, number, hello)
         finally:
@@ -167,7 +216,7 @@ class Connections:
                 del self._peer_links[host]
                 self._inbox.put(PeerDisconnected(now_us(), host))
 
-    async def _serve_client(self, connection: Connection, number: int) -> None:
+    async def _serve_client(self, connection: Connection, number: int, hello: Hello) -> None:
         def refuse(request_id: int, error: ShardraftError) -> None:
             if not connection.send(encode_reply(ErrorReply(request_id, error))):
                 connection.close()  # It does not read its replies.
@@ -185,7 +234,14 @@ class Connections:
                 return False
             return True
 
-        guard = None if connection.tls is None else partial(permits, connection.tls.principal)
+        def permits_early(request: ClientRequest) -> bool:
+            if connection.tls is not None and not permits(connection.tls.principal, request):
+                return False
+            return self._permits_early_client(connection, hello, request, refuse)
+
+        guard: Callable[[ClientRequest], bool] | None = permits_early
+        if not self._guard.is_pending:
+            guard = None if connection.tls is None else partial(permits, connection.tls.principal)
         intake = ClientIntake(self._inbox.put, number, self.gate, refuse, check, guard)
         await connection.serve_frames(intake.take, self._inbox)
 
@@ -195,6 +251,22 @@ class Connections:
         for host in self._peer_links.keys() & set(command.hosts):
             self._peer_links[host].close()
         self._inbox.put(HostsFenced(now_us(), command))
+
+    def _permits_early_client(
+        self, connection: Connection, hello: Hello, request: ClientRequest, refuse: Refuse
+    ) -> bool:
+        """For a client that connected before this process had a founding id, so that neither side could check it."""
+        guard, right = self._guard, NEEDED[type(request)]
+        if isinstance(request, StatusRequest) or right in (Right.MAP, Right.ADMINISTER):
+            return True
+        if guard.is_pending:
+            refuse(request.request_id, Unavailable(guard.why_pending()))
+            return False
+        if hello.founding_id == guard.record.founding_id or not (hello.founding_id or right in _DATA_RIGHTS):
+            return True
+        refuse(request.request_id, Unavailable(f"host {guard.host} has just joined its cluster: connect again"))
+        connection.close()
+        return False
 
     async def _serve_child(self, connection: Connection, number: int, hello: Hello) -> None:
         heartbeat_ms = self._host.config.raft.heartbeat_ms
@@ -214,7 +286,11 @@ class Connections:
             text = f"host {expected} was expected there and host {reply.host} answered: a wrong address?"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
         self._check_level(reply.host, reply.feature_level)
-        self._book.meet(reply.host, Start(reply.incarnation, reply.boot_nonce))
+        self._guard.admit_peer(reply.host, Start(reply.incarnation, reply.boot_nonce), reply.identity)
+
+    def judge_parent(self, reply: HelloReply) -> None:
+        """Raises ``ProtocolError`` for a parent that this learner must not follow."""
+        self._guard.admit_parent(reply.host, reply.identity, self._host.levels.in_use)
 
     # Feature levels (``host.control.levels``).
 

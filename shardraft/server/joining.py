@@ -41,12 +41,20 @@ Refuse: TypeAlias = Callable[[int, ShardraftError], None]
 
 
 async def hear_cluster_id(options: ServerOptions, telemetry: Telemetry) -> bytes:
-    """Ask the parents of a learner in turn, again and again, until one of them answers."""
+    """Ask the parents of a learner in turn, again and again, until one answers that belongs to a founded cluster."""
 
-    async def ask(connection: Connection) -> bytes:
-        return (await shake_hands_as_client(connection, Hello(role=Role.LEARNER, host=options.host))).cluster_id
+    async def ask(connection: Connection) -> HelloReply:
+        return await shake_hands_as_client(connection, Hello(role=Role.LEARNER, host=options.host, is_probe=True))
 
-    return await _ask_in_turn(options.parents, HELLO_BYTES_MAX, ask, options, telemetry)
+    parents, attempts = options.parents, 0
+    while True:
+        reply = await _ask_in_turn(parents, HELLO_BYTES_MAX, ask, options, telemetry)
+        if reply.identity is None or reply.founding_id:
+            return reply.cluster_id
+        parents, attempts = parents[1:] + parents[:1], attempts + 1
+        if attempts == 1:
+            telemetry.say("waiting-for-founding", reason=f"parent {reply.host} has not joined a cluster yet")
+        await trio.sleep(_WAIT_SECONDS_MIN)
 
 
 async def hear_shard_map(options: ServerOptions, telemetry: Telemetry) -> ShardMap:
@@ -133,7 +141,9 @@ class PlaceChecks:
         config: HostConfig,
         put: Callable[[Event], None],
         credentials: Credentials | None = None,
+        founding_id: Callable[[], bytes] = bytes,
     ) -> None:
+        self._founding_id = founding_id
         self._credentials = credentials
         self._identity = identity
         self._config = config
@@ -172,7 +182,8 @@ class PlaceChecks:
         endpoint, here = Endpoint.of(request.endpoint), self._identity
 
         async def ask(connection: Connection) -> HelloReply:
-            return await shake_hands_as_client(connection, Hello(role=Role.CLIENT, cluster_id=here.cluster_id))
+            hello = Hello(role=Role.CLIENT, cluster_id=here.cluster_id, founding_id=self._founding_id())
+            return await shake_hands_as_client(connection, hello)
 
         try:
             with trio.fail_after(ANSWER_SECONDS_MAX):

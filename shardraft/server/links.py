@@ -26,7 +26,7 @@ from shardraft.transport.connection import Connection, Readers
 from shardraft.transport.dialer import Caller, Dialer
 from shardraft.transport.flow import nothing
 from shardraft.transport.notes import ConnectionRefused, Record, TransportNote
-from shardraft.types import Endpoint, HostId
+from shardraft.types import NO_HOST, Endpoint, HostId
 from shardraft.wire.hello import Hello, HelloReply
 from shardraft.wire.peer import SIGN_OF_LIFE, encode_peer_frame
 
@@ -173,7 +173,7 @@ class PeerLink:
 
     def _greeting(self) -> Hello:
         self._answered = False
-        return self._surroundings.greeting()
+        return self._surroundings.connections.introduce(self._surroundings.greeting(), self._host)
 
     def _note(self, note: TransportNote) -> None:
         self._surroundings.telemetry.record_transport(note)
@@ -181,6 +181,8 @@ class PeerLink:
         # reason to stop.
         if isinstance(note, ConnectionRefused) and note.code is ErrorCode.STALE_DISK and not self._answered:
             self._on_stale(note.text)
+        if isinstance(note, ConnectionRefused) and note.code is ErrorCode.CONFLICT:
+            self._surroundings.connections.note_conflict(self._host, note.text)
 
 
 class PeerLinks:
@@ -264,10 +266,15 @@ class ParentLink:
         self._answers = 0
         """How often the parent said that it hears this learner, or was in the middle of a long frame."""
         self._intake = self._intake_of(0)
-        record = surroundings.telemetry.record_transport
-        self._dialer = surroundings.dialer(
-            Endpoint.of(endpoint), self, surroundings.greeting, record, surroundings.inbox
-        )
+        self._dialer = surroundings.dialer(Endpoint.of(endpoint), self, self._greeting, self._note, surroundings.inbox)
+
+    def _greeting(self) -> Hello:
+        return self._surroundings.connections.introduce(self._surroundings.greeting(), NO_HOST)
+
+    def _note(self, note: TransportNote) -> None:
+        self._surroundings.telemetry.record_transport(note)
+        if isinstance(note, ConnectionRefused) and note.code is ErrorCode.CONFLICT:
+            self._surroundings.connections.note_conflict(NO_HOST, note.text)
 
     async def run_once(self) -> bool:
         """Connect, and serve the connection until it ends; whether there was one."""
@@ -277,6 +284,11 @@ class ParentLink:
 
     def connected(self, connection: Connection, reply: HelloReply) -> None:
         around = self._surroundings
+        try:
+            around.connections.judge_parent(reply)
+        except ProtocolError as error:
+            connection.fail(error)
+            return
         self._number = around.connections.next_number()
         self._intake = self._intake_of(self._number)
         self._watch = Watch(connection, reply)
@@ -288,6 +300,8 @@ class ParentLink:
         return LinkIntake(around.inbox.put, number, around.config.raft.heartbeat_ms, nothing)
 
     def received(self, frames: list[bytes]) -> None:
+        if not self._number:
+            return  # They arrived with the hello of a parent that was refused.
         if SIGN_OF_LIFE in frames:
             self._answers += 1
             frames = [frame for frame in frames if frame != SIGN_OF_LIFE]
@@ -304,6 +318,8 @@ class ParentLink:
             self._watch.ask()
 
     def disconnected(self) -> None:
+        if not self._number:
+            return
         self._watch = None
         around = self._surroundings
         del around.network.connections[self._number]

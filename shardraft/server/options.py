@@ -27,6 +27,7 @@ class ServerOptions:
     ``http`` is where the process's HTTP gateway listens, if it has one.
     ``domain`` names what this host fails together with; without one, that is its address.
     ``level_hold`` is the feature level above which this process does not raise its data directory.
+    ``no_bootstrap`` and ``rejoin_if_empty`` say what a voter host does on an empty directory (``host.identity``).
     ``exit_with_parent``: the process stops gracefully when its standard input ends, because that is
     the pipe which its supervisor holds; ``cli`` watches it and sends the process SIGTERM.
     """
@@ -51,6 +52,8 @@ class ServerOptions:
     log_level: str = "info"
     log_format: str = "text"
     level_hold: int = LEVEL_NOT_HELD
+    no_bootstrap: bool = False
+    rejoin_if_empty: bool = False
     exit_with_parent: bool = False
     config: HostConfig = attrs.field(factory=HostConfig)
 

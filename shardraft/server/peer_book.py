@@ -32,7 +32,7 @@ class PeerBook:
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / _FILE_NAME
         self.given: dict[HostId, str] | None = None
-        self._met = MetStarts(self._read())
+        self.met = MetStarts(self._read())
         self._is_restored = DataDirectory(data_dir).restored.exists()
 
     def _read(self) -> dict[HostId, Start]:
@@ -60,15 +60,12 @@ class PeerBook:
 
         Raises ``ProtocolError`` (STALE_DISK), and ``StorageError`` when it cannot be remembered.
         """
-        if self._met.meet(host, start):
+        if self.met.meet(host, start):
             self._write()
 
     def check_newest(self, hello: Hello, cluster_id: bytes) -> None:
-        """Raises ``ProtocolError`` with what to do for one who is left over from before a restore or a recovery."""
-        if hello.cluster_id in (b"", cluster_id):
-            if hello.role is Role.PEER:
-                self._met.check_not_barred(hello.host)
-        elif self._is_restored:
+        """Raises ``ProtocolError`` with what to do for one who is left over from before a restore."""
+        if hello.cluster_id not in (b"", cluster_id) and self._is_restored:
             raise ProtocolError(
                 ErrorCode.PERMISSION_DENIED,
                 f"this is cluster {cluster_id.hex()}, restored from a backup, and not {hello.cluster_id.hex()}: "
@@ -78,7 +75,7 @@ class PeerBook:
     def bar(self, hosts: Iterable[HostId]) -> None:
         """Never let these hosts in again. Raises ``StorageError`` when that cannot be remembered."""
         for host in hosts:
-            self._met.bar(host)
+            self.met.bar(host)
         self._write()
 
     def give(self, peers: Mapping[HostId, str]) -> None:
@@ -88,7 +85,7 @@ class PeerBook:
             self._write()
 
     def _write(self) -> None:
-        starts = {str(other): [of.incarnation, of.boot_nonce] for other, of in self._met.in_order()}
+        starts = {str(other): [of.incarnation, of.boot_nonce] for other, of in self.met.in_order()}
         content: dict[str, object] = {"format": _FORMAT_VERSION, "starts": starts}
         if self.given is not None:
             content["given"] = {str(host): endpoint for host, endpoint in self.given.items()}

@@ -12,13 +12,16 @@ import trio
 from shardraft.errors import StorageError
 from shardraft.host.events import DiskSpace, StopAsked
 from shardraft.host.host import Host
+from shardraft.host.identity.rejoin import RejoinPlan
 from shardraft.host.ports import Recovered
 from shardraft.host.silence import LOOK_US
 from shardraft.host.turn import Room
+from shardraft.server.boot import open_guard
 from shardraft.server.certificates import CertificateWatch
 from shardraft.server.collector import spare_the_collector
 from shardraft.server.connections import Connections, hello_of
 from shardraft.server.driver import Driver
+from shardraft.server.enrollment import Enrollment
 from shardraft.server.inbox import Inbox
 from shardraft.server.joining import PlaceChecks
 from shardraft.server.links import ParentLinks, PeerLinks, Surroundings
@@ -57,7 +60,6 @@ class Running:
         on_failure: Callable[[BaseException], None],
     ) -> None:
         config = options.config
-        book = PeerBook(options.data_dir)
         self._options = options
         self._store = store
         self._identity = recovered.identity
@@ -82,13 +84,9 @@ class Running:
             level_hold=options.level_hold,
         )
         telemetry.host_of = self._host_of
-        self._place_checks = PlaceChecks(self._identity, config, self._inbox.put, options.dialing)
-        self._connections = Connections(
-            self._host, self._identity, book, self._inbox, self._network, self._place_checks, self._record
-        )
-        self._peer_links = PeerLinks(self._surroundings(), self._disk_is_stale)
-        self._connections.on_peer = self._peer_links.call_back
-        self._parent_links = ParentLinks(self._surroundings())
+        self.rejoin_plan: RejoinPlan | None = None
+        """Set if ``serve`` returned so that the process can go on with a new data directory."""
+        self._make_connections(recovered)
         self._driver = Driver(
             self._host,
             store,
@@ -97,15 +95,40 @@ class Running:
             config.limits,
             telemetry.record,
             on_failure,
-            self._peer_links.connect_to,
+            self._enrollment.connect_to,
             self._tell_levels,
             self._parent_links.dial,
         )
         self._driver.on_fence = self._connections.fence
         self._listener = self._make_listener()
         self._certificates = None if options.credentials is None else CertificateWatch(options.credentials, telemetry)
-        self._stewardship = Stewardship(self._host, options, telemetry)
         self._links = trio.CancelScope()
+
+    def _make_connections(self, recovered: Recovered) -> None:
+        options, config = self._options, self._options.config
+        book = PeerBook(options.data_dir)
+        self._guard = open_guard(options, recovered, book, secrets.SystemRandom())
+        self._place_checks = PlaceChecks(self._identity, config, self._inbox.put, options.dialing, self._founding_id)
+        self._connections = Connections(
+            self._host, self._identity, book, self._inbox, self._network, self._place_checks, self._guard, self._record
+        )
+        self._peer_links = PeerLinks(self._surroundings(), self._disk_is_stale)
+        self._parent_links = ParentLinks(self._surroundings())
+        self._stewardship = Stewardship(self._host, options, self._telemetry, self._founding_id)
+        self._enrollment = Enrollment(
+            self._host, self._guard, self._surroundings(), self._peer_links, self._stewardship.ask_all, self._rejoin
+        )
+        self._connections.on_peer = self._enrollment.heard_from
+
+    def _founding_id(self) -> bytes:
+        """Of the cluster that this host belongs to, or is about to rejoin."""
+        return self._guard.record.founding_id or self._guard.record.emptied_from or b""
+
+    def _rejoin(self, plan: RejoinPlan) -> None:
+        if not self._stop_asked:
+            self._telemetry.say("rejoining", lost_replicas=len(plan.record.lost))
+            self.request_stop()
+            self.rejoin_plan = plan
 
     def _make_listener(self) -> Listener:
         options, credentials = self._options, self._options.credentials
@@ -120,6 +143,7 @@ class Running:
 
     def request_stop(self) -> None:
         """Let ``serve`` come to its graceful end."""
+        self.rejoin_plan = None
         self._stop_asked = True
         self._inbox.wake()
 
@@ -190,6 +214,7 @@ class Running:
                 nursery.start_soon(self._parent_links.run)
                 nursery.start_soon(self._peer_links.run)
                 nursery.start_soon(self._stewardship.run)
+                nursery.start_soon(self._enrollment.run)
 
     def _surroundings(self) -> Surroundings:
         return Surroundings(
@@ -236,6 +261,7 @@ class Running:
             self._peer_links.look()
             self._parent_links.look()
             self._stewardship.look()
+            self._enrollment.look()
             # Links count looks as seconds, so they keep their rate, and none is made up for after a pause.
             due_us = max(due_us, now_us() - _LOOK_SLACK_US) + LOOK_US
             await self._inbox.doze(due_us, due_us + _LOOK_SLACK_US)

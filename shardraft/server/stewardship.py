@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import shutil
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import trio
@@ -38,7 +38,10 @@ _PAUSES_PER_WORK: Final = 20
 class Stewardship:
     """``run`` sleeps until ``look`` finds that a survey is due."""
 
-    def __init__(self, host: Host, options: ServerOptions, telemetry: Telemetry) -> None:
+    def __init__(
+        self, host: Host, options: ServerOptions, telemetry: Telemetry, founding_id: Callable[[], bytes]
+    ) -> None:
+        self._founding_id = founding_id
         self._host = host
         self._listen = options.listen
         self._credentials = options.dialing
@@ -68,22 +71,22 @@ class Stewardship:
 
     async def _survey(self) -> Decision | None:
         shard_map, request = self._host.places.as_of(now_us()), self._host.surveys.begin()
-        frames = await self._ask_all(shard_map, [(place.host, request) for place in shard_map.hosts])
+        frames = await self.ask_all(shard_map, [(place.host, request) for place in shard_map.hosts])
         # With a thousand shards this takes longer than heartbeats can wait.
         return await trio.to_thread.run_sync(self._decide, frames)
 
     def _decide(self, frames: Sequence[bytes]) -> Decision | None:
         began = time.thread_time()
-        replies = [reply for reply in map(_reply_in, frames) if isinstance(reply, SurveyReply)]
+        replies = [reply for reply in map(reply_in, frames) if isinstance(reply, SurveyReply)]
         decision = self._host.surveys.steward.decide(replies, now_us()) if replies else None
         self._work_seconds = time.thread_time() - began
         return decision
 
     async def _carry_out(self, decision: Decision) -> None:
         shard_map, say = decision.shard_map, self._telemetry.say
-        await self._ask_all(shard_map, [(host, TellMapRequest(1, shard_map)) for host in decision.behind])
-        frames = await self._ask_all(shard_map, [(move.leader, move.request) for move in decision.moves])
-        for move, reply in zip(decision.moves, map(_reply_in, frames), strict=True):
+        await self.ask_all(shard_map, [(host, TellMapRequest(1, shard_map)) for host in decision.behind])
+        frames = await self.ask_all(shard_map, [(move.leader, move.request) for move in decision.moves])
+        for move, reply in zip(decision.moves, map(reply_in, frames), strict=True):
             if isinstance(reply, ErrorReply) and reply.error.applied == "no":
                 say("planner-step-refused", logging.DEBUG, step=describe(move.step), reason=str(reply.error))
             else:
@@ -93,7 +96,7 @@ class Stewardship:
             say("planner-waits", reason=describe(waits[key]))
         self._said = set(waits)
 
-    async def _ask_all(self, shard_map: ShardMap, requests: Sequence[tuple[HostId, ClientRequest]]) -> list[bytes]:
+    async def ask_all(self, shard_map: ShardMap, requests: Sequence[tuple[HostId, ClientRequest]]) -> list[bytes]:
         """The frame that answers each request; an empty one where none came in time."""
         frames = [b""] * len(requests)
 
@@ -112,8 +115,8 @@ class Stewardship:
             return b""
 
         async def ask(connection: Connection) -> bytes:
-            hello = await shake_hands_as_client(connection, Hello(role=Role.CLIENT, cluster_id=shard_map.cluster_id))
-            if hello.host != host:
+            hello = Hello(role=Role.CLIENT, cluster_id=shard_map.cluster_id, founding_id=self._founding_id())
+            if (await shake_hands_as_client(connection, hello)).host != host:
                 return b""  # Its successor listens there.
             connection.send(encode_request(request))
             frames = await connection.receive_frames()
@@ -127,7 +130,7 @@ class Stewardship:
             return b""
 
 
-def _reply_in(frame: bytes) -> ClientReply | None:
+def reply_in(frame: bytes) -> ClientReply | None:
     try:
         return decode_reply(frame) if frame else None
     except ProtocolError:

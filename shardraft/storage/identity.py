@@ -78,7 +78,7 @@ def has_identity(directory: Path) -> bool:
     return DataDirectory(directory).identity.exists()
 
 
-def create_data_directory(directory: Path, cluster_id: bytes, host: HostId) -> None:
+def create_data_directory(directory: Path, cluster_id: bytes, host: HostId, incarnation: int = 0) -> None:
     """Make the empty data directory of a host that never ran. Raises ``StorageError`` when anything is there.
 
     ``directory`` may exist if it is empty (a fresh file system's ``lost+found`` does not count), or if an
@@ -92,11 +92,22 @@ def create_data_directory(directory: Path, cluster_id: bytes, host: HostId) -> N
     lock = DirectoryLock(places)
     try:
         _check_blank(places)
-        _fill(places, Identity(cluster_id, host, 0, 0))
+        _fill(places, Identity(cluster_id, host, incarnation, 0))
     except OSError as error:
         raise StorageError(f"{directory} cannot be written ({error.strerror}): check the disk") from error
     finally:
         lock.release()
+
+
+def discard_unused(directory: Path) -> None:
+    """Let ``create_data_directory`` start over in a directory that never joined a cluster. Raises ``StorageError``."""
+    places = DataDirectory(directory)
+    try:
+        replace_file(places.creating, b"")
+        places.identity.unlink()
+        sync_directory(directory)
+    except OSError as error:
+        raise StorageError(f"{directory} cannot be written ({error.strerror}): check the disk") from error
 
 
 def _check_blank(places: DataDirectory) -> None:

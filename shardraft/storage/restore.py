@@ -15,14 +15,17 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, StorageError
+from shardraft.host.identity.record import IdentityRecord
 from shardraft.host.ports import begin_life
 from shardraft.kv.machine import MachineImage
 from shardraft.raft.membership import encode_membership
+from shardraft.shards.founding import FOUNDING_ID_BYTES, RESTORED
 from shardraft.shards.lineage import first_number
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.storage.backup_file import Advance, Backup
 from shardraft.storage.directory import LOCK_NAME, DataDirectory, DirectoryLock, rename_file, replace_file
 from shardraft.storage.identity import create_data_directory
+from shardraft.storage.identity_record import RECORD_NAME, write_record
 from shardraft.storage.store import DiskStore, open_store
 from shardraft.types import FEATURE_LEVEL, HostId, Index
 
@@ -71,6 +74,11 @@ class Restore:
         return base64.b32encode(drawn + seal).decode().lower()
 
     @property
+    def founding_id(self) -> bytes:
+        """Derived from the ticket, so that all hosts of one restore have it without a vote."""
+        return RESTORED + hashlib.blake2b(self.ticket.encode(), digest_size=FOUNDING_ID_BYTES - 1).digest()
+
+    @property
     def start(self) -> Index:
         """Indexes and revisions of all shards go on above this."""
         highest = max(max(saved.state.last_applied, saved.state.revision) for saved in self.backup.shards)
@@ -101,6 +109,7 @@ class Restore:
         note = f"from a backup of cluster {self.backup.shard_map.cluster_id.hex()}, from index {self.start} on\n"
         replace_file(DataDirectory(directory).restoring, note.encode())
         create_data_directory(directory, self.cluster_id, host)
+        write_record(directory, IdentityRecord(founding_id=self.founding_id))
         store = open_store(directory, cluster_id=self.cluster_id, host=host, limits=limits)
         try:
             self._install(store, host, advance)
@@ -152,7 +161,7 @@ def discard(directory: Path) -> None:
     try:
         for folder in (places.log, places.state, places.copies):
             shutil.rmtree(folder, ignore_errors=True)
-        for file in (places.identity, places.starting, places.creating):
+        for file in (places.identity, places.starting, places.creating, directory / RECORD_NAME):
             file.unlink(missing_ok=True)
             file.with_name(f"{file.name}.tmp").unlink(missing_ok=True)
     finally:

@@ -45,6 +45,7 @@ from shardraft.wire.peer import (
     encode_link_frame,
     encode_peer_frame,
 )
+from tests.host.guards import member
 from tests.transport.streams import connection_over, read_to_end
 
 pytestmark = pytest.mark.trio
@@ -60,6 +61,12 @@ class NobodyIsWrong:
 
     def judge(self, reply: HelloReply, expected: HostId) -> None:
         assert reply.host == expected
+
+    def judge_parent(self, reply: HelloReply) -> None:
+        """Every parent is of this cluster."""
+
+    def introduce(self, hello: Hello, peer: HostId) -> Hello:
+        return hello
 
     def tell_level(self, *_: object) -> None:
         """Nobody here asks."""
@@ -209,6 +216,7 @@ class NobodyIsKnown:
     """In place of a ``Host``, of which connections of voter hosts ask only this."""
 
     config = HostConfig()
+    fencing = SimpleNamespace()
 
     class places:
         @staticmethod
@@ -219,7 +227,9 @@ class NobodyIsKnown:
 async def test_only_hosts_that_know_answers_get_them_and_a_new_connection_ends_the_former() -> None:
     inbox = Inbox(100)
     identity = Identity(b"c" * 16, 1, 1, 1)
-    connections = Connections(cast(Host, NobodyIsKnown()), identity, cast(PeerBook, None), inbox, Network(), NO_CHECKS)
+    connections = Connections(
+        cast(Host, NobodyIsKnown()), identity, cast(PeerBook, None), inbox, Network(), NO_CHECKS, member(1)
+    )
     async with trio.open_nursery() as nursery:
 
         async def speak_as(feature_level: int) -> trio.abc.HalfCloseableStream:
@@ -250,12 +260,17 @@ async def test_a_learner_without_room_is_refused_with_the_reason_before_it_is_le
             def knows(host: HostId) -> bool:
                 return False
 
+            @staticmethod
+            def welcomes(host: HostId, endpoint: str) -> bool:
+                return False
+
         tree = SimpleNamespace(feed=feed)
         levels = SimpleNamespace(in_use=0)
+        fencing = SimpleNamespace()
         tier = 0
 
     identity = Identity(b"c" * 16, 1, 1, 1)
-    connections = Connections(cast(Host, Full()), identity, PeerBook(tmp_path), inbox, Network(), NO_CHECKS)
+    connections = Connections(cast(Host, Full()), identity, PeerBook(tmp_path), inbox, Network(), NO_CHECKS, member(1))
     assert connections.admit(Hello(role=Role.LEARNER, host=50)).host == 1
     with pytest.raises(ProtocolError, match="no room for learner 51"):
         connections.admit(Hello(role=Role.LEARNER, host=51, feature_level=0))

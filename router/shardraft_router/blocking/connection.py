@@ -24,7 +24,7 @@ from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
 from shardraft_router.dispatcher import now_us
-from shardraft_router.driver import CONNECT_SECONDS_MAX, RECEIVE_BYTES, Driver, greeted_by, why_failed
+from shardraft_router.driver import CONNECT_SECONDS_MAX, RECEIVE_BYTES, Driver, why_failed
 
 
 class _Progress(Enum):
@@ -181,7 +181,7 @@ class PolledConnection:
             else:
                 self._driver.heard(self)
         elif frames:
-            host, tier = greeted_by(frames[0], self._tls)
+            host, tier = self._driver.greeted_by(self.endpoint, frames[0], self._tls)
             self._progress, self.due_us, self._failures = _Progress.UP, NEVER_US, 0
             self._decoder, self._queue = FrameDecoder(CLIENT_FRAME_BYTES_MAX), SendQueue()
             self._driver.connected(self, host, tier)

@@ -317,6 +317,16 @@ class RouterCore:
         if not link.up:
             link.state = LinkState.CONNECTING
 
+    @property
+    def founding_id(self) -> bytes:
+        """The founding id that every host must have; empty while it is not known."""
+        return self._exchange.frontier.founding.founding_id
+
+    def check_founding(self, endpoint: str, founding_id: bytes) -> None:
+        """Called before ``host_connected``. Raises ``ProtocolError`` for a host of another cluster."""
+        if self._exchange.frontier.founding.check(endpoint, founding_id):
+            self.watches.founding_id_learned()
+
     def host_connected(self, endpoint: str, host: HostId, tier: int, now_us: int) -> None:
         """A connection is up and has said hello: ``host`` answered there, at ``tier`` of the read tree (0: a voter)."""
         link = self._links.connected(endpoint, host, tier, now_us)

@@ -10,7 +10,8 @@ from typing import Final, TypeAlias
 from shardraft.errors import InvalidArgument
 from shardraft.requests import Consistency
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import INTEGER_MAX, Index, ShardId
+from shardraft.types import INTEGER_MAX, META_SHARD, Index, ShardId
+from shardraft_router.core.founding import FoundingPin, digests_differ
 
 UNKNOWN_INDEX: Final = INTEGER_MAX
 """The index of a write whose host was too old to tell it. Only a linearizable read is sure to see that."""
@@ -43,6 +44,11 @@ class Demand:
         self.cluster = cluster
         self.is_causal = is_causal
 
+    @property
+    def founding_digest(self) -> int:
+        """Tokens store it as the index of the reserved shard, which older routers ignore."""
+        return self.indexes.get(META_SHARD, 0)
+
     def is_foreign_to(self, shard_map: ShardMap) -> bool:
         return bool(self.cluster) and self.cluster != fingerprint(shard_map)
 
@@ -54,9 +60,10 @@ Freshness: TypeAlias = Consistency | Demand
 class Frontier:
     """The highest index of each shard that any answer to this router rested on. Noted per reply, not per operation."""
 
-    __slots__ = ("_indexes", "_unknown_us")
+    __slots__ = ("_indexes", "_unknown_us", "founding")
 
     def __init__(self) -> None:
+        self.founding = FoundingPin()
         self._indexes: dict[ShardId, Index] = {}
         self._unknown_us: dict[ShardId, int] = {}
         """When a write was last acknowledged without its index."""
@@ -89,10 +96,13 @@ class Frontier:
         """A token for all that ``demand`` asks for by now; with ``keys``, only of their shards."""
         if shard_map is None:
             return encode_token(demand.cluster, demand.indexes)
-        if demand.is_foreign_to(shard_map):
+        if demand.is_foreign_to(shard_map) or digests_differ(demand.founding_digest, self.founding.digest):
             raise InvalidArgument(FOREIGN_TOKEN)
         shards = list(shard_map.shards) if keys is None else [shard_map.locate(key)[0] for key in keys]
-        return encode_token(fingerprint(shard_map), {each.shard: self.index_for(demand, each.shard) for each in shards})
+        indexes = {each.shard: self.index_for(demand, each.shard) for each in shards}
+        if any(indexes.values()):
+            indexes[META_SHARD] = self.founding.digest or demand.founding_digest
+        return encode_token(fingerprint(shard_map), indexes)
 
 
 def fingerprint(shard_map: ShardMap) -> bytes:

@@ -47,7 +47,7 @@ class Lanes:
         self.writes: dict[ShardId, WriteLane] = {}
         self.reads: dict[ShardId, ReadLane] = {}
         self.stale_reads: dict[ShardId, ReadLane] = {}
-        self._demanding: dict[tuple[ShardId, int | None, Index, bytes, bool], ReadLane] = {}
+        self._demanding: dict[tuple[ShardId, int | None, Index, bytes, int, bool], ReadLane] = {}
         self._kept = 0
         self.shard_map = shard_map
         self.follow_map(shard_map)
@@ -111,7 +111,8 @@ class Lanes:
         return (self.stale_reads if consistency is Consistency.STALE else self.reads)[shard]
 
     def _lane_for(self, shard: ShardId, demand: Demand) -> ReadLane:
-        key = (shard, demand.age_us_max, demand.indexes.get(shard, 0), demand.cluster, demand.is_causal)
+        index = demand.indexes.get(shard, 0)
+        key = (shard, demand.age_us_max, index, demand.cluster, demand.founding_digest, demand.is_causal)
         lane = self._demanding.get(key)
         if lane is None:
             route, is_foreign = self.reads[shard].route, demand.is_foreign_to(self.shard_map)

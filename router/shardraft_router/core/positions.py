@@ -14,6 +14,7 @@ from shardraft.errors import Compacted, InvalidArgument
 from shardraft.octets.functions import crc32
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Revision
+from shardraft_router.core.founding import digest_of, digests_differ
 
 UNWATCHED: Final = (1 << 62) - 1
 """The revision of keys that are not watched: no change is after it."""
@@ -22,6 +23,8 @@ _WATCH_TOKEN: Final = b"w"
 _CHECKSUM: Final = struct.Struct("<I")
 _SCOPE: Final = struct.Struct("<8sI")
 _STEP: Final = struct.Struct("<QH")
+_CLUSTER_ID_BYTES: Final = 16
+"""In the ``cluster_id`` of a watch, the founding id follows after this many bytes once it is known."""
 
 
 @attrs.frozen(slots=True)
@@ -72,6 +75,9 @@ def encode_token(cluster_id: bytes, keys: KeyRange, position: WatchPosition | No
     """The token of a watch of ``keys``. Without a position it is that of a list that was read in part."""
     pieces = [_SCOPE.pack(cluster_id, _digest(keys))]
     if position is not None:
+        founding = digest_of(cluster_id[_CLUSTER_ID_BYTES:])
+        if founding:
+            pieces.append(_STEP.pack(founding, 0))  # In older routers, the real first step overwrites this one.
         for start, revision in zip(position.starts, position.revisions, strict=True):
             pieces += (_STEP.pack(revision, len(start)), start)
     return seal(_WATCH_TOKEN, b"".join(pieces))
@@ -81,16 +87,19 @@ def decode_token(token: str | bytes, cluster_id: bytes, keys: KeyRange) -> Watch
     """Raises ``InvalidArgument`` unless it is of this cluster and these keys, ``Compacted`` if it has no position."""
     body = unseal(_WATCH_TOKEN, token, "the token of a watch")
     steps: dict[bytes, Revision] = {}
+    founding = 0
     try:
         cluster, digest = _SCOPE.unpack_from(body)
         end = _SCOPE.size
         while end < len(body):
             revision, length = _STEP.unpack_from(body, end)
             end += _STEP.size + length
+            if not length:
+                founding = steps.get(b"", 0)
             steps[body[end - length : end]] = revision
     except struct.error:
         raise InvalidArgument("this is not the token of a watch") from None
-    if not cluster_id.startswith(cluster):
+    if not cluster_id.startswith(cluster) or digests_differ(founding, digest_of(cluster_id[_CLUSTER_ID_BYTES:])):
         raise InvalidArgument("the token is of another cluster, or from before this one was restored")
     if digest != _digest(keys):
         raise InvalidArgument("the token is of a watch of other keys: resume with the same prefix, key or range")

@@ -19,6 +19,7 @@ from shardraft.requests import ClientReply, Consistency, ErrorReply, ReadReply, 
 from shardraft.types import NEVER_US, Index
 from shardraft_router.core.calls import UNPROVED_US, PageCall, ReadCall, ReadGroup
 from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded, may_concern_one, refusal
+from shardraft_router.core.founding import digests_differ
 from shardraft_router.core.freshness import FOREIGN_TOKEN, Demand
 from shardraft_router.core.links import Link
 from shardraft_router.core.pacing import Pace, Pacing
@@ -462,7 +463,7 @@ class ReplicaLane(ReadLane):
 class DemandLane(ReplicaLane):
     """Reads with one bound or token. Each has its own lane, so that one which cannot be met holds up no other."""
 
-    __slots__ = ("_demand_target", "_is_foreign")
+    __slots__ = ("_demand_target", "_founding_digest", "_is_foreign")
 
     def __init__(
         self, route: ShardRoute, demand: Demand, is_foreign: bool, replicas: Replicas, exchange: Exchange
@@ -471,9 +472,10 @@ class DemandLane(ReplicaLane):
         super().__init__(route, target, replicas, exchange)
         self._demand_target = target
         self._is_foreign = is_foreign
+        self._founding_digest = demand.founding_digest
 
     def flush(self, now_us: int) -> None:
-        if self._is_foreign:
+        if self._is_foreign or digests_differ(self._founding_digest, self._exchange.frontier.founding.digest):
             for call in self.drain():
                 self._exchange.fail(call, InvalidArgument(FOREIGN_TOKEN))
         super().flush(now_us)

@@ -61,7 +61,8 @@ class Watches:
         self._exchange = exchange
         self._listings: dict[tuple[KeyRange, KeyRange | None, int], Listing] = {}
         """Those that have not asked yet, which others can still join."""
-        self.watchers: dict[Watcher, None] = {}
+        self.watchers: dict[Watcher, str | bytes | None] = {}
+        """Each with the token from which it resumed."""
         self.poller = Poller(replicas, exchange, self._lost_position)
 
     def open(
@@ -85,7 +86,7 @@ class Watches:
         if max(len(keys.start), len(keys.end) - 1) > self._core.limits.key_bytes_max:
             raise InvalidArgument(f"keys are at most {self._core.limits.key_bytes_max} bytes long")
         watcher = Watcher(self, keys, on_ready, follows, outage_us_max)
-        self.watchers[watcher] = None
+        self.watchers[watcher] = token
         self._tasks.spawn(self._begin(watcher, token, after, timeout_us))
         return watcher
 
@@ -114,7 +115,7 @@ class Watches:
             if known.error is not None:
                 watcher.fail(known.error)
                 return
-        watcher.cluster_id = self._shard_map.cluster_id
+        watcher.cluster_id = self._shard_map.cluster_id + self._exchange.frontier.founding.founding_id
         span, within = span_of(self._shard_map, watcher.keys)
         if token is not None:
             self._resume(watcher, token)
@@ -126,6 +127,17 @@ class Watches:
                 self._listings[wanted] = Listing(*wanted)
                 self._tasks.spawn(self._list_first(self._listings[wanted]))
             self._listings[wanted].watchers.append(watcher)
+
+    def founding_id_learned(self) -> None:
+        """Complete the cluster id of watches that began earlier, and check their tokens against it."""
+        for watcher, token in list(self.watchers.items()):
+            if watcher.cluster_id:
+                watcher.cluster_id += self._exchange.frontier.founding.founding_id
+                try:
+                    if token is not None:
+                        decode_token(token, watcher.cluster_id, watcher.keys)
+                except ShardraftError as error:
+                    watcher.fail(error)
 
     def _resume(self, watcher: Watcher, token: str | bytes) -> None:
         try:

@@ -71,6 +71,10 @@ class Places:
             return True
         return is_endpoint(endpoint) and len(self._map.hosts) < self._hosts_max
 
+    def readmit(self, host: HostId) -> None:
+        """A host that was removed has come back on a new directory, with --rejoin-if-empty."""
+        self._forgotten.discard(host)
+
     def knows(self, host: HostId) -> bool:
         """Whether ``host`` is a voter host of the cluster."""
         return self._map is not None and self._map.host_by_id(host) is not None

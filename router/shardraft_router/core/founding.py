@@ -1,0 +1,41 @@
+"""Binds a router to the first cluster that it reaches (docs/protocol.md, "Cluster identity")."""
+
+from __future__ import annotations
+
+from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.shards.founding import describe_founding, is_complete, may_match
+
+
+class FoundingPin:
+    def __init__(self) -> None:
+        self.founding_id = b""
+        """Empty until a host has presented a complete id."""
+        self.digest = 0
+        self._seen = b""
+        self._source = ""
+
+    def check(self, endpoint: str, founding_id: bytes) -> bool:
+        """Raises ``ProtocolError`` for a host of another cluster. True if this completed the id."""
+        if endpoint == self._source and not self.founding_id:
+            self._seen = b""  # A host that has just been upgraded may since have learned any id from its peers.
+        if not may_match(self._seen, founding_id):
+            raise ProtocolError(
+                ErrorCode.PERMISSION_DENIED,
+                f"it belongs to a different cluster ({describe_founding(founding_id)}) than {self._source} "
+                f"({describe_founding(self._seen)}): check the addresses and forwarded ports",
+            )
+        if len(founding_id) <= len(self._seen):
+            return False
+        self._seen, self._source = founding_id, endpoint
+        if is_complete(founding_id):
+            self.founding_id, self.digest = founding_id, digest_of(founding_id)
+        return bool(self.founding_id)
+
+
+def digest_of(founding_id: bytes) -> int:
+    """What a token contains of a founding id; 0 if the id is unknown."""
+    return 1 + int.from_bytes(founding_id[-4:], "little") if founding_id else 0
+
+
+def digests_differ(one: int, other: int) -> bool:
+    return one != 0 and other != 0 and one != other

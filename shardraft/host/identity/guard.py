@@ -1,0 +1,346 @@
+"""Decides which cluster a new data directory joins, and which hosts, learners and clients belong to that cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from random import Random
+from typing import Final, NoReturn
+
+import attrs
+
+from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.host.identity.founding import next_vote, supporters, with_new_ballot
+from shardraft.host.identity.record import IdentityRecord
+from shardraft.host.met_starts import BARRED, MetStarts, Start
+from shardraft.shards.founding import (
+    FOUNDERS_MAX,
+    FOUNDING_ID_BYTES,
+    FRESH,
+    UPGRADED,
+    Directory,
+    PeerIdentity,
+    Vote,
+    describe_founding,
+    is_complete,
+    may_match,
+)
+from shardraft.types import HostId
+
+FOUNDING_LEVEL: Final = 2
+"""The feature level at which an existing cluster commits its founding id."""
+BALLOT_US: Final = (1_000_000, 2_000_000)
+"""A ballot that makes no progress for a random time in this range is replaced: its owner may have crashed."""
+
+_REMEDY: Final = (
+    "Neither side's data was changed. Check the addresses and volumes, and stop the side that you do not want; "
+    "if the other side then lacks a majority, run shardraft recover on it"
+)
+_NEW_ID: Final = "start a host with an id that was never used, on an empty directory, with --join"
+
+
+@attrs.frozen(slots=True, kw_only=True)
+class JoinPolicy:
+    """What the command line allows. ``founders`` are the ids of its --peer list."""
+
+    founders: tuple[HostId, ...] = ()
+    may_found: bool = True
+    may_rejoin: bool = False
+
+
+class IdentityGuard:
+    """The identity of one process. ``save`` and ``meet`` must have written to disk when they return.
+
+    The driver probes every peer that ``needs_probe`` and reports the result. It opens a link only after the matching
+    ``admit`` method has returned; these raise ``ProtocolError`` with the text for the other side.
+    """
+
+    def __init__(
+        self,
+        host: HostId,
+        record: IdentityRecord,
+        policy: JoinPolicy,
+        met: MetStarts,
+        meet: Callable[[HostId, Start], object],
+        save: Callable[[IdentityRecord], None],
+        random: Random,
+    ) -> None:
+        self.host = host
+        self.record = record
+        self.failure = ""
+        """Why this empty host can never join. The process exits with it."""
+        self.rejoin_through: list[HostId] = []
+        """Hosts of the cluster that this emptied host is to rejoin."""
+        self.answers: dict[HostId, PeerIdentity | None] = {}
+        """The result of the latest probe of each peer while pending; None if there was no answer."""
+        self.conflicts: dict[HostId, str] = {}
+        self._policy = policy
+        self._met = met
+        self._meet = meet
+        self._save = save
+        self._random = random
+        self._ballot_due_us = 0
+
+    @property
+    def is_pending(self) -> bool:
+        return not self.record.founding_id
+
+    def store(self, record: IdentityRecord) -> None:
+        if record != self.record:
+            self._save(record)
+            self.record = record
+
+    def present_to(self, peer: HostId) -> PeerIdentity:
+        record = self.record
+        return PeerIdentity(
+            founding_id=record.founding_id,
+            directory=record.directory,
+            vote=record.vote if self.may_found else Vote(),
+            founders=tuple(sorted(self._founders().items())),
+            met_incarnation=self._met.incarnation_of(peer),
+            met_directory=record.peers.get(peer, Directory()),
+        )
+
+    def _founders(self) -> dict[HostId, int]:
+        record = self.record
+        is_founder = self.host in self._policy.founders and not record.directory.generation
+        if not is_founder or may_match(record.founding_id, UPGRADED):
+            return record.founders
+        return _bounded(record.founders | {self.host: record.directory.id})
+
+    # Links.
+
+    def may_dial(self, peer: HostId) -> bool:
+        """A freshly founded host probes a peer before their first link, because an older program checks no ids."""
+        if self.record.founding_id.startswith(FRESH):
+            return self._met.incarnation_of(peer) > 0
+        return not self.is_pending
+
+    def admit_peer(self, peer: HostId, start: Start, theirs: PeerIdentity | None) -> None:
+        """Check a voter host and remember it. The founding comes first: another cluster may call no disk stale."""
+        self._check_joined(peer, theirs)
+        if theirs is None and not self.may_dial(peer):
+            raise ProtocolError(ErrorCode.UNAVAILABLE, f"host {self.host} has not verified host {peer} yet; try again")
+        if theirs is not None:
+            self._check_history(peer, theirs)
+            self._check_directory(peer, theirs.directory)
+            MetStarts(dict(self._met.in_order())).meet(peer, start)  # A trial: learn nothing from a stale disk.
+            self.store(
+                attrs.evolve(
+                    self.record,
+                    founding_id=max(self.record.founding_id, theirs.founding_id, key=len),
+                    founders=_bounded(dict(theirs.founders) | self.record.founders),
+                    peers=self.record.peers | {peer: theirs.directory},
+                )
+            )
+        self._meet(peer, start)
+        self.conflicts.pop(peer, None)
+
+    def has_rejoined(self, peer: HostId, theirs: PeerIdentity | None) -> bool:
+        """Whether ``peer`` comes with a directory that replaces the one known here."""
+        return theirs is not None and theirs.directory.generation > self._met.incarnation_of(peer)
+
+    def check_barred(self, peer: HostId, theirs: PeerIdentity | None) -> None:
+        """Raises ``ProtocolError`` (STALE_DISK) for a host of this very cluster that ``recover`` gave up."""
+        if theirs is not None:
+            self._check_history(peer, theirs)
+        self._met.check_not_barred(peer)
+
+    def _check_joined(self, peer: HostId, theirs: PeerIdentity | None) -> None:
+        if self.is_pending or (theirs is not None and not theirs.founding_id):
+            host = self.host if self.is_pending else peer
+            raise ProtocolError(ErrorCode.UNAVAILABLE, f"host {host} is empty and has not joined the cluster yet")
+
+    def _check_history(self, peer: HostId, theirs: PeerIdentity) -> None:
+        ours = self.present_to(peer)
+        is_vouched = _vouches(ours, peer, theirs) or _vouches(theirs, self.host, ours)
+        if not may_match(ours.founding_id, theirs.founding_id) and not is_vouched:
+            self._conflict(peer, self._difference(f"host {peer}", theirs.founding_id))
+        founders = dict(ours.founders)
+        for host, directory_id in theirs.founders:
+            if founders.get(host, directory_id) != directory_id:
+                problem = f"hosts {self.host} and {peer} know host {host} with different data directories"
+                self._conflict(peer, f"{problem}, so their logs may have diverged")
+
+    def _check_directory(self, peer: HostId, directory: Directory) -> None:
+        known = self.record.peers.get(peer, directory)
+        if directory.generation < known.generation:
+            raise ProtocolError(
+                ErrorCode.STALE_DISK,
+                f"this data directory of host {peer} was replaced when the host rejoined on an empty one: "
+                "start it on the newer directory, or on an empty one with --rejoin-if-empty",
+            )
+        if directory.generation == known.generation and directory.id != known.id:
+            self._conflict(peer, f"host {self.host} knows host {peer} with a different data directory")
+
+    def _difference(self, other: str, founding_id: bytes) -> str:
+        return (
+            f"host {self.host} and {other} belong to different clusters that were started with the same options: "
+            f"host {self.host} has {describe_founding(self.record.founding_id)}, "
+            f"{other} has {describe_founding(founding_id)}"
+        )
+
+    def _conflict(self, peer: HostId, problem: str) -> NoReturn:
+        self.conflicts[peer] = f"{problem}. {_REMEDY}"
+        raise ProtocolError(ErrorCode.CONFLICT, self.conflicts[peer])
+
+    def admit_child(self, child: HostId, theirs: PeerIdentity | None) -> None:
+        if theirs is None:
+            return
+        self._check_joined(child, None)
+        if not may_match(self.record.founding_id, theirs.founding_id):
+            remedy = "Check the learner's --parent, or start it on an empty data directory"
+            text = f"{self._difference(f'learner {child}', theirs.founding_id)}. {remedy}"
+            raise ProtocolError(ErrorCode.CONFLICT, text)
+
+    def admit_parent(self, parent: HostId, theirs: PeerIdentity | None, level: int) -> None:
+        """A parent with founding ids has checked this learner already. ``level`` is the feature level in use here."""
+        if theirs is None and level >= FOUNDING_LEVEL:
+            self._conflict(parent, self._difference(f"its parent {parent}", UPGRADED))
+        if self.is_pending:
+            self.store(attrs.evolve(self.record, founding_id=UPGRADED if theirs is None else theirs.founding_id))
+        self.conflicts.clear()
+
+    def admit_client(self, founding_id: bytes) -> None:
+        if not may_match(self.record.founding_id, founding_id):
+            remedy = "Check the addresses and forwarded ports; if the cluster was recreated, open a new client"
+            text = f"{self._difference('this client', founding_id)}. {remedy}"
+            raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
+
+    # Probes.
+
+    def needs_probe(self, peer: HostId, level: int) -> bool:
+        return not self.may_dial(peer) or (level >= FOUNDING_LEVEL and not is_complete(self.record.founding_id))
+
+    @property
+    def probe_start(self) -> Start:
+        """Probes always show the directory's first start, which an older program refuses if it met another one."""
+        return Start(self.record.directory.generation + 1, self.record.directory.id)
+
+    def probe_answered(self, peer: HostId, start: Start, theirs: PeerIdentity | None) -> None:
+        """Raises ``ProtocolError`` like ``admit_peer``."""
+        if self.is_pending:
+            self.answers[peer] = theirs or PeerIdentity(founding_id=UPGRADED)
+        elif theirs is None:
+            self._meet(peer, start)
+            self.conflicts.pop(peer, None)
+        elif theirs.founding_id:
+            self.admit_peer(peer, start, theirs)
+
+    def probe_failed(self, peer: HostId, code: ErrorCode = ErrorCode.UNAVAILABLE) -> None:
+        is_remembered = code is ErrorCode.STALE_DISK  # Only an older program refuses a probe this way.
+        if self.is_pending:
+            self.answers[peer] = PeerIdentity(founding_id=UPGRADED, met_incarnation=1) if is_remembered else None
+        elif is_remembered and not self.may_dial(peer):
+            self.conflicts[peer] = f"{self._difference(f'host {peer}', UPGRADED)}. {_REMEDY}"
+
+    # Joining and founding.
+
+    @property
+    def may_found(self) -> bool:
+        return self._policy.may_found and self.host in self._policy.founders and self.record.emptied_from is None
+
+    def decide(self, peers: Collection[HostId], now_us: int) -> None:
+        """Advance a pending voter host. Each of ``peers`` is probed first, since any of them may remember it."""
+        if not self.is_pending or any(peer not in self.answers for peer in peers):
+            return
+        answers = {peer: answer for peer, answer in sorted(self.answers.items()) if answer is not None}
+        members = {peer: answer for peer, answer in answers.items() if answer.founding_id}
+        witnesses = {peer: answer for peer, answer in members.items() if self._knew_another_directory(answer)}
+        self.rejoin_through = []
+        if witnesses:
+            self._was_emptied(witnesses)
+        elif members:
+            self._join(members)
+        elif self.may_found:
+            self._found({peer: answers[peer] for peer in answers if peer in self._policy.founders}, now_us)
+        elif not peers:
+            self.failure = (
+                f"the data directory of host {self.host} is empty, there is no other host to join, and --no-bootstrap "
+                "forbids founding a cluster: check that the volume is mounted, or start once without the flag"
+            )
+
+    def _knew_another_directory(self, answer: PeerIdentity) -> bool:
+        own, emptied_from = self.record.directory.id, self.record.emptied_from
+        if emptied_from is not None and may_match(emptied_from, answer.founding_id):
+            return True
+        return answer.met_incarnation > 0 or dict(answer.founders).get(self.host, own) != own
+
+    def _was_emptied(self, witnesses: dict[HostId, PeerIdentity]) -> None:
+        founding_id = _most_common(witnesses).founding_id
+        # Stored, so that a restart while the witnesses are down neither founds a cluster nor joins as a new host.
+        self.store(attrs.evolve(self.record, emptied_from=founding_id))
+        through = [peer for peer, answer in witnesses.items() if may_match(answer.founding_id, founding_id)]
+        if any(witnesses[peer].met_incarnation == BARRED.incarnation for peer in through):
+            self.failure = f"host {self.host} was given up as lost by shardraft recover and cannot return: {_NEW_ID}"
+        elif self._policy.may_rejoin:
+            self.rejoin_through = through
+        else:
+            self.failure = (
+                f"the data directory of host {self.host} is empty, but the cluster of host {through[0]} knew it with "
+                "another one: the disk was wiped or is not mounted, or the id was used before. Bring back its newest "
+                f"data directory, add --rejoin-if-empty, or {_NEW_ID}"
+            )
+
+    def _join(self, members: dict[HostId, PeerIdentity]) -> None:
+        if all(answer.is_unwelcome for answer in members.values()):
+            self.failure = (
+                f"the cluster does not accept host {self.host}: its id was removed, it advertises no usable address, "
+                f"or the cluster has reached hosts_max. Check --advertise and shardraft hosts, or {_NEW_ID}"
+            )
+            return
+        answer = _most_common(members)
+        self._become_member(answer.founding_id, dict(answer.founders))
+
+    def _found(self, answers: dict[HostId, PeerIdentity], now_us: int) -> None:
+        votes = {peer: answer.vote for peer, answer in answers.items() if answer.vote.promised}
+        majority, before = len(self._policy.founders) // 2 + 1, self.record.vote
+        vote = next_vote(self.host, before, votes, majority, FRESH + self._random.randbytes(FOUNDING_ID_BYTES - 1))
+        agreeing = supporters(vote, votes)
+        if vote.accepted and len(agreeing) + 1 >= majority:
+            self._become_member(vote.proposal, {peer: answers[peer].directory.id for peer in agreeing})
+            return
+        if vote == before and len(votes) + 1 >= majority:
+            if now_us < self._ballot_due_us:
+                return
+            vote = with_new_ballot(self.host, vote)
+        self._ballot_due_us = now_us + self._random.randrange(BALLOT_US[0], BALLOT_US[1])
+        self.store(attrs.evolve(self.record, vote=vote))
+
+    def _become_member(self, founding_id: bytes, founders: dict[HostId, int]) -> None:
+        self.store(IdentityRecord(directory=self.record.directory, founding_id=founding_id, founders=founders))
+
+    # Health.
+
+    def why_pending(self) -> str:
+        silent = ", ".join([str(peer) for peer, answer in sorted(self.answers.items()) if answer is None])
+        if self.may_found:
+            waits = "it waits for a majority of the --peer hosts to found the cluster"
+        elif self.record.emptied_from is not None:
+            waits = "it held data before, so it waits for its cluster and will not found a new one"
+        else:
+            waits = "it waits for a running cluster to join" + ("" if self._policy.may_found else " (--no-bootstrap)")
+        return f"host {self.host} is empty: {waits}" + (f"; start or check these hosts: {silent}" if silent else "")
+
+    def blocking_conflict(self, peers: Collection[HostId], linked: Collection[HostId]) -> str:
+        """The conflict that makes this voter host unready. A stray host must not make a working majority unready."""
+        counted = [peer for peer in peers if self._met.incarnation_of(peer) != BARRED.incarnation]
+        self.conflicts = {peer: text for peer, text in self.conflicts.items() if peer in counted}
+        has_majority = 2 * (1 + len([peer for peer in counted if peer in linked])) > 1 + len(counted)
+        return "" if has_majority or not self.conflicts else self.conflicts[min(self.conflicts)]
+
+
+def _vouches(member: PeerIdentity, host: HostId, other: PeerIdentity) -> bool:
+    """Whether ``host`` has no id only because it ran, or followed, an older program in the cluster of ``member``."""
+    if other.founding_id != UPGRADED:
+        return False
+    was_met = 0 < member.met_incarnation < BARRED.incarnation and member.met_directory.id in (0, other.directory.id)
+    return was_met or (host, other.directory.id) in member.founders
+
+
+def _most_common(answers: dict[HostId, PeerIdentity]) -> PeerIdentity:
+    ids = [answer.founding_id for answer in answers.values()]
+    return max(answers.values(), key=lambda answer: (len(answer.founding_id), ids.count(answer.founding_id)))
+
+
+def _bounded(founders: dict[HostId, int]) -> dict[HostId, int]:
+    return dict(sorted(founders.items())[:FOUNDERS_MAX])

@@ -1,0 +1,131 @@
+"""Brings back a host whose volume was emptied, under its old host id and with new replica numbers.
+
+The driver surveys the cluster until ``plan_rejoin`` succeeds, prepares a new directory with ``install``, and restarts
+the host on it. It then sends the requests of ``replacement_steps`` until no lost replica is left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import attrs
+
+from shardraft.errors import Unavailable
+from shardraft.host.identity.guard import IdentityGuard
+from shardraft.host.identity.record import IdentityRecord, LostReplica
+from shardraft.host.ports import Store
+from shardraft.kv.machine import MachineState
+from shardraft.requests.placement import MoveRequest, ReplicaReport, SurveyReply, map_of
+from shardraft.shards.founding import Directory
+from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
+from shardraft.types import NO_HOST, HostId, ReplicaId, ShardId
+
+STARTS_SKIPPED: Final = 10_000
+"""A new directory skips this many starts, because hosts that are down may have met later ones of the old directory."""
+STEPS_MAX: Final = 8
+"""So many lost replicas are replaced at a time."""
+_STEP_TIMEOUT_MS: Final = 1_000
+
+
+@attrs.frozen(slots=True)
+class RejoinPlan:
+    """The contents of the new directory. No replica up to its shard's number in ``tombstones`` is ever made there."""
+
+    record: IdentityRecord
+    shard_map: ShardMap
+    tombstones: dict[ShardId, ReplicaId]
+
+
+def plan_rejoin(guard: IdentityGuard, place: HostPlace, replies: Sequence[SurveyReply]) -> RejoinPlan:
+    """Raises ``Unavailable`` with what it waits for. ``replies`` come from the cluster of ``guard.rejoin_through``."""
+    witnesses = [answer for peer, answer in guard.answers.items() if answer and peer in guard.rejoin_through]
+    if any(answer.is_connected for answer in witnesses):
+        raise Unavailable(f"another process is connected as host {place.host}: stop it, or correct --id")
+    if not witnesses or not replies:
+        raise Unavailable("no host reports its shards: check that the others run, with feature level 1 or later")
+    known, reports = map_of(replies), _by_shard(replies)
+    shards: list[Shard] = []
+    lost: list[LostReplica] = []
+    tombstones: dict[ShardId, ReplicaId] = {}
+    for shard in known.shards:
+        led = _confirmed_leader(shard.shard, reports.get(shard.shard, {}))
+        tombstones[shard.shard] = led.last_replica
+        shards.append(shard.without(place.host))
+        if led.membership.replica_on(place.host):
+            lost.append(LostReplica(shard.shard, led.last_replica, len(led.membership.voters)))
+    record = IdentityRecord(
+        directory=Directory(0, max([answer.met_incarnation for answer in witnesses]) + STARTS_SKIPPED),
+        founding_id=guard.record.emptied_from or b"",
+        founders=dict(witnesses[0].founders),
+        lost=tuple(lost),
+    )
+    return RejoinPlan(record, attrs.evolve(known.with_hosts([place]), shards=tuple(shards)), tombstones)
+
+
+def _by_shard(replies: Sequence[SurveyReply]) -> dict[ShardId, dict[HostId, ReplicaReport]]:
+    reports: dict[ShardId, dict[HostId, ReplicaReport]] = {}
+    for reply in replies:
+        for report in reply.replicas:
+            reports.setdefault(report.shard, {})[reply.host] = report
+    return reports
+
+
+def _leader(reports: dict[HostId, ReplicaReport]) -> HostId:
+    """The leader of the highest term, unless it is between two steps of a membership change."""
+    leaders = [(report.term, host) for host, report in reports.items() if report.leads]
+    if not leaders:
+        return NO_HOST
+    host = max(leaders)[1]
+    led = reports[host]
+    return NO_HOST if led.membership.is_joint or led.membership_index > led.commit_index else host
+
+
+def _confirmed_leader(shard: ShardId, reports: dict[HostId, ReplicaReport]) -> ReplicaReport:
+    """A majority must still be in the leader's term: a deposed leader may not know all replica numbers."""
+    led = reports.get(_leader(reports))
+    if led is not None:
+        voters = led.membership.voters
+        current = [each for each in reports.values() if each.term == led.term and not each.is_stopped]
+        if not led.last_replica:
+            raise Unavailable(f"the leader of shard {shard} runs an older program: upgrade all hosts")
+        if 2 * len([each for each in current if each.replica in voters]) > len(voters):
+            return led
+    raise Unavailable(
+        f"shard {shard} has no leader with a majority: start its other hosts, or run shardraft recover if they are lost"
+    )
+
+
+def install(plan: RejoinPlan, store: Store) -> None:
+    """Fill an empty store. ``plan.record`` is stored afterwards: until then a crash leaves the directory pending."""
+    for shard in plan.shard_map.shards:
+        last_replica = plan.tombstones[shard.shard]
+        store.create_replica(last_replica, MachineState(shard.shard, shard.key_range, plan.shard_map.epoch))
+        store.remove_replica(shard.shard, last_replica)
+        store.remove_log(shard.shard)
+    store.save_shard_map(plan.shard_map)
+
+
+def replacement_steps(guard: IdentityGuard, replies: Sequence[SurveyReply]) -> list[tuple[HostId, MoveRequest]]:
+    """The next requests to leaders: remove a lost replica, then add a new one. Records which shards are done."""
+    reports, host = _by_shard(replies), guard.host
+    remaining: list[LostReplica] = []
+    steps: list[tuple[HostId, MoveRequest]] = []
+    copying = 0
+    for lost in guard.record.lost:
+        leader = _leader(reports.get(lost.shard, {}))
+        if leader != NO_HOST:
+            led = reports[lost.shard][leader]
+            replica, voters = led.membership.replica_on(host), led.membership.voters
+            is_new = replica > lost.last_replica
+            if (is_new and replica in voters) or (not replica and len(voters) >= lost.voters):
+                continue
+            if is_new:
+                copying += 1
+            else:
+                step = MoveRequest(1, lost.shard, _STEP_TIMEOUT_MS, led.membership_index)
+                step = attrs.evolve(step, remove=(host,)) if replica else attrs.evolve(step, add=(host,))
+                steps.append((leader, step))
+        remaining.append(lost)
+    guard.store(attrs.evolve(guard.record, lost=tuple(remaining)))
+    return steps[: max(0, STEPS_MAX - copying)]

@@ -1,0 +1,241 @@
+"""Sends the probes and surveys that ``host.identity`` needs, and reports its decisions to the log and to readiness."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Final, TypeAlias
+
+import attrs
+import trio
+
+from shardraft.errors import ErrorCode, ProtocolError, StorageError, Unavailable
+from shardraft.host.events import Tick
+from shardraft.host.host import Host
+from shardraft.host.identity.guard import IdentityGuard
+from shardraft.host.identity.rejoin import RejoinPlan, plan_rejoin, replacement_steps
+from shardraft.host.identity.upgrade import acquire_founding_id
+from shardraft.host.met_starts import Start
+from shardraft.requests import ClientRequest
+from shardraft.requests.placement import SurveyReply, SurveyRequest, map_of
+from shardraft.server.joining import converse_once
+from shardraft.server.links import PeerLinks, Surroundings
+from shardraft.server.stewardship import reply_in
+from shardraft.shards.founding import is_complete
+from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.storage.log.clock import now_us
+from shardraft.transport.connection import Connection
+from shardraft.transport.handshake import shake_hands_as_client
+from shardraft.transport.notes import ConnectFailed, ConnectionRefused
+from shardraft.transport.sockets import why_not_connected
+from shardraft.types import Endpoint, HostId, is_endpoint
+from shardraft.wire.hello import HELLO_BYTES_MAX, HelloReply
+
+AskAll: TypeAlias = Callable[[ShardMap, Sequence[tuple[HostId, ClientRequest]]], Awaitable[list[bytes]]]
+
+_PROBE_SECONDS_MIN: Final = 0.02
+_PROBE_SECONDS_MAX: Final = 1.0
+"""The pause between two probes of a peer grows from one to the other while nothing changes."""
+_SURVEY_SECONDS: Final = 0.25
+
+
+class Enrollment:
+    """Decides when ``peer_links`` may dial whom. ``on_rejoin`` must stop the process and restart it with the plan."""
+
+    def __init__(
+        self,
+        host: Host,
+        guard: IdentityGuard,
+        surroundings: Surroundings,
+        peer_links: PeerLinks,
+        ask_all: AskAll,
+        on_rejoin: Callable[[RejoinPlan], None],
+    ) -> None:
+        self._host = host
+        self._guard = guard
+        self._around = surroundings
+        self._peer_links = peer_links
+        self._ask_all = ask_all
+        self._on_rejoin = on_rejoin
+        self._places: dict[HostId, HostPlace] = {}
+        self._dialed: tuple[HostPlace, ...] = ()
+        self._cluster_ids: dict[HostId, bytes] = {}
+        self._probing: dict[HostId, trio.Event] = {}
+        self._unreachable: set[HostId] = set()
+        self._nursery: trio.Nursery | None = None
+        self._changed = trio.current_time()
+        self._seen = guard.record
+        self._logged: set[HostId] = set()
+        self._rejoin_waits = ""
+        self._decide()  # A cluster of one host is founded before it serves.
+
+    async def run(self) -> None:
+        """Until cancelled. Raises ``StorageError`` when the disk fails, or when this host can never join."""
+        try:
+            async with trio.open_nursery() as self._nursery:
+                self.refresh()
+                await self._rejoin()
+                await self._replace_lost_replicas()
+                await trio.sleep_forever()
+        finally:
+            self._nursery = None
+
+    def connect_to(self, places: tuple[HostPlace, ...]) -> None:
+        """These are all the other voter hosts from now on."""
+        self._places = {place.host: place for place in places}
+        self.refresh()
+
+    def heard_from(self, peer: HostId) -> None:
+        """``peer`` has connected, so there is no need to wait before the next attempt to reach it."""
+        if peer in self._unreachable and peer in self._probing:
+            self._unreachable.remove(peer)
+            self._probing[peer].set()
+        self.refresh()
+        self._peer_links.call_back(peer)
+
+    def look(self) -> None:
+        """Called about once a second."""
+        if acquire_founding_id(self._host, self._guard, self._around.random, now_us()):
+            self._around.inbox.put(Tick(now_us()))
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Bring probes, links, the log and readiness in line with the guard."""
+        for peer in self._places:
+            if self._nursery is not None and peer not in self._probing and self._needs_probe(peer):
+                self._probing[peer] = trio.Event()
+                self._nursery.start_soon(self._keep_probing, peer)
+        dialed = tuple(place for peer, place in self._places.items() if self._guard.may_dial(peer))
+        if dialed != self._dialed:
+            self._dialed = dialed
+            self._peer_links.connect_to(dialed)
+        self._report_readiness()
+        self._log_changes()
+
+    def _log_changes(self) -> None:
+        record, say = self._guard.record, self._around.telemetry.say
+        if record is not self._seen:
+            if record.founding_id != self._seen.founding_id and is_complete(record.founding_id):
+                say("founding-id-stored", founding_id=record.founding_id)
+            self._seen, self._changed = record, trio.current_time()
+        for peer, text in self._guard.conflicts.items():
+            if peer not in self._logged:
+                say("founding-conflict", logging.ERROR, reason=text)
+        self._logged = set(self._guard.conflicts)
+
+    def _report_readiness(self) -> None:
+        guard, host = self._guard, self._host
+        if host.tree.learner is None:
+            conflict = guard.blocking_conflict(host.places.others, host.places.linked)
+        else:
+            conflict = "" if host.tree.learner.parent else next(iter(guard.conflicts.values()), "")
+        rejoining = ""
+        if guard.record.lost:
+            rejoining = f"host {host.host} was emptied and has {len(guard.record.lost)} replicas left to replace"
+        elif guard.is_pending and not guard.may_found and host.tree.learner is None:
+            rejoining = self._rejoin_waits if guard.rejoin_through and self._rejoin_waits else guard.why_pending()
+        for code, reason in (("founding-conflict", conflict), ("joining", rejoining)):
+            if reason:
+                host.readiness.block(code, reason)
+            else:
+                host.readiness.unblock(code)
+
+    # Probes.
+
+    def _needs_probe(self, peer: HostId) -> bool:
+        return peer in self._places and self._guard.needs_probe(peer, self._host.levels.in_use)
+
+    def _decide(self) -> None:
+        if self._host.tree.learner is None:
+            self._guard.decide(self._host.places.others, now_us())
+        if self._guard.failure:
+            raise StorageError(self._guard.failure)
+        self.refresh()
+
+    async def _keep_probing(self, peer: HostId) -> None:
+        attempt, last = 0, None
+        while self._needs_probe(peer):
+            attempt += 1
+            hurry = self._probing[peer] = trio.Event()
+            reply = await self._probe(self._places[peer], attempt)
+            if reply != last:
+                last, self._changed = reply, trio.current_time()
+            self._decide()
+            pause = _PROBE_SECONDS_MIN + (trio.current_time() - self._changed) / 4
+            with trio.move_on_after(min(pause, _PROBE_SECONDS_MAX)):
+                await hurry.wait()
+        del self._probing[peer]
+
+    async def _probe(self, place: HostPlace, attempt: int) -> HelloReply | None:
+        guard, record = self._guard, self._around.telemetry.record_transport
+        refusals = self._host.readiness.refusals
+        try:
+            reply = await self._exchange_hellos(place)
+        except ProtocolError as error:
+            record(ConnectionRefused(place.endpoint, error.code, str(error)))
+            if error.code in (ErrorCode.PERMISSION_DENIED, ErrorCode.UNIMPLEMENTED):
+                refusals[place.endpoint] = str(error)
+            guard.probe_failed(place.host, error.code)
+            return None
+        except (OSError, trio.TooSlowError) as error:
+            record(ConnectFailed(place.endpoint, attempt, why_not_connected(error)))
+            self._unreachable.add(place.host)
+            guard.probe_failed(place.host)
+            return None
+        refusals.pop(place.endpoint, None)
+        self._cluster_ids[place.host] = reply.cluster_id
+        with suppress(ProtocolError):  # The guard has recorded a conflict, and a stale peer is told when it connects.
+            guard.probe_answered(place.host, Start(reply.incarnation, reply.boot_nonce), reply.identity)
+        return reply
+
+    async def _exchange_hellos(self, place: HostPlace) -> HelloReply:
+        around, start = self._around, self._guard.probe_start
+        if not is_endpoint(place.endpoint):
+            raise OSError("invalid address")
+        hello = around.connections.introduce(around.greeting(), place.host)
+        hello = attrs.evolve(hello, is_probe=True, incarnation=start.incarnation, boot_nonce=start.boot_nonce)
+
+        async def ask(connection: Connection) -> HelloReply:
+            return await shake_hands_as_client(connection, hello)
+
+        endpoint = Endpoint.of(place.endpoint)
+        reply = await converse_once(endpoint, HELLO_BYTES_MAX, ask, around.config, around.credentials)
+        if reply.host != place.host:
+            text = f"host {place.host} was expected there and host {reply.host} answered: a wrong address?"
+            raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
+        return reply
+
+    # Rejoining.
+
+    async def _survey(self, shard_map: ShardMap) -> list[SurveyReply]:
+        frames = await self._ask_all(shard_map, [(place.host, SurveyRequest(1)) for place in shard_map.hosts])
+        return [reply for reply in map(reply_in, frames) if isinstance(reply, SurveyReply)]
+
+    async def _rejoin(self) -> None:
+        guard, shard_map = self._guard, self._host.places.present
+        place = HostPlace(guard.host, self._around.greeting().endpoint)
+        while guard.is_pending and shard_map is not None:
+            await trio.sleep(_SURVEY_SECONDS)
+            if not guard.rejoin_through:
+                continue
+            # The id of a restored cluster does not follow from the command line.
+            replies = await self._survey(attrs.evolve(shard_map, cluster_id=self._cluster_ids[guard.rejoin_through[0]]))
+            shard_map = map_of(replies) if replies else shard_map
+            try:
+                self._on_rejoin(plan_rejoin(guard, place, replies))
+                await trio.sleep_forever()
+            except Unavailable as error:
+                reason = f"host {guard.host} was emptied and cannot rejoin yet: {error}"
+                if reason != self._rejoin_waits:
+                    self._around.telemetry.warn("rejoin-waits", reason=reason)
+                self._rejoin_waits = reason
+
+    async def _replace_lost_replicas(self) -> None:
+        while self._guard.record.lost:
+            await trio.sleep(_SURVEY_SECONDS)
+            shard_map = self._host.places.as_of(now_us())
+            await self._ask_all(shard_map, replacement_steps(self._guard, await self._survey(shard_map)))
+            if not self._guard.record.lost:
+                self._around.telemetry.say("rejoined")
+            self.refresh()

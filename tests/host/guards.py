@@ -1,0 +1,20 @@
+"""Identity guards without a disk."""
+
+from itertools import count
+from random import Random
+
+from shardraft.host.identity.guard import IdentityGuard, JoinPolicy
+from shardraft.host.identity.record import IdentityRecord
+from shardraft.host.met_starts import MetStarts
+from shardraft.shards.founding import FRESH, Directory
+
+OURS = FRESH + b"a" * 15
+OTHER = FRESH + b"b" * 15
+_ids = count(1)
+
+
+def member(host, founding_id=OURS, *, met=None, record=None, generation=0, founders=(1, 2, 3), **policy):
+    """A host on a new directory, or on ``record``. With an empty ``founding_id`` it is pending."""
+    record = record or IdentityRecord(directory=Directory(next(_ids), generation), founding_id=founding_id)
+    starts, allowed = MetStarts(met or {}), JoinPolicy(founders=founders, **policy)
+    return IdentityGuard(host, record, allowed, starts, starts.meet, lambda _: None, Random(next(_ids)))

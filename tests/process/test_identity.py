@@ -1,0 +1,57 @@
+"""Real processes on emptied volumes. The rules themselves are tested in tests/host and tests/sim."""
+
+import shutil
+
+import pytest
+
+from shardraft.cli.main import run
+from shardraft.errors import InvalidArgument, ShardraftError
+from shardraft_router import AtLeast
+from shardraft_router.blocking import open_router
+from tests.eventually import eventually
+from tests.process.cluster import process_cluster
+
+
+def empty(cluster, *hosts):
+    for host in hosts:
+        cluster.processes[host].kill()
+        shutil.rmtree(cluster.processes[host].data_dir)
+
+
+def readiness(cluster, host):
+    return eventually(lambda: cluster.status(host)).readiness
+
+
+def test_one_emptied_host_rejoins_and_two_do_not_erase_the_third(tmp_path):
+    with process_cluster(tmp_path, shards=2, learners={101: (1,)}) as cluster:
+        first, _, third = cluster.voter_endpoints
+        with open_router(first, timeout_seconds=30) as router:
+            router.put(b"old", b"acknowledged")
+            token = router.causal().token
+            empty(cluster, 3)
+            cluster.processes[3].more_arguments = ("--rejoin-if-empty", "--no-bootstrap")
+            cluster.start(3)
+            cluster.processes[3].heard("rejoining", lost_replicas=2)
+            cluster.processes[3].heard("rejoined")
+            cluster.wait_until_ready()
+            assert [shard.membership.replica_on(3) for shard in cluster.shard_map().shards] == [4, 4]
+
+            cluster.processes[3].kill()
+            empty(cluster, 1, 2)
+            cluster.start(1, 2)
+            with open_router(first, timeout_seconds=30) as new:
+                new.put(b"new", b"1")
+                with pytest.raises(InvalidArgument, match="another cluster"):
+                    new.read(b"old", AtLeast(token))
+            with pytest.raises(ShardraftError):
+                router.put(b"astray", b"1", timeout_seconds=1.5)
+
+        cluster.start(3)
+        for host in (3, 101):
+            cluster.processes[host].heard("founding-conflict", reason="different clusters")
+            eventually(lambda host=host: readiness(cluster, host).code == "founding-conflict")
+        empty(cluster, 1, 2)
+        assert run(["recover", "--lost", "1,2", "--endpoint", third]) == 0
+        with open_router(third, timeout_seconds=30) as router:
+            assert (router.get(b"old"), router.get(b"new")) == (b"acknowledged", None)
+        eventually(lambda: readiness(cluster, 3).ready)
