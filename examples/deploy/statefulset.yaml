@@ -1,0 +1,145 @@
+# Three shardraft hosts with mutual TLS, for Kubernetes 1.31 or later. See docs/deployment.md.
+apiVersion: v1
+kind: Service
+metadata:
+  name: shardraft
+spec:
+  clusterIP: None
+  # Hosts must find each other before any of them can become ready.
+  publishNotReadyAddresses: true
+  selector: {app: shardraft}
+  ports:
+    - {name: shardraft, port: 7400}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: shardraft-http
+spec:
+  selector: {app: shardraft}
+  ports:
+    - {name: https, port: 7480}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: shardraft
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: shardraft}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: shardraft
+spec:
+  serviceName: shardraft
+  replicas: 3
+  # The ordinal is the host id, and ids start at 1.
+  ordinals: {start: 1}
+  # A majority must start together. Updates still replace one pod at a time.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {app: shardraft}
+  template:
+    metadata:
+      labels: {app: shardraft}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsNonRoot: true
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: shardraft}
+      containers:
+        - name: host
+          image: shardraft:local
+          args:
+            - host
+            - --id=$(ORDINAL)
+            - --advertise=shardraft-$(ORDINAL).shardraft.$(NAMESPACE).svc:7400
+            - --peer=1=shardraft-1.shardraft.$(NAMESPACE).svc:7400
+            - --peer=2=shardraft-2.shardraft.$(NAMESPACE).svc:7400
+            - --peer=3=shardraft-3.shardraft.$(NAMESPACE).svc:7400
+            - --certificates=/etc/shardraft/host-$(ORDINAL)
+            - --http=0.0.0.0:7480
+            - --http-certificates=/etc/shardraft/gateway
+            - --http-allow-host=shardraft-http
+            - --rejoin-if-empty
+            - --log-format=json
+          env:
+            - name: ORDINAL
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
+            # Set to "true" once the cluster has started, so that empty volumes never found a second one.
+            - {name: SHARDRAFT_HOST_NO_BOOTSTRAP, value: "false"}
+          ports:
+            - {name: shardraft, containerPort: 7400}
+            - {name: https, containerPort: 7480}
+          readinessProbe:
+            httpGet: {path: /readyz, port: 7480, scheme: HTTPS}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          livenessProbe:
+            httpGet: {path: /healthz, port: 7480, scheme: HTTPS}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          resources:
+            requests: {cpu: "1", memory: 1Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/shardraft}
+            - {name: tmp, mountPath: /tmp}
+            # No subPath: such a mount would not receive renewed certificates.
+            - {name: certificates, mountPath: /etc/shardraft, readOnly: true}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        - name: certificates
+          projected:
+            sources:
+              - secret:
+                  name: shardraft-host-1
+                  items:
+                    - {key: ca.crt, path: host-1/ca.crt}
+                    - {key: tls.crt, path: host-1/tls.crt}
+                    - {key: tls.key, path: host-1/tls.key}
+              - secret:
+                  name: shardraft-host-2
+                  items:
+                    - {key: ca.crt, path: host-2/ca.crt}
+                    - {key: tls.crt, path: host-2/tls.crt}
+                    - {key: tls.key, path: host-2/tls.key}
+              - secret:
+                  name: shardraft-host-3
+                  items:
+                    - {key: ca.crt, path: host-3/ca.crt}
+                    - {key: tls.crt, path: host-3/tls.crt}
+                    - {key: tls.key, path: host-3/tls.key}
+              - secret:
+                  name: shardraft-gateway
+                  items:
+                    - {key: ca.crt, path: gateway/ca.crt}
+                    - {key: tls.crt, path: gateway/tls.crt}
+                    - {key: tls.key, path: gateway/tls.key}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 20Gi}

@@ -1,0 +1,191 @@
+"""``make test-deploy``: validates examples/deploy and runs its command lines as an unprivileged user.
+
+Only paths and addresses are replaced, with a temporary directory and loopback ports.
+"""
+
+import json
+import os
+import pwd
+import re
+import shlex
+import shutil
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+from collections import defaultdict
+from contextlib import ExitStack, closing
+from http.client import HTTPException, HTTPSConnection
+from pathlib import Path
+
+import kubernetes_validate
+import pytest
+import yaml
+
+from shardraft.local.layout import free_ports
+from shardraft_router.blocking import open_router
+from tests.eventually import eventually
+from tests.rules import ROOT
+
+EXAMPLES = ROOT / "examples" / "deploy"
+MANUAL = (ROOT / "docs" / "deployment.md").read_text()
+UNIT = (EXAMPLES / "shardraft-host@.service").read_text()
+DOCKERFILE = (EXAMPLES / "Dockerfile").read_text()
+MANIFESTS = list(yaml.safe_load_all((EXAMPLES / "statefulset.yaml").read_text()))
+ENTRYPOINT, CMD = map(json.loads, re.findall(r"^(?:ENTRYPOINT|CMD) (.*)", DOCKERFILE, re.M))
+IMAGE_VARIABLES = dict(re.findall(r"^ENV (SHARDRAFT_\w+)=(.*)", DOCKERFILE.rpartition("FROM ")[2], re.M))
+NOBODY = pwd.getpwnam("nobody")
+UNPRIVILEGED = {"user": NOBODY.pw_uid, "group": NOBODY.pw_gid, "extra_groups": []} if os.geteuid() == 0 else {}
+DATA = {b"key-%d" % number: b"value" for number in range(50)}
+
+
+def settings(text):
+    return dict(re.findall(r"^ *(\w+)=(.*)", text, re.M))
+
+
+def environment_file(host):
+    """host-1.env as an operator edits it for another machine."""
+    text = re.sub(r"(host|machine)-1", rf"\1-{host}", (EXAMPLES / "host-1.env").read_text())
+    return settings(re.sub(r"(LISTEN|HTTP)=10.0.0.1", rf"\1=10.0.0.{host}", text))
+
+
+@pytest.fixture(scope="module")
+def installation():
+    with tempfile.TemporaryDirectory() as folder:
+        os.chmod(folder, 0o755)
+        (command,) = re.findall(r"^RUN (python3 .*)", DOCKERFILE, re.M)
+        command = command.replace("/opt/shardraft", folder).replace("/src", shlex.quote(str(ROOT)))
+        # Root's own Python may be in a home directory that other users cannot read.
+        path = os.defpath if UNPRIVILEGED else f"{Path(sys.executable).parent}:{os.defpath}"
+        subprocess.run(command, shell=True, check=True, env=os.environ | {"PATH": path, "SHARDRAFT_PLAIN": "1"})
+        yield folder
+
+
+class Site:
+    """The machines or pods of one deployment."""
+
+    def __init__(self, installation, folder, cleanup):
+        self.installation, self.folder, self.cleanup = installation, folder, cleanup
+        self.pki = folder / "deploy-pki"
+        self.ports = defaultdict(free_ports(()).__next__)
+
+    def localize(self, text, host):
+        text = text.replace("/opt/shardraft", self.installation).replace("/etc/shardraft", str(self.pki))
+        text = text.replace("/var/lib/shardraft", f"{self.folder}/volume-{host}").replace("%i", str(host))
+        address = r"(?:10\.0\.0\.(\d)|shardraft-(\d)\.shardraft\.default\.svc|0\.0\.0\.0):(\d+)"
+        text = re.sub(address, lambda at: f"127.0.0.1:{self.ports[int(at[1] or at[2] or host), int(at[3])]}", text)
+        assert not re.search(r":74\d\d\b", text), f"an address was not replaced: {text}"
+        return text
+
+    def start(self, host, command, variables):
+        command = [self.localize(word, host) for word in command]
+        variables = {name: self.localize(value, host) for name, value in variables.items()}
+        with open(self.folder / f"{host}.log", "ab") as log:
+            process = subprocess.Popen(command, env=variables, cwd="/", stderr=log, **UNPRIVILEGED)
+        self.cleanup.enter_context(process)
+        self.cleanup.callback(process.terminate)
+        return process
+
+    def probe(self, host, path="/readyz", port=7480):
+        """Like the kubelet, without a client certificate."""
+        context = ssl.create_default_context(cafile=self.pki / "ops" / "ca.crt")
+        context.check_hostname = False
+        with closing(HTTPSConnection("127.0.0.1", self.ports[host, port], context=context, timeout=5)) as connection:
+            try:
+                connection.request("GET", path)
+                return connection.getresponse().status == 200
+            except (OSError, HTTPException):
+                return False
+
+    def await_ready(self, *hosts, **probe):
+        eventually(lambda: all(self.probe(host, **probe) for host in hosts), within_seconds=120)
+
+    def router(self):
+        return open_router(f"127.0.0.1:{self.ports[1, 7400]}", certificates=self.pki / "ops", timeout_seconds=60)
+
+
+@pytest.fixture
+def site(installation):
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as cleanup:
+        if UNPRIVILEGED:
+            os.chown(folder, NOBODY.pw_uid, NOBODY.pw_gid)
+        for line in re.findall(r"^shardraft certificates .*", MANUAL.replace("1 2 3", "1 2 3 11"), re.M):
+            subprocess.run(f"{installation}/bin/{line}".split(), cwd=folder, env={}, check=True, **UNPRIVILEGED)
+        yield Site(installation, Path(folder), cleanup)
+        for log in sorted(Path(folder).glob("*.log")):
+            print(log.read_text())
+            assert "unknown-variable" not in log.read_text()
+
+
+def stop(*processes):
+    for process in processes:
+        process.terminate()
+        assert process.wait(30) == 0
+
+
+def test_systemd_accepts_the_unit(installation, tmp_path):
+    unit = tmp_path / "shardraft-host@1.service"
+    unit.write_text(UNIT.replace("/opt/shardraft", installation))
+    verified = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+    assert verified.returncode == 0, verified.stderr
+    assert "shardraft" not in verified.stderr  # Unknown settings are only warnings.
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_the_manifests_match_the_kubernetes_schemas():
+    for manifest in MANIFESTS:
+        kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
+
+
+def test_the_unit_starts_reloads_and_stops_with_two_hosts_on_one_machine(site):
+    unit = settings(UNIT)
+    files = {host: environment_file(host) for host in (1, 2, 3)} | {11: settings(MANUAL)}
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(str(site.folder / "notify"))
+        os.chmod(manager.getsockname(), 0o666)
+        manager.settimeout(120)
+        notify = {"NOTIFY_SOCKET": manager.getsockname()}
+        hosts = [site.start(host, unit["ExecStart"].split(), variables | notify) for host, variables in files.items()]
+        assert [manager.recv(100) for _ in hosts] == [b"READY=1"] * 4
+        site.await_ready(1, 2, 3)
+        subprocess.run(unit["ExecReload"].replace("$MAINPID", str(hosts[0].pid)).split(), check=True, **UNPRIVILEGED)
+        eventually(lambda: (site.folder / "1.log").read_text().count("certificates-loaded") == 2)
+        with site.router() as router:
+            router.put_many(DATA)
+            eventually(lambda: [getattr(each, "domain", "") for each in router.status()].count("machine-1") == 2)
+        stop(*hosts)
+
+
+def test_the_image_runs_with_the_environment_file(site):
+    hosts = [
+        site.start(host, ENTRYPOINT + CMD, IMAGE_VARIABLES | environment_file(host) | {"SHARDRAFT_HOST_ID": str(host)})
+        for host in (1, 2)
+    ]
+    with site.router() as router:
+        router.put_many(DATA)
+    stop(*hosts)
+
+
+def test_a_pod_returns_from_an_emptied_volume(site):
+    (container,) = MANIFESTS[-1]["spec"]["template"]["spec"]["containers"]
+    variables = IMAGE_VARIABLES | {each["name"]: each["value"] for each in container["env"] if "value" in each}
+
+    def start(host):
+        words = [word.replace("$(ORDINAL)", str(host)).replace("$(NAMESPACE)", "default") for word in container["args"]]
+        return site.start(host, ENTRYPOINT + words, variables)
+
+    pods = {host: start(host) for host in (1, 2, 3)}
+    for probe in (container["livenessProbe"]["httpGet"], container["readinessProbe"]["httpGet"]):
+        site.await_ready(*pods, path=probe["path"], port=probe["port"])
+    with site.router() as router:
+        router.put_many(DATA)
+        variables["SHARDRAFT_HOST_NO_BOOTSTRAP"] = "true"
+        stop(pods[3])
+        shutil.rmtree(site.folder / "volume-3")
+        pods[3] = start(3)
+        site.await_ready(3)
+        stop(pods[2])  # From here on, every majority needs the pod that came back.
+        assert {key: router.get(key) for key in DATA} == DATA
+        router.put_many(DATA)
+    stop(pods[1], pods[3])
