@@ -20,28 +20,14 @@ from pathlib import Path
 
 import attrs
 
+from shardraft.sim.options import feature_flags
 from tests.planted.patches import DIRECTORY, ROOMS, TREE, PlantedBug, apply, planted_bugs
 
 SEEDS_MAX = 500
 SAID_MAX = 110
 """Letters of what the simulator said that the list shows."""
 
-WORLD = (
-    "hosts",
-    "spares",
-    "readers",
-    "watchers",
-    "shards",
-    "learners",
-    "seconds",
-    "upgrades",
-    "disaster",
-    "locks",
-    "crowded",
-    "planner",
-    "kinds",
-    "only_faults",
-)
+WORLD = ("hosts", "spares", "shards", "learners", "seconds", "kinds", "only_faults", *feature_flags())
 """What a bug's World line may say."""
 
 KEPT = DIRECTORY / "caught.json"

@@ -27,7 +27,7 @@ from pathlib import Path
 
 import attrs
 
-from shardraft.sim.options import SimulationOptions
+from shardraft.sim.options import SimulationOptions, feature_flags
 
 DIRECTORY = Path(__file__).parent
 TREE = DIRECTORY.parents[1]
@@ -73,7 +73,7 @@ class PlantedBug:
             name = option.removeprefix("--")
             if name in ("hosts", "spares", "readers", "watchers", "shards"):
                 given[name] = int(value)
-            elif name in ("upgrades", "locks", "crowded", "probes", "planner", "disaster"):
+            elif feature_flags().get(name):
                 given[name] = value == "yes"
             elif name == "seconds":
                 given[name] = float(value)

@@ -134,6 +134,9 @@ KNOWN = {
         "slow-link-taken-for-silent",
         "refusal-fails-neighbours",
         "halves-lose-their-positions",
+        "reused-address-blocks-stale-reads",
+        "late-learner-missed",
+        "first-address-kept-forever",
     ),
 }
 """Mistakes against docs/protocol.md, and those that Raft's papers and other programs' histories warn of."""
