@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics check bench bench-deps bench-profile bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-install test-newest clean
+.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics test-deploy check bench bench-deps bench-profile bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-install test-newest clean
 
 help:
 	@echo "make demo        the main job: a real cluster, an import, a kill -9 in the middle, every byte compared"
@@ -19,6 +19,7 @@ help:
 	@echo "make test-mounts  hosts on small and on failing disks; as root, and what cannot be mounted is skipped"
 	@echo "make test-openapi  schemathesis and a validator against the HTTP gateway"
 	@echo "make test-metrics  promtool, which must be installed, against /metrics and the dashboard"
+	@echo "make test-deploy  validate examples/deploy, and run its command lines as an unprivileged user"
 	@echo "make check       ruff and mypy --strict"
 	@echo "make sim-soak    fresh seeds of the simulator on all cores, 30 minutes; MINUTES=N: so many"
 	@echo "make planted-bugs  known mistakes, each put into a copy of the code; the simulator must find every one"
@@ -62,6 +63,11 @@ test-openapi: $(VENV)/developing
 
 test-metrics: $(VENV)/developing
 	$(BIN)/python -m pytest -s tests/gateway/conformance.py -k promtool
+
+test-deploy: $(VENV)/developing
+	command -v systemd-analyze || { apt-get update && apt-get install --yes --no-install-recommends systemd procps python3-venv; }
+	$(BIN)/python -m pip install --quiet --group deploy
+	$(BIN)/python -m pytest tests/deploying.py
 
 check: $(VENV)/developing
 	$(BIN)/ruff check .
