@@ -32,6 +32,7 @@ from shardraft_router.core.host_calls import HostAttempt, HostCalls, MapSource
 from shardraft_router.core.lanes import Lanes, to_routing_keys
 from shardraft_router.core.limits import Given, RouterLimits, check_key, check_keys, check_puts, check_value
 from shardraft_router.core.links import Link, Links, LinkState
+from shardraft_router.core.lock_queries import LockQuery
 from shardraft_router.core.locks import Locks
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.polling import PollAttempt
@@ -61,6 +62,9 @@ class RouterCore:
             raise InvalidArgument("a router needs at least one endpoint")
         self.limits = limits
         self._exchange = Exchange(limits, random, codec)
+        # Looked up once, because hashing an enum runs Python code.
+        self._stale_pace = self._exchange.paces[Pacing.FREE]
+        self._read_pace = self._exchange.paces[Pacing.HALVES]
         self._links = Links(endpoints)
         self._replicas = Replicas(self._links, self._exchange)
         self._sessions = SessionSource(session)
@@ -355,7 +359,7 @@ class RouterCore:
         attempt = link.pending.pop(reply.request_id, None)
         if attempt is None:
             return
-        if attempt.left_us > link.answered_us and not isinstance(attempt, PollAttempt):
+        if attempt.left_us > link.answered_us and not isinstance(attempt, (PollAttempt, LockQuery)):
             link.answered_us = min(attempt.left_us, now_us)
         strays = len(self._exchange.strays)
         try:
@@ -421,8 +425,8 @@ class RouterCore:
         wanted = None
         if self._links.changed:
             wanted = self._links.wanted([*self._replicas.chosen, *self._replicas.preferred, *self._host_calls.links()])
-        stale_reads = exchange.paces[Pacing.FREE].under_way
-        reads = stale_reads + exchange.paces[Pacing.HALVES].under_way
+        stale_reads = self._stale_pace.under_way
+        reads = stale_reads + self._read_pace.under_way
         output = Output(exchange.requests, exchange.completed, exchange.drops, wanted, stale_reads, reads)
         exchange.requests, exchange.completed, exchange.drops = [], [], []
         return output
@@ -486,7 +490,7 @@ class RouterCore:
                 self._drop(link, now_us, f"it said nothing for {self.limits.silence_ms_max} ms")
                 return
             lost_us = attempt.left_us + unanswered_us
-            if now_us < lost_us and isinstance(attempt, PollAttempt):
+            if now_us < lost_us and isinstance(attempt, (PollAttempt, LockQuery)):
                 # Its time counts from the end of its hold, so what is sent after it may be due before it.
                 self._exchange.wake_at(min(silent_us, lost_us, now_us + silence_us))
                 continue
