@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from random import Random
+from typing import Final
 
 import attrs
 import trio
@@ -25,10 +27,13 @@ from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection, Readers
 from shardraft.transport.dialer import Caller, Dialer
 from shardraft.transport.flow import nothing
-from shardraft.transport.notes import ConnectionRefused, Record, TransportNote
+from shardraft.transport.notes import ConnectFailed, ConnectionRefused, Record, TransportNote
 from shardraft.types import NO_HOST, Endpoint, HostId
 from shardraft.wire.hello import Hello, HelloReply
 from shardraft.wire.peer import SIGN_OF_LIFE, encode_peer_frame
+
+_LASTING_REFUSALS: Final = (ErrorCode.PERMISSION_DENIED, ErrorCode.UNIMPLEMENTED)
+"""A wrong id, cluster or certificate, or a version that is too old: trying again does not help."""
 
 
 @attrs.frozen(slots=True)
@@ -43,6 +48,15 @@ class Surroundings:
     random: Random
     telemetry: Telemetry
     credentials: Credentials | None = None
+    refusals: dict[str, str] = attrs.Factory(dict)
+    """The endpoints that rejected the latest attempt for a lasting reason; see ``host.readiness``."""
+
+    def _note(self, record: Record, note: TransportNote) -> None:
+        if isinstance(note, ConnectionRefused) and note.code in _LASTING_REFUSALS:
+            self.refusals[note.remote] = note.text
+        elif isinstance(note, ConnectFailed):
+            self.refusals.pop(note.remote, None)
+        record(note)
 
     def dialer(
         self, endpoint: Endpoint, caller: Caller, greeting: Callable[[], Hello], record: Record, readers: Readers
@@ -56,7 +70,7 @@ class Surroundings:
             random=self.random,
             limits=config.limits,
             timing=config.transport,
-            record=record,
+            record=partial(self._note, record),
             readers=readers,
             credentials=self.credentials,
         )
@@ -138,6 +152,7 @@ class PeerLink:
             connection.fail(error)
             return
         self._connection = connection
+        self._surroundings.refusals.clear()
         self._feature_level = reply.feature_level
         self.tell_level()
         self._watch = Watch(connection, reply)
@@ -289,6 +304,7 @@ class ParentLink:
         except ProtocolError as error:
             connection.fail(error)
             return
+        around.refusals.clear()
         self._number = around.connections.next_number()
         self._intake = self._intake_of(self._number)
         self._watch = Watch(connection, reply)

@@ -226,6 +226,7 @@ class Running:
             random=self._random,
             telemetry=self._telemetry,
             credentials=self._options.dialing,
+            refusals=self._host.readiness.refusals,
         )
 
     def _greeting(self) -> Hello:

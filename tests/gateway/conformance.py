@@ -18,13 +18,49 @@ def program(name: str, source: str) -> str:
 
 
 def test_promtool_is_content(call: Caller, tmp_path: Path) -> None:
-    promtool = program("promtool", "the package prometheus of Debian or conda-forge")
+    promtool = program("promtool", "Debian's package prometheus")
     subprocess.run([promtool, "check", "metrics"], input=call("GET", "/metrics").body, check=True)
     dashboard = (ROOT / "examples/grafana-dashboard.json").read_text().replace("$__rate_interval", "1m")
     queries = [target["expr"] for panel in json.loads(dashboard)["panels"] for target in panel["targets"]]
     rules = [{"record": f"panel:{number}", "expr": query} for number, query in enumerate(queries)]
     (tmp_path / "rules").write_text(json.dumps({"groups": [{"name": "dashboard", "rules": rules}]}))
     subprocess.run([promtool, "check", "rules", tmp_path / "rules"], check=True)
+
+
+# The metric behind each alert, with a healthy and a failing series in promtool's notation.
+ALERTS = {
+    "ShardUnavailable": ("shardraft_shards_without_majority{}", "0x40", "1x40"),
+    "ClusterUnreachable": ("shardraft_shards_without_majority{}", "0x40", "0 stale"),
+    "ReplicasMissing": ("shardraft_replicas_missing{}", "0x40", "1x40"),
+    "ProcessDown": ("up{}", "1x40", "0x40"),
+    "NotReady": ("shardraft_ready{}", "1x40", "0x40"),
+    "ReplicaDiverged": ("shardraft_replica_stopped{}", "0x40", "1x40"),
+    "FollowerBehind": ("shardraft_raft_follower_lag_entries{}", "5x40", "5000x40"),
+    "MajorityInOneDomain": ("shardraft_shards_with_majority_in_one_domain{}", "0x40", "1x40"),
+    "DiskFull": ("shardraft_disk_refusing{}", "0x40", "1x40"),
+    "SlowDisk": ('shardraft_log_sync_duration_seconds_bucket{le="0.1"}', "0+9x40", "0x40"),
+    "LearnerStale": ("shardraft_replica_age_seconds{}", "1x40", "60x40"),
+    "CertificateExpiring": ("shardraft_certificate_warning{}", "0x40", "1x40"),
+}
+
+
+def test_promtool_fires_each_alert_for_its_own_fault_only(tmp_path: Path) -> None:
+    promtool, rules = program("promtool", "Debian's package prometheus"), ROOT / "examples/deploy/alerts.yml"
+    subprocess.run([promtool, "check", "rules", rules], check=True)
+    assert rules.read_text().count("- alert:") == len(ALERTS)
+    healthy = {series: values for series, values, _ in ALERTS.values()}
+    healthy |= {f'shardraft_log_sync_duration_seconds_bucket{{le="{le}"}}': "0+9x40" for le in ("1", "+Inf")}
+    tests = []
+    for name, (metric, _, failing) in ALERTS.items():
+        series = [
+            {"series": each.replace("{", '{job="shardraft",host="1",'), "values": values}
+            for each, values in (healthy | {metric: failing}).items()
+        ]
+        fired = [{"labels": f'{{alertname="Shardraft{name}"}}', "value": 1}]
+        check = {"expr": 'sum by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "35m", "exp_samples": fired}
+        tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [check]})
+    (tmp_path / "tests").write_text(json.dumps({"rule_files": [str(rules)], "tests": tests}))
+    subprocess.run([promtool, "test", "rules", tmp_path / "tests"], check=True)
 
 
 def test_the_openapi_document_is_valid(call: Caller) -> None:

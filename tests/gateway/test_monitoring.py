@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from shardraft import testing
 from shardraft.gateway import Gateway
-from shardraft.gateway.metrics import COUNTERS
+from shardraft.gateway.metrics import COUNTERS, TLS_GAUGES
 from shardraft.gateway.routes import ROUTES
 from shardraft.host.counters import Counters
 from tests.eventually import eventually
@@ -86,6 +86,10 @@ def test_without_a_majority_a_gateway_stays_ready_and_says_so() -> None:
         cluster.kill(3)
         eventually(lambda: call("GET", "/readyz").body.startswith(b"ready\nshards without a majority: "))
         eventually(lambda: scraped(call).get("shardraft_shards_without_majority"))
+        eventually(lambda: scraped(call).get("shardraft_replicas_missing") == 2)
+        assert [node["lag_entries"] for node in call("GET", "/v1/tree").json["nodes"]] == [None]
+        health = call("GET", "/v1/health?can_stop=1").json
+        assert (health["verdict"], health["can_stop"]["safe"]) == ("unavailable", False)
         assert call("GET", "/v1/kv/k?policy=stale").body == b"v"
         assert call("GET", "/v1/kv/k?timeout=0.1").problem(503)["applied"] == "no"
         cluster.kill(1)
@@ -94,10 +98,13 @@ def test_without_a_majority_a_gateway_stays_ready_and_says_so() -> None:
 
 
 def test_the_dashboard_and_the_manual_name_only_metrics_that_exist(call: Caller) -> None:
-    text = (ROOT / "examples/grafana-dashboard.json").read_text() + (ROOT / "docs/http.md").read_text()
+    files = ("examples/grafana-dashboard.json", "examples/deploy/alerts.yml", "docs/monitoring.md")
+    text = "".join((ROOT / name).read_text() for name in files)
     named = {re.sub("_(bucket|count)$", "", name) for name in re.findall(r"shardraft_\w+", text)}
     assert len(named) > 20
-    assert named <= set(re.findall(r"# TYPE (\w+)", call("GET", "/metrics").body.decode()))
+    assert named - {f"shardraft_{name}" for name in TLS_GAUGES} <= set(
+        re.findall(r"# TYPE (\w+)", call("GET", "/metrics").body.decode())
+    )
 
 
 def test_every_route_is_in_the_openapi_document_and_in_the_manual(call: Caller) -> None:

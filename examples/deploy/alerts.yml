@@ -1,0 +1,100 @@
+# Prometheus alert rules for shardraft; add this file to rule_files. See docs/monitoring.md.
+# They expect one scrape job per cluster, with a name that starts with "shardraft".
+groups:
+  - name: shardraft
+    rules:
+      - alert: ShardraftShardUnavailable
+        expr: max by (job) (shardraft_shards_without_majority) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} shards of {{ $labels.job }} have no reachable leader."
+          description: "Their keys cannot be written. `shardraft health` names the hosts to bring back."
+
+      - alert: ShardraftClusterUnreachable
+        expr: count by (job) (up{job=~"shardraft.*"}) unless on (job) shardraft_shards_without_majority
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No voter host of {{ $labels.job }} reports its status."
+          description: "The cluster is down or cannot be scraped, so the other alerts cannot fire."
+
+      - alert: ShardraftReplicasMissing
+        expr: max by (job) (shardraft_replicas_missing) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} voting replicas of {{ $labels.job }} are missing."
+          description: "Another failure may stop a shard. `shardraft health` names the hosts to restart or replace."
+
+      - alert: ShardraftProcessDown
+        expr: up{job=~"shardraft.*"} == 0 or shardraft_processes_unreachable > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A host or learner behind {{ $labels.instance }} is unreachable."
+          description: "Start it, or remove it from the scrape targets if it was retired."
+
+      - alert: ShardraftNotReady
+        expr: shardraft_ready == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Process {{ $labels.host }} is not ready."
+          description: "Its /readyz gives the reason. Do not stop other hosts meanwhile."
+
+      - alert: ShardraftReplicaDiverged
+        expr: shardraft_replica_stopped == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Shard {{ $labels.shard }} has diverged on process {{ $labels.host }}."
+          description: "Keep its data directory for diagnosis, and replace it."
+
+      - alert: ShardraftFollowerBehind
+        expr: shardraft_raft_follower_lag_entries > 1000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A follower of shard {{ $labels.shard }} is {{ $value }} entries behind."
+          description: "Find it with `shardraft status`, and check its network and disk."
+
+      - alert: ShardraftMajorityInOneDomain
+        expr: max by (job) (shardraft_shards_with_majority_in_one_domain) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} shards of {{ $labels.job }} have their majority in one failure domain."
+          description: "Run hosts in at least three failure domains."
+
+      - alert: ShardraftDiskFull
+        expr: shardraft_disk_refusing == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Process {{ $labels.host }} refuses writes for lack of disk space."
+          description: "Free disk space, delete keys, or add a host."
+
+      - alert: ShardraftSlowDisk
+        expr: histogram_quantile(0.99, rate(shardraft_log_sync_duration_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Log syncs on process {{ $labels.host }} take {{ $value | humanizeDuration }} (99th percentile)."
+          description: "Slow syncs delay writes and cause elections. Check the disk and what else uses it."
+
+      - alert: ShardraftLearnerStale
+        expr: max by (job, host) (shardraft_replica_age_seconds) > 30 or on (job, host) shardraft_tree_has_parent == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Learner {{ $labels.host }} serves old data."
+          description: "Find the slow or broken link with `shardraft tree`."
+
+      - alert: ShardraftCertificateExpiring
+        expr: shardraft_certificate_warning == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of process {{ $labels.host }} expires soon or failed to reload."
+          description: "Renew it. The log of that process has the details."

@@ -1,0 +1,132 @@
+"""The health verdict and the stop check, from hand-made status replies."""
+
+from __future__ import annotations
+
+import attrs
+import pytest
+
+from shardraft.admin.health import LEARNER_AGE_SECONDS_MAX, check_stop, health_of
+from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, IN_SYNC_SILENCE_MS_MAX, Unreachable, view_of
+from shardraft.cli.status import as_value
+from shardraft.requests import FollowerStatus, Readiness, Refused, RoomStatus
+from shardraft.requests.admin import NAMED_MAX, named
+from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.types import Membership
+from tests.admin.test_view import JOINT, THREE, process, shard
+
+COMMIT = 5_000
+
+
+def cluster(membership=THREE, **third):
+    """Host 1 leads; ``third`` changes what it knows of replica 3."""
+    followers = [FollowerStatus(each.replica, COMMIT, 0, copying=False) for each in membership.members[1:]]
+    followers = tuple(attrs.evolve(each, **third) if each.replica == 3 else each for each in followers)
+    follower = attrs.evolve(shard(1, "follower", commit=COMMIT, applied=COMMIT, membership=membership), leader=1)
+    leader = attrs.evolve(follower, role="leader", followers=followers)
+    return [ready(process(each.host, leader if each.host == 1 else follower)) for each in membership.members]
+
+
+def ready(reply):
+    return attrs.evolve(reply, readiness=Readiness(True))
+
+
+def judged(view):
+    health = health_of(view)
+    return [health.verdict, *(finding.code for finding in health.findings)]
+
+
+def stoppable(view):
+    return [host for host in range(1, 10) if check_stop(view, host).safe]
+
+
+def test_any_host_of_a_healthy_cluster_can_stop_but_no_unknown_one():
+    view = view_of(cluster(match_index=COMMIT - IN_SYNC_LAG_ENTRIES_MAX, silent_ms=IN_SYNC_SILENCE_MS_MAX))
+    assert (judged(view), stoppable(view)) == (["healthy"], [1, 2, 3])
+
+
+def test_a_dead_voter_has_an_unknown_lag_and_protects_the_others():
+    view = view_of(cluster()[:2], None, [Unreachable(3, "h:3", "refused")])
+    assert (judged(view), stoppable(view)) == (["degraded", "host-unreachable", "replicas-missing"], [3])
+    assert view.shards[0].follower_lags == {2: 0, 3: None}
+
+
+@pytest.mark.parametrize(
+    "third",
+    [
+        {"copying": True},
+        {"silent_ms": IN_SYNC_SILENCE_MS_MAX + 1},
+        {"match_index": COMMIT - IN_SYNC_LAG_ENTRIES_MAX - 1},
+    ],
+)
+def test_a_voter_that_is_behind_does_not_count(third):
+    view = view_of(cluster(**third))
+    assert (judged(view), stoppable(view)) == (["degraded", "replicas-behind"], [3])
+
+
+def test_a_leader_whose_only_follower_needs_a_snapshot_has_no_quorum():
+    assert judged(view_of(cluster(copying=True)[::2]))[:2] == ["unavailable", "no-quorum"]
+
+
+def test_both_halves_of_a_joint_configuration_need_their_quorum():
+    assert stoppable(view_of(cluster(JOINT, copying=True))) == [3, 9]
+
+
+def test_a_sole_voter_is_healthy_but_cannot_stop():
+    health = health_of(view_of(cluster(Membership.of({1: 1}))), 1)
+    assert (health.verdict, [each.code for each in health.can_stop.findings]) == ("healthy", ["too-few-voters"])
+
+
+def test_a_shard_with_no_reachable_replica_comes_from_the_map():
+    places = tuple(HostPlace(host, f"h:{host}") for host in range(1, 8))
+    view = view_of(cluster(), ShardMap.bootstrap(b"id", places, 2, voters_max=3))
+    (finding,) = health_of(view).findings
+    assert (finding.code, finding.shards, finding.hosts) == ("no-quorum", (2,), (4, 5, 6))
+    lost = as_value(view)["shards"][1]
+    assert (lost["leader"], lost["term"], lost["commit_index"], view.all_led) == (None, None, None, False)
+
+
+def test_a_deposed_leader_does_not_stand_in_for_its_unreachable_successor():
+    second = ready(process(2, attrs.evolve(shard(1, "follower", term=4), leader=3)))
+    view = view_of([cluster()[0], second])
+    assert (judged(view), stoppable(view), view.lag_of(second)) == (["unavailable", "no-leader"], [], None)
+
+
+def test_without_a_voter_nothing_is_known():
+    view = view_of([process(101, shard(1, "learner"), tier=1)])
+    assert (judged(view), stoppable(view)) == (["unavailable", "cluster-unreachable"], [])
+    assert view.learners[0].lag_entries is None
+
+
+@pytest.mark.parametrize(("domains", "warns"), [("aab", 1), ("abc", 0), ("aaa", 0), (["", "", "a"], 0)])
+def test_a_majority_in_one_of_several_domains_is_a_warning(domains, warns):
+    view = view_of([attrs.evolve(reply, domain=domain) for reply, domain in zip(cluster(), domains, strict=True)])
+    assert judged(view) == ["healthy"] + ["domain-majority"] * warns
+
+
+@pytest.mark.parametrize(
+    ("change", "expected", "can_stop"),
+    [
+        ({"readiness": Readiness()}, ["healthy", "readiness-unknown"], [1, 2, 3]),
+        ({"readiness": Readiness(False, "new-cause", "why")}, ["degraded", "new-cause"], [3]),
+        ({"room": RoomStatus(1, Refused.PUTS, "full")}, ["degraded", "disk-space"], [1, 2, 3]),
+        ({"counters": (("certificate_warning", 1),)}, ["healthy", "certificate"], [1, 2, 3]),
+    ],
+)
+def test_what_a_host_reports_about_itself(change, expected, can_stop):
+    *others, third = cluster()
+    view = view_of([*others, attrs.evolve(third, **change)])
+    assert (judged(view), stoppable(view)) == (expected, can_stop)
+
+
+@pytest.mark.parametrize(
+    ("age", "verdict"),
+    [(LEARNER_AGE_SECONDS_MAX, "healthy"), (LEARNER_AGE_SECONDS_MAX + 1, "degraded"), (None, "degraded")],
+)
+def test_a_learner_that_lags_must_prove_its_age(age, verdict):
+    learner = process(101, attrs.evolve(shard(1, "learner"), age_us=age and age * 10**6), tier=1, parent=1)
+    health = health_of(view_of([*cluster(), ready(learner)]), 101)
+    assert (health.verdict, health.can_stop.safe) == (verdict, True)
+
+
+def test_a_long_list_of_ids_is_shortened():
+    assert named("shard", range(1, NAMED_MAX + 6)).endswith(f", {NAMED_MAX} and 5 more")

@@ -1,0 +1,161 @@
+"""Readiness, the health verdict and operator compaction on simulated hosts."""
+
+from __future__ import annotations
+
+import attrs
+import pytest
+
+from shardraft.admin.health import health_of
+from shardraft.admin.view import view_of
+from shardraft.config import HostConfig, Limits, RaftConfig
+from shardraft.host.reads.history import PIN_US
+from shardraft.requests import Readiness, SnapshotRequest, StatusRequest
+from shardraft.sim.cluster import Cluster
+from shardraft.sim.options import SimulationOptions
+from shardraft.sim.probes import Probes
+from shardraft.sim.run import simulate
+from shardraft.sim.world import World
+from tests.sim.test_watch_stories import take, watch
+
+SLOW_SNAPSHOTS = HostConfig(limits=Limits(copy_bytes_per_second_max=10_000, ready_grace_ms=2_000))
+
+
+def ask(cluster, node, request):
+    replies = []
+    cluster.world.operator.pass_on(cluster.process(node), request, replies.append)
+    cluster.run_until(lambda: bool(replies))
+    return replies[0]
+
+
+def readiness(cluster, node):
+    return ask(cluster, node, StatusRequest(0)).readiness
+
+
+def await_ready(cluster, node, seconds_max=30):
+    cluster.run_until(lambda: readiness(cluster, node).ready, seconds_max=seconds_max)
+
+
+def compact(cluster):
+    return [ask(cluster, node, SnapshotRequest(0, 1, 5_000)) for node in cluster.holders()]
+
+
+def health(cluster, can_stop=None):
+    replies = [ask(cluster, node, StatusRequest(0)) for node in cluster.holders()]
+    return health_of(view_of(replies, cluster.world.shard_map), can_stop)
+
+
+def leave_host_3_behind(cluster):
+    for number in range(50):
+        cluster.write(b"%d" % number, bytes(1000))
+    cluster.run(seconds=2)
+    compact(cluster)
+
+
+@pytest.mark.parametrize("lease_ms", [0, 400])
+def test_a_voter_is_not_ready_until_it_has_its_snapshot_even_across_an_election(lease_ms):
+    cluster = Cluster(config=attrs.evolve(SLOW_SNAPSHOTS, raft=RaftConfig(lease_ms=lease_ms)))
+    cluster.settle()
+    cluster.crash(3)
+    leave_host_3_behind(cluster)
+    cluster.restart(3)
+    assert not readiness(cluster, 3).ready
+    cluster.run(seconds=2.5)
+    assert readiness(cluster, 3) == Readiness(False, "catching-up", "it is catching up on shard 1")
+    assert [health(cluster, host).can_stop.safe for host in (1, 2, 3)] == [False, False, True]
+    assert health(cluster).verdict == "degraded"
+    cluster.transfer(3 - cluster.leader())
+    await_ready(cluster, 3)
+    assert cluster.get_everywhere(b"49") == bytes(1000)
+    cluster.run_until(lambda: health(cluster).verdict == "healthy")
+
+
+def test_a_ready_voter_that_falls_behind_is_not_ready_during_its_snapshot():
+    cluster = Cluster(config=SLOW_SNAPSHOTS)
+    await_ready(cluster, 3)
+    cluster.isolate(3)
+    leave_host_3_behind(cluster)
+    cluster.heal()
+    cluster.run_until(lambda: not readiness(cluster, 3).ready)
+    await_ready(cluster, 3)
+    assert cluster.get_everywhere(b"49") == bytes(1000)
+
+
+def test_hosts_can_be_started_one_by_one():
+    cluster = Cluster()
+    cluster.write(b"key", b"value")
+    cluster.crash(1, 2, 3)
+    cluster.restart(1)
+    cluster.run(seconds=Limits().ready_grace_ms / 1000 - 1)
+    assert readiness(cluster, 1).reason == "it is waiting for a leader of shard 1"
+    await_ready(cluster, 1, seconds_max=2)
+    assert [finding.code for finding in health(cluster).findings] == ["no-quorum"]
+    cluster.restart(2)
+    await_ready(cluster, 2, seconds_max=3)
+
+
+def test_a_host_stays_ready_while_it_gains_and_loses_a_replica():
+    cluster = Cluster(spares=1, config=SLOW_SNAPSHOTS)
+    leave_host_3_behind(cluster)
+    cluster.ask_members(add=4, remove=3)
+
+    def is_replaced():
+        assert all(readiness(cluster, node).ready for node in (3, 4))
+        return cluster.holders() == [1, 2, 4]
+
+    cluster.run_until(is_replaced, seconds_max=30)
+
+
+def test_a_diverged_voter_is_not_ready_and_counts_as_missing():
+    cluster = Cluster()
+    await_ready(cluster, 3)
+    cluster.host(3).voters[1]._stop(cluster.process(3).clock.now_us())
+    assert readiness(cluster, 3).code == "diverged"
+    assert {finding.code for finding in health(cluster).findings} == {"diverged", "replicas-missing"}
+
+
+def test_a_refusal_counts_only_while_nobody_accepts_the_process():
+    cluster = Cluster(hosts=1, learners=(1,))
+    await_ready(cluster, 101)
+    for node in (1, 101):
+        cluster.host(node).readiness.refusals["elsewhere:1"] = "another cluster"
+        assert readiness(cluster, node).ready
+    cluster.crash(1)
+    cluster.run_until(lambda: readiness(cluster, 101).code == "refused")
+
+
+def test_compaction_spares_the_position_of_a_watch_for_a_limited_time():
+    cluster = Cluster()
+    cluster.write(b"old", bytes(50_000))
+    watcher = watch(cluster)
+    cluster.run(seconds=3 * PIN_US / 1e6)
+    cluster.write(b"unrelated", b"")
+    watcher.close()
+    assert 0 < max(reply.log_bytes for reply in compact(cluster)) < 50_000
+    resumed = watch(cluster, token=watcher.token)
+    cluster.write(b"w/a", b"1")
+    assert take(cluster, resumed, 1) == [(b"w/a", b"1")]
+    resumed.close()
+    cluster.run(seconds=2.1 * PIN_US / 1e6)
+    assert [reply.log_bytes for reply in compact(cluster)] == [0, 0, 0]
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("seed", range(3))
+def test_watches_survive_an_operators_compactions(seed):
+    options = SimulationOptions(seed=seed, probes=True, watchers=2, learners=(), seconds=6, faults=False)
+    world = World(attrs.evolve(options, config=HostConfig()))
+    probes = Probes(world)
+    world.start()
+    probes.tick()
+    world.run(options.seconds)
+    assert probes.counts["compactions_requested"]
+    assert world.watchers.counts["changes_watched"]
+    assert world.watchers.counts["watches_compacted"] == 0
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("seed", range(6))
+def test_readiness_is_truthful_among_faults(seed):
+    checked = simulate(SimulationOptions(seed=seed, probes=True, spares=seed % 2, seconds=8)).checked
+    assert checked["probes_ready"]
+    assert checked["probes_not_ready"]
