@@ -14,6 +14,7 @@ from shardraft.sim.addresses import AddressChanges
 from shardraft.sim.checks.history import Operation, OperationKind
 from shardraft.sim.checks.linearizable import check
 from shardraft.sim.client import SimClient
+from shardraft.sim.contention import ContentionWorkload
 from shardraft.sim.disaster import Disaster
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.schedule import Faults
@@ -69,6 +70,7 @@ class Simulation:
         self.options = options
         self.world = World(options, listener)
         self.faults = Faults(self.world)
+        self.contention = ContentionWorkload(self.world) if options.contention else None
         self.probes = Probes(self.world)
 
     def run(self, progress: Progress | None = None) -> Report:
@@ -76,6 +78,8 @@ class Simulation:
         world = self.world
         addresses = AddressChanges(world) if self.options.addresses else None
         world.start()
+        if self.contention is not None:
+            self.contention.start()
         if self.options.probes:
             self.probes.tick()
         if addresses is not None:
@@ -91,9 +95,15 @@ class Simulation:
         self.probes.is_running = False
         self._check_clients()
         if self.options.disaster:
+            if self.contention is not None:
+                self.contention.stop()
             compared = Disaster(world).run()
             return self._report((world.agenda.now_us - end_us) // 1000, compared)
         recovery_ms = self._recover()
+        if self.contention is not None:
+            self.contention.check_progress()
+            self.contention.stop()
+            self._demand([])
         if world.locks is not None:
             world.locks.finish()
         self._read_everything()
@@ -243,6 +253,8 @@ class Simulation:
         if world.watchers is not None:
             checked.update(world.watchers.counts)
         checked.update(self.probes.counts)
+        if self.contention is not None:
+            checked |= self.contention.counts
         checked["replicas_compared"] = compared
         checked["operations_linearized"] = len(world.workload.history.operations)
         return Report(

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 import anyio
 import pytest
 
+from shardraft.requests import ScanRequest
 from shardraft.testing import BlockingCluster, cluster
 from shardraft_router import (
     Compacted,
@@ -25,6 +26,7 @@ from shardraft_router import (
     Transaction,
     Unavailable,
     Watch,
+    driver,
     open_router,
 )
 
@@ -264,3 +266,62 @@ async def test_additions_of_two_programs_each_get_their_own_total(hosts: Blockin
     await router.put(b"hits", b"many")
     with pytest.raises(InvalidArgument, match="whole number"):
         await router.add(b"hits")
+
+
+async def test_the_first_keys_of_a_large_prefix_take_one_request_per_shard(router, monkeypatch):
+    keys = [b"large/%04d" % number for number in range(9000)]
+    await router.put_many(dict.fromkeys(keys, b"v"))
+    sent, encode = [], driver.encode_requests
+    monkeypatch.setattr(driver, "encode_requests", lambda requests: sent.extend(requests) or encode(requests))
+    assert [key async for key, _ in router.scan(prefix=b"large/", limit=10)] == keys[:10]
+    assert len({request.start for _, request in sent if isinstance(request, ScanRequest)}) == 4
+
+
+async def test_a_single_guard_key_is_validated(router):
+    async def audit(transaction):
+        guard = await transaction.get(b"guard")
+        if guard is None:
+            await router.put(b"guard", b"changed")
+        return guard
+
+    assert await router.transact(audit) == b"changed"
+
+
+async def test_queued_transactions_take_no_call_slots_and_may_be_cancelled(hosts):
+    async def count(is_cancelled):
+        async def increment(transaction):
+            transaction.put(b"queued", b"%d" % (int(await transaction.get(b"queued") or 0) + 1))
+            attempts.append(None)
+            if is_cancelled and len(attempts) == 2:
+                scope.cancel()
+                await anyio.sleep_forever()
+
+        attempts = []
+        with anyio.CancelScope() as scope:
+            committed.append(await router.transact(increment))
+
+    committed = []
+    async with open_router(hosts.endpoints, in_flight_max=2, timeout_seconds=60) as router:
+        async with anyio.create_task_group() as tasks:
+            for number in range(20):
+                tasks.start_soon(count, number % 2)
+        assert 10 <= int(await router.get(b"queued")) == len(committed) < 20
+        assert not router._core.transactions.queues.by_key
+
+
+async def test_a_nested_transaction_does_not_wait_for_the_enclosing_one(router):
+    calls = []
+
+    async def inner(transaction):
+        calls.append("inner")
+        transaction.put(b"nested", (await transaction.get(b"nested") or b"") + b"i")
+
+    async def outer(transaction):
+        calls.append("outer")
+        transaction.put(b"nested", (await transaction.get(b"nested") or b"") + b"o")
+        if calls.count("outer") < 3:  # The second attempt holds the turn.
+            await router.transact(inner)
+
+    await router.transact(outer)
+    assert calls == ["outer", "inner", "outer", "inner", "outer"]
+    assert await router.get(b"nested") == b"iio"
