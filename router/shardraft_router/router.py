@@ -267,8 +267,8 @@ class Router:
     ) -> Scan:
         """Keys that begin with ``prefix`` and lie in [``start``, ``end``), with their values, at most ``limit``.
 
-        ``ordered``: in the order of the keys. A small prefix takes one request per shard. With hash partitioning
-        (the default), ordering more than 8,192 keys merges all slots, which takes a request for each (1,024);
+        ``ordered``: in the order of the keys. A small prefix, or a ``limit`` of up to 1,024, takes one request per
+        shard. Otherwise, with hash partitioning, ordering more than 8,192 keys takes a request for each slot (1,024);
         ``ordered=False`` streams shard by shard and is what to use for an export. A prefix with a whole ``{tag}``
         lies in one slot and is cheap either way.
         """
@@ -308,6 +308,7 @@ class Router:
         """Remove the keys that begin with ``prefix``, which must not be empty; how many there were.
 
         Not atomic: a key that is written meanwhile may stay. The timeout is for each page. After an error, call again.
+        The keys of locks are skipped unless ``prefix`` includes their ``.locks/``.
         """
         return await delete_prefix(self._driver, prefix, timeout_seconds)
 
@@ -319,7 +320,8 @@ class Router:
         """Run ``await function(transaction)`` and commit its writes if nothing that it read has changed; its result.
 
         On a conflict the function runs again, until the timeout, so it should have no other effects. If it raises,
-        nothing is written. All its keys must share a ``{tag}``, else ``InvalidArgument``.
+        nothing is written. All its keys must share a ``{tag}``, else ``InvalidArgument``. Conflicting transactions of
+        one router take turns; one that is nested in another bypasses that queue.
         """
         return await transact(self._driver, function, timeout_seconds)
 
