@@ -1,62 +1,46 @@
-"""What an operator asks of a running cluster, as calls of a program."""
+"""Cluster administration for programs. The logic is in ``shardraft.admin``."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
-from typing import Final
+import time
+from collections.abc import Iterable
+from contextlib import closing
 
+from shardraft.admin import checks, operations
+from shardraft.admin.backup import BackupSink, back_up
 from shardraft.admin.health import Health, health_of
+from shardraft.admin.members import WITHIN_SECONDS, MemberChange, ShardChange, change_hosts
+from shardraft.admin.procedure import OnProgress, Procedure, Result
+from shardraft.admin.recover import RecoveryPlan, SavedBackup, recover
 from shardraft.admin.view import ClusterView
 from shardraft.errors import (
-    Applied,
     Conflict,
-    DeadlineExceeded,
     InvalidArgument,
-    NotLeader,
-    Overloaded,
-    ShardraftError,
-    Unavailable,
-    Unimplemented,
-    WrongShard,
 )
 from shardraft.requests import (
     ChangeMembersReply,
-    ChangeMembersRequest,
-    ClientReply,
-    HoldLevelRequest,
-    MapReply,
-    MapRequest,
-    PlaceReply,
-    PlaceRequest,
     SnapshotReply,
-    SnapshotRequest,
     TransferReply,
-    TransferRequest,
 )
-from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_of, map_to_tell
+from shardraft.requests.placement import SurveyReply
 from shardraft.shards.marks import AWAY_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
 from shardraft_router.cluster_view import collect_view
-from shardraft_router.core import Question
 from shardraft_router.core.limits import check_key
-from shardraft_router.dispatcher import now_us
 from shardraft_router.driver import Driver
+from shardraft_router.procedures import ProcedureRunner
 from shardraft_router.values import HostUnreachable
-
-_ATTEMPT_MS: Final = 1_200
-"""A host answers within this, if only to say that it is not done yet: well below ``RouterLimits.silence_ms_max``."""
-_PAUSE_SECONDS: Final = 0.05
-"""Between two attempts that came to nothing."""
 
 
 class Admin:
-    """Changes to a running cluster; ``Router.admin``.
+    """Administers a running cluster; available as ``Router.admin``.
 
-    Every call may be made again, also after it failed: each says what is wanted, and nothing is done twice.
-    Every call raises ``DeadlineExceeded`` when the timeout passes first (with what stood in the way as its cause;
-    what it began goes on), and ``InvalidArgument`` for a shard or host that is not in the map.
+    Every call is safe to repeat, including after a failure. Calls raise ``InvalidArgument`` for an unknown shard or
+    host, and ``DeadlineExceeded`` on a timeout; a change that has already started then continues in the cluster.
+
+    In the long operations, ``timeout_seconds`` applies to each step, and ``on_progress`` is called with ``Progress``
+    events. The async client calls it, and does file I/O, in a worker thread.
     """
 
     def __init__(self, driver: Driver) -> None:
@@ -80,27 +64,16 @@ class Admin:
         return health_of(await self.view(prove_ages=True, timeout_seconds=timeout_seconds), can_stop)
 
     async def transfer(self, shard: ShardId, host: HostId, *, timeout_seconds: float | None = None) -> TransferReply:
-        """Let the voter on ``host`` lead ``shard``, and keep it in office until another leads or it restarts.
+        """Transfer the leadership of ``shard`` to ``host``. The planner may rebalance it after two minutes.
 
-        Returns who leads now; that may be another which was faster. Raises ``Conflict`` when ``host`` did not
-        take over within an election timeout (the old leader then goes on), or another transfer is under way.
+        Returns the new leader, which may be another host that won the election. Raises ``Conflict`` if ``host`` does
+        not take over within an election timeout (the old leader then continues), or another transfer is in progress.
         """
-        question = partial(TransferRequest, shard=shard, timeout_ms=_ATTEMPT_MS, host=host)
-        reply = await self._ask_leader(shard, question, self._driver.begin(timeout_seconds))
-        assert isinstance(reply, TransferReply), reply
-        return reply
+        return await self._run(operations.transfer(shard, host), timeout_seconds)
 
     async def snapshot(self, shard: ShardId, host: HostId, *, timeout_seconds: float | None = None) -> SnapshotReply:
-        """Let ``host`` flush what it has applied of ``shard``, and compact its log behind that."""
-        deadline_us = self._driver.begin(timeout_seconds)
-        shard_map = await self._map(deadline_us)
-        places = [place.endpoint for place in shard_map.hosts if place.host == host]
-        if not places:
-            raise InvalidArgument(f"host {host} is not in the map of this cluster")
-        question = partial(SnapshotRequest, shard=shard, timeout_ms=_ATTEMPT_MS)
-        reply = await self._ask_until_done(places, question, deadline_us)
-        assert isinstance(reply, SnapshotReply), reply
-        return reply
+        """Make ``host`` flush the state of ``shard`` to disk and compact its log."""
+        return await self._run(operations.compact(shard, host), timeout_seconds)
 
     async def change_members(
         self,
@@ -110,17 +83,13 @@ class Admin:
         remove: HostId = NO_HOST,
         timeout_seconds: float | None = None,
     ) -> ChangeMembersReply:
-        """Let a host join the voters of ``shard``, leave them, or one take the place of the other; 0 is none.
+        """Start adding a voter to ``shard``, removing one, or both; 0 means none.
 
-        Returns when the first step is committed; the others follow by themselves and show in ``Router.status``.
-        Asking for what is so already, or on its way, changes nothing. Raises ``Conflict`` while another change
-        is under way and for one after which the shard would have no majority of voters that live, and
-        ``InvalidArgument`` for what makes no sense, such as the removal of the last voter.
+        Returns once the first step is committed; ``add_host``, ``remove_host`` and ``replace_host`` wait for the end.
+        Raises ``Conflict`` if another change is in progress or the new voters would have no quorum, and
+        ``InvalidArgument`` for an impossible change, such as removing the last voter.
         """
-        question = partial(ChangeMembersRequest, shard=shard, timeout_ms=_ATTEMPT_MS, add=add, remove=remove)
-        reply = await self._ask_leader(shard, question, self._driver.begin(timeout_seconds))
-        assert isinstance(reply, ChangeMembersReply), reply
-        return reply
+        return await self._run(operations.change_members(shard, add, remove), timeout_seconds)
 
     async def shard_of(self, key: bytes, *, timeout_seconds: float | None = None) -> ShardId:
         """The shard that holds ``key``, by the map that this router knows."""
@@ -129,108 +98,175 @@ class Admin:
         return shard_map.locate(key)[0].shard
 
     async def places(self, *, timeout_seconds: float | None = None) -> dict[HostId, str]:
-        """Where each voter host of the cluster listens, those that are down included."""
+        """The address of every voter host, including those that are down."""
         shard_map = await self._map(self._driver.begin(timeout_seconds))
         return {place.host: place.endpoint for place in shard_map.hosts}
 
     async def place(
         self, host: HostId, endpoint: str, *, timeout_seconds: float | None = None
     ) -> tuple[HostUnreachable, ...]:
-        """Tell every voter host that ``host`` listens at ``endpoint``, or with an empty one that it is gone.
+        """Set the address of ``host`` on every voter host. An empty ``endpoint`` removes it from the shard map.
 
-        Returns those that could not be told: a host that is down hears of others when they connect to it. Raises
-        ``Conflict`` when another host answers at ``endpoint``, and when ``host`` is to be forgotten and may still
-        hold a replica. A host that does not answer there yet is waited for; without it nothing changes.
+        Waits until ``host`` responds at the new address. Returns the hosts that could not be updated; they learn the
+        address when ``host`` connects to them. Raises ``Conflict`` if a different host responds at ``endpoint``, or if
+        the host to remove may still hold a replica.
         """
-        deadline_us = self._driver.begin(timeout_seconds)
-        shard_map = await self._map(deadline_us)
-        untold = []
-        for told in [place.endpoint for place in shard_map.hosts if endpoint or place.host != host]:
-            question = partial(PlaceRequest, host=host, endpoint=endpoint)
-            while isinstance(outcome := await self._ask(told, question, deadline_us), Overloaded):
-                await self._pause(outcome, deadline_us, outcome, "no")
-            if isinstance(outcome, Unavailable | DeadlineExceeded):
-                untold.append(HostUnreachable(told, outcome))
-            elif isinstance(outcome, ShardraftError):
-                raise outcome
-            else:
-                assert isinstance(outcome, PlaceReply), outcome
-        return tuple(untold)
+        missed = await self._run(operations.set_address(host, endpoint), timeout_seconds)
+        return tuple(HostUnreachable(*each) for each in missed.items())
 
     async def hold_level(
         self, level: int | None, *, timeout_seconds: float | None = None
     ) -> tuple[HostUnreachable, ...]:
-        """Let no voter host rise above feature level ``level``; None lets all rise again.
+        """Keep all voter hosts at or below feature level ``level``; None releases the hold.
 
-        Returns those that were not told, and why; one that runs a program from before feature levels is among them.
-        Raises ``Conflict`` when a host is raised above ``level`` already: that stays.
+        Returns the hosts that could not be updated, including those whose version predates feature levels. Raises
+        ``Conflict`` if a host is already above ``level``.
         """
-        deadline_us = self._driver.begin(timeout_seconds)
-        question = partial(HoldLevelRequest, level=LEVEL_NOT_HELD if level is None else level)
-        untold = []
-        for place in (await self._map(deadline_us)).hosts:
-            outcome = await self._ask(place.endpoint, question, deadline_us)
-            if isinstance(outcome, Conflict):
-                raise outcome
-            if isinstance(outcome, ShardraftError):
-                untold.append(HostUnreachable(place.endpoint, outcome))
-        return tuple(untold)
+        missed = await self._run(operations.hold_level(LEVEL_NOT_HELD if level is None else level), timeout_seconds)
+        return tuple(HostUnreachable(*each) for each in missed.items())
 
     async def survey(self, *, timeout_seconds: float | None = None) -> tuple[SurveyReply, ...]:
-        """The reports of all voter hosts that answer, at least one; ``shardraft.placement.state.state_of`` joins them.
+        """The reports of all reachable voter hosts. ``shardraft.placement.state.state_of`` merges them.
 
         Raises ``Conflict`` until feature level 1 is in use.
         """
-        return await self._survey(self._driver.begin(timeout_seconds))
+        return await self._run(operations.host_reports(), timeout_seconds)
 
-    async def drain(self, host: HostId, *, undo: bool = False, timeout_seconds: float | None = None) -> None:
-        """Have the planner empty ``host``, as soon as enough others live, or use it again. Does not wait for that."""
-        await self._mark(MarkKind.DRAIN, host, int(not undo), timeout_seconds)
+    async def drain(
+        self, host: HostId, *, undo: bool = False, check: bool = False, timeout_seconds: float | None = None
+    ) -> None:
+        """Tell the planner to move all replicas off ``host``, or with ``undo`` to use it again. Does not wait.
 
-    async def away(self, host: HostId, seconds: float, *, timeout_seconds: float | None = None) -> None:
-        """For so long ``host`` leads nothing and is not replaced, however silent it is; 0 ends that."""
+        With ``check``, raises ``Conflict`` if the planner is off or too few hosts would remain. Without it, the drain
+        is accepted and waits until it becomes possible.
+        """
+        precondition = checks.check_drain if check and not undo else None
+        await self._run(operations.set_mark(MarkKind.DRAIN, host, int(not undo), precondition), timeout_seconds)
+
+    async def away(
+        self, host: HostId, seconds: float, *, check: bool = False, timeout_seconds: float | None = None
+    ) -> None:
+        """Put ``host`` into maintenance mode for ``seconds``: it leads no shard and is not replaced. 0 ends that.
+
+        With ``check``, raises ``Conflict`` if a shard would lose its quorum while the host is down.
+        """
         if not 0 <= seconds * 1000 <= AWAY_MS_MAX:
-            raise InvalidArgument(f"a host is away for at most {AWAY_MS_MAX // 86_400_000} days: drain it instead")
-        await self._mark(MarkKind.AWAY, host, round(seconds * 1000), timeout_seconds)
+            raise InvalidArgument(
+                f"maintenance can last at most {AWAY_MS_MAX // 86_400_000} days: drain the host instead"
+            )
+        precondition = checks.check_maintenance if check and seconds else None
+        await self._run(operations.set_mark(MarkKind.AWAY, host, round(seconds * 1000), precondition), timeout_seconds)
 
     async def switch_planner(self, *, on: bool, timeout_seconds: float | None = None) -> None:
-        """While the planner is off, it begins nothing; what is under way goes on."""
-        await self._mark(MarkKind.PLANNER_OFF, NO_HOST, int(not on), timeout_seconds)
+        """Turn the planner on or off. While it is off it starts no moves; those in progress continue."""
+        await self._run(operations.set_mark(MarkKind.PLANNER_OFF, NO_HOST, int(not on)), timeout_seconds)
 
-    # --- inside
+    async def add_host(
+        self,
+        host: HostId,
+        *,
+        shard: ShardId | None = None,
+        address: str | None = None,
+        within_seconds: float = WITHIN_SECONDS,
+        on_progress: OnProgress = None,
+        timeout_seconds: float | None = None,
+    ) -> tuple[ShardChange, ...]:
+        """Make ``host`` a voter of every shard, or of ``shard``, and wait up to ``within_seconds`` for that.
 
-    async def _survey(self, deadline_us: int) -> tuple[SurveyReply, ...]:
-        maps = [await self._map(deadline_us)]
-        outcomes: dict[str, ClientReply | ShardraftError] = {}
-        while endpoints := sorted({place.endpoint for each in maps for place in each.hosts} - outcomes.keys()):
-            outcomes.update(zip(endpoints, await self._ask_all(endpoints, SurveyRequest, deadline_us), strict=True))
-            maps = [each.shard_map for each in outcomes.values() if isinstance(each, SurveyReply)]
-        replies = {each.host: each for each in outcomes.values() if isinstance(each, SurveyReply)}
-        if not replies:
-            raise _most_telling(list(outcomes.values()))
-        return tuple(replies[host] for host in sorted(replies))
+        The host must be running; give ``address`` only if it has moved. Returns the shards that changed. If some
+        shards fail, the others continue and the first error is raised at the end.
+        """
+        procedure = change_hosts(
+            MemberChange(add=host), shard=shard, address=address, within_seconds=within_seconds, on_progress=on_progress
+        )
+        return await self._run(procedure, timeout_seconds)
 
-    async def _mark(self, kind: MarkKind, host: HostId, value: int, timeout_seconds: float | None) -> None:
-        """Every host that answers keeps it; the steward tells the others when they are back."""
-        deadline_us = self._driver.begin(timeout_seconds)
-        replies = await self._survey(deadline_us)
-        shard_map = map_of(replies)
-        if kind is not MarkKind.PLANNER_OFF and shard_map.host_by_id(host) is None:
-            raise InvalidArgument(f"host {host} is not in the map of this cluster")
-        answered = {reply.host for reply in replies}
-        question = partial(TellMapRequest, shard_map=map_to_tell(replies, (kind, host, value)))
-        endpoints = [place.endpoint for place in shard_map.hosts if place.host in answered]
-        outcomes = await self._ask_all(endpoints, question, deadline_us, changes=True)
-        if not any(isinstance(outcome, PlaceReply) for outcome in outcomes):
-            raise _most_telling(outcomes)
+    async def remove_host(
+        self,
+        host: HostId,
+        *,
+        shard: ShardId | None = None,
+        within_seconds: float = WITHIN_SECONDS,
+        on_progress: OnProgress = None,
+        timeout_seconds: float | None = None,
+    ) -> tuple[ShardChange, ...]:
+        """Remove ``host`` from ``shard``, or from all shards and from the cluster. Otherwise like ``add_host``."""
+        procedure = change_hosts(
+            MemberChange(remove=host), shard=shard, within_seconds=within_seconds, on_progress=on_progress
+        )
+        return await self._run(procedure, timeout_seconds)
 
-    async def _ask_all(
-        self, endpoints: Sequence[str], question: Question, deadline_us: int, *, changes: bool = False
-    ) -> list[ClientReply | ShardraftError]:
-        driver = self._driver
-        calls = [driver.core.ask_host(endpoint, question, deadline_us, changes=changes) for endpoint in endpoints]
-        await driver.wait_for_hosts(calls, "no")
-        return [call.error or call.reply or Unavailable(f"{call.endpoint} did not answer") for call in calls]
+    async def replace_host(
+        self,
+        host: HostId,
+        by: HostId,
+        *,
+        shard: ShardId | None = None,
+        address: str | None = None,
+        within_seconds: float = WITHIN_SECONDS,
+        on_progress: OnProgress = None,
+        timeout_seconds: float | None = None,
+    ) -> tuple[ShardChange, ...]:
+        """Move the replicas of ``host``, which may be dead, to the host ``by``. Otherwise like ``add_host``."""
+        procedure = change_hosts(
+            MemberChange(by, host), shard=shard, address=address, within_seconds=within_seconds, on_progress=on_progress
+        )
+        return await self._run(procedure, timeout_seconds)
+
+    async def backup(
+        self,
+        file: BackupSink[Result],
+        *,
+        stale: bool = False,
+        on_progress: OnProgress = None,
+        timeout_seconds: float | None = None,
+    ) -> Result:
+        """Back up all shards to ``file``, a ``shardraft.storage.backup_file.BackupFile``, and describe the result.
+
+        The backup contains every write acknowledged before the call. With ``stale`` it needs no leader, and contains
+        what the reachable replicas know to be committed. Raises ``OSError`` if the file cannot be written.
+        """
+        if not hasattr(file, "commit_shard"):
+            raise TypeError(f"file must be a shardraft.storage.backup_file.BackupFile, not {type(file).__name__}")
+        procedure = back_up(
+            self._snapshot_endpoints(), file, time.time_ns() // 1000, stale=stale, on_progress=on_progress
+        )
+        with closing(file):
+            return await self._run(procedure, timeout_seconds)
+
+    async def recover(
+        self,
+        lost: Iterable[HostId] = (),
+        *,
+        backup: SavedBackup | None = None,
+        allow_empty: bool = False,
+        on_progress: OnProgress = None,
+        timeout_seconds: float | None = None,
+    ) -> RecoveryPlan:
+        """Force-recover the shards that permanently lost their quorum. Acknowledged writes may be lost.
+
+        Without ``lost``, returns the plan and changes nothing. Otherwise ``lost`` must name exactly the unreachable
+        hosts, which are fenced permanently. ``backup``, from ``shardraft.storage.backup_file.read_backup``, is used
+        where it is newer than every survivor. ``allow_empty`` lets a shard with no data left restart empty.
+        """
+        procedure = recover(
+            self._snapshot_endpoints(),
+            sorted(set(lost)),
+            time.time_ns() // 1000,
+            backup=backup,
+            allow_empty=allow_empty,
+            on_progress=on_progress,
+        )
+        return await self._run(procedure, timeout_seconds)
+
+    async def _run(self, procedure: Procedure[Result], timeout_seconds: float | None) -> Result:
+        return await ProcedureRunner(self._driver, timeout_seconds).run(procedure)
+
+    def _snapshot_endpoints(self) -> list[str]:
+        core = self._driver.core
+        if core.has_pins:  # A host keeps one snapshot per connection, so two downloads would mix their chunks.
+            raise Conflict("this router is already running a backup or recovery: wait for it, or open another router")
+        return [*core.seeds, *core.voters]
 
     async def _map(self, deadline_us: int) -> ShardMap:
         driver = self._driver
@@ -241,80 +277,3 @@ class Admin:
         shard_map = driver.core.shard_map
         assert shard_map is not None, "the map was awaited"
         return shard_map
-
-    async def _ask_leader(self, shard: ShardId, question: Question, deadline_us: int) -> ClientReply:
-        shard_map = await self._map(deadline_us)
-        found = shard_map.shard_by_id(shard)
-        if found is None:
-            raise InvalidArgument(f"shard {shard} is not in the map of this cluster", shard=shard)
-        hosts = [member.host for member in found.membership.members]
-        places = {place.host: place.endpoint for place in shard_map.hosts}
-        return await self._ask_until_done([places[host] for host in hosts], question, deadline_us, dict(places))
-
-    async def _ask_until_done(
-        self,
-        endpoints: Sequence[str],
-        question: Question,
-        deadline_us: int,
-        places: dict[HostId, str] | None = None,
-    ) -> ClientReply:
-        """Ask one of ``endpoints`` after the other, again and again, and whom a refusal names as the leader."""
-        number = 0
-        hint: str | None = None
-        applied: Applied = "no"
-        cause: ShardraftError | None = None
-        while True:
-            endpoint, hint = hint or endpoints[number % len(endpoints)], None
-            outcome = await self._ask(endpoint, question, deadline_us, applied)
-            if not isinstance(outcome, ShardraftError):
-                return outcome
-            number += 1
-            applied = "unknown" if outcome.applied == "unknown" else applied
-            if not isinstance(outcome, NotLeader | Overloaded | Unavailable | DeadlineExceeded | WrongShard):
-                raise outcome
-            if isinstance(outcome, NotLeader) and outcome.leader != NO_HOST and places:
-                if outcome.leader not in places:
-                    await self._learn_places(endpoint, places, deadline_us)
-                hint = places.get(outcome.leader)
-            elif isinstance(outcome, DeadlineExceeded):
-                hint = endpoint  # It is at work, and only asked for more time.
-            if isinstance(outcome, WrongShard) and number >= len(endpoints):
-                raise outcome
-            cause = outcome if cause is None or not isinstance(outcome, DeadlineExceeded) else cause
-            await self._pause(outcome, deadline_us, cause, applied)
-
-    async def _learn_places(self, endpoint: str, places: dict[HostId, str], deadline_us: int) -> None:
-        """A host named another that the map did not have: it knows where that is."""
-        outcome = await self._ask(endpoint, MapRequest, deadline_us)
-        if isinstance(outcome, MapReply):
-            places.update((place.host, place.endpoint) for place in outcome.shard_map.hosts)
-
-    async def _ask(
-        self, endpoint: str, question: Question, deadline_us: int, applied: Applied = "no"
-    ) -> ClientReply | ShardraftError:
-        driver = self._driver
-        call = driver.core.ask_host(endpoint, question, deadline_us, changes=True)
-        await driver.wait_for_hosts((call,), applied)
-        if call.error is not None:
-            return call.error
-        assert call.reply is not None, "a question was neither answered nor refused"
-        return call.reply
-
-    async def _pause(self, outcome: ShardraftError, deadline_us: int, cause: ShardraftError, applied: Applied) -> None:
-        seconds = outcome.retry_after_ms / 1000 if isinstance(outcome, Overloaded) else _PAUSE_SECONDS
-        if now_us() + seconds * 1e6 >= deadline_us:
-            begun = "what was begun goes on" if applied == "unknown" else "nothing was begun"
-            text = f"the deadline passed first; {begun}"
-            if not isinstance(cause, DeadlineExceeded):
-                text += f" ({cause})"
-            raise DeadlineExceeded(text, applied=applied, shard=cause.shard) from cause
-        await self._driver.sleep(seconds)
-
-
-def _most_telling(outcomes: Sequence[ClientReply | ShardraftError]) -> ShardraftError:
-    """A host that refuses says more than one that is down."""
-    errors = [outcome for outcome in outcomes if isinstance(outcome, ShardraftError)]
-    if any(isinstance(error, Unimplemented) for error in errors):
-        return Conflict("the planner rests until all hosts are upgraded (see shardraft status)")
-    errors.sort(key=lambda error: not isinstance(error, Conflict))
-    return errors[0] if errors else Unavailable("no host answers what it was asked")

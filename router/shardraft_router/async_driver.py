@@ -6,12 +6,13 @@ shares a batch), one keeps time, and one per endpoint keeps a connection. None b
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Final
 
 import anyio
+import anyio.to_thread
 from anyio.abc import ByteStream, TaskGroup
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
@@ -112,6 +113,9 @@ class AsyncDriver(Driver):
         with anyio.move_on_after(max(0.0, (deadline_us - now_us()) / 1e6)) as scope:
             await signal.wait()
         return not scope.cancelled_caught
+
+    async def run_blocking(self, function: Callable[[], object]) -> object:
+        return await anyio.to_thread.run_sync(function)
 
     def cancel_scope(self, *, shield: bool = False) -> anyio.CancelScope:
         return anyio.CancelScope(shield=shield)

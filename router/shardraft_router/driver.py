@@ -189,6 +189,10 @@ class Driver(ABC):
         """As anyio's. Nothing cancels a thread, so there it does nothing."""
 
     @abstractmethod
+    async def run_blocking(self, function: Callable[[], object]) -> object:
+        """Call a function that may block, without holding up the router's other calls."""
+
+    @abstractmethod
     def spawn(self, work: Child) -> None:
         """Run ``work`` in the background until it returns or the router is closed."""
 

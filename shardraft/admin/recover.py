@@ -2,29 +2,207 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import Protocol
 
 import attrs
 
-from shardraft.requests.recovery import ForceRecoverRequest, Holding
+from shardraft.admin.inventory import Inventory, fetch_snapshot, take_inventory
+from shardraft.admin.procedure import OnProgress, Procedure, ask, ask_all, expect, invoke, listed, report
+from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable, Unimplemented
+from shardraft.requests import PlaceReply, PlaceRequest
+from shardraft.requests.placement import TellMapRequest
+from shardraft.requests.recovery import FenceRequest, ForceRecoverRequest, Holding, RescueReply, StageRequest
 from shardraft.shards.lineage import SMALL_GAP, first_number
+from shardraft.shards.marks import DRAIN_LOST, Mark, MarkKind
+from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Member, ShardId
 
 
-@attrs.frozen(slots=True)
-class Revival:
-    """``host`` is to be sent ``request``, and first a snapshot from ``source`` if that is elsewhere.
+class SavedBackup(Protocol):
+    """A backup to recover from, as returned by ``storage.backup_file.read_backup``."""
 
-    Without a source nothing is left of the shard, and it begins empty.
+    @property
+    def shard_map(self) -> ShardMap: ...
+
+    @property
+    def holdings(self) -> Sequence[Holding]: ...
+
+    def read_shard(self, shard: ShardId) -> Iterator[bytes]: ...
+
+
+@attrs.frozen(slots=True)
+class ShardRecovery:
+    """How one shard is recovered: on ``host``, from the replica ``source``. Writes after its last index are lost.
+
+    ``source`` is None if no data is left. ``source_name`` is "host N", "learner N", "the backup" or "nothing".
     """
 
     host: HostId
     source: Holding | None
+    source_name: str
     request: ForceRecoverRequest
+    is_done: bool = False
+    error: ShardraftError | None = None
+
+    @property
+    def shard(self) -> ShardId:
+        return self.request.shard
+
+
+@attrs.frozen(slots=True)
+class RecoveryPlan:
+    """The ``shards`` that have no quorum, the ``healthy_shards`` that are left alone, and the hosts that are down."""
+
+    shards: tuple[ShardRecovery, ...]
+    healthy_shards: tuple[ShardId, ...]
+    unreachable_hosts: tuple[HostId, ...]
+
+
+def recover(
+    endpoints: Sequence[str],
+    lost: Sequence[HostId],
+    wall_us: int,
+    *,
+    backup: SavedBackup | None = None,
+    allow_empty: bool = False,
+    on_progress: OnProgress = None,
+) -> Procedure[RecoveryPlan]:
+    """Without ``lost``, only return the plan. If shards fail, the others continue and the first error is raised."""
+    before = yield from take_inventory(endpoints)
+    plan = plan_recovery(before, backup, wall_us)
+    if plan.shards and before.unreachable_learners:
+        learners = listed(before.unreachable_learners, ",")
+        yield from report(
+            on_progress, f"learners {learners} are unreachable and may have newer data: try to start them"
+        )
+    if not plan.shards or not lost:
+        return plan
+    _check_lost(before, plan, lost, allow_empty)
+    yield from _fence(before, lost)
+    yield from report(on_progress, f"permanently fenced: hosts {listed(lost, ',')}")
+    is_marked = yield from _mark_lost(before, lost)
+
+    # Plan again: until they were fenced, the lost hosts could still have sent entries.
+    after = yield from take_inventory(before.endpoints)
+    for host, node in before.nodes.items():
+        if host not in after.nodes:
+            raise Unavailable(f"{node.name} became unreachable and may have the newest data: start it, then retry")
+    plan = plan_recovery(after, backup, wall_us)
+    _check_lost(after, plan, lost, allow_empty)
+    results = []
+    for step in plan.shards:
+        try:
+            yield from _recover_shard(step, after, backup, on_progress)
+            results.append(attrs.evolve(step, is_done=True))
+        except ShardraftError as error:
+            results.append(attrs.evolve(step, error=error))
+        yield from report(on_progress, result=results[-1])
+    for result in results:
+        if result.error is not None:
+            raise result.error
+    if not is_marked:
+        yield from _mark_lost(after, lost)
+    if not plan.healthy_shards:
+        for host in lost:
+            # Errors are ignored: a host that is still catching up refuses, and "member remove" can finish the job.
+            yield from ask_all(_host_endpoints(after), PlaceRequest(0, host, ""))
+    return attrs.evolve(plan, shards=tuple(results))
+
+
+def _host_endpoints(found: Inventory) -> list[str]:
+    return [found.nodes[host].endpoint for host in found.hosts]
+
+
+def _check_lost(found: Inventory, plan: RecoveryPlan, lost: Sequence[HostId], allow_empty: bool) -> None:
+    """The operator must have named exactly the unreachable hosts."""
+    for host in lost:
+        if host in found.nodes:
+            node = found.nodes[host]
+            raise Conflict(f"{node.name} is reachable at {node.endpoint}: stop it, or remove it from --lost")
+        if host not in plan.unreachable_hosts:
+            raise InvalidArgument(f"this cluster has no host {host}: remove it from --lost")
+    for host in plan.unreachable_hosts:
+        if host not in lost:
+            raise Conflict(f"host {host} is unreachable and may have the newest data: start it, or add it to --lost")
+    empty = [step.shard for step in plan.shards if step.source is None]
+    if empty and not allow_empty:
+        raise Conflict(
+            f"no data is left for shards {listed(empty, ',')}: add a learner with --endpoint, or use --backup or "
+            "--allow-empty"
+        )
+
+
+def _fence(found: Inventory, lost: Sequence[HostId]) -> Procedure[None]:
+    """Fencing cannot be undone, so first make sure that no survivor is still connected to a lost host."""
+    for is_trial in (True, False):
+        for outcome in (yield from ask_all(_host_endpoints(found), FenceRequest(0, tuple(lost), is_trial))):
+            expect(outcome, RescueReply)
+
+
+def _mark_lost(found: Inventory, lost: Sequence[HostId]) -> Procedure[bool]:
+    """Tell the planner not to wait for the fenced hosts. False if no host accepted that, as at feature level 0."""
+    nodes = [found.nodes[host] for host in found.hosts]
+    version = 1 + max([mark.version for node in nodes for mark in node.map_reply.shard_map.marks], default=0)
+    marks = tuple(Mark(MarkKind.DRAIN, host, version, DRAIN_LOST) for host in lost)
+    outcomes = []
+    for node in nodes:
+        # Each host gets its own map back. A newer one could make it delete a replica that recovery needs.
+        request = TellMapRequest(0, attrs.evolve(node.map_reply.shard_map, marks=marks))
+        outcomes += yield from ask_all([node.endpoint], request)
+    return any(isinstance(outcome, PlaceReply) for outcome in outcomes)
+
+
+def _recover_shard(
+    step: ShardRecovery, found: Inventory, backup: SavedBackup | None, on_progress: OnProgress
+) -> Procedure[None]:
+    request, source, target = step.request, step.source, found.nodes[step.host].endpoint
+
+    def upload(number: int, chunk: bytes) -> Procedure[None]:
+        yield from ask(target, StageRequest(0, step.shard, number, chunk), RescueReply)
+        yield from report(on_progress, size_bytes=len(chunk))
+
+    if source is not None and source.host == NO_HOST:
+        assert backup is not None, "only a backup has no host"
+        chunks, number = backup.read_shard(step.shard), 0
+        while chunk := (yield from invoke(lambda: next(chunks, b""))):
+            yield from upload(number, chunk)
+            number += 1
+        request = attrs.evolve(request, staged_index=source.last_index, staged_term=source.last_term)
+    elif source is not None and source.host != step.host:
+        snapshot = yield from fetch_snapshot(found.nodes[source.host].endpoint, step.shard, source.last_index, upload)
+        request = attrs.evolve(request, staged_index=snapshot.index, staged_term=snapshot.term)
+    yield from ask(target, request, RescueReply)
+
+
+def plan_recovery(found: Inventory, backup: SavedBackup | None, wall_us: int) -> RecoveryPlan:
+    """Choose a source and a host for each shard that cannot elect a leader."""
+    if not found.hosts:
+        raise Unavailable("only learners are reachable: save their data with shardraft backup --stale, then restore it")
+    if found.outdated:
+        raise Unimplemented(f"hosts {listed(found.outdated, ',')} run an older version: upgrade them first")
+    holdings = found.holdings + ([] if backup is None else list(_holdings_of(backup, found.shard_map)))
+    steps, healthy = [], []
+    for shard in found.shard_map.shards:
+        held = [each for each in holdings if each.shard == shard.shard]
+        if can_elect(held):
+            healthy.append(shard.shard)
+        else:
+            steps.append(_plan_shard(shard.shard, held, found, wall_us))
+    return RecoveryPlan(tuple(steps), tuple(healthy), tuple(found.unreachable_hosts))
+
+
+def _holdings_of(backup: SavedBackup, shard_map: ShardMap) -> Iterator[Holding]:
+    if backup.shard_map.cluster_id != shard_map.cluster_id:
+        raise InvalidArgument("the backup is from another cluster: use one of this cluster, or shardraft restore")
+    for saved, holding in zip(backup.shard_map.shards, backup.holdings, strict=True):
+        shard = shard_map.shard_by_id(saved.shard)
+        if shard is not None and shard.key_range == saved.key_range:
+            yield holding
 
 
 def can_elect(holdings: Sequence[Holding]) -> bool:
-    """Whether one of these replicas of a shard can be elected by them alone."""
+    """Whether these replicas of a shard can elect a leader without any others."""
     lineage = max([each.lineage for each in holdings if each.replica], default=0)
     return any(each.may_stand and each.lineage == lineage and _wins(each, holdings) for each in holdings)
 
@@ -40,24 +218,12 @@ def _wins(candidate: Holding, holdings: Sequence[Holding]) -> bool:
     return all(2 * len(set(half) & set(backers)) > len(half) for half in halves)
 
 
-def plan_revivals(
-    shards: Sequence[ShardId], holdings: Sequence[Holding], hosts: Sequence[HostId], wall_us: int
-) -> list[Revival]:
-    """What brings back each shard that can elect nobody, from all that survives; ``hosts`` are the voter hosts left."""
-    revivals = []
-    for shard in shards:
-        held = [each for each in holdings if each.shard == shard]
-        if not can_elect(held):
-            revivals.append(_revival(shard, held, hosts[shard % len(hosts)], wall_us))
-    return revivals
-
-
 def _preference(holding: Holding) -> tuple[tuple[int, int, int], bool, bool, int]:
-    """Who holds most; of equals one from which nothing has to be moved."""
+    """The newest data wins. Among equals, prefer a voter, which needs no snapshot transfer."""
     return holding.rank, holding.replica != NO_REPLICA, holding.host != NO_HOST, -holding.host
 
 
-def _revival(shard: ShardId, held: list[Holding], spare: HostId, wall_us: int) -> Revival:
+def _plan_shard(shard: ShardId, held: list[Holding], found: Inventory, wall_us: int) -> ShardRecovery:
     ranked = sorted(held, key=_preference, reverse=True)
     voters = [each for each in ranked if each.replica]
     members = [
@@ -75,4 +241,5 @@ def _revival(shard: ShardId, held: list[Holding], spare: HostId, wall_us: int) -
         others=tuple([member for member in members if member.replica != voters[0].replica]),
     )
     source = ranked[0] if ranked and ranked[0].last_index else None
-    return Revival(voters[0].host if voters else spare, source, request)
+    name = "nothing" if source is None else found.nodes[source.host].name if source.host else "the backup"
+    return ShardRecovery(voters[0].host if voters else found.hosts[shard % len(found.hosts)], source, name, request)

@@ -25,6 +25,17 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
+positive_id = click.IntRange(1, 2**32 - 1)
+"""The type of a host id or shard id."""
+
+
+def json_flag(text: str) -> Callable[[Decorated], Decorated]:
+    """Declares ``--json`` with this help text. The command receives it as ``as_json``."""
+    return click.option("--json", "as_json", is_flag=True, help=text)
+
+
+json_option = json_flag("Print JSON.")
+
 
 def endpoint(text: str | Endpoint) -> Endpoint:
     """The type of an option that takes HOST:PORT."""

@@ -8,7 +8,7 @@ import click
 
 from shardraft.admin.view import level_in_words
 from shardraft.cli.common import target_of, target_options
-from shardraft.cli.operating import Done, Report, operate, view
+from shardraft.cli.operating import Done, Report, operate
 from shardraft.reporting import line_of
 from shardraft.types import LEVEL_NOT_HELD
 
@@ -41,7 +41,7 @@ def level_command(
     async def change(router: Router) -> int:
         for each in await router.admin.hold_level(hold):
             report.say(f"not told: {each.endpoint} ({line_of(each.error)})")
-        level = (await view(router)).level
+        level = (await router.admin.view(learners=False)).level
         what = "released" if hold is None else f"held at {hold}"
         report.done(Done(f"{what}; {level_in_words(level)}", {"hold": hold, "in_use": level.in_use}))
         return report.end()

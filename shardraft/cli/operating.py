@@ -8,12 +8,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import attrs
 
-from shardraft.admin.view import ClusterView, view_of
 from shardraft.cli.common import Target, json_of, print_done, with_router
 from shardraft.cli.failures import leaf_of
 from shardraft.errors import ShardraftError
 from shardraft.reporting import EXIT_INTERRUPTED, exit_code_of, line_of
-from shardraft.requests import StatusReply
 
 if TYPE_CHECKING:
     from shardraft_router import Router
@@ -96,9 +94,3 @@ async def for_each(items: Sequence[Item], work: Callable[[Item], Awaitable[None]
     async with trio.open_nursery() as nursery:
         for item in items:
             nursery.start_soon(one, item)
-
-
-async def view(router: Router) -> ClusterView:
-    """The cluster as its reachable processes see it at this moment."""
-    answers = await router.status()
-    return view_of([answer for answer in answers if isinstance(answer, StatusReply)])

@@ -151,7 +151,7 @@ class _Replicas:
         draft, state = self._draft, self._state
         most = max(draft.holds.values())
         for host, each in state.hosts.items():
-            if each.drain and host not in draft.going:
+            if each.drain and not each.is_lost and host not in draft.going:
                 draft.wait(0, host, f"draining host {host} would leave fewer than {hosts_needed(state)} living hosts")
             elif host not in draft.staying:
                 continue

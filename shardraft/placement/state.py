@@ -9,7 +9,7 @@ import attrs
 
 from shardraft.config import PlannerConfig
 from shardraft.requests.placement import ReplicaReport, SurveyReply, map_of
-from shardraft.shards.marks import MarkKind
+from shardraft.shards.marks import DRAIN_LOST, MarkKind
 from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, Index, Revision, ShardId
 
@@ -40,6 +40,8 @@ class HostState:
     failures: int = 0
     avoided_ms: int = 0
     passed_over_ms: int = 0
+    is_lost: bool = False
+    """Fenced by ``recover``, so there is no point in waiting for it."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -92,7 +94,8 @@ class ClusterState:
         return next((shard.leader for shard in self.shards if shard.leader), NO_HOST)
 
     def is_dead(self, host: HostId) -> bool:
-        return self.hosts[host].silent_ms > self.config.dead_after_ms and not self.hosts[host].away_ms
+        state = self.hosts[host]
+        return state.is_lost or (state.silent_ms > self.config.dead_after_ms and not state.away_ms)
 
 
 def state_of(replies: Sequence[SurveyReply]) -> ClusterState:
@@ -136,6 +139,7 @@ def _host(place: HostPlace, replies: Sequence[SurveyReply], shard_map: ShardMap,
         away_ms=marks[MarkKind.AWAY].value if MarkKind.AWAY in marks else 0,
         failures=max((setback.times for setback in setbacks), default=0),
         avoided_ms=max([0, *waits_ms]),
+        is_lost=own is None and MarkKind.DRAIN in marks and marks[MarkKind.DRAIN].value == DRAIN_LOST,
     )
 
 

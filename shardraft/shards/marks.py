@@ -14,6 +14,8 @@ MARKS_MAX: Final = 4096
 """Marks in one map; beyond, the oldest are forgotten."""
 AWAY_MS_MAX: Final = 30 * 86_400_000
 """A longer absence is refused: drain the host."""
+DRAIN_LOST: Final = 2
+"""The value of a ``DRAIN`` mark for a host that ``recover`` fenced. Older versions read it as an ordinary drain."""
 
 
 class MarkKind(IntEnum):
@@ -29,7 +31,7 @@ class Mark:
     """The last word on one matter; ``host`` is 0 for the planner's switch.
 
     ``version`` is above that of every mark which its author saw. ``value`` is 0 for one that is taken back or over, the
-    milliseconds that remain for ``AWAY``, and else 1.
+    milliseconds that remain for ``AWAY``, and otherwise 1 or ``DRAIN_LOST``.
     """
 
     kind: MarkKind

@@ -11,25 +11,18 @@ from functools import partial
 from random import Random
 from typing import Final
 
-import attrs
-
-from shardraft.admin.recover import Revival, plan_revivals
-from shardraft.errors import InvalidArgument
+from shardraft.admin.procedure import Progress
+from shardraft.admin.recover import RecoveryPlan, ShardRecovery, recover
+from shardraft.errors import ShardraftError
 from shardraft.host.replica import Replica
 from shardraft.host.turn import Turn
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.kv.machine import MachineImage
 from shardraft.raft.ready import LogWrite
-from shardraft.requests.recovery import (
-    FetchRequest,
-    Holding,
-    InventoryRequest,
-    RescueReply,
-    RescueRequest,
-    StageRequest,
-)
 from shardraft.sim.checks.invariants import Invariants
+from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.faults.crash_points import CrashPoint, Point
+from shardraft.sim.procedures import SimAdmin
 from shardraft.sim.process import Process
 from shardraft.sim.world import World
 from shardraft.types import HostId, Index, ShardId
@@ -44,12 +37,17 @@ _STEP_US: Final = 10_000
 _WALL_US: Final = 1_800_000_000_000_000
 
 
-class _Interrupted(Exception):
-    """A host died or refused while the operator was at work."""
-
-
 class _Aftermath(Invariants):
     """What is checked once the history has a gap: that nothing is promised early. The rest is judged at the end."""
+
+    def __init__(self, world: World) -> None:
+        self._before = world.invariants
+        super().__init__(world.shard_map, world.codec, world.config)
+        self.stores.update(self._before.stores)
+
+    def oracle(self, shard: ShardId) -> ShardOracle:
+        """The history up to the disaster, which is all that the disconnected clients can have seen."""
+        return self._before.oracle(shard)
 
     def check_written(self, host: HostId, write: LogWrite, *, is_learner: bool) -> None:
         return
@@ -72,17 +70,16 @@ class Disaster:
     """Strikes a world whose faults have stopped, as they left it."""
 
     def __init__(self, world: World) -> None:
-        options = world.options
-        if options.locks or options.readers or options.watchers or options.upgrades or options.planner:
-            raise InvalidArgument("--disaster goes with none of --locks, --readers, --watchers, --upgrades, --planner")
         self._world = world
         self._random = Random(world.options.seed ^ 0xD15A)
         self._before = world.invariants
         self._shards = [shard.shard for shard in world.shard_map.shards]
-        hosts = [process.node for process in world.voters()]
+        hosts = [process.node for process in world.voters() if process.node not in world.absent]
         self._lost = sorted(self._random.sample(hosts, min(len(hosts) - 1, len(hosts) // 2 + 1)))
         self._hosts = [host for host in hosts if host not in self._lost]
-        self._left = [process for process in world.processes.values() if process.node not in self._lost]
+        self._left = [each for each in world.processes.values() if each.is_learner or each.node in self._hosts]
+        self._endpoints = [process.endpoint for process in self._left]
+        self._fenced: list[HostId] = []
 
     def run(self) -> int:
         """Lose, recover and judge; how many replicas were compared. Raises ``SimulationFailure``."""
@@ -90,10 +87,10 @@ class Disaster:
         self._strike()
         kept = {shard: self._committed_and_left(shard) for shard in self._shards}
         led = [shard for shard in self._shards if self._has_majority(shard)]
-        world.invariants = _Aftermath(world.shard_map, world.codec, world.config)
-        world.invariants.stores.update(self._before.stores)
+        world.invariants = _Aftermath(world)
         if not any(self._recovers(attempt) for attempt in range(ATTEMPTS_MAX)):
             raise world.failure(f"recovery: shards are without a majority after {ATTEMPTS_MAX} attempts")
+        self._check_fencing()
         compared = 0
         for shard in self._shards:
             self._probe(shard)
@@ -138,47 +135,31 @@ class Disaster:
     # The operator.
 
     def _recovers(self, attempt: int) -> bool:
-        """Do what ``shardraft recover`` does; whether there was nothing to do."""
+        """Run ``recover`` as an operator does: first the plan, then for real. True if there was nothing to do."""
         world, random = self._world, self._random
         for process in self._left:
             process.crash_point = None
         self._wait(lambda: all(process.is_up for process in self._left), "a survivor does not start")
+        admin, wall_us = SimAdmin(world, self._endpoints), _WALL_US + world.agenda.now_us
         try:
-            holdings: list[Holding] = []
-            for process in self._left:
-                holdings += self._ask(process.node, InventoryRequest(0)).holdings
-            revivals = plan_revivals(self._shards, holdings, self._hosts, _WALL_US + world.agenda.now_us)
-            for revival in revivals:
+            plan: RecoveryPlan = admin.run(recover(self._endpoints, (), wall_us))
+            if not plan.shards:
+                return True
+            for step in plan.shards:
                 if attempt < _CRASHING_ATTEMPTS and random.random() < 0.5:
-                    world.processes[revival.host].crash_point = CrashPoint(random.choice(_CRASH_POINTS), 1, 100_000)
-                self._revive(revival)
-        except _Interrupted:
+                    world.processes[step.host].crash_point = CrashPoint(random.choice(_CRASH_POINTS), 1, 100_000)
+            lost = [host for host in plan.unreachable_hosts if host not in self._hosts]
+            admin.run(recover(self._endpoints, lost, wall_us, allow_empty=True, on_progress=partial(self._count, lost)))
+        except ShardraftError as error:
+            world.note(f"recover failed: {error}")
             world.run(1.0)
-            return False
-        return not revivals
+        return False
 
-    def _revive(self, revival: Revival) -> None:
-        request, source = revival.request, revival.source
-        if source is not None and source.host != revival.host:
-            number, chunks = 0, 1
-            while number < chunks:
-                chunk = self._ask(source.host, FetchRequest(0, request.shard, number, source.last_index))
-                self._ask(revival.host, StageRequest(0, request.shard, number, chunk.data))
-                request = attrs.evolve(request, staged_index=chunk.index, staged_term=chunk.term)
-                number, chunks = number + 1, chunk.chunks
-        self._world.count("recovery from a learner" if request.staged_index else "recovery")
-        self._ask(revival.host, request)
-
-    def _ask(self, host: HostId, request: RescueRequest) -> RescueReply:
-        process, answers = self._world.processes[host], self._world.operator.answers
-        boot = process.boot
-        asked = self._world.operator.tell(process, lambda number: attrs.evolve(request, request_id=number))
-        self._wait(lambda: asked in answers or process.boot != boot, f"host {host} does not answer the operator")
-        reply = answers.get(asked)
-        if not isinstance(reply, RescueReply):
-            self._world.note(f"the operator is interrupted at host {host}: {reply}")
-            raise _Interrupted
-        return reply
+    def _count(self, lost: list[HostId], event: Progress) -> None:
+        if isinstance(event.result, ShardRecovery):
+            self._fenced = lost
+            is_from_learner = event.result.source_name.startswith("learner")
+            self._world.count("recovery from a learner" if is_from_learner else "recovery")
 
     def _wait(self, condition: Callable[[], bool], failure: str) -> None:
         world = self._world
@@ -189,6 +170,16 @@ class Disaster:
             world.run_until(world.agenda.now_us + _STEP_US)
 
     # The judgement.
+
+    def _check_fencing(self) -> None:
+        """Restart a lost host from its intact disk. ``PeerLinks`` fails the run if a survivor accepts it."""
+        world = self._world
+        for host in [each for each in self._lost if each in self._fenced][:1]:
+            process = world.processes[host]
+            world.impersonate(host, process.disk.store)
+            world.run(0.2)
+            if process.is_up:
+                raise world.failure(f"recovery: lost host {host} came back and was not refused")
 
     def _probe(self, shard: ShardId) -> None:
         world, number = self._world, 0

@@ -16,8 +16,9 @@ from __future__ import annotations
 import hashlib
 import os
 import struct
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -28,9 +29,11 @@ from shardraft.kv.machine import MachineState
 from shardraft.kv.records import check_record
 from shardraft.octets.functions import crc32
 from shardraft.platform import files
+from shardraft.requests.recovery import Holding
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.storage.directory import rename_file
 from shardraft.storage.incoming import CheckedCopy
+from shardraft.types import NO_HOST, ShardId
 from shardraft.wire.stored import decode_shard_map, encode_shard_map
 
 MAGIC: Final = b"shardraft backup"
@@ -60,7 +63,7 @@ class SavedShard:
 
 @attrs.frozen(slots=True)
 class Backup:
-    """A file that was found whole."""
+    """A verified backup file."""
 
     path: Path
     taken_us: int
@@ -77,64 +80,74 @@ class Backup:
             for _ in range(saved.chunks):
                 yield reader.part(_CHUNK)
 
-
-class BackupWriter:
-    """Takes the snapshots in the order of the map; made by ``writing_backup``."""
-
-    def __init__(self, file: BinaryIO, partial: Path, path: Path, shard_map: ShardMap, taken_us: int) -> None:
-        self._file = file
-        self._partial = partial
-        self._path = path
-        self._hash = hashlib.sha256()
-        self._write(MAGIC + _VERSION.pack(FORMAT_VERSION))
-        self._part(_HEAD, _TIME.pack(taken_us) + encode_shard_map(shard_map))
+    def read_shard(self, shard: ShardId) -> Iterator[bytes]:
+        return self.chunks_of(next(each for each in self.shards if each.state.shard == shard))
 
     @property
-    def size_bytes(self) -> int:
-        return self._file.tell()
+    def holdings(self) -> list[Holding]:
+        """The snapshots, described so that recovery can compare them with surviving replicas."""
+        holdings = []
+        for state in (saved.state for saved in self.shards):
+            lineage, term, index = int.from_bytes(state.lineage, "big"), state.last_applied_term, state.last_applied
+            holdings.append(
+                Holding(NO_HOST, state.shard, lineage, term, index, index, state.revision, state.last_replica)
+            )
+        return holdings
 
-    def add(self, chunks: Iterable[bytes], advance: Advance) -> None:
-        """Write one snapshot; if ``chunks`` raises, nothing of it stays and another can take its place."""
-        offset, before = self._file.tell(), self._hash.copy()
-        try:
-            for chunk in chunks:
-                self._part(_CHUNK, chunk)
-                advance(len(chunk))
-        except BaseException:
-            self._hash = before
-            self._file.seek(offset)
-            self._file.truncate()
-            raise
 
-    def finish(self, advance: Advance) -> Backup:
-        """Sync the file, read it back from the disk, and only then give it its name. Raises ``StorageError``."""
+class BackupFile:
+    """The destination for ``Router.admin.backup``. Only its owner can read the file.
+
+    An existing file at ``path`` is replaced only after the new backup has been synced, read back and verified.
+    """
+
+    def __init__(self, path: str | os.PathLike[str], on_verified: Advance = lambda count: None) -> None:
+        self._path = Path(path)
+        self._on_verified = on_verified
+        self._cleanup = ExitStack()
+
+    def begin(self, shard_map: ShardMap, taken_us: int) -> None:
+        descriptor, name = tempfile.mkstemp(".partial", f"{self._path.name}.", self._path.parent)
+        self._partial = Path(name)
+        self._cleanup.callback(self._partial.unlink, missing_ok=True)
+        self._file = self._cleanup.enter_context(os.fdopen(descriptor, "wb"))
+        self._hash = hashlib.sha256()
+        self._append(MAGIC + _VERSION.pack(FORMAT_VERSION))
+        self._part(_HEAD, _TIME.pack(taken_us) + encode_shard_map(shard_map))
+        self.commit_shard()
+
+    def write(self, chunk: bytes) -> None:
+        self._part(_CHUNK, chunk)
+
+    def commit_shard(self) -> None:
+        self._committed_bytes, self._committed_hash = self._file.tell(), self._hash.copy()
+
+    def discard_shard(self) -> None:
+        self._hash = self._committed_hash.copy()
+        self._file.seek(self._committed_bytes)
+        self._file.truncate()
+
+    def finish(self) -> Backup:
+        """Raises ``StorageError`` if verification fails."""
         self._part(_END, self._hash.digest())
         self._file.flush()
         files.sync(self._file.fileno())
         files.drop_cached_pages(self._file.fileno())
-        backup = read_backup(self._partial, advance)
+        backup = read_backup(self._partial, self._on_verified)
         rename_file(self._partial, self._path)
         return attrs.evolve(backup, path=self._path)
 
-    def _part(self, kind: int, payload: bytes) -> None:
-        self._write(_PART.pack(crc32(payload), kind, len(payload)))
-        self._write(payload)
+    def close(self) -> None:
+        with suppress(OSError):  # On a full disk, closing fails too and would hide the first error.
+            self._cleanup.close()
 
-    def _write(self, data: bytes) -> None:
+    def _part(self, kind: int, payload: bytes) -> None:
+        self._append(_PART.pack(crc32(payload), kind, len(payload)))
+        self._append(payload)
+
+    def _append(self, data: bytes) -> None:
         self._hash.update(data)
         self._file.write(data)
-
-
-@contextmanager
-def writing_backup(path: Path, shard_map: ShardMap, taken_us: int) -> Iterator[BackupWriter]:
-    """A writer, before whose ``finish`` nothing at ``path`` changes. Only its owner may read the file."""
-    partial = path.with_name(f"{path.name}.{os.getpid()}.partial")
-    try:
-        with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-            yield BackupWriter(file, partial, path, shard_map, taken_us)
-    finally:
-        with suppress(OSError):
-            partial.unlink()
 
 
 class _Reader:
@@ -161,8 +174,9 @@ class _Reader:
         return payload
 
 
-def read_backup(path: Path, advance: Advance = lambda count: None) -> Backup:
+def read_backup(path: str | os.PathLike[str], advance: Advance = lambda count: None) -> Backup:
     """Read a whole file and check every key in it. Raises ``StorageError`` with what is wrong, and ``OSError``."""
+    path = Path(path)
     with path.open("rb") as file:
         lead = file.read(len(MAGIC) + _VERSION.size)
         if lead[: -_VERSION.size] != MAGIC:
@@ -177,7 +191,7 @@ def read_backup(path: Path, advance: Advance = lambda count: None) -> Backup:
             shards = tuple(_read_snapshot(reader, shard) for shard in shard_map.shards)
             digest = reader.hash.digest()
             if reader.part(_END) != digest or file.read(1):
-                raise StorageError("it is not what its last part says")
+                raise StorageError("the backup does not match its trailer")
         except StorageError as error:
             raise StorageError(f"{path} is damaged ({error}): use another backup") from error
         return Backup(path, _TIME.unpack_from(head)[0], shard_map, shards, file.tell(), digest)

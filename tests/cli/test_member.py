@@ -13,10 +13,6 @@ from typing import Any
 import pytest
 import trio
 
-from shardraft.admin.view import ShardView, StagingView
-from shardraft.cli.member import Look, Wish, watch
-from shardraft.cli.operating import Report
-from shardraft.errors import DeadlineExceeded
 from shardraft.local.layout import free_ports
 from shardraft_router import open_router
 from tests.cli.test_commands import out
@@ -90,7 +86,7 @@ def test_hosts_join_lead_leave_and_take_the_place_of_a_dead_one(cluster: DevClus
         "shard 1: host 1 is removed, voters 2 3 4",
         "shard 2: host 1 is removed, voters 2 3 4",
     ]
-    assert removed.stderr.endswith(b"host 1 holds nothing any more: it can be stopped\n")
+    assert removed.stderr.endswith(b"host 1 holds no replicas: it can be stopped\n")
     out(cluster.shardraft("transfer", "--all", "--to", "4"))
     assert out(cluster.shardraft("get", "life/a")) == "before\n"
 
@@ -117,20 +113,6 @@ async def add_unseen(cluster: DevCluster, host: int) -> dict[int, str]:
     async with open_router(cluster.endpoints) as router:
         await router.admin.change_members(1, add=host)
         return await router.admin.places()
-
-
-def test_a_change_that_takes_too_long_is_said_to_go_on() -> None:
-    shard = ShardView(1, 1, 1, 0, 0, 0, 0, (), voters=(1, 2, 3), staging=(StagingView(9, None, False),))
-
-    class Still(Look):
-        def __init__(self) -> None:
-            pass
-
-        async def at(self, shard_id: int, began: float) -> ShardView:
-            return shard
-
-    with pytest.raises(DeadlineExceeded, match=r"not done yet \(staging 9 \(unknown behind\)\); it goes on"):
-        trio.run(watch, Still(), 1, Wish(add=9), 0.0, Report(as_json=False))
 
 
 def test_what_cannot_be_changed_is_refused_and_said(cluster: DevCluster) -> None:

@@ -11,17 +11,20 @@ import attrs
 import pytest
 from click.testing import CliRunner
 
-from shardraft.cli.backup import backup_command, restore_command
-from shardraft.cli.common import Target
-from shardraft.cli.inventory import Inventory, take_inventory
+from shardraft.admin.inventory import take_inventory
+from shardraft.admin.procedure import ask
+from shardraft.cli.backup import backup_command
 from shardraft.cli.recover import recover_command
+from shardraft.cli.restore import restore_command
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
+from shardraft.placement.state import state_of
 from shardraft.requests import LearnerPlace
 from shardraft.requests.recovery import FenceRequest, RescueReply
 from shardraft.shards.lineage import NUMBERS_GAP
 from shardraft.testing import BlockingCluster, cluster
 from shardraft_router import AtLeast
 from shardraft_router.blocking import open_router
+from tests.admin.running import run_procedure
 from tests.eventually import eventually
 
 pytestmark = pytest.mark.slow
@@ -74,17 +77,18 @@ def wait_until_equal(hosts: BlockingCluster) -> None:
     """All processes that run hold the same of each shard."""
 
     def are_equal() -> bool:
-        found = take_inventory(Target(tuple(map(hosts.endpoint_of, hosts.pids)), PATIENCE))
+        with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+            found = run_procedure(router, take_inventory(list(map(hosts.endpoint_of, hosts.pids))))
         places = {(each.shard, index) for each in found.holdings for index in (each.last_index, each.commit_index)}
         return len(places) == len(found.shard_map.shards)
 
     eventually(are_equal, within_seconds=PATIENCE)
 
 
-def without_the_learner(target: Target) -> Inventory:
-    found = take_inventory(target)
-    told = attrs.evolve(found.processes[3].told, learners=(LearnerPlace(101, found.processes[101].endpoint, 1, 3),))
-    return attrs.evolve(found, processes={3: attrs.evolve(found.processes[3], told=told)})
+def without_the_learner(endpoints):
+    found = yield from take_inventory(endpoints)
+    told = attrs.evolve(found.nodes[3].map_reply, learners=(LearnerPlace(101, found.nodes[101].endpoint, 1, 3),))
+    return attrs.evolve(found, nodes={3: attrs.evolve(found.nodes[3], map_reply=told)})
 
 
 def wait_for_line(hosts: BlockingCluster, host: int, text: str) -> None:
@@ -147,19 +151,19 @@ def test_the_last_host_goes_on_with_what_a_learner_holds_and_lost_hosts_stay_out
         assert list(tmp_path.iterdir()) == []
         assert run("backup", tmp_path / "last", "--stale", *there)["keys"] == len(ITEMS)
         assert [each["recovered"] for each in run("recover", *there)["done"]] == [False, False]
-        with pytest.raises(Conflict, match="host 2 does not answer"):
+        with pytest.raises(Conflict, match="host 2 is unreachable"):
             run("recover", "--lost", 1, *there)
-        with pytest.raises(Conflict, match="host 3 answers"):
+        with pytest.raises(Conflict, match="host 3 is reachable"):
             run("recover", "--lost", "1,2,3", *there)
         with pytest.raises(InvalidArgument, match="no host 7"):
             run("recover", "--lost", "1,2,7", *there)
         with pytest.MonkeyPatch.context() as patch:
             inventories = iter([take_inventory, without_the_learner])
-            patch.setattr("shardraft.cli.recover.take_inventory", lambda target: next(inventories)(target))
-            with pytest.raises(Unavailable, match="learner 101 fell silent"):
+            patch.setattr("shardraft.admin.recover.take_inventory", lambda target: next(inventories)(target))
+            with pytest.raises(Unavailable, match="learner 101 became unreachable"):
                 run("recover", "--lost", "1,2", "--allow-empty", *there)
-            patch.setattr("shardraft.cli.recover.take_inventory", without_the_learner)
-            assert "learners 101 do not answer" in CliRunner().invoke(recover_command, there).stderr
+            patch.setattr("shardraft.admin.recover.take_inventory", without_the_learner)
+            assert "learners 101 are unreachable" in CliRunner().invoke(recover_command, there).stderr
 
         assert [each["source"] for each in run("recover", "--lost", "1,2", *there)["done"]] == ["learner 101"] * 2
         assert run("recover", "--lost", "1,2", *there)["done"] == []
@@ -184,16 +188,18 @@ def test_each_shard_is_left_alone_or_goes_on_from_a_survivor_or_from_a_backup(tm
         for host in (1, 2, 3):
             hosts.kill(host)
 
-        with pytest.raises(Conflict, match="nothing is left of shards 1"):
+        with pytest.raises(Conflict, match="no data is left for shards 1"):
             run("recover", "--lost", "1,2,3", *there)
         done = run("recover", "--lost", "1,2,3", "--backup", tmp_path / "saved", *there)["done"]
         assert [(each["shard"], each["source"]) for each in done] == [(1, "the backup"), (3, "host 4")]
+        state = state_of(router.admin.survey())
+        assert [host for host in state.hosts if state.is_dead(host)] == [1, 2, 3], "the planner must not wait for them"
         assert contents(hosts) == {key: value if shard_of[key] == 1 else b"newer" for key, value in ITEMS.items()}
         for shard, key in {shard: key for key, shard in shard_of.items()}.items():
             assert (router.put(key, b"by the client of before") > NUMBERS_GAP) == (shard != 2)
 
 
-def test_no_connected_host_is_barred_and_a_shard_of_which_nothing_is_left_may_begin_empty() -> None:
+def test_no_connected_host_is_fenced_and_a_shard_of_which_nothing_is_left_may_begin_empty() -> None:
     # Shard 1 lies on hosts 1 to 3, shard 2 on 4, 5 and 1.
     with cluster(hosts=5, shards=2) as hosts, open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
         router.put_many(ITEMS)
@@ -201,10 +207,9 @@ def test_no_connected_host_is_barred_and_a_shard_of_which_nothing_is_left_may_be
         for host in (1, 2, 3):
             hosts.kill(host)
         router.put_many(kept)  # So hosts 4 and 5 are connected.
-        with take_inventory(Target((hosts.endpoint_of(4),), PATIENCE)).line_to(4) as line:
-            for is_trial in (True, False):
-                with pytest.raises(Conflict, match="host 4 is still connected to host 5"):
-                    line.ask(FenceRequest(1, (5,), is_trial), RescueReply)
+        for is_trial in (True, False):
+            with pytest.raises(Conflict, match="host 4 is still connected to host 5"):
+                run_procedure(router, ask(hosts.endpoint_of(4), FenceRequest(1, (5,), is_trial), RescueReply))
 
         done = run("recover", "--lost", "1,2,3", "--allow-empty", "--endpoint", hosts.endpoint, "--timeout", PATIENCE)
         assert [(each["shard"], each["source"]) for each in done["done"]] == [(1, "nothing")]

@@ -96,7 +96,7 @@ def test_three_hosts_grow_to_five_and_shrink_to_three(tmp_path: Path, capsys: py
 
         operator.types("drain 1 --no-wait")
         operator.types("drain 2 --no-wait")
-        assert "would leave 2 living hosts" in operator.types("drain 3", code=1)
+        assert "would leave 2 live hosts" in operator.types("drain 3", code=1)
         eventually(lambda: any(not shard.hosts & {1, 2} for shard in cluster.view().shards), within_seconds=SECONDS_MAX)
         processes[4].kill()
         processes[4].start()
@@ -116,7 +116,7 @@ def test_commands_are_refused_in_a_sentence_or_carried_out(tmp_path: Path, capsy
         assert "such as 90s" in operator.types("away 2 --for soon", code=2)
         assert "at most 30 days" in operator.types("away 2 --for 31d", code=2)
         for _ in range(2):
-            assert "away for 90 min" in operator.types("away 2 --for 1h30m")
+            assert "in maintenance for 90 min" in operator.types("away 2 --for 1h30m")
         assert "no majority" in operator.types("away 3 --for 1h", code=1)
         eventually(lambda: {shard.leader for shard in cluster.view().shards} == {1, 3}, within_seconds=SECONDS_MAX)
         operator.types("away 2 --undo")
@@ -135,7 +135,7 @@ def test_commands_are_refused_in_a_sentence_or_carried_out(tmp_path: Path, capsy
             first = drain.stderr.readline()
             drain.send_signal(signal.SIGINT)
             assert "still holds 4 of 4 shards" in first
-            assert "--undo takes it back" in drain.stderr.read()
+            assert "--undo cancels it" in drain.stderr.read()
         assert "draining" in operator.types("hosts")
         operator.types("drain 3 --undo")
         operator.types("away 4 --undo")

@@ -88,7 +88,7 @@ async def test_an_overloaded_leader_is_asked_again_and_the_timeout_names_why(
         return None
 
     server.instead = refuse
-    with pytest.raises(DeadlineExceeded, match=r"nothing was begun \(too much\)") as refusal:
+    with pytest.raises(DeadlineExceeded, match=r"nothing was changed \(too much\)") as refusal:
         await router.admin.transfer(SHARD, 2, timeout_seconds=30)
     assert refusal.value.applied == "no"
     assert len(asked(server, TransferRequest)) == 3
@@ -96,7 +96,7 @@ async def test_an_overloaded_leader_is_asked_again_and_the_timeout_names_why(
 
 async def test_a_silent_leader_leaves_the_outcome_unknown(server: FakeServer, router: Router) -> None:
     server.silent = lambda endpoint, request: isinstance(request, TransferRequest)
-    with pytest.raises(DeadlineExceeded, match="goes on") as refusal:
+    with pytest.raises(DeadlineExceeded, match="may still complete") as refusal:
         await router.admin.transfer(SHARD, 2, timeout_seconds=0.3)
     assert refusal.value.applied == "unknown"
 

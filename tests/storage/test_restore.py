@@ -16,7 +16,7 @@ from shardraft.kv.machine import MachineImage
 from shardraft.kv.records import encode_record
 from shardraft.server.boot import is_first_start
 from shardraft.shards.shard_map import HostPlace, ShardMap
-from shardraft.storage.backup_file import Backup, read_backup, writing_backup
+from shardraft.storage.backup_file import Backup, BackupFile, read_backup
 from shardraft.storage.identity import create_data_directory
 from shardraft.storage.restore import TICKET_SECONDS_MAX, Restore, finish
 from shardraft.storage.state import SMALL_FLUSH_RECORDS_MAX
@@ -40,17 +40,20 @@ def opened(directory: Path) -> closing[DiskStore]:
 def backup(tmp_path: Path) -> Backup:
     """Of the host in ``old``; the first source of its shard failed halfway."""
     create_data_directory(tmp_path / "old", MAP.cluster_id, 1)
-    with opened(tmp_path / "old") as store, writing_backup(tmp_path / "file", MAP, NOW_US) as writer:
+    with opened(tmp_path / "old") as store, closing(BackupFile(tmp_path / "file")) as writer:
         store.raise_level(1)
         store.save_shard_map(MAP)
         state = attrs.evolve(store.recover().shards[0].state, last_applied=3, last_applied_term=1, time_us=7)
         records = {key: encode_record(key, stored) for key, stored in ITEMS.items()}
         store.commit_state(StateBatch(1, (MachineImage(state, records, {(9000, b"\0\0lease"): True}),)))
         chunks = store.spool_copy(1, 1, 1)[2]
-        with pytest.raises(StorageError):
-            writer.add((store.read_chunk(1, number) for number in (0, 1, chunks)), unseen)
-        writer.add((store.read_chunk(1, number) for number in range(chunks)), unseen)
-        return writer.finish(unseen)
+        writer.begin(MAP, NOW_US)
+        writer.write(store.read_chunk(1, 0))
+        writer.discard_shard()
+        for number in range(chunks):
+            writer.write(store.read_chunk(1, number))
+        writer.commit_shard()
+        return writer.finish()
 
 
 def test_every_changed_byte_and_every_other_length_is_found(backup: Backup) -> None:
@@ -64,8 +67,10 @@ def test_every_changed_byte_and_every_other_length_is_found(backup: Backup) -> N
 
 
 def test_a_backup_that_is_not_whole_replaces_none(backup: Backup, tmp_path: Path) -> None:
-    with pytest.raises(StorageError), writing_backup(backup.path, MAP, NOW_US + 1) as writer:
-        writer.finish(unseen)
+    with closing(BackupFile(backup.path)) as writer:
+        writer.begin(MAP, NOW_US + 1)
+        with pytest.raises(StorageError):
+            writer.finish()
     assert read_backup(backup.path) == backup
     assert sorted(path.name for path in tmp_path.iterdir()) == ["file", "old"]
 

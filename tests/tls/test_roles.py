@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import closing
 from typing import Any, get_args
 
 import pytest
 
 from shardraft import requests as r
 from shardraft import testing
-from shardraft.cli.inventory import HostLine
+from shardraft.admin.procedure import ask
 from shardraft.errors import InvalidArgument, PermissionDenied, ProtocolError, ShardraftError
 from shardraft.host.messages import LinkMessage
 from shardraft.learner.messages import ChildHello
@@ -20,6 +19,8 @@ from shardraft.tls.authority import Authority
 from shardraft.tls.roles import NEEDED, Principal, Right, only
 from shardraft.types import LEVEL_NOT_HELD
 from shardraft.wire.hello import Hello, HelloReply, Role
+from shardraft_router.blocking import open_router
+from tests.admin.running import run_procedure
 from tests.wire import samples
 
 ROLES = {"host": 7, "learner": 7, "read": 0, "write": 0, "admin": 0}
@@ -71,15 +72,24 @@ def test_a_host_answers_each_request_of_each_role_as_the_table_says(monkeypatch:
         own_map = None  # The sample's hosts must never be dialed.
         for role, host in ROLES.items():
             monkeypatch.setenv("SHARDRAFT_CERTIFICATES", str(authority.issue("guest", role, host=host)))
-            with closing(HostLine(cluster.endpoint, 30)) as line:
-                own_map = own_map or placement.TellMapRequest(1, line.ask(r.MapRequest(1), r.MapReply).shard_map)
+            with open_router(cluster.endpoint, timeout_seconds=30) as router:
+                own_map = own_map or placement.TellMapRequest(
+                    1, run_procedure(router, ask(cluster.endpoint, r.MapRequest(1), r.MapReply)).shard_map
+                )
                 for request, allowed in TABLE:
                     try:
-                        answer = line.ask(own_map if isinstance(request, placement.TellMapRequest) else request, object)
+                        answer = run_procedure(
+                            router,
+                            ask(
+                                cluster.endpoint,
+                                own_map if isinstance(request, placement.TellMapRequest) else request,
+                                object,
+                            ),
+                        )
                     except ShardraftError as error:
                         answer = error
                     assert isinstance(answer, PermissionDenied) == (role not in allowed.split()), (role, request)
-                line.ask(r.MapRequest(1), r.MapReply)
+                run_procedure(router, ask(cluster.endpoint, r.MapRequest(1), r.MapReply))
         assert "shardraft://dev/host/7 may not read" in cluster.log_of(1)
 
 

@@ -306,6 +306,9 @@ class BlockingDriver(Driver):
         await signal.wait()
         return True
 
+    async def run_blocking(self, function: Callable[[], object]) -> object:
+        return self.outside(function)
+
     def cancel_scope(self, *, shield: bool = False) -> _NoScope:
         return _NoScope()
 

@@ -364,6 +364,11 @@ class BlockingAdmin(_Twin[original.Admin]):
     survey = _blocking(original.Admin.survey)
     drain = _blocking(original.Admin.drain)
     away = _blocking(original.Admin.away)
+    add_host = _blocking(original.Admin.add_host)
+    remove_host = _blocking(original.Admin.remove_host)
+    replace_host = _blocking(original.Admin.replace_host)
+    backup = _blocking(original.Admin.backup)
+    recover = _blocking(original.Admin.recover)
     switch_planner = _blocking(original.Admin.switch_planner)
 
 

@@ -1,0 +1,144 @@
+"""Finds and downloads replicas for backup and recovery. Talks to each process directly, as there may be no leader."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import attrs
+
+from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, ask, expect
+from shardraft.errors import Conflict, Unavailable, Unimplemented
+from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
+from shardraft.requests.recovery import FetchRequest, Holding, InventoryRequest, RescueReply
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import HostId, Index, ShardId, is_endpoint
+
+CHUNKS_IN_FLIGHT_MAX: Final = 4
+_QUESTIONS: Final = (MapRequest(0), StatusRequest(0), InventoryRequest(0))
+
+
+@attrs.frozen(slots=True)
+class Node:
+    """A reachable host or learner. ``holdings`` is None if its version predates backups."""
+
+    host: HostId
+    endpoint: str
+    map_reply: MapReply
+    holdings: tuple[Holding, ...] | None
+
+    @property
+    def is_learner(self) -> bool:
+        return self.map_reply.shard_map.host_by_id(self.host) is None
+
+    @property
+    def name(self) -> str:
+        return f"learner {self.host}" if self.is_learner else f"host {self.host}"
+
+
+@attrs.frozen(slots=True)
+class Inventory:
+    """The reachable processes of a cluster, and their shard maps merged into one."""
+
+    shard_map: ShardMap
+    nodes: dict[HostId, Node]
+
+    @property
+    def endpoints(self) -> list[str]:
+        return [node.endpoint for node in self.nodes.values()]
+
+    @property
+    def hosts(self) -> list[HostId]:
+        """The reachable voter hosts."""
+        return sorted(host for host, node in self.nodes.items() if not node.is_learner)
+
+    @property
+    def unreachable_hosts(self) -> list[HostId]:
+        return [each.host for each in self.shard_map.hosts if each.host not in self.nodes]
+
+    @property
+    def unreachable_learners(self) -> list[HostId]:
+        known = {each.host for node in self.nodes.values() for each in node.map_reply.learners}
+        return sorted(known - self.nodes.keys())
+
+    @property
+    def outdated(self) -> list[HostId]:
+        """The voter hosts whose version supports neither backup nor recovery."""
+        return [host for host in self.hosts if self.nodes[host].holdings is None]
+
+    @property
+    def holdings(self) -> list[Holding]:
+        return [held for _, node in sorted(self.nodes.items()) for held in node.holdings or ()]
+
+
+def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
+    """Query the endpoints and every process that they know of. Raises ``Unavailable`` if none is reachable."""
+    nodes: dict[HostId, Node] = {}
+    shard_map: ShardMap | None = None
+    queue = list(dict.fromkeys(endpoints))
+    queried: set[str] = set()
+    failures = []
+    while queue:
+        queried.update(queue)
+        discovered: set[str] = set()
+        for endpoint, outcomes in (yield from _query(queue)).items():
+            try:
+                node = _node_of(endpoint, outcomes)
+            except Unavailable as error:
+                # The router keeps whichever cluster answers first. That race must not decide what gets recovered.
+                if endpoint in endpoints and _is_other_cluster(error):
+                    raise Conflict(f"the endpoints belong to different clusters: correct them ({error})") from error
+                failures.append(str(error))
+                continue
+            theirs = node.map_reply.shard_map
+            shard_map = theirs if shard_map is None else shard_map.joined_with(theirs)
+            nodes.setdefault(node.host, node)
+            discovered.update(each.endpoint for each in theirs.hosts)
+            discovered.update(each.endpoint for each in node.map_reply.learners)
+        queue = sorted(filter(is_endpoint, discovered - queried))
+    if shard_map is None:
+        raise Unavailable(f"no host can be reached ({'; '.join(failures)})")
+    return Inventory(shard_map, nodes)
+
+
+def _query(endpoints: Sequence[str]) -> Procedure[dict[str, list[Outcome]]]:
+    sent = []
+    for endpoint in endpoints:
+        for request in _QUESTIONS:
+            sent.append(Send(endpoint, request))
+            yield sent[-1]
+    outcomes: dict[str, list[Outcome]] = {}
+    for send, outcome in zip(sent, (yield Receive(sent)), strict=True):
+        outcomes.setdefault(send.endpoint, []).append(outcome)
+    return outcomes
+
+
+def _node_of(endpoint: str, outcomes: list[Outcome]) -> Node:
+    map_reply, status, inventory = outcomes
+    holdings = None if isinstance(inventory, Unimplemented) else expect(inventory, RescueReply).holdings
+    return Node(expect(status, StatusReply).host, endpoint, expect(map_reply, MapReply), holdings)
+
+
+def _is_other_cluster(error: Unavailable) -> bool:
+    """Connection errors carry only text: the router's own reason, or the host's refusal of the handshake."""
+    return "another cluster" in str(error) or "this is cluster" in str(error)
+
+
+def fetch_snapshot(
+    endpoint: str, shard: ShardId, index_min: Index, take: Callable[[int, bytes], Procedure[None]]
+) -> Procedure[RescueReply]:
+    """Download a snapshot at ``index_min`` or later, and pass each chunk and its number to ``take``.
+
+    Returns the first reply, which has the snapshot's index and term.
+    """
+    first = yield from ask(endpoint, FetchRequest(0, shard, 0, index_min), RescueReply)
+    yield from take(0, first.data)
+    in_flight: deque[Send] = deque()
+    for number in range(1, first.chunks):
+        while len(in_flight) < min(CHUNKS_IN_FLIGHT_MAX, first.chunks - number):
+            in_flight.append(Send(endpoint, FetchRequest(0, shard, number + len(in_flight))))
+            yield in_flight[-1]
+        (outcome,) = yield Receive([in_flight.popleft()])
+        yield from take(number, expect(outcome, RescueReply).data)
+    return first

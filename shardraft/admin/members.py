@@ -1,0 +1,269 @@
+"""Adds, removes or replaces a host in many shards, and waits until the changes are complete."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import reduce
+from typing import Final
+
+import attrs
+
+from shardraft.admin import operations
+from shardraft.admin.procedure import (
+    OnProgress,
+    Procedure,
+    Sleep,
+    ask_all,
+    known_map,
+    listed,
+    new_deadline,
+    now,
+    report,
+)
+from shardraft.admin.view import ClusterView, ShardView, change_of, view_of
+from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError
+from shardraft.placement.state import ClusterState, state_of
+from shardraft.reporting import line_of
+from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
+from shardraft.shards.marks import MarkKind
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import NO_HOST, HostId, ShardId
+
+CONCURRENT_SHARDS_MAX: Final = 8
+WITHIN_SECONDS: Final = 600.0
+"""How long to wait for all shards by default."""
+_POLL_US: Final = 250_000
+_FORGET_ATTEMPTS: Final = 8
+
+
+@attrs.frozen(slots=True)
+class MemberChange:
+    """The host to add, the host to remove, or both; 0 means none."""
+
+    add: HostId = NO_HOST
+    remove: HostId = NO_HOST
+
+    def applies_to(self, shard: ShardView) -> bool:
+        if self.add and self.remove:
+            return self.remove in shard.hosts or self.add in shard.hosts - set(shard.voters)
+        return self.remove in shard.hosts if self.remove else self.add not in shard.voters
+
+    def is_complete(self, shard: ShardView) -> bool:
+        has_joined = not self.add or self.add in shard.voters
+        return has_joined and self.remove not in shard.voters and not shard.is_changing and shard.is_settled
+
+    def __str__(self) -> str:
+        if self.add and self.remove:
+            return f"host {self.add} replaces host {self.remove}"
+        return f"host {self.add} is added" if self.add else f"host {self.remove} is removed"
+
+
+@attrs.frozen(slots=True)
+class ShardChange:
+    """The outcome in one shard: its new ``voters``, or an ``error``.
+
+    ``change`` differs from the requested one if the planner moved the shard first.
+    """
+
+    shard: ShardId
+    change: MemberChange
+    voters: tuple[HostId, ...] = ()
+    seconds: float = 0.0
+    error: ShardraftError | None = None
+
+
+def change_hosts(
+    change: MemberChange,
+    *,
+    shard: ShardId | None = None,
+    address: str | None = None,
+    within_seconds: float = WITHIN_SECONDS,
+    on_progress: OnProgress = None,
+) -> Procedure[tuple[ShardChange, ...]]:
+    """Apply ``change`` to one shard or to all. If shards fail, the others continue and the first error is raised."""
+    if change.add == change.remove:
+        raise InvalidArgument(f"host {change.add} cannot replace itself: give the new host an id of its own")
+    until_us = (yield from now()) + within_seconds * 1e6
+    cluster = yield from _view()
+    if change.add and address is None:
+        cluster = yield from _await_new_host(change.add, cluster, on_progress)
+    shards = [each for each in cluster.shards if shard in (None, each.shard)]
+    if not shards:
+        raise InvalidArgument(f"no host holds shard {shard}")
+    yield from _check_removed_host_exists(change, cluster)
+    if address is not None:
+        yield from _announce(change.add, address, on_progress)
+    planner = None
+    with suppress(ShardraftError):  # Clusters at feature level 0 have no planner.
+        planner = state_of((yield from operations.host_reports()))
+    if planner and change.add in planner.hosts and planner.hosts[change.add].drain:
+        yield from operations.set_mark(MarkKind.DRAIN, change.add, 0)
+    rollout = _Rollout(change, planner, until_us, on_progress)
+    yield from rollout.run(shards)
+    if change.remove and shard is None:
+        if planner and change.remove in planner.hosts:
+            # The planner would refill the host otherwise, and may have started to already.
+            yield from operations.set_mark(MarkKind.DRAIN, change.remove, 1)
+            yield from rollout.run((yield from _view()).shards)
+        yield from _forget(change.remove, on_progress)
+    return tuple(rollout.results)
+
+
+def _view() -> Procedure[ClusterView]:
+    """Fetches fresh shard maps first, because the router's own may not list a host that has just joined."""
+    deadline_us = yield from new_deadline()
+    shard_map = yield from known_map(deadline_us)
+    replies = yield from ask_all([each.endpoint for each in shard_map.hosts], MapRequest(0), deadline_us)
+    maps = [reply.shard_map for reply in replies if isinstance(reply, MapReply)]
+    endpoints = sorted({host.endpoint for each in maps for host in each.hosts})
+    statuses = yield from ask_all(endpoints, StatusRequest(0), (yield from new_deadline()))
+    merged = reduce(ShardMap.joined_with, maps or [shard_map])
+    return view_of([each for each in statuses if isinstance(each, StatusReply)], merged)
+
+
+def _await_new_host(host: HostId, cluster: ClusterView, on_progress: OnProgress) -> Procedure[ClusterView]:
+    deadline_us = 0
+    while all(each.host != host for each in cluster.hosts):
+        if not deadline_us:
+            deadline_us = yield from new_deadline()
+            yield from report(on_progress, f"waiting for host {host} to join")
+        elif (yield from now()) >= deadline_us:
+            raise InvalidArgument(
+                f"host {host} cannot be reached: start it (shardraft host --join), or give its address with --at"
+            )
+        yield Sleep(_POLL_US)
+        cluster = yield from _view()
+    return cluster
+
+
+def _check_removed_host_exists(change: MemberChange, cluster: ClusterView) -> Procedure[None]:
+    shard_map = yield from known_map((yield from new_deadline()))
+    known = {host for shard in cluster.shards for host in shard.hosts}
+    known.update([each.host for each in shard_map.hosts], [each.host for each in cluster.hosts])
+    is_replaced_already = all(change.add in shard.voters for shard in cluster.shards)
+    if change.remove and change.remove not in known and not is_replaced_already:
+        raise InvalidArgument(f"there is no host {change.remove} in this cluster: it has {listed(sorted(known))}")
+
+
+def _announce(host: HostId, address: str, on_progress: OnProgress) -> Procedure[None]:
+    yield from report(on_progress, f"looking for host {host} at {address}")
+    missed = yield from operations.set_address(host, address)
+    yield from report(on_progress, f"host {host} listens at {address}")
+    for endpoint, error in missed.items():
+        text = f"could not update {endpoint} ({line_of(error)}); it learns the address when host {host} connects"
+        yield from report(on_progress, text)
+
+
+def _forget(host: HostId, on_progress: OnProgress) -> Procedure[None]:
+    for attempts_left in reversed(range(_FORGET_ATTEMPTS)):
+        try:
+            missed = yield from operations.set_address(host, "")
+            break
+        except ShardraftError as error:
+            # Followers refuse until they learn that the change is committed, shortly after their leader.
+            if not attempts_left:
+                yield from report(on_progress, f"host {host} is still in some hosts' shard maps: {line_of(error)}")
+                return
+        yield Sleep(_POLL_US)
+    for endpoint, cause in missed.items():
+        yield from report(on_progress, f"could not tell {endpoint} that host {host} was removed ({line_of(cause)})")
+    yield from report(on_progress, f"host {host} holds no replicas: it can be stopped")
+
+
+@attrs.define(slots=True)
+class _Task:
+    """A shard being changed. ``refusal`` is set while its request waits for a move by the planner to end."""
+
+    shard: ShardId
+    change: MemberChange
+    started_us: int
+    refusal: ShardraftError | None = None
+    step: str = ""
+
+
+class _Rollout:
+    """Changes several shards at a time. They share one status poll, so polling does not grow with their number."""
+
+    def __init__(
+        self, change: MemberChange, planner: ClusterState | None, until_us: float, on_progress: OnProgress
+    ) -> None:
+        self._change = change
+        self._is_planner_on = planner is not None and not planner.is_off
+        self._usable = (
+            [each.host for each in planner.hosts.values() if each.answers and not each.drain] if planner else []
+        )
+        self._until_us = until_us
+        self._on_progress = on_progress
+        self._active: dict[ShardId, _Task] = {}
+        self.results: list[ShardChange] = []
+
+    def run(self, shards: Sequence[ShardView]) -> Procedure[None]:
+        queue = deque(each.shard for each in shards if self._change.applies_to(each))
+        while queue or self._active:
+            while queue and len(self._active) < CONCURRENT_SHARDS_MAX:
+                task = _Task(queue.popleft(), self._change, (yield from now()))
+                self._active[task.shard] = task
+                yield from report(self._on_progress, f"shard {task.shard}: {task.change}")
+                yield from self._guarded(task, self._request(task, may_retry=self._is_planner_on))
+            views = {each.shard: each for each in (yield from _view()).shards}
+            for task in list(self._active.values()):
+                step = self._follow if task.refusal is None else self._retry
+                yield from self._guarded(task, step(task, views.get(task.shard)))
+            if self._active:
+                yield Sleep(_POLL_US)
+        for result in self.results:
+            if result.error is not None:
+                raise result.error
+
+    def _guarded(self, task: _Task, step: Procedure[None]) -> Procedure[None]:
+        try:
+            yield from step
+        except ShardraftError as error:
+            yield from self._finish(ShardChange(task.shard, task.change, error=error))
+
+    def _finish(self, result: ShardChange) -> Procedure[None]:
+        self._active.pop(result.shard, None)
+        self.results.append(result)
+        yield from report(self._on_progress, result=result)
+
+    def _request(self, task: _Task, *, may_retry: bool) -> Procedure[None]:
+        task.refusal = None
+        try:
+            yield from operations.change_members(task.shard, task.change.add, task.change.remove)
+        except (Conflict, InvalidArgument) as error:
+            if not may_retry or (yield from now()) >= self._until_us:
+                raise
+            task.refusal = error
+
+    def _retry(self, task: _Task, shard: ShardView | None) -> Procedure[None]:
+        """Wait for the planner's move. If that already added the new host, another one replaces the old host."""
+        assert task.refusal is not None
+        if shard is None or any(each.host not in self._usable for each in shard.staging):
+            raise task.refusal
+        is_idle = shard.is_settled and not shard.is_changing
+        add, remove = self._change.add, self._change.remove
+        others = [host for host in self._usable if host not in shard.voters]
+        if is_idle and remove and remove not in shard.voters:
+            task.change = MemberChange(remove=remove)
+        elif is_idle and remove and add in shard.voters and others:
+            task.change = MemberChange(others[task.shard % len(others)], remove)
+        yield from self._request(task, may_retry=not is_idle)
+
+    def _follow(self, task: _Task, shard: ShardView | None) -> Procedure[None]:
+        now_us = yield from now()
+        if shard is not None and shard.leader != NO_HOST and shard.is_settled:
+            if task.change.is_complete(shard):
+                seconds = round((now_us - task.started_us) / 1e6, 3)
+                yield from self._finish(ShardChange(task.shard, task.change, shard.voters, seconds))
+                return
+            step = change_of(shard)
+            if not step:
+                raise Conflict(f"the change was cancelled; the voters are {listed(shard.voters)}", shard=task.shard)
+            if step != task.step:
+                task.step = step
+                yield from report(self._on_progress, f"shard {task.shard}: {step}")
+        if now_us >= self._until_us:
+            text = f"not done yet ({task.step or 'no leader is known'}); the change continues in the background"
+            raise DeadlineExceeded(text, shard=task.shard)

@@ -1,0 +1,193 @@
+"""Short operations that finish within one timeout. ``shardraft_router.Admin`` documents each of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from shardraft.admin.procedure import Outcome, Procedure, Sleep, ask_all, expect, known_map, new_deadline, now
+from shardraft.errors import (
+    Applied,
+    Conflict,
+    DeadlineExceeded,
+    InvalidArgument,
+    NotLeader,
+    Overloaded,
+    ShardraftError,
+    Unavailable,
+    Unimplemented,
+    WrongShard,
+)
+from shardraft.placement.state import ClusterState, state_of
+from shardraft.requests import (
+    ChangeMembersReply,
+    ChangeMembersRequest,
+    ClientReply,
+    ClientRequest,
+    HoldLevelRequest,
+    MapReply,
+    MapRequest,
+    PlaceReply,
+    PlaceRequest,
+    SnapshotReply,
+    SnapshotRequest,
+    TransferReply,
+    TransferRequest,
+)
+from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_of, map_to_tell
+from shardraft.shards.marks import MarkKind
+from shardraft.types import NO_HOST, HostId, ShardId
+
+_ATTEMPT_MS: Final = 1_200
+"""A host replies within this time even if it is not done, so that the router does not drop it as silent."""
+_RETRY_US: Final = 50_000
+
+
+def transfer(shard: ShardId, host: HostId) -> Procedure[TransferReply]:
+    reply = yield from _ask_leader(shard, TransferRequest(0, shard, _ATTEMPT_MS, host))
+    return expect(reply, TransferReply)
+
+
+def change_members(shard: ShardId, add: HostId, remove: HostId) -> Procedure[ChangeMembersReply]:
+    reply = yield from _ask_leader(shard, ChangeMembersRequest(0, shard, _ATTEMPT_MS, add, remove))
+    return expect(reply, ChangeMembersReply)
+
+
+def compact(shard: ShardId, host: HostId) -> Procedure[SnapshotReply]:
+    deadline_us = yield from new_deadline()
+    found = (yield from known_map(deadline_us)).host_by_id(host)
+    if found is None:
+        raise _unknown_host(host)
+    reply = yield from _retry([found.endpoint], SnapshotRequest(0, shard, _ATTEMPT_MS), deadline_us, {})
+    return expect(reply, SnapshotReply)
+
+
+def set_address(host: HostId, address: str) -> Procedure[dict[str, ShardraftError]]:
+    """An empty address removes the host from the shard map. Returns the endpoints that could not be told."""
+    deadline_us = yield from new_deadline()
+    shard_map = yield from known_map(deadline_us)
+    request = PlaceRequest(0, host, address)
+    missed: dict[str, ShardraftError] = {}
+    for endpoint in [each.endpoint for each in shard_map.hosts if address or each.host != host]:
+        while isinstance(outcome := (yield from _attempt(endpoint, request, deadline_us)), Overloaded):
+            yield from _back_off(outcome, deadline_us, outcome, "no")
+        if isinstance(outcome, Unavailable | DeadlineExceeded):
+            missed[endpoint] = outcome
+        else:
+            expect(outcome, PlaceReply)
+    return missed
+
+
+def hold_level(level: int) -> Procedure[dict[str, ShardraftError]]:
+    """Returns the endpoints that could not be told."""
+    deadline_us = yield from new_deadline()
+    missed = {}
+    for host in (yield from known_map(deadline_us)).hosts:
+        outcome = yield from _attempt(host.endpoint, HoldLevelRequest(0, level), deadline_us)
+        if isinstance(outcome, Conflict):
+            raise outcome
+        if isinstance(outcome, ShardraftError):
+            missed[host.endpoint] = outcome
+    return missed
+
+
+def host_reports() -> Procedure[tuple[SurveyReply, ...]]:
+    """The reports of all reachable voter hosts, including hosts that only the other reports mention."""
+    deadline_us = yield from new_deadline()
+    maps = [(yield from known_map(deadline_us))]
+    outcomes: dict[str, Outcome] = {}
+    while endpoints := sorted({host.endpoint for each in maps for host in each.hosts} - outcomes.keys()):
+        outcomes.update(zip(endpoints, (yield from ask_all(endpoints, SurveyRequest(0), deadline_us)), strict=True))
+        maps = [each.shard_map for each in outcomes.values() if isinstance(each, SurveyReply)]
+    replies = {each.host: each for each in outcomes.values() if isinstance(each, SurveyReply)}
+    if not replies:
+        raise _most_informative(list(outcomes.values()))
+    return tuple(replies[host] for host in sorted(replies))
+
+
+def set_mark(
+    kind: MarkKind, host: HostId, value: int, check: Callable[[ClusterState, HostId], None] | None = None
+) -> Procedure[None]:
+    """Store a mark on every reachable host, unless ``check`` raises. The coordinator updates the others later."""
+    deadline_us = yield from new_deadline()
+    replies = yield from host_reports()
+    if check is not None:
+        check(state_of(replies), host)
+    shard_map = map_of(replies)
+    if kind is not MarkKind.PLANNER_OFF and shard_map.host_by_id(host) is None:
+        raise _unknown_host(host)
+    reachable = {reply.host for reply in replies}
+    request = TellMapRequest(0, map_to_tell(replies, (kind, host, value)))
+    endpoints = [each.endpoint for each in shard_map.hosts if each.host in reachable]
+    outcomes = yield from ask_all(endpoints, request, deadline_us, changes=True)
+    if not any(isinstance(outcome, PlaceReply) for outcome in outcomes):
+        raise _most_informative(outcomes)
+
+
+def _unknown_host(host: HostId) -> InvalidArgument:
+    return InvalidArgument(f"host {host} is not in this cluster (see shardraft hosts)")
+
+
+def _ask_leader(shard: ShardId, request: ClientRequest) -> Procedure[ClientReply]:
+    deadline_us = yield from new_deadline()
+    shard_map = yield from known_map(deadline_us)
+    found = shard_map.shard_by_id(shard)
+    if found is None:
+        raise InvalidArgument(f"shard {shard} is not in this cluster (see shardraft shards)", shard=shard)
+    addresses = {each.host: each.endpoint for each in shard_map.hosts}
+    endpoints = [addresses[member.host] for member in found.membership.members]
+    return (yield from _retry(endpoints, request, deadline_us, addresses))
+
+
+def _retry(
+    endpoints: Sequence[str], request: ClientRequest, deadline_us: int, addresses: dict[HostId, str]
+) -> Procedure[ClientReply]:
+    """Try the endpoints in rotation. With ``addresses``, also follow redirects to the leader."""
+    attempts = 0
+    hint: str | None = None
+    applied: Applied = "no"
+    cause: ShardraftError | None = None
+    while True:
+        endpoint, hint = hint or endpoints[attempts % len(endpoints)], None
+        outcome = yield from _attempt(endpoint, request, deadline_us)
+        if not isinstance(outcome, ShardraftError):
+            return outcome
+        attempts += 1
+        applied = "unknown" if outcome.applied == "unknown" else applied
+        if not isinstance(outcome, NotLeader | Overloaded | Unavailable | DeadlineExceeded | WrongShard):
+            raise outcome
+        if isinstance(outcome, NotLeader) and outcome.leader != NO_HOST and addresses:
+            if outcome.leader not in addresses:
+                (newer,) = yield from ask_all([endpoint], MapRequest(0), deadline_us)
+                if isinstance(newer, MapReply):
+                    addresses.update((each.host, each.endpoint) for each in newer.shard_map.hosts)
+            hint = addresses.get(outcome.leader)
+        elif isinstance(outcome, DeadlineExceeded):
+            hint = endpoint  # The host is still working on it.
+        if isinstance(outcome, WrongShard) and attempts >= len(endpoints):
+            raise outcome
+        cause = outcome if cause is None or not isinstance(outcome, DeadlineExceeded) else cause
+        yield from _back_off(outcome, deadline_us, cause, applied)
+
+
+def _attempt(endpoint: str, request: ClientRequest, deadline_us: int) -> Procedure[Outcome]:
+    return (yield from ask_all([endpoint], request, deadline_us, changes=True))[0]
+
+
+def _back_off(error: ShardraftError, deadline_us: int, cause: ShardraftError, applied: Applied) -> Procedure[None]:
+    wait_us = error.retry_after_ms * 1000 if isinstance(error, Overloaded) else _RETRY_US
+    if (yield from now()) + wait_us >= deadline_us:
+        text = "timed out; " + ("the operation may still complete" if applied == "unknown" else "nothing was changed")
+        if not isinstance(cause, DeadlineExceeded):
+            text += f" ({cause})"
+        raise DeadlineExceeded(text, applied=applied, shard=cause.shard) from cause
+    yield Sleep(wait_us)
+
+
+def _most_informative(outcomes: Sequence[Outcome]) -> ShardraftError:
+    """A refusal explains more than a connection error."""
+    errors = [outcome for outcome in outcomes if isinstance(outcome, ShardraftError)]
+    if any(isinstance(error, Unimplemented) for error in errors):
+        return Conflict("the planner is inactive until all hosts are upgraded (see shardraft status)")
+    errors.sort(key=lambda error: not isinstance(error, Conflict))
+    return errors[0] if errors else Unavailable("no host replied")

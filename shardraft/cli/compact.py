@@ -1,0 +1,99 @@
+"""``shardraft compact``, also available as ``shardraft snapshot``: flush state and compact logs now."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import attrs
+import click
+
+from shardraft.cli.common import json_option, positive_id, target_of, target_options
+from shardraft.cli.operating import Done, Report, for_each, operate
+from shardraft.errors import InvalidArgument, ShardraftError
+from shardraft.requests import StatusReply
+from shardraft.types import HostId, ShardId
+
+if TYPE_CHECKING:
+    from shardraft_router import Router
+
+
+@attrs.frozen(slots=True)
+class _Replica:
+    """A shard on a host."""
+
+    shard: ShardId
+    host: HostId
+
+
+@click.command("compact")
+@click.option("--shard", type=positive_id, metavar="N", help="This shard only.")
+@json_option
+@target_options
+def compact_command(shard: ShardId | None, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> int:
+    """Flush state to disk and compact the logs, on every host. "snapshot" is another name for this command.
+
+    \b
+    shardraft compact
+    shardraft compact --shard 3
+
+    Hosts compact automatically. Run this to free disk space now or to shorten the next restart. Entries that a
+    connected follower or learner still needs are kept. If a host is unreachable, the others are compacted and the exit
+    code is 3. This does not make a backup: see shardraft backup.
+    """
+    report = Report(as_json=as_json)
+
+    async def compact(router: Router) -> int:
+        replicas = await _replicas(router, shard, report)
+
+        async def one(replica: _Replica) -> None:
+            await _compact(router, replica, report)
+
+        await for_each(replicas, one)
+        return report.end()
+
+    return operate(target_of(endpoints, timeout_seconds), compact)
+
+
+async def _replicas(router: Router, shard: ShardId | None, report: Report) -> list[_Replica]:
+    """Every replica of a voter host; hosts that say nothing are reported."""
+    replicas = []
+    learners = {learner.endpoint for learner in await router.learners()}
+    for answer in await router.status():
+        if not isinstance(answer, StatusReply):
+            if answer.endpoint in learners:
+                continue
+            report.failed(answer.endpoint, {"endpoint": answer.endpoint}, answer.error)
+        elif answer.tier == 0:
+            replicas += [_Replica(each.shard, answer.host) for each in answer.shards if shard in (None, each.shard)]
+    if not replicas and not report.exit_code:
+        raise InvalidArgument(f"no host holds shard {shard}" if shard is not None else "no host holds any shard")
+    return sorted(replicas, key=lambda replica: (replica.shard, replica.host))
+
+
+async def _compact(router: Router, replica: _Replica, report: Report) -> None:
+    what = f"shard {replica.shard} on host {replica.host}"
+    report.say(f"{what}: flushing")
+    try:
+        reply = await router.admin.snapshot(replica.shard, replica.host)
+    except ShardraftError as error:
+        report.failed(what, {"shard": replica.shard, "host": replica.host}, error)
+        return
+    before, after = reply.log_bytes_before / 1e6, reply.log_bytes / 1e6
+    report.done(
+        Done(
+            f"{what}: flushed through index {reply.index:,}, log {before:.1f} MB -> {after:.1f} MB "
+            f"({reply.took_us / 1e6:.2f} s)",
+            {
+                "shard": replica.shard,
+                "host": replica.host,
+                "index": reply.index,
+                "first_index": reply.first_index,
+                "log_bytes_before": reply.log_bytes_before,
+                "log_bytes": reply.log_bytes,
+                "seconds": reply.took_us / 1e6,
+            },
+        )
+    )
+
+
+snapshot_command = compact_command

@@ -1,0 +1,72 @@
+"""``shardraft hosts``: the state, replicas and load of each voter host."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from shardraft.admin.checks import shards_on
+from shardraft.cli.common import (
+    json_option,
+    print_json,
+    target_of,
+    target_options,
+    with_router,
+)
+from shardraft.cli.shards import format_size, measure_load, print_rows
+from shardraft.placement.state import ClusterState, HostState
+from shardraft.types import ShardId
+
+if TYPE_CHECKING:
+    pass
+
+
+@click.command("hosts")
+@json_option
+@target_options
+def hosts_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> None:
+    """Show each voter host: its state, its replicas and leaders, their size, its free disk space and its load.
+
+    Sizes are estimates. Load is the writes per second that its replicas apply, measured for half a second.
+    """
+    state, loads = with_router(target_of(endpoints, timeout_seconds), measure_load)
+    values = [_host_value(state, host, loads) for host in state.hosts.values()]
+    if as_json:
+        print_json({"hosts": values})
+        return
+    rows = [
+        [
+            *(each[name] for name in ("id", "endpoint", "domain", "state", "replicas", "leads")),
+            *map(format_size, (each["size_bytes"], each["free_bytes"])),
+            f"{each['writes_per_second']:,}",
+        ]
+        for each in values
+    ]
+    print_rows(("host", "endpoint", "domain", "state", "replicas", "leads", "size", "free", "writes/s"), rows)
+
+
+def _host_value(state: ClusterState, host: HostState, loads: dict[ShardId, int]) -> dict[str, Any]:
+    held = shards_on(state, host.host)
+    if host.is_lost:
+        condition = "dead"
+    elif host.drain:
+        condition = "draining" if held else "drained"
+    elif host.away_ms:
+        condition = "away"
+    else:
+        condition = "up" if host.answers else "dead" if state.is_dead(host.host) else "silent"
+    return {
+        "id": host.host,
+        "endpoint": host.endpoint,
+        "domain": host.domain,
+        "state": condition,
+        "silent_ms": host.silent_ms,
+        "away_ms": host.away_ms,
+        "shards": [shard.shard for shard in held],
+        "replicas": len(held),
+        "leads": sum(shard.leader == host.host for shard in held),
+        "size_bytes": sum(shard.size_bytes for shard in held),
+        "free_bytes": host.free_bytes if host.answers else None,
+        "writes_per_second": sum(loads[shard.shard] for shard in held) if host.answers else 0,
+    }

@@ -1,0 +1,58 @@
+"""``shardraft plan``: show the planner's next steps, or switch it on or off."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import attrs
+import click
+
+from shardraft.cli.common import (
+    json_option,
+    print_json,
+    target_of,
+    target_options,
+    with_router,
+)
+from shardraft.placement.planner import describe, plan
+from shardraft.placement.state import ClusterState, state_of
+
+if TYPE_CHECKING:
+    from shardraft_router import Router
+
+
+@click.command("plan")
+@click.option("--on/--off", "on", default=None, help="Switch the planner for the cluster; persists across restarts.")
+@json_option
+@target_options
+def plan_command(on: bool | None, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> None:
+    """Show what the planner would do now, what waits, and why.
+
+    \b
+    shardraft plan
+    shardraft plan --off
+
+    The planner rebalances replicas and leaders, empties drained hosts and replaces dead ones. While it is off it
+    starts no moves; those in progress continue.
+    """
+
+    async def look(router: Router) -> ClusterState:
+        if on is not None:
+            await router.admin.switch_planner(on=on)
+        return state_of(await router.admin.survey())
+
+    state = with_router(target_of(endpoints, timeout_seconds), look)
+    steps, switch = plan(state), "off" if state.is_off else "on"
+    usable = {host for host, each in state.hosts.items() if each.answers and not each.drain}
+    can_heal = all(len(shard.voters) > 2 and usable - {*shard.voters} for shard in state.shards)
+    if as_json:
+        values = [{**attrs.asdict(step), "action": step.action.value, "shard": step.shard or None} for step in steps]
+        print_json({"planner": switch, "steward": state.steward or None, "can_heal": can_heal, "steps": values})
+        return
+    if state.is_off:
+        print("the planner is off: it starts no moves until shardraft plan --on")
+    else:
+        print(f"the planner is on; {f'host {state.steward}' if state.steward else 'nobody'} carries out its steps")
+    print("\n".join(map(describe, steps)) or "nothing to do: replicas and leaders are as even as they can be")
+    if not can_heal:
+        print("this cluster cannot heal: that takes three voters per shard and a free host (shardraft host --join)")

@@ -1,0 +1,138 @@
+"""``shardraft restore``: create the data directories of a new cluster from a backup."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import click
+
+from shardraft.cli.backup import checked_backup, taken_at
+from shardraft.cli.common import (
+    host_count,
+    json_of,
+    json_option,
+    peer,
+    positive_id,
+    print_done,
+)
+from shardraft.cli.terminal import progress
+from shardraft.config import Limits
+from shardraft.errors import StorageError
+from shardraft.local.layout import Wish, settle
+from shardraft.server.config_file import read_config
+from shardraft.shards.shard_map import HostPlace
+from shardraft.storage.restore import Restore, check_vacant, discard, finish
+from shardraft.types import Endpoint, HostId
+
+
+@click.command("restore")
+@click.argument("path", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path), metavar="FILE")
+@click.option(
+    "--data-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    required=True,
+    metavar="DIR",
+    help="An empty directory. Without --id, each host gets a subdirectory in it.",
+)
+@click.option("--id", "host", type=positive_id, metavar="N", help="Restore this host only.")
+@click.option("--ticket", metavar="TICKET", help="With --id: the restore ticket printed for the first host.")
+@click.option(
+    "--peer",
+    "peers",
+    type=peer,
+    multiple=True,
+    metavar="ID=HOST:PORT",
+    help="A host of the new cluster; give all of them.  [default with --id: the hosts of the backup]",
+)
+@click.option("--hosts", type=host_count, metavar="1|3|5", help="Hosts of a cluster for shardraft dev.  [default: 3]")
+@click.option(
+    "--config",
+    "config_path",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="The configuration of the hosts, if it changes the limits of disk or state.",
+)
+@json_option
+def restore_command(path: Path, data_dir: Path, config_path: Path | None, as_json: bool, **wanted: Any) -> int:
+    """Make the data directories of a new cluster from a backup. On one machine:
+
+    \b
+    shardraft restore monday.backup --data-dir restored
+    shardraft dev --data-dir restored
+
+    On several, the first restore prints a ticket for the others. Then start each host with the command line it had:
+
+    \b
+    shardraft restore monday.backup --id 1 --data-dir /var/lib/shardraft
+    shardraft restore monday.backup --id 2 --data-dir /var/lib/shardraft --ticket TICKET
+
+    The cluster has a new id, so hosts, learners and clients of the old one cannot mix with it. Keys keep their
+    revisions, and new revisions are far above all that were ever given out.
+
+    If FILE is -, the backup is read from standard input into a temporary file in TMPDIR.
+    """
+    _check_options(**wanted)
+    limits = Limits() if config_path is None else read_config(config_path).limits
+    host, ticket, peers = wanted["host"], wanted["ticket"], wanted["peers"]
+    is_local = host is None and not peers
+    if host is not None or not any(data_dir.glob("host-*/restoring")):
+        check_vacant(data_dir)
+    backup = checked_backup(path)
+    if is_local:
+        partitioning = backup.shard_map.partitioning.name.lower()
+        layout = settle(data_dir, Wish(wanted["hosts"], len(backup.shards), partitioning=partitioning))
+        peers = [(place.host, place.endpoint) for place in layout.hosts]
+    places = [HostPlace(number, str(endpoint)) for number, endpoint in sorted(peers)] or list(backup.shard_map.hosts)
+    ids = [place.host for place in places]
+    if host is not None and host not in ids:
+        raise click.UsageError(f"--id {host} is none of the hosts {', '.join(map(str, ids))}; --peer names others")
+    now_us = time.time_ns() // 1000
+    restore = (
+        Restore.draw(backup, places, now_us) if ticket is None else Restore.of_ticket(backup, places, ticket, now_us)
+    )
+    directories = {host: data_dir} if host is not None else {each: data_dir / f"host-{each}" for each in ids}
+    _fill(restore, directories, limits)
+    if as_json:
+        value = {"cluster": restore.cluster_id.hex(), "ticket": restore.ticket, "start": restore.start}
+        print_done(json_of({**value, "hosts": [{"id": n, "data_dir": str(at)} for n, at in directories.items()]}))
+        return 0
+    print_done(f"restored the backup of {taken_at(backup)} in {data_dir}, as cluster {restore.cluster_id.hex()}")
+    if is_local:
+        print_done(f"start it with: shardraft dev --data-dir {shlex.quote(str(data_dir))}")
+    elif ticket is None and len(directories) < len(ids):
+        others = ", ".join(str(each) for each in ids if each != host)
+        print_done(f"restore the other hosts ({others}) in the same way, with: --ticket {restore.ticket}")
+    return 0
+
+
+def _check_options(
+    host: HostId | None, ticket: str | None, peers: tuple[tuple[HostId, Endpoint], ...], hosts: int | None
+) -> None:
+    if ticket is not None and host is None:
+        raise click.UsageError("a --ticket is for one host of several: name it with --id")
+    if hosts is not None and (peers or host is not None):
+        raise click.UsageError("--hosts is for a cluster of shardraft dev; name the hosts of another with --peer")
+    if len(dict(peers)) != len(peers):
+        raise click.UsageError("--peer names a host twice")
+
+
+def _fill(restore: Restore, directories: dict[HostId, Path], limits: Limits) -> None:
+    """All of them or none."""
+    try:
+        for host, directory in directories.items():
+            size_bytes = restore.bytes_on(host)
+            with progress(f"host {host}", size_bytes) as advance:
+                restore.fill(directory, host, limits, advance)
+            print(f"host {host}: {size_bytes / 1e6:,.1f} MB in {directory}", file=sys.stderr)
+    except BaseException:
+        for directory in directories.values():
+            with suppress(OSError, StorageError):
+                discard(directory)
+        raise
+    for directory in directories.values():
+        finish(directory)

@@ -1,0 +1,96 @@
+"""``shardraft shards``: the placement, size and load of each shard."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from shardraft.admin.procedure import listed
+from shardraft.cli.common import (
+    json_option,
+    print_json,
+    target_of,
+    target_options,
+    with_router,
+)
+from shardraft.placement.state import ClusterState, ShardState, state_of
+from shardraft.types import ShardId
+
+if TYPE_CHECKING:
+    from shardraft_router import Router
+
+_SAMPLE_SECONDS: Final = 0.5
+
+
+@click.command("shards")
+@json_option
+@target_options
+def shards_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> None:
+    """Show each shard: its leader and voters, its size and load, and where it is moving.
+
+    Sizes are estimates, of one replica. Load is writes per second, measured for half a second.
+    """
+    state, loads = with_router(target_of(endpoints, timeout_seconds), measure_load)
+    values = [_shard_value(state, shard, loads[shard.shard]) for shard in state.shards]
+    if as_json:
+        print_json({"shards": values})
+        return
+    notes = ("staging", "leaving", "stopped", "silent")
+    rows = [
+        [
+            each["shard"],
+            each["leader"] or "none",
+            listed(each["voters"]),
+            format_size(each["size_bytes"]),
+            f"{each['writes_per_second']:,}",
+            ", ".join(f"{listed(each[name])} {name}" for name in notes if each[name]) or "ok",
+        ]
+        for each in values
+    ]
+    print_rows(("shard", "leader", "voters", "size", "writes/s", "replicas"), rows)
+
+
+async def measure_load(router: Router) -> tuple[ClusterState, dict[ShardId, int]]:
+    """The cluster, and the writes per second of each shard."""
+    import trio
+
+    await router.admin.places()  # Connecting is not part of the time.
+    began = time.monotonic()
+    before = {shard.shard: shard.revision for shard in (state_of(await router.admin.survey())).shards if shard.leader}
+    await trio.sleep(_SAMPLE_SECONDS)
+    seconds = time.monotonic() - began
+    state = state_of(await router.admin.survey())
+    writes = {shard.shard: shard.revision - before.get(shard.shard, shard.revision) for shard in state.shards}
+    return state, {shard: max(0, round(count / seconds)) for shard, count in writes.items()}
+
+
+def _shard_value(state: ClusterState, shard: ShardState, load: int) -> dict[str, Any]:
+    return {
+        "shard": shard.shard,
+        "leader": shard.leader or None,
+        "voters": list(shard.voters),
+        "staging": list(shard.staging),
+        "leaving": list(shard.leaving),
+        "stopped": list(shard.stopped),
+        "silent": [host for host in sorted(shard.hosts) if not state.hosts[host].answers],
+        "size_bytes": shard.size_bytes,
+        "writes_per_second": load,
+    }
+
+
+def print_rows(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
+    from rich.console import Console
+
+    from shardraft.cli.terminal import print_table
+
+    print_table(Console(markup=False, emoji=False), columns, [list(map(str, row)) for row in rows])
+
+
+def format_size(size_bytes: int | None) -> str:
+    if size_bytes is None:
+        return "?"
+    power = min(4, (len(str(size_bytes)) - 1) // 3)
+    return f"{size_bytes / 1000**power:.1f} {' kMGT'[power]}B" if power else f"{size_bytes} B"

@@ -1,0 +1,75 @@
+"""Runs the procedures of ``shardraft.admin`` in a simulated world, through a real router core."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from shardraft.admin.procedure import Effect, GetDeadline, GetMap, Procedure, Receive, Send, Sleep
+from shardraft.errors import ShardraftError
+from shardraft.sim.world import World
+from shardraft.types import NEVER_US
+from shardraft_router.core import Call, HostCall, RouterLimits
+
+_TIMEOUT_US: Final = 10_000_000
+_REPLY_US_MAX: Final = 60_000_000
+_STEP_US: Final = 2_000
+
+
+class SimAdmin:
+    """An operator's client. Simulated time passes while a procedure waits."""
+
+    def __init__(self, world: World, endpoints: Sequence[str]) -> None:
+        self._world = world
+        self._client = world.add_client(RouterLimits(), lambda call: None, tuple(endpoints))
+        self._calls: dict[Send, HostCall] = {}
+        for endpoint in endpoints:
+            self._client.core.pin(endpoint)
+
+    def run(self, procedure: Procedure[Any]) -> Any:
+        """Return the procedure's result, or raise its error."""
+        try:
+            effect = procedure.send(None)
+            while True:
+                try:
+                    value = self._perform(effect)
+                except ShardraftError as error:
+                    effect = procedure.throw(error)
+                else:
+                    effect = procedure.send(value)
+        except StopIteration as stop:
+            return stop.value
+
+    def _perform(self, effect: Effect) -> object:
+        core, clock = self._client.core, self._client.clock
+        if isinstance(effect, Send):
+            call = self._calls[effect] = core.ask_host(
+                effect.endpoint, effect.with_id, effect.deadline_us, effect.changes
+            )
+            call.patience_us = _TIMEOUT_US if effect.deadline_us == NEVER_US else 0
+            return None
+        if isinstance(effect, Receive):
+            calls = [self._calls.pop(send) for send in effect.sent]
+            self._wait(calls)
+            return [each.reply if each.error is None else each.error for each in calls]
+        if isinstance(effect, Sleep):
+            self._world.run_until(self._world.agenda.now_us + effect.duration_us)
+            return clock.now_us()
+        if isinstance(effect, GetDeadline):
+            return clock.now_us() + _TIMEOUT_US
+        if isinstance(effect, GetMap):
+            awaited = core.await_map(effect.deadline_us)
+            self._wait([awaited])
+            if awaited.error is not None:
+                raise awaited.error
+            return core.shard_map
+        return effect.function()
+
+    def _wait(self, calls: Sequence[Call]) -> None:
+        world = self._world
+        deadline_us = world.agenda.now_us + _REPLY_US_MAX
+        self._client.pump()
+        while not all(call.done for call in calls):
+            if world.agenda.now_us >= deadline_us:
+                raise world.failure("a running host never replies to the operator")
+            world.run_until(world.agenda.now_us + _STEP_US)
