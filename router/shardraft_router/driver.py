@@ -196,6 +196,9 @@ class Driver(ABC):
     def spawn(self, work: Child) -> None:
         """Run ``work`` in the background until it returns or the router is closed."""
 
+    def run_until(self, ended: Signal, needed_us: int) -> None:  # noqa: B027  # An event loop always runs the core.
+        """Keep the core running from ``needed_us`` at the latest until ``ended`` is set, even if no call waits."""
+
     @abstractmethod
     async def _wait_in_line(self, turn: Awaited, deadline_us: int) -> bool:
         """Whether ``turn`` was woken before the deadline."""

@@ -128,11 +128,11 @@ class Lease:
     # --- taking and releasing
 
     async def __aenter__(self) -> Lease:
-        await self._acquire()
+        claim = await self._acquire()
         self._is_in_body = True
         _ENTERED.set((*_ENTERED.get(), self))
         self._driver.dispatcher.check_leases = _check_entered
-        self._driver.spawn(self._ended.wait)  # A blocking router runs only while somebody waits, and it has to renew.
+        self._driver.run_until(self._ended, claim.renewal_due_us)
         self._scope.__enter__()
         return self
 
@@ -161,6 +161,19 @@ class Lease:
         claim = await self._acquire()
         claim.detach()
         return claim.key, claim.fencing
+
+    async def find_detached(self, fencing: int) -> bytes | None:
+        """The key of the holder with this fencing number, or None if that number does not hold the lock.
+
+        The holder may lose the lock at any time, so use the key only with ``if_revision=fencing``, or to delete it.
+        """
+        dispatcher, timeout_seconds = self._driver.dispatcher, self._timeout_seconds
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        call = self._driver.core.locks.queue(self._lock, deadline_us, fencing)
+        await dispatcher.wait(call)
+        if call.error is not None:
+            raise call.error
+        return call.contenders[0].key if call.contenders and call.contenders[0].fencing == fencing else None
 
     async def _acquire(self) -> Claim:
         if self._claim is not None:

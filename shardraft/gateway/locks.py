@@ -5,6 +5,7 @@ They are the locks of ``Router.lock``. A holder is known by its fencing number, 
 
 from __future__ import annotations
 
+import time
 from typing import Final
 
 from shardraft.errors import Conflict, InvalidArgument, LockHeld
@@ -13,6 +14,8 @@ from shardraft.shards.keyspace import slot_of
 from shardraft_router import Delete, Keep, Put
 
 _SLOTS_MAX: Final = 1 << 16
+_RENEW_AFTER_TTL_SHARE: Final = 0.01
+"""A lock acquired within this share of its TTL is still fresh, and a renewal would only cost a round trip."""
 _NOT_HELD: Final = "the lock is not held under this fencing number: it has expired, or was released"
 
 
@@ -23,12 +26,14 @@ async def acquire_lock(request: HttpRequest) -> HttpResponse:
     lease = router.lock(
         request.key, name=arguments.get("holder", b""), ttl_seconds=ttl, wait_seconds=wait, timeout_seconds=timeout
     )
+    started = time.monotonic()
     try:
         key, fencing = await lease.acquire_detached()
     except LockHeld as error:
         raise Problem(409, "lock_held", str(error)) from None
-    # Whoever waited was renewed last up to a third of its time ago.
-    return await _renew(request, key, fencing, ttl) if wait else json_response({"fencing": fencing, "ttl_seconds": ttl})
+    if wait and time.monotonic() - started > ttl * _RENEW_AFTER_TTL_SHARE:
+        return await _renew(request, key, fencing, ttl)  # A waiter's last renewal may be a third of the TTL ago.
+    return json_response({"fencing": fencing, "ttl_seconds": ttl})
 
 
 async def renew_lock(request: HttpRequest) -> HttpResponse:
@@ -74,7 +79,8 @@ async def write_guarded(request: HttpRequest, write: Put | Delete) -> int:
 
 
 async def _key_of_holder(request: HttpRequest, lock: bytes) -> bytes:
-    line = await request.router.contenders(lock, timeout_seconds=request.timeout_seconds)
-    if not line or line[0].fencing != request.arguments["fencing"]:
+    lease = request.router.lock(lock, timeout_seconds=request.timeout_seconds)
+    key = await lease.find_detached(request.arguments["fencing"])
+    if key is None:
         raise Problem(409, "lease_lost", _NOT_HELD)
-    return line[0].key
+    return key

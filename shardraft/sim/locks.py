@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING, Final
 
 import attrs
 
+from shardraft.errors import Unimplemented
+from shardraft.host.host import Host
 from shardraft.kv.commands import ANY_REVISION, KEEP, PUT, PUT_EXPIRING, TTL_MS_MAX, with_ttl
+from shardraft.requests import ErrorReply, LockRequest
 from shardraft.sim.checks.locks import LockChecks
 from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.client import SimClient
@@ -32,8 +35,22 @@ _CONTENDERS: Final = 3
 _TTLS_MS: Final = (300, 900, 1_500, 2_500)
 _TIMEOUT_US: Final = 3_000_000
 _CHECK_US: Final = 20_000
+_BUSY_LOCK: Final = b"{busy}"
+_BURST_CLIENTS: Final = 3
+_BURST_CLAIMS: Final = 12
+_HANDOVER_US_MAX: Final = 250_000
+"""The mean in a healed world. A waiter whose wake-up is lost waits for a whole long poll, which takes longer."""
 _DRAIN_SECONDS_MAX: Final = 20
 """After healing, all of these clients are done and all their keys have expired within this time."""
+
+
+def refuse_lock_requests(host: Host) -> None:
+    """Make ``host`` answer as version 0.1.0 does."""
+
+    def refuse(connection: int, request: LockRequest, now_us: int) -> None:
+        host.outbox.reply(connection, ErrorReply(request.request_id, Unimplemented("unknown request")))
+
+    host.clients.route(LockRequest, refuse)
 
 
 class LockWorkload:
@@ -43,6 +60,7 @@ class LockWorkload:
         self._world = world
         self._random = Random(world.options.seed ^ 0x10C5)
         self._busy = 0
+        self._burst_clients: list[SimClient] = []
         self.counts: dict[str, int] = {}
         self._stalls_until_us = 0
         self.checks = LockChecks(world.agenda, world.config.raft, self._locate)
@@ -57,9 +75,10 @@ class LockWorkload:
             self._add_client([self._contend])
         self._add_client([self._keep_alive] * 3)
         self._add_client([self._visit])
+        self._burst_clients = [self._add_client([self._burst]) for _ in range(_BURST_CLIENTS)]
         self._check()
 
-    def _add_client(self, programs: list[Callable[[SimClient], Steps]]) -> None:
+    def _add_client(self, programs: list[Callable[[SimClient], Steps]]) -> SimClient:
         config = self._world.config
         # Impatient, so that what is sent again overtakes what hangs.
         limits = attrs.evolve(vary_router(self._random, config), silence_ms_max=self._random.choice((80, 300)))
@@ -67,6 +86,7 @@ class LockWorkload:
         for program in programs:
             client.core.tasks.spawn(self._repeat(client, program))
         client.pump()
+        return client
 
     def _repeat(self, client: SimClient, program: Callable[[SimClient], Steps]) -> Steps:
         self._busy += 1
@@ -80,6 +100,10 @@ class LockWorkload:
 
     def _check(self) -> None:
         self.checks.check_now()
+        for process in self._world.voters():
+            # One seed in four has a host like those of 0.1.0, so that claims switch between both ways of waiting.
+            if process.host is not None and process.node == 1 and self._world.options.seed % 4 == 3:
+                refuse_lock_requests(process.host)
         self._world.agenda.after(_CHECK_US, self._check)
 
     # What clients do.
@@ -93,8 +117,9 @@ class LockWorkload:
         changed = partial(self._claim_changed, client, unserved)
         claim = client.core.locks.claim(_LOCK, b"", pick(_TTLS_MS), _TIMEOUT_US, give_up_us, changed)
         unserved.append(claim)
+        self.checks.claims.append(claim)
         while not claim.is_acquired and not claim.is_ended and clock.now_us() < cancel_us:
-            if claim.fencing and clock.now_us() < claim.until_us:
+            if claim.fencing and not claim.is_withdrawing and clock.now_us() < claim.until_us:
                 self.checks.check_lease(claim, clock)
             self._maybe_stall(client, 0.05)
             yield client.core.tasks.sleep(min(_CHECK_US, cancel_us - clock.now_us()))
@@ -109,6 +134,30 @@ class LockWorkload:
     def _claim_changed(self, client: SimClient, unserved: list[Claim]) -> None:
         if unserved and unserved[0].is_acquired:
             self.checks.check_acquired(unserved.pop(), client.clock)
+
+    def _burst(self, client: SimClient) -> Steps:
+        """Many tasks of one router ask for the lock at once; the other routers do so at about the same time."""
+        yield client.core.tasks.sleep(3_000_000 - self._world.agenda.now_us % 3_000_000)
+        waits_us = [self._random.choice((0, 0, 20_000, NEVER_US)) for _ in range(_BURST_CLAIMS)]
+        claims = [self._take_briefly(client, wait_us) for wait_us in waits_us]
+        while not all(claim.is_released for claim in claims):
+            yield client.core.tasks.sleep(_CHECK_US)
+
+    def _take_briefly(self, client: SimClient, wait_us: int) -> Claim:
+        """A claim that is released as soon as it holds the lock or fails."""
+        unserved: list[Claim] = []
+        changed = partial(self._release_at_once, client, unserved)
+        claim = client.core.locks.claim(_BUSY_LOCK, b"", 2_500, _TIMEOUT_US, client.clock.now_us() + wait_us, changed)
+        unserved.append(claim)
+        self.checks.claims.append(claim)
+        return claim
+
+    def _release_at_once(self, client: SimClient, unserved: list[Claim]) -> None:
+        if unserved:
+            claim = unserved.pop()
+            if claim.is_acquired:
+                self.checks.check_acquired(claim, client.clock)
+            claim.release()
 
     def _write_as_holder(self, client: SimClient, claim: Claim) -> Steps:
         value, deadline_us = b"%d" % claim.fencing, client.clock.now_us() + _TIMEOUT_US
@@ -181,7 +230,12 @@ class LockWorkload:
             if world.agenda.now_us > deadline_us:
                 raise world.failure("somebody waits for a lock for ever" if self._busy else "a key never expires")
             world.run(0.2)
+        if not any(claim.is_acquired for claim in self._rush(0)):
+            raise world.failure("lock progress: every try for a free lock failed")
+        if not all(claim.is_acquired for claim in self._rush(NEVER_US)):
+            raise world.failure("lock progress: a waiter failed in a healthy cluster")
         try:
+            self.checks.check_refusals()
             self.checks.check_writes(_LOCK, _GUARDED, are_guarded=True)
             self.checks.check_writes(_LOCK, _PLAIN, are_guarded=False)
             self.checks.check_once(_VISITS)
@@ -189,3 +243,16 @@ class LockWorkload:
             raise world.failure(failure.reason) from failure
         expired = sum([len(oracle.expired) for oracle in oracles])
         self.counts = {"locks_taken": len(self.checks.tenures.get(_LOCK, [])), "keys_expired": expired}
+
+    def _rush(self, wait_us: int) -> list[Claim]:
+        """All burst clients contend at the same instant, and must finish in time proportional to their number."""
+        world = self._world
+        claims = [self._take_briefly(client, wait_us) for client in self._burst_clients for _ in range(_BURST_CLAIMS)]
+        for client in self._burst_clients:
+            client.pump()
+        deadline_us = world.agenda.now_us + _HANDOVER_US_MAX * len(claims)
+        while not all(claim.is_released for claim in claims):
+            if world.agenda.now_us > deadline_us:
+                raise world.failure(f"lock progress: {len(claims)} contenders were not served in time")
+            world.run(0.05)
+        return claims

@@ -119,7 +119,7 @@ def test_a_lease_is_renewed_while_the_body_makes_no_call_and_lost_without_a_host
 
 
 def test_a_signal_on_the_way_into_a_lock_releases_it(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(driver_of(router), "spawn", lambda _: signal.raise_signal(signal.SIGUSR1))
+    monkeypatch.setattr(driver_of(router), "run_until", lambda *_: signal.raise_signal(signal.SIGUSR1))
     with handling(raise_time_limit), pytest.raises(TimeLimit), router.lock(b"struck", ttl_seconds=600):
         pass
     eventually(lambda: router.contenders(b"struck") == [])

@@ -88,6 +88,11 @@ class PolledConnection:
     def events(self) -> int:
         return READABLE | WRITABLE if self._unsent else READABLE
 
+    @property
+    def only_reads(self) -> bool:
+        """Whether it is connected and has nothing left to send."""
+        return self._progress is _Progress.UP and not self._unsent
+
     def send(self, frames: bytes, now_us: int) -> None:
         assert self._progress is _Progress.UP, f"{self.endpoint} is not connected"
         if self._tls is not None:

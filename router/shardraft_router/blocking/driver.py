@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeVar
@@ -25,6 +26,8 @@ from shardraft_router.driver import Driver, Settings
 from shardraft_router.waiting import Awaited, Child, Signal
 
 Result = TypeVar("Result")
+_Polled = dict[int, tuple[PolledConnection, object]]
+"""Connections by descriptor, each with the socket that it had when the poll began."""
 
 _IDLE_US: Final = 5_000
 """When nobody drove for this long, what happened meanwhile is read before anything is sent."""
@@ -41,8 +44,8 @@ class _Sleeper:
         self._lock = threading.Lock()
         self._lock.acquire()
 
-    def sleep(self, us: int) -> None:
-        self._lock.acquire(timeout=us / 1e6)
+    def sleep(self, milliseconds: float) -> None:
+        self._lock.acquire(timeout=milliseconds / 1000)
 
     def wake(self) -> None:
         with suppress(RuntimeError):
@@ -92,6 +95,12 @@ class BlockingDriver(Driver):
         self._bell: Waker | None = Waker()  # Closed with its last user, which may be a late name lookup.
         self._polling: _Sleeper | None = None
         self._sleeping: dict[_Sleeper, None] = {}
+        self._poll: tuple[Poll, _Polled] | None = None
+        self._poll_sockets: list[object] = []
+        """The sockets for which ``_poll`` can be used again, as long as all connections only read."""
+        self._deferred: list[Signal] = []
+        self._deferred_us = NEVER_US
+        """When the next background thread takes over the ``_deferred`` signals."""
         self._driven_us = self._looked_us = now_us()
 
     # --- stepping in and out
@@ -194,28 +203,39 @@ class BlockingDriver(Driver):
             self._sleeping.pop(me, None)
 
     def _drive(self, me: _Sleeper, bell: Waker, deadline_us: int) -> None:
-        poller, polled = self._poller()
-        poller.register(bell.descriptor, READABLE)
-        self._tick_us = min([self.core.next_deadline_us, *(each.due_us for each in self._connections.values())])
-        if self.core.next_deadline_us != NEVER_US:
-            self._tick_us = min(self._tick_us, self._looked_us + self._look_us)
-        self._polling = me
+        tick_us = self.core.next_deadline_us
+        if tick_us != NEVER_US:
+            tick_us = min(tick_us, self._looked_us + self._look_us)
+        sockets: list[object] = []
+        for connection in self._connections.values():
+            if connection.only_reads:
+                sockets.append(connection.socket)
+            else:
+                sockets.append(object())  # Equal to nothing, so the poll is built again.
+                tick_us = min(tick_us, connection.due_us)
+        if self._poll is None or sockets != self._poll_sockets:
+            poller, polled = self._poller()
+            poller.register(bell.descriptor, READABLE)
+            self._poll, self._poll_sockets = (poller, polled), sockets
+        poller, polled = self._poll
+        self._tick_us, self._polling = tick_us, me
         try:
-            events = self._unlocked(lambda us: poller.poll(us / 1000), min(deadline_us, self._tick_us), bell.wake)
+            events = self._unlocked(poller.poll, min(deadline_us, tick_us), bell.wake)
         finally:
             self._polling = None
-        if any(descriptor == bell.descriptor for descriptor, _ in events):
-            bell.clear()
+        for descriptor, _ in events:
+            if descriptor == bell.descriptor:
+                bell.clear()
         self._work(self._serve, polled, events)
 
-    def _unlocked(self, wait: Callable[[int], Result], until_us: int, wake: Callable[[], None]) -> Result:
-        """Wait without the mutex; ``wake`` ends that when a signal comes."""
+    def _unlocked(self, wait: Callable[[float], Result], until_us: int, wake: Callable[[], None]) -> Result:
+        """Call ``wait`` with a timeout in milliseconds, without the mutex; ``wake`` ends it when a signal arrives."""
         is_main = SIGNALS.are_mine
         if is_main:
             SIGNALS.wake = wake
         self._unlock()
         try:
-            return wait(0 if is_main and SIGNALS.pending else max(0, min(until_us - now_us(), _WAIT_US_MAX)))
+            return wait(0 if is_main and SIGNALS.pending else max(0, min(until_us - now_us(), _WAIT_US_MAX)) / 1000)
         finally:
             self._lock()
             if is_main:
@@ -243,27 +263,28 @@ class BlockingDriver(Driver):
 
     def _prepare(self) -> None:
         self._flush()
-        now = now_us()
         for connection in list(self._connections.values()):
-            connection.tick(now)
-        self._flush()
+            if connection.due_us != NEVER_US:
+                connection.tick(now_us())
+        if self.dispatcher.flush_scheduled:
+            self._flush()
 
-    def _poller(self) -> tuple[Poll, dict[int, tuple[PolledConnection, object]]]:
+    def _poller(self) -> tuple[Poll, _Polled]:
         poller = new_poll()
-        polled: dict[int, tuple[PolledConnection, object]] = {}
+        polled: _Polled = {}
         for connection in self._connections.values():
             if connection.socket is not None:
                 polled[connection.socket.fileno()] = connection, connection.socket
                 poller.register(connection.socket.fileno(), connection.events)
         return poller, polled
 
-    def _read(self, polled: dict[int, tuple[PolledConnection, object]], events: list[tuple[int, int]]) -> None:
+    def _read(self, polled: _Polled, events: list[tuple[int, int]]) -> None:
         for descriptor, what in events:
             connection, its_socket = polled.get(descriptor, (None, None))
             if connection is not None and connection.socket is its_socket:
                 connection.ready(what)
 
-    def _serve(self, polled: dict[int, tuple[PolledConnection, object]], events: list[tuple[int, int]]) -> None:
+    def _serve(self, polled: _Polled, events: list[tuple[int, int]]) -> None:
         self._read(polled, events)
         now = self._driven_us = now_us()
         if now >= self._looked_us + self._look_us:
@@ -289,8 +310,9 @@ class BlockingDriver(Driver):
     # --- what a driver offers
 
     def pump(self) -> None:
-        super().pump()
-        self._tick_sooner()
+        self._pump(now_us())
+        if self._polling is not None:
+            self._tick_sooner()
 
     async def wait_for_hosts(self, calls: Sequence[HostCall], applied: Applied = "no") -> None:
         # Attempts to connect go on only while somebody waits, so a question must not fail for what an old one found.
@@ -313,15 +335,32 @@ class BlockingDriver(Driver):
         return _NoScope()
 
     def spawn(self, work: Child) -> None:
-        async def guarded() -> None:
-            try:
-                await work()
-            except Exception as fault:
-                if not self.dispatcher.closed:
-                    self.dispatcher.fault = fault
-                    self._end()
+        threading.Thread(target=self.run, args=(self._in_background, work), name="shardraft", daemon=True).start()
 
-        threading.Thread(target=self.run, args=(guarded,), name="shardraft", daemon=True).start()
+    async def _in_background(self, work: Child) -> None:
+        try:
+            await work()
+        except Exception as fault:
+            if not self.dispatcher.closed:
+                self.dispatcher.fault = fault
+                self._end()
+
+    def run_until(self, ended: Signal, needed_us: int) -> None:
+        # Starting a thread costs as much as taking a lock, so all locks of the same second share one that starts late.
+        needed_us = min(needed_us, now_us() + _WAIT_US_MAX)
+        if needed_us < self._deferred_us:
+            threading.Thread(target=self._run_deferred, args=(needed_us,), name="shardraft", daemon=True).start()
+            self._deferred_us = needed_us
+        self._deferred.append(ended)
+
+    def _run_deferred(self, start_us: int) -> None:
+        async def wait_for_all() -> None:
+            signals, self._deferred, self._deferred_us = self._deferred, [], NEVER_US
+            for signal in signals:
+                await signal.wait()
+
+        time.sleep(max(0, start_us - now_us()) / 1e6)
+        self.run(self._in_background, wait_for_all)
 
     async def _wait_in_line(self, turn: Awaited, deadline_us: int) -> bool:
         return self.block(turn, deadline_us)
@@ -338,7 +377,7 @@ class BlockingDriver(Driver):
 
     @property
     def is_in_use(self) -> bool:
-        return bool(self._holder or self._polling or self._sleeping)
+        return bool(self._holder or self._polling or self._sleeping) or not all(each.is_set for each in self._deferred)
 
     async def close(self) -> None:
         """Close all connections; calls under way fail."""

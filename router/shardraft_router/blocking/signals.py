@@ -14,7 +14,7 @@ from types import FrameType
 from typing import Any, Final
 
 from shardraft.platform.processes import after_fork_in_child
-from shardraft.platform.signals import STANDARD_SIGNALS, get_handler, replace_handler
+from shardraft.platform.signals import STANDARD_SIGNALS, get_handler, replace_handler, set_handler
 
 
 class HeldSignals:
@@ -26,6 +26,7 @@ class HeldSignals:
         """Ends the wait of the main thread."""
         self._holder = 0
         self._handlers: dict[int, Any] = {}
+        self._is_standard: dict[int, bool] = {}
         self._stand_in = self._note
 
     @property
@@ -42,7 +43,7 @@ class HeldSignals:
             if callable(handler) and handler is not self._stand_in:
                 self._handlers[number] = handler
                 try:
-                    replace_handler(number, self._stand_in)
+                    self._is_standard[number] = replace_handler(number, self._stand_in)
                 except ValueError:  # A subinterpreter, as under mod_wsgi: no handler runs in it.
                     self._handlers.clear()
                     return
@@ -53,7 +54,8 @@ class HeldSignals:
             try:
                 self._restore()
             finally:
-                self._deliver()
+                if self.pending:
+                    self._deliver()
 
     def after_fork(self) -> None:
         self.pending.clear()
@@ -63,7 +65,11 @@ class HeldSignals:
     def _restore(self) -> None:
         try:
             for number, handler in list(self._handlers.items()):
-                if get_handler(number) is self._stand_in:
+                if get_handler(number) is not self._stand_in:
+                    continue
+                if self._is_standard.pop(number, False):
+                    set_handler(number, handler)
+                else:
                     replace_handler(number, handler)
         finally:
             self._holder = 0

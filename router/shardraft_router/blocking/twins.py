@@ -37,6 +37,7 @@ Result = TypeVar("Result")
 Arguments = ParamSpec("Arguments")
 
 _PLAIN: Final = (bytes, str, dict, list, tuple)
+_PLAIN_TYPES: Final = frozenset((*_PLAIN, int))
 
 
 def open_router(
@@ -73,6 +74,9 @@ class _Opened:
         _OPENED.add(self)
 
     def current(self) -> tuple[BlockingDriver, original.Router]:
+        current = self._current
+        if current is not None and self._pid == os.getpid() and not (self.is_closed or current[0].dispatcher.closed):
+            return current
         self.notice_fork()  # A server that forks in C may not tell Python.
         with self._lock:
             if self.is_closed:
@@ -136,6 +140,8 @@ def _blocking(
     @wraps(method)
     def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> Result:
         driver, inner = self._find()
+        if not named and _PLAIN_TYPES.issuperset(map(type, arguments)):
+            return driver.run(method, inner, *arguments)
         return driver.run(method, inner, *map(_drawn, arguments), **{name: _drawn(named[name]) for name in named})
 
     return twin
@@ -296,6 +302,7 @@ class BlockingLease(_Twin[original.Lease]):
     put = _blocking(original.Lease.put)
     batch = _blocking(original.Lease.batch)
     acquire_detached = _blocking(original.Lease.acquire_detached)
+    find_detached = _blocking(original.Lease.find_detached)
 
     @property
     def fencing(self) -> int:

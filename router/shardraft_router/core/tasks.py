@@ -64,6 +64,8 @@ class CoreTasks:
             self.ready.clear()
             for task in ready:
                 self._resume(task)
+        while sleeping and sleeping[0][2].done:  # Woken early, so its timer would wake the router for nothing.
+            heappop(sleeping)
         if sleeping:
             self._exchange.wake_at(sleeping[0][0])
 

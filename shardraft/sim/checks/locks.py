@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from shardraft.config import RaftConfig
+from shardraft.errors import LockHeld
 from shardraft.raft.clock import pause_us_min
 from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.clock import Agenda, DriftingClock
@@ -28,6 +29,7 @@ class LockChecks:
         self._lives: dict[bytes, tuple[int, int]] = {}
         """Until when a key must exist, and for how much longer since no time passes in an outage."""
         self._holders: dict[bytes, tuple[Claim, DriftingClock]] = {}
+        self.claims: list[Claim] = []
         self.tenures: dict[bytes, list[tuple[Claim, Revision]]] = {}
         """For each lock its holders in turn, with the revision of the shard when each began."""
 
@@ -87,6 +89,13 @@ class LockChecks:
         self.check_lease(claim, clock)
         self._holders[claim.lock] = claim, clock
         self.tenures.setdefault(claim.lock, []).append((claim, self._locate(claim.key)[0].revision))
+
+    def check_refusals(self) -> None:
+        """``LockHeld`` never names a claim that was itself refused."""
+        refused = {(claim.lock, claim.fencing) for claim in self.claims if claim.is_withdrawn}
+        for claim in self.claims:
+            if isinstance(claim.error, LockHeld) and (claim.lock, claim.error.found_revision) in refused:
+                raise SimulationFailure(f"lock {claim.lock!r}: {claim.fencing} was refused although nobody held it")
 
     def check_writes(self, lock: bytes, key: bytes, *, are_guarded: bool) -> None:
         """Holders wrote their fencing numbers to ``key``: none late, unless unguarded by one whose key expired."""

@@ -1,0 +1,168 @@
+"""What locks cost in simulated time and requests, and how the leader's index of lock queues behaves at its limits."""
+
+from __future__ import annotations
+
+import pytest
+
+from shardraft.config import HostConfig, Limits
+from shardraft.errors import InvalidArgument, LockHeld
+from shardraft.host.reads import lock_queues
+from shardraft.requests import LockRequest, ScanRequest
+from shardraft.requests.locks import HOLDER_NAME_BYTES_MAX
+from shardraft.sim.cluster import Cluster
+from shardraft.sim.locks import refuse_lock_requests
+from shardraft.sim.network import LinkQuality
+from shardraft.types import NEVER_US
+from shardraft_router.core import RouterLimits
+from tests.sim.test_watch_stories import requests_to
+
+
+def started(hosts=1, **options):
+    cluster = Cluster(hosts=hosts, shards=1, **options)
+    cluster.write(b"key", b"")
+    return cluster
+
+
+def claim(client, give_up_us=NEVER_US, lock=b"lock", name=b"", served=None):
+    """With ``served``, the claim appends itself to that list and releases the lock as soon as it has it."""
+
+    def changed():
+        if served is not None and made.is_acquired and not made.is_ended:
+            served.append(made)
+            made.release()
+
+    made = client.core.locks.claim(lock, name, 600_000, 10**7, give_up_us, changed)
+    client.pump()
+    return made
+
+
+def hold(cluster, **options):
+    holder = claim(cluster.client(), **options)
+    cluster.run_until(lambda: holder.is_acquired)
+    return holder
+
+
+def queue_up(cluster, count, routers, served):
+    clients = [cluster.world.add_client(RouterLimits()) for _ in range(routers)]
+    claims = [claim(clients[number % routers], served=served) for number in range(count)]
+    cluster.run_until(lambda: all(each.fencing for each in claims))
+    cluster.run(seconds=0.05)
+    return sorted(claims, key=lambda each: each.fencing)
+
+
+def release(cluster, holder):
+    holder.release()
+    cluster.client().pump()
+
+
+@pytest.mark.parametrize("give_up_us", [0, NEVER_US])
+def test_a_free_lock_takes_one_round_trip(give_up_us):
+    cluster = started()
+    cluster.world.network.special[cluster.client().node, 1] = LinkQuality(delay_us=100_000)
+    began_ms = cluster.now_ms
+    hold(cluster, give_up_us=give_up_us)
+    assert 100 <= cluster.now_ms - began_ms < 200
+
+
+@pytest.mark.parametrize(("count", "routers"), [(10, 10), (100, 100), (400, 4)])
+def test_a_handover_takes_one_write_and_at_most_one_query_for_any_queue_length(count, routers):
+    cluster, served = started(), []
+    holder = hold(cluster)
+    claims = queue_up(cluster, count, routers, served)
+    requests, began_ms = requests_to(cluster, 1, object), cluster.now_ms
+    release(cluster, holder)
+    cluster.run_until(lambda: len(served) == count)
+    assert served == claims
+    assert len(requests) <= 2 * count + 10
+    assert not [each for each in requests if isinstance(each, ScanRequest)]
+    assert (cluster.now_ms - began_ms) / count < 10
+
+
+@pytest.mark.parametrize("is_old_host", [False, True])
+def test_a_try_fails_only_because_of_a_claim_that_gets_the_lock(is_old_host):
+    cluster, served, claims = started(), [], []
+    if is_old_host:
+        refuse_lock_requests(cluster.host(1))
+    clients = [cluster.world.add_client(RouterLimits()) for _ in range(5)]
+    for number in range(100):
+        claims.append(claim(clients[number % 5], 0, served=served))
+        cluster.run(seconds=0.0005)
+    cluster.run_until(lambda: all(each.is_ended for each in claims))
+    blamed = {each.error.found_revision for each in claims if not each.is_acquired}
+    assert len(blamed) > 1
+    assert blamed <= {each.fencing for each in served}
+
+
+def test_a_try_does_not_wait_for_a_fast_queue():
+    cluster, served = started(), []
+    holder = hold(cluster)
+    queue_up(cluster, 100, 2, served)
+    release(cluster, holder)
+    attempt = claim(cluster.client(), 0)
+    cluster.run_until(lambda: attempt.is_ended)
+    assert isinstance(attempt.error, LockHeld)
+    assert len(served) < 20
+
+
+def test_a_new_leader_loads_the_queue_in_pages_and_keeps_its_order():
+    cluster, served = started(3, config=HostConfig(limits=Limits(turn_read_bytes_max=4096))), []
+    holder = hold(cluster)
+    claims = queue_up(cluster, 30, 3, served)
+    cluster.crash(cluster.elect())
+    cluster.run(seconds=3)
+    assert not served
+    release(cluster, holder)
+    cluster.run_until(lambda: served == claims)
+
+
+def test_the_holder_is_confirmed_without_reading_the_queue():
+    cluster = started()
+    holder, client = hold(cluster), cluster.client()
+    waiter = queue_up(cluster, 3, 1, [])[0]
+    scans = requests_to(cluster, 1, ScanRequest)
+    for fencing, scan_count in ((holder.fencing, 0), (waiter.fencing, 1)):
+        call = client.core.locks.queue(b"lock", client.clock.now_us() + 10**7, fencing)
+        client.pump()
+        cluster.wait(call)
+        assert (call.contenders[0].key, len(scans)) == (holder.key, scan_count)
+
+
+def test_a_long_holder_name_is_truncated_in_the_error():
+    cluster = started()
+    hold(cluster, name=b"x" * 1000)
+    attempt = claim(cluster.client(), 0)
+    cluster.run_until(lambda: attempt.is_ended)
+    assert str(attempt.error).endswith(" " + "x" * HOLDER_NAME_BYTES_MAX)
+
+
+def test_a_malformed_claim_id_is_refused():
+    cluster = started()
+    hold(cluster)
+    query = cluster.client().core.locks.ask_leader(b"{lock}", b"short", 0, True, lambda: None)
+    cluster.client().pump()
+    cluster.run_until(lambda: query.is_done)
+    assert isinstance(query.error, InvalidArgument)
+
+
+def test_an_evicted_queue_is_loaded_again():
+    cluster = started()
+    hold(cluster)
+    others = [claim(cluster.client(), lock=b"%d" % number) for number in range(lock_queues.IDLE_QUEUES_MAX)]
+    cluster.run_until(lambda: all(each.is_acquired for each in others))
+    index = cluster.host(1).lock_queues._unused[1]
+    assert len(index.queues) == index.claim_count == lock_queues.IDLE_QUEUES_MAX
+    attempt = claim(cluster.client(), 0)
+    cluster.run_until(lambda: attempt.is_ended)
+    assert isinstance(attempt.error, LockHeld)
+
+
+@pytest.mark.replaces_code
+def test_clients_scan_the_queue_when_the_index_is_full(monkeypatch):
+    monkeypatch.setattr(lock_queues, "INDEX_ITEMS_MAX", 5)
+    cluster, served = started(), []
+    requests = requests_to(cluster, 1, (LockRequest, ScanRequest))
+    holder = hold(cluster)
+    claims = queue_up(cluster, 10, 2, served)
+    release(cluster, holder)
+    cluster.run_until(lambda: served == claims)
+    assert {type(each) for each in requests} == {LockRequest, ScanRequest}
