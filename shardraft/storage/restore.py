@@ -21,6 +21,7 @@ from shardraft.kv.machine import MachineImage
 from shardraft.raft.membership import encode_membership
 from shardraft.shards.founding import FOUNDING_ID_BYTES, RESTORED
 from shardraft.shards.lineage import first_number
+from shardraft.shards.marks import DRAIN_LOST, MarkKind
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.storage.backup_file import Advance, Backup
 from shardraft.storage.directory import LOCK_NAME, DataDirectory, DirectoryLock, rename_file, replace_file
@@ -70,6 +71,8 @@ class Restore:
         """What was drawn, as a word that fits this backup and these host ids only."""
         drawn = _TICKET.pack(self.cluster_id, self.drawn_us)
         hosts = ",".join(str(place.host) for place in self.hosts).encode()
+        if self.placed_hosts != self.hosts:
+            hosts += b" partly placed"  # Older versions would place shards differently, so they must reject the ticket.
         seal = hashlib.blake2b(drawn + self.backup.digest + hosts, digest_size=_SEAL_BYTES).digest()
         return base64.b32encode(drawn + seal).decode().lower()
 
@@ -85,16 +88,32 @@ class Restore:
         return first_number(highest, self.drawn_us)
 
     @property
+    def placed_hosts(self) -> tuple[HostPlace, ...]:
+        """The hosts that get replicas.
+
+        A shard map keeps dead hosts until an operator removes them. So if the host ids are those of the backup, skip
+        the hosts that voted in no shard or were declared lost. The planner fills any of them that do start.
+        """
+        old = self.backup.shard_map
+        if {each.host for each in self.hosts} != {each.host for each in old.hosts}:
+            return self.hosts
+        active = {shard.membership.host_of(voter) for shard in old.shards for voter in shard.membership.voters}
+        active -= {mark.host for mark in old.marks if mark.kind is MarkKind.DRAIN and mark.value == DRAIN_LOST}
+        return tuple(each for each in self.hosts if each.host in active) or self.hosts
+
+    @property
     def shard_map(self) -> ShardMap:
         """The shards of the backup, spread over the hosts like those of a cluster that is just made."""
         old = self.backup.shard_map
         voters_max = 5 if any(len(shard.membership.voters) >= 5 for shard in old.shards) else 3
-        new = ShardMap.bootstrap(self.cluster_id, self.hosts, len(old.shards), old.partitioning, old.slots, voters_max)
+        new = ShardMap.bootstrap(
+            self.cluster_id, self.placed_hosts, len(old.shards), old.partitioning, old.slots, voters_max
+        )
         shards = tuple(
             attrs.evolve(placed, shard=shard.shard, key_range=shard.key_range)
             for placed, shard in zip(new.shards, old.shards, strict=True)
         )
-        return attrs.evolve(new, epoch=old.epoch, shards=shards)
+        return attrs.evolve(new, epoch=old.epoch, hosts=self.hosts, shards=shards)
 
     def bytes_on(self, host: HostId) -> int:
         """How much of the backup goes to ``host``."""

@@ -15,6 +15,7 @@ from shardraft.kv.commands import Expiring, Stored
 from shardraft.kv.machine import MachineImage
 from shardraft.kv.records import encode_record
 from shardraft.server.boot import is_first_start
+from shardraft.shards.marks import DRAIN_LOST, Mark, MarkKind
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.storage.backup_file import Backup, BackupFile, read_backup
 from shardraft.storage.identity import create_data_directory
@@ -134,3 +135,17 @@ def test_deletes_make_room_in_a_full_state_without_waiting_for_rest(tmp_path: Pa
             store.commit_state(StateBatch(1, (MachineImage(state, changes),)))
             held.append(store.room().state_bytes)
     assert held[0] > limits.state_bytes_max > 10 * held[1]
+
+
+def test_hosts_that_held_nothing_or_were_lost_get_no_replicas(backup):
+    hosts = tuple(HostPlace(host, f"127.0.0.1:{host}") for host in range(1, 8))
+    old = ShardMap.bootstrap(MAP.cluster_id, hosts[1:5], 8, voters_max=3)
+    old = attrs.evolve(old, hosts=hosts[:6], marks=(Mark(MarkKind.DRAIN, 5, 1, DRAIN_LOST),))
+
+    def holders(new_hosts):
+        restored = Restore.draw(attrs.evolve(backup, shard_map=old), new_hosts, NOW_US).shard_map
+        assert restored.hosts == new_hosts
+        return [each.host for each in new_hosts if restored.shards_on(each.host)]
+
+    assert holders(old.hosts) == [2, 3, 4]
+    assert holders(hosts) == [1, 2, 3, 4, 5, 6, 7], "a different set of hosts is used as given"
