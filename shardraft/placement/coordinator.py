@@ -1,4 +1,4 @@
-"""The steward: from the reports of hosts to the requests that carry out the plan (docs/protocol.md, "The steward").
+"""The coordinator: turns host reports into the requests that carry out the plan (docs/protocol.md, "The steward").
 
 It remembers only how far changes had come and which hosts failed. Losing that costs time and nothing else, so it is
 neither stored nor handed over.
@@ -20,9 +20,9 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId
 
 ANSWER_MS_MAX: Final = 2_000
-"""A host that takes longer to answer the steward is left out of this round."""
+"""A host that takes longer to answer the coordinator is left out of this round."""
 _INSTALLED_BYTES_PER_MS: Final = 2_000
-"""Nothing shows progress while a copy is made or installed: large shards get the time that a slow disk needs."""
+"""Nothing shows progress while a snapshot is made or installed: large shards get the time that a slow disk needs."""
 
 
 @attrs.frozen(slots=True)
@@ -38,7 +38,7 @@ class Move:
 class Decision:
     """First ``shard_map`` is told to the hosts ``behind``, then ``moves`` are asked for. No answer is needed.
 
-    The next survey is due after ``pause_ms``. ``waits`` are for the log.
+    The next round is due after ``pause_ms``. ``waits`` are for the log.
     """
 
     shard_map: ShardMap
@@ -48,7 +48,7 @@ class Decision:
     waits: tuple[Step, ...] = ()
 
 
-class Steward:
+class Coordinator:
     """Each voter host has one; it decides something only while its host leads the lowest shard that has a leader."""
 
     def __init__(self, host: HostId, config: PlannerConfig) -> None:
@@ -59,25 +59,25 @@ class Steward:
         """How far each staging replica got at best, and when."""
         self._failed: dict[HostId, tuple[int, int]] = {}
         """How often in a row a host failed, and when last. Replaced whole: ``decide`` may run in another thread."""
-        self._heirs: dict[ShardId, HostId] = {}
+        self._targets: dict[ShardId, HostId] = {}
         """Who was asked to lead, where the outcome is not known yet."""
         self._passed_over: dict[HostId, tuple[int, int]] = {}
         """For how many milliseconds a host that did not take over is not asked again, and until when."""
 
     def setbacks(self, now_us: int) -> tuple[Setback, ...]:
-        """The failures that still count. They go into this host's report, so the next steward knows them too."""
+        """The failures that still count. They go into this host's report, so the next coordinator knows them too."""
         every = [Setback(host, times, max(0, now_us - at_us) // 1000) for host, (times, at_us) in self._failed.items()]
         return tuple(each for each in every if each.ago_ms < 2 * self._config.avoid_ms << DOUBLINGS_MAX)
 
     def decide(self, replies: Sequence[SurveyReply], now_us: int) -> Decision:
-        """What to do about the reports of one survey, of which there is at least one."""
+        """What to do about the host reports of one round, of which there is at least one."""
         replies = sorted(replies, key=lambda reply: (reply.host != self._host, reply.host))
         state, shard_map = state_of(replies), map_to_tell(replies)
         if state.steward != self._host:
-            self._heirs.clear()
+            self._targets.clear()
             return Decision(shard_map, self.rest_ms if replies[0].host == self._host else self._config.look_ms)
         behind = tuple(reply.host for reply in replies if _is_behind(reply, shard_map))
-        state = self._with_failed_heirs(self._with_stalls(state, now_us), now_us)
+        state = self._with_failed_transfers(self._with_stalls(state, now_us), now_us)
         steps = [] if state.is_off else plan(state)
         shards = {shard.shard: shard for shard in state.shards}
         moves = tuple(_move(step, shards[step.shard]) for step in steps if step.action is not Action.WAIT)
@@ -85,12 +85,12 @@ class Steward:
             if move.step.action is Action.GIVE_UP:
                 self._blame(state, shards[move.step.shard], now_us)
             elif move.step.action is Action.LEAD:
-                self._heirs[move.step.shard] = move.step.add[0]
+                self._targets[move.step.shard] = move.step.add[0]
         waits = tuple(step for step in steps if step.action is Action.WAIT)
         return Decision(shard_map, self._config.look_ms if moves else self._pause_ms(state), behind, moves, waits)
 
     def _with_stalls(self, state: ClusterState, now_us: int) -> ClusterState:
-        """Only what goes beyond the best so far is progress: a copy may begin again and again."""
+        """Only what goes beyond the best so far is progress: a snapshot may begin again and again."""
         before, self._progress = self._progress, {}
         shards = []
         for shard in state.shards:
@@ -111,18 +111,18 @@ class Steward:
             shards.append(attrs.evolve(shard, stalled=tuple(stalled)) if stalled else shard)
         return attrs.evolve(state, shards=tuple(shards))
 
-    def _with_failed_heirs(self, state: ClusterState, now_us: int) -> ClusterState:
-        """A handover in vain keeps writes waiting for an election timeout, so it is tried less and less often."""
+    def _with_failed_transfers(self, state: ClusterState, now_us: int) -> ClusterState:
+        """A transfer in vain keeps writes waiting for an election timeout, so it is tried less and less often."""
         config = self._config
-        over = [each for each in state.shards if each.leader and self._heirs.get(each.shard, each.heir) != each.heir]
+        over = [each for each in state.shards if each.leader and self._targets.get(each.shard, each.heir) != each.heir]
         for shard in over:
-            heir = self._heirs.pop(shard.shard)
-            wait_ms, until_us = self._passed_over.get(heir, (2 * config.look_ms, 0))
-            if shard.leader == heir:
-                self._passed_over.pop(heir, None)
+            target = self._targets.pop(shard.shard)
+            wait_ms, until_us = self._passed_over.get(target, (2 * config.look_ms, 0))
+            if shard.leader == target:
+                self._passed_over.pop(target, None)
             elif now_us >= until_us:
                 wait_ms = min(4 * wait_ms, config.avoid_ms)
-                self._passed_over[heir] = wait_ms, now_us + wait_ms * 1000
+                self._passed_over[target] = wait_ms, now_us + wait_ms * 1000
         hosts = {
             host: attrs.evolve(each, passed_over_ms=max(0, self._passed_over.get(host, (0, 0))[1] - now_us) // 1000)
             for host, each in state.hosts.items()

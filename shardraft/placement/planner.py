@@ -1,7 +1,7 @@
 """The planner: a pure function from the state of a cluster to the next few steps, each with its reason.
 
-The most urgent comes first: changes that hang, lost replicas, the number of voters, drains, room, failure domains, even
-replicas, and last the leaders. docs/shards.md has the rules.
+The most urgent comes first: changes that hang, lost replicas, the number of voters, drains, disk space,
+failure domains, balanced replicas, and last the leaders. docs/shards.md has the rules.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ VOTERS: Final = 3
 """What a shard with fewer grows to."""
 UNEVEN: Final = 2
 """Hosts that differ by less are even: a move would only swap their parts."""
-HANDOVERS_MAX: Final = 16
-"""No further chain of handovers is begun in a plan that has so many; they follow in the next."""
+TRANSFERS_MAX: Final = 16
+"""No further chain of transfers is begun in a plan that has so many; they follow in the next."""
 _FREE_SHARE: Final = 5
 """A host takes more while a fifth of its disk stays free."""
 
@@ -58,7 +58,7 @@ def plan(state: ClusterState) -> list[Step]:
 
 
 def hosts_needed(state: ClusterState) -> int:
-    """How many living hosts a drain must leave."""
+    """How many live hosts a drain must leave."""
     return min(VOTERS, max(len(shard.voters) for shard in state.shards))
 
 
@@ -74,7 +74,7 @@ def admitted_drains(state: ClusterState) -> set[HostId]:
 
 
 class _Draft:
-    """The steps so far, and who holds what once they and all changes under way are done."""
+    """The steps so far, and who holds what once they and all changes in progress are done."""
 
     def __init__(self, state: ClusterState) -> None:
         self.state = state
@@ -86,13 +86,13 @@ class _Draft:
         self.free_bytes = {host: each.free_bytes for host, each in state.hosts.items()}
         self.holds: Counter[HostId] = Counter()
         self.held_bytes: Counter[HostId] = Counter()
-        self.copies: Counter[HostId] = Counter()
+        self.snapshots: Counter[HostId] = Counter()
         for shard in state.shards:
             for host in shard.hosts - shard.staging.keys():
                 self.holds[host] += 1
                 self.held_bytes[host] += shard.size_bytes
             self.count(shard, shard.staging, shard.leaving)
-            self.copies.update(shard.sources or [shard.leader] * bool(shard.staging))
+            self.snapshots.update(shard.sources or [shard.leader] * bool(shard.staging))
 
     def count(self, shard: ShardState, add: Iterable[HostId], remove: Iterable[HostId]) -> None:
         for hosts, sign in ((add, 1), (remove, -1)):
@@ -100,7 +100,7 @@ class _Draft:
                 self.holds[host] += sign
                 self.held_bytes[host] += sign * shard.size_bytes
                 self.free_bytes[host] -= sign * shard.size_bytes
-                self.copies[host] += sign > 0
+                self.snapshots[host] += sign > 0
 
     def wait(self, shard: ShardId, host: HostId, reason: str) -> None:
         self.steps.append(Step(Action.WAIT, shard, (), (host,) if host else (), reason))
@@ -108,11 +108,11 @@ class _Draft:
     def _reserve_bytes(self, host: HostId) -> int:
         return min(self.state.hosts[host].disk_bytes // _FREE_SHARE, self.state.config.free_bytes_min)
 
-    def has_room(self, host: HostId, size_bytes: int = 0) -> bool:
+    def has_space(self, host: HostId, size_bytes: int = 0) -> bool:
         return self.free_bytes[host] - size_bytes >= self._reserve_bytes(host)
 
     def is_short(self, host: HostId) -> bool:
-        """Between this and ``has_room`` a host neither takes nor gives, so that nothing goes back and forth."""
+        """Between this and ``has_space`` a host neither takes nor gives, so that nothing goes back and forth."""
         return self.state.hosts[host].answers and self.free_bytes[host] < self._reserve_bytes(host) // 2
 
     def follows(self, shard: ShardState, host: HostId) -> bool:
@@ -134,11 +134,11 @@ class _Replicas:
         self._explain_hosts()
         for shard in self._state.shards:
             self._watch(shard)
-        for rule in (self._shrink, self._repair, self._drain, self._make_room):
+        for rule in (self._shrink, self._repair, self._drain, self._free_space):
             for shard in list(self._open.values()):
                 rule(shard)
         if self._state.manual_ms:
-            text = f"an operator moved something: nothing is evened out for {in_words(self._state.manual_ms)}"
+            text = f"an operator moved something: rebalancing is paused for {in_words(self._state.manual_ms)}"
             self._draft.wait(0, NO_HOST, text)
             return
         for rule in (self._grow, self._separate):
@@ -152,21 +152,21 @@ class _Replicas:
         most = max(draft.holds.values())
         for host, each in state.hosts.items():
             if each.drain and not each.is_lost and host not in draft.going:
-                draft.wait(0, host, f"draining host {host} would leave fewer than {hosts_needed(state)} living hosts")
+                draft.wait(0, host, f"draining host {host} would leave fewer than {hosts_needed(state)} live hosts")
             elif host not in draft.staying:
                 continue
             elif each.away_ms:
-                draft.wait(0, host, f"host {host} is away for {in_words(each.away_ms)}")
+                draft.wait(0, host, f"host {host} is in maintenance for {in_words(each.away_ms)}")
             elif not each.answers:
                 left = in_words(state.config.dead_after_ms - each.silent_ms)
-                draft.wait(0, host, f"host {host} does not answer: it counts as dead if nobody hears it within {left}")
+                draft.wait(0, host, f"host {host} is unreachable: it will be considered dead in {left}")
             elif each.avoided_ms:
                 draft.wait(0, host, f"host {host} did not take a replica: it gets none for {in_words(each.avoided_ms)}")
             elif host in draft.starting and (not draft.holds[host] or most - draft.holds[host] >= UNEVEN):
                 left = in_words(state.config.settle_ms - each.uptime_ms)
                 draft.wait(0, host, f"host {host} has just started: it gets no replicas for {left}")
-            elif not draft.has_room(host) and most - draft.holds[host] >= UNEVEN:
-                draft.wait(0, host, f"host {host} has too little room to take replicas (free_bytes_min)")
+            elif not draft.has_space(host) and most - draft.holds[host] >= UNEVEN:
+                draft.wait(0, host, f"host {host} has too little disk space for replicas (free_bytes_min)")
 
     def _watch(self, shard: ShardState) -> None:
         """A shard has one change at a time, so one that hangs must end."""
@@ -219,12 +219,12 @@ class _Replicas:
         reason, stay = self._why_lost(shard, lost), _but(shard.voters, lost)
         if target := self._target(shard, stay, self._ready):
             self._change(shard, (target,), (lost,), reason)
-        elif self._can_begin_anew(shard, lost):
+        elif self._can_recreate(shard, lost):
             self._change(shard, (), (lost,), f"{reason}, and makes way for a new one there")
         else:
-            self._postpone(shard, lost, f"{reason}, and no free host with room can take its place")
+            self._postpone(shard, lost, f"{reason}, and no other host is ready and has enough disk space")
 
-    def _can_begin_anew(self, shard: ShardState, host: HostId) -> bool:
+    def _can_recreate(self, shard: ShardState, host: HostId) -> bool:
         """Beside a stopped replica the two others are both needed already, so it costs nothing to remove it first."""
         is_overdue = host in shard.stopped and self._is_unheard(shard, host)
         return is_overdue and len(shard.voters) == VOTERS and host in self._ready and self._fits(shard, host)
@@ -233,9 +233,9 @@ class _Replicas:
         if host := next((host for host in shard.voters if host in self._draft.going), NO_HOST):
             self._move(shard, host, f"host {host} is drained")
 
-    def _make_room(self, shard: ShardState) -> None:
+    def _free_space(self, shard: ShardState) -> None:
         if host := next(filter(self._draft.is_short, shard.voters), NO_HOST):
-            self._move(shard, host, f"host {host} is short of room")
+            self._move(shard, host, f"host {host} is low on disk space")
 
     def _grow(self, shard: ShardState) -> None:
         """One voter becomes three in one change: with two, either death would stop the shard."""
@@ -298,17 +298,17 @@ class _Replicas:
         if absent := self._absent(shard):
             self._postpone(shard, host, f"{reason}, but {_named(absent)} must be back or replaced first")
         elif not target or self._domains([*stay, target]) < self._domains([*stay, best]):
-            self._draft.wait(shard.shard, host, f"{reason}, and no free host with room can take its place now")
+            self._draft.wait(shard.shard, host, f"{reason}, and no other host is ready and has enough disk space now")
         else:
             self._change(shard, (target,), (host,), reason)
 
     def _change(self, shard: ShardState, add: Sequence[HostId], remove: Sequence[HostId], reason: str) -> None:
         draft, source = self._draft, self._source(shard)
         if add and (not source or any(map(self._is_busy, add))):
-            self._postpone(shard, remove[0] if remove else NO_HOST, f"{reason}; other copies come first")
+            self._postpone(shard, remove[0] if remove else NO_HOST, f"{reason}; other snapshot transfers come first")
             return
         draft.count(shard, add, remove)
-        draft.copies[source] += bool(add)
+        draft.snapshots[source] += bool(add)
         draft.steps.append(Step(Action.CHANGE, shard.shard, tuple(add), tuple(remove), reason))
         del self._open[shard.shard]
 
@@ -317,7 +317,7 @@ class _Replicas:
         del self._open[shard.shard]
 
     def _target(self, shard: ShardState, stay: Sequence[HostId], among: Sequence[HostId]) -> HostId:
-        """The best host to join ``stay``: in another domain, then free to take a copy, then the emptiest."""
+        """The best host to join ``stay``: in another domain, then free to take a snapshot, then the emptiest."""
         return min(
             (host for host in among if host not in shard.voters and host not in stay and self._fits(shard, host)),
             key=lambda host: (-self._domains([*stay, host]), self._is_busy(host), self._draft.holds[host], host),
@@ -325,34 +325,34 @@ class _Replicas:
         )
 
     def _source(self, shard: ShardState) -> HostId:
-        """Who is likely to send a copy; the leader decides."""
+        """Who is likely to send a snapshot; the leader decides."""
         able = [host for host in shard.voters if self._draft.follows(shard, host) and not self._is_busy(host)]
-        return min(able, key=self._draft.copies.__getitem__, default=NO_HOST)
+        return min(able, key=self._draft.snapshots.__getitem__, default=NO_HOST)
 
     def _absent(self, shard: ShardState) -> list[HostId]:
         return [host for host in shard.voters if not self._draft.follows(shard, host)]
 
     def _fits(self, shard: ShardState, host: HostId) -> bool:
-        return self._draft.has_room(host, shard.size_bytes)
+        return self._draft.has_space(host, shard.size_bytes)
 
     def _is_busy(self, host: HostId) -> bool:
-        return self._draft.copies[host] >= self._state.config.moves_max
+        return self._draft.snapshots[host] >= self._state.config.moves_max
 
     def _domains(self, hosts: Iterable[HostId]) -> int:
         return len({self._state.hosts[host].domain for host in hosts})
 
 
 class _Leaders:
-    """Plans handovers: away from hosts that they burden, then until they are even."""
+    """Plans transfers: away from hosts that they burden, then until they are even."""
 
     def __init__(self, draft: _Draft) -> None:
         self._draft = draft
         self._changed = {step.shard for step in draft.steps if step.action is not Action.WAIT}
-        self._able = {host for host in draft.well if host not in draft.starting and draft.has_room(host)}
+        self._able = {host for host in draft.well if host not in draft.starting and draft.has_space(host)}
         self._able -= {host for host, each in draft.state.hosts.items() if each.passed_over_ms}
         self._leads = Counter(shard.heir or shard.leader for shard in draft.state.shards)
         self._open: dict[HostId, list[ShardState]] = {host: [] for host in draft.state.hosts}
-        self._handovers = 0
+        self._transfers = 0
         for shard in draft.state.shards:
             if shard.leader and not (shard.heir or shard.is_changing or shard.shard in self._changed):
                 self._open[shard.leader].append(shard)
@@ -361,21 +361,24 @@ class _Leaders:
         draft, state = self._draft, self._draft.state
         for host, each in state.hosts.items():
             if host in draft.going or each.away_ms or draft.is_short(host):
-                self._relieve(host, "drained" if host in draft.going else "away" if each.away_ms else "short of room")
+                self._relieve(
+                    host,
+                    "drained" if host in draft.going else "in maintenance" if each.away_ms else "low on disk space",
+                )
         # What a restart or a move upsets is put right once, when it is over.
         silent = [state.hosts[host] for host in draft.staying if not state.hosts[host].answers and draft.holds[host]]
         if state.manual_ms or self._changed or any(each.silent_ms <= state.config.calm_ms for each in silent):
             return
         if any(draft.holds[host] for host in draft.starting):
             return
-        while self._handovers < HANDOVERS_MAX and self._even_out():
+        while self._transfers < TRANSFERS_MAX and self._even_out():
             pass
 
     def _relieve(self, host: HostId, why: str) -> None:
         for shard in list(self._open[host]):
-            heirs = self._heirs(shard)
-            if heirs and self._handovers < HANDOVERS_MAX:
-                self._lead(shard, min(heirs, key=self._leads.__getitem__), f"host {host} is {why}")
+            targets = self._targets(shard)
+            if targets and self._transfers < TRANSFERS_MAX:
+                self._lead(shard, min(targets, key=self._leads.__getitem__), f"host {host} is {why}")
 
     def _even_out(self) -> bool:
         leads = self._leads
@@ -383,35 +386,35 @@ class _Leaders:
             if chain := self._chain_from(host):
                 last = chain[-1][1]
                 reason = f"host {host} leads {leads[host]} shards, host {last} leads {leads[last]}"
-                for shard, heir in chain:
-                    self._lead(shard, heir, reason)
+                for shard, target in chain:
+                    self._lead(shard, target, reason)
                 return True
         return False
 
     def _chain_from(self, first: HostId) -> _Chain:
-        """The fewest handovers that pass one leadership on to a host with too few: the two may share no shard."""
+        """The fewest transfers that pass one leadership on to a host with too few: the two may share no shard."""
         chains: dict[HostId, _Chain] = {first: []}
         queue = [first]
         for host in queue:
             if self._leads[first] - self._leads[host] >= UNEVEN:
                 return chains[host]
-            for shard in reversed(self._open[host]):  # The lowest last: the steward would move with it.
-                for heir in self._heirs(shard):
-                    if heir not in chains:
-                        chains[heir] = [*chains[host], (shard, heir)]
-                        queue.append(heir)
+            for shard in reversed(self._open[host]):  # The lowest last: the coordinator would move with it.
+                for target in self._targets(shard):
+                    if target not in chains:
+                        chains[target] = [*chains[host], (shard, target)]
+                        queue.append(target)
         return []
 
-    def _heirs(self, shard: ShardState) -> list[HostId]:
+    def _targets(self, shard: ShardState) -> list[HostId]:
         others = _but(shard.voters, shard.leader)
         return [host for host in others if host in self._able and self._draft.follows(shard, host)]
 
-    def _lead(self, shard: ShardState, heir: HostId, reason: str) -> None:
+    def _lead(self, shard: ShardState, target: HostId, reason: str) -> None:
         self._open[shard.leader].remove(shard)
         self._leads[shard.leader] -= 1
-        self._leads[heir] += 1
-        self._handovers += 1
-        self._draft.steps.append(Step(Action.LEAD, shard.shard, (heir,), (shard.leader,), reason))
+        self._leads[target] += 1
+        self._transfers += 1
+        self._draft.steps.append(Step(Action.LEAD, shard.shard, (target,), (shard.leader,), reason))
 
 
 def _but(hosts: Iterable[HostId], left_out: HostId) -> list[HostId]:

@@ -21,10 +21,10 @@ _Reports: TypeAlias = dict[HostId, ReplicaReport]
 
 @attrs.frozen(slots=True, kw_only=True)
 class HostState:
-    """One voter host. Of one that does not answer neither room nor uptime is known.
+    """One voter host. Of one that does not answer neither disk space nor uptime is known.
 
-    ``drain`` orders the drains, and is 0 without one. The other times are what remains: of its absence, of getting no
-    replicas (``avoided_ms``), and of getting no leaders, which only the steward knows (``passed_over_ms``).
+    ``drain`` orders the drains, and is 0 without one. The other times are what remains: of maintenance, of getting no
+    replicas (``avoided_ms``), and of getting no leaders, which only the coordinator knows (``passed_over_ms``).
     """
 
     host: HostId
@@ -48,8 +48,8 @@ class HostState:
 class ShardState:
     """One shard, as its leader sees it; without one, as the map has it. Replicas are named by their hosts.
 
-    ``staging`` says how far each newcomer is: the log it holds, and the chunks of a copy. ``stalled`` are those that
-    the steward has waited for long enough. ``is_committed`` is false between the steps of a change, which need no help.
+    ``staging`` has the progress of each new replica: its log index and its snapshot chunks. ``stalled`` lists those
+    that timed out. ``is_committed`` is false between the steps of a change, which the leader completes by itself.
     """
 
     shard: ShardId
@@ -99,7 +99,7 @@ class ClusterState:
 
 
 def state_of(replies: Sequence[SurveyReply]) -> ClusterState:
-    """The cluster by the reports of at least one host. The configuration is the steward's."""
+    """The cluster by the reports of at least one host. The configuration is the coordinator's."""
     shard_map = map_of(replies)
     reports: dict[ShardId, _Reports] = {shard.shard: {} for shard in shard_map.shards}
     for reply in replies:

@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from shardraft.config import PlannerConfig
-from shardraft.placement.planner import HANDOVERS_MAX, Action, describe, plan
+from shardraft.placement.planner import TRANSFERS_MAX, Action, describe, plan
 from shardraft.placement.state import ClusterState, HostState, ShardState
 from shardraft.shards.marks import MARKS_MAX, Mark, MarkKind, newest
 from shardraft.shards.shard_map import HostPlace, ShardMap
@@ -38,6 +38,7 @@ MOVE = ["shard 1: move from host 3 to host 4"]
 CASES = {
     "a dead host is replaced": (cluster(4, "123", {3: DEAD}), MOVE),
     "not a moment sooner": (cluster(4, "123", {3: DEAD | {"silent_ms": 600_000}}), []),
+    "a fenced host is replaced at once": (cluster(4, "123", {3: {"answers": False, "is_lost": True}}), MOVE),
     "unless it is drained": (cluster(4, "123", {3: {"answers": False, "drain": 1}}), MOVE),
     "never while it is away": (cluster(4, "123", {3: DEAD | {"away_ms": 1}}, silent_ms={3: 10**7}), []),
     "nor by a host without room": (cluster(4, "123", {3: DEAD, 4: {"free_bytes": 229}}), []),
@@ -75,7 +76,7 @@ def test_rule(name: str) -> None:
 
 def test_only_so_much_moves_at_once() -> None:
     assert len(deeds(cluster(4, "123 " * 30))) == PlannerConfig().moves_max
-    assert len(deeds(cluster(3, "123 " * 30))) == HANDOVERS_MAX
+    assert len(deeds(cluster(3, "123 " * 30))) == TRANSFERS_MAX
 
 
 def test_after_an_operators_change_only_repairs_go_on() -> None:

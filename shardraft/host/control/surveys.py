@@ -19,7 +19,7 @@ from shardraft.host.outbox import Outbox
 from shardraft.host.ports import Store
 from shardraft.host.snapshots.transfers import Copying
 from shardraft.host.voter import Voter, followers_of, live_followers
-from shardraft.placement.coordinator import Steward
+from shardraft.placement.coordinator import Coordinator
 from shardraft.requests import ErrorReply
 from shardraft.requests.placement import Hearing, ReplicaReport, SurveyReply, SurveyRequest, TellMapRequest
 from shardraft.shards.shard_map import Partitioning
@@ -53,7 +53,7 @@ class Surveys:
     ) -> None:
         self.domain = ""
         self.disk_bytes = config.limits.state_bytes_max
-        self.steward = Steward(host, config.planner)
+        self.steward = Coordinator(host, config.planner)
         self.heard_us: dict[HostId, int] = {}
         """When each other host was heard last, whatever it said."""
         self._host = host
