@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from shardraft.cli.common import print_done, print_json
+from shardraft.cli.common import json_flag, print_done, print_json
 from shardraft.reporting import EXIT_REFUSED
 from shardraft.tls.authority import CA_KEY, Authority
 from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of
@@ -79,7 +79,7 @@ def client_command(name: str, role: str, prefix: str | None, serves: tuple[str, 
 
 @certificates_command.command("show")
 @click.argument("folder", type=_FOLDER, default="certificates", metavar="[DIR]")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON, a line for each.")
+@json_flag("Print JSON, a line for each.")
 def show_command(folder: Path, as_json: bool) -> int:
     """Show roles and ends; exit code 1 if one ends soon."""
     exit_code = 0

@@ -14,6 +14,7 @@ from shardraft.bulk.records import fields_of, record_line
 from shardraft.cli.common import (
     bytes_of,
     json_of,
+    json_option,
     print_done,
     print_json,
     standard_output,
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 base64_option = click.option("--base64", "is_base64", is_flag=True, help="Keys and values are in base64.")
-json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 stale_option = click.option("--stale", is_flag=True, help="Read from a learner whatever it has applied.")
 max_age_option = click.option(
     "--max-age",

@@ -7,7 +7,7 @@ from typing import Final
 import click
 
 from shardraft.admin.health import Health
-from shardraft.cli.common import print_json, target_of, target_options, with_router
+from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
 from shardraft.reporting import EXIT_REFUSED, EXIT_UNAVAILABLE
 from shardraft.types import HostId
 
@@ -18,7 +18,7 @@ _EXIT_CODES: Final = {"healthy": 0, "degraded": EXIT_REFUSED, "unavailable": EXI
 @click.option(
     "--can-stop", type=click.IntRange(1, 2**32 - 1), metavar="ID", help="Check whether this host can be stopped now."
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option
 @target_options
 def health_command(can_stop: HostId | None, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> int:
     """Check the cluster, and print a verdict with a reason and a remedy for each problem.

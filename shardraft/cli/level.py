@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from shardraft.admin.view import level_in_words
-from shardraft.cli.common import target_of, target_options
+from shardraft.cli.common import json_option, target_of, target_options
 from shardraft.cli.operating import Done, Report, operate
 from shardraft.reporting import line_of
 from shardraft.types import LEVEL_NOT_HELD
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 @click.command("level")
 @click.option("--hold", type=click.IntRange(0, LEVEL_NOT_HELD - 1), metavar="N", help="Do not rise above this level.")
 @click.option("--release", is_flag=True, help="Rise as soon as all hosts can.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option
 @target_options
 def level_command(
     hold: int | None, release: bool, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float

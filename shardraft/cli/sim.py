@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 import click
 
-from shardraft.cli.common import host_count, insist_on_assertions, print_json
+from shardraft.cli.common import host_count, insist_on_assertions, json_flag, print_json
 from shardraft.cli.terminal import counting, portion
 from shardraft.local.sizes import SHARDS_MAX, tiers
 from shardraft.reporting import EXIT_REFUSED
@@ -83,7 +83,7 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
 )
 @click.option("--probes", is_flag=True, help="An operator probes readiness, which is checked, and compacts logs.")
 @click.option("--crowded", is_flag=True, help="More tasks than may call at a time, slow lines, and low limits.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per seed.")
+@json_flag("Print one JSON object per seed.")
 def sim_command(seed: int, seeds: int, trace: bool, shrink: bool, as_json: bool, **world: Any) -> int:
     """Run a cluster in the simulated world and check its promises.
 

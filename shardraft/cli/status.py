@@ -11,7 +11,7 @@ import click
 
 from shardraft.admin.health import domain_warnings
 from shardraft.admin.view import ClusterView, ShardView, change_of, level_in_words
-from shardraft.cli.common import print_json, target_of, target_options, with_router
+from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
 from shardraft.cli.explaining import why_unavailable
 from shardraft.cli.tree import tree_as_value
 from shardraft.reporting import EXIT_UNAVAILABLE
@@ -20,7 +20,7 @@ from shardraft.types import NO_HOST
 
 
 @click.command("status")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option
 @target_options
 def status_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> int:
     """Show the hosts with their version, build and readiness, the shards with their leaders and lag, and the learners.

@@ -15,7 +15,7 @@ import attrs
 import click
 
 from shardraft.admin.view import ClusterView, Edge
-from shardraft.cli.common import print_json, target_of, target_options, with_router
+from shardraft.cli.common import json_flag, print_json, target_of, target_options, with_router
 from shardraft.reporting import EXIT_UNAVAILABLE
 from shardraft.types import HostId
 
@@ -89,7 +89,7 @@ async def _look(router: Router) -> ClusterView:
 @click.option(
     "--interval", type=click.FloatRange(0.05, 3600), default=1.0, metavar="SECONDS", help="How often --watch looks."
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON; with --watch, one line for each look.")
+@json_flag("Print JSON; with --watch, one line for each look.")
 @target_options
 def tree_command(
     watch: bool, interval: float, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float

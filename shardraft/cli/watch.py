@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING
 import click
 
 from shardraft.bulk.records import fields_of
-from shardraft.cli.common import bytes_of, standard_output, target_of, target_options, with_router
+from shardraft.cli.common import (
+    bytes_of,
+    json_flag,
+    standard_output,
+    target_of,
+    target_options,
+    with_router,
+)
 from shardraft.cli.data import base64_option
 from shardraft.errors import Unavailable
 from shardraft.reporting import shown
@@ -35,7 +42,7 @@ if TYPE_CHECKING:
     help="Fail when no replica was up to date for this long; 0: never.",
 )
 @base64_option
-@click.option("--json", "as_json", is_flag=True, help="Print one exact record a line, with revision and token.")
+@json_flag("Print one exact record a line, with revision and token.")
 @target_options
 def watch_command(
     prefix: str,
