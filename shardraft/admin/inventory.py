@@ -121,8 +121,8 @@ def _node_of(endpoint: str, outcomes: list[Outcome]) -> Node:
 
 
 def _is_other_cluster(error: Unavailable) -> bool:
-    """Connection errors carry only text: the router's own reason, or the host's refusal of the handshake."""
-    return "another cluster" in str(error) or "this is cluster" in str(error)
+    """Connection errors carry only text. Every identity check names the cluster, and no network error does."""
+    return " cluster" in str(error)
 
 
 def fetch_snapshot(

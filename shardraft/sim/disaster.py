@@ -208,12 +208,16 @@ class Disaster:
         return len({(each.machine.last_applied, each.machine.applied_hash) for each in self._replicas(shard)}) == 1
 
     def _check_kept(self, replica: Replica, index: Index) -> None:
-        """Each key is as it was at ``index``, or as an entry behind that one may have left it."""
+        """Each key is as it was at ``index``, or as a later write or its expiry may have left it."""
         oracle = self._before.oracle(replica.shard)
         for key in sorted(oracle.keys_at(index)):
             stored = replica.machine.get(key)
             if stored is None:
-                is_kept = key in self._before.keys_named_after(replica.shard, index, self._world.codec)
+                expires_ms = oracle.expires_ms.get(key)
+                has_expired = (
+                    key in oracle.expired if expires_ms is None else 1000 * expires_ms <= replica.machine.time_us
+                )
+                is_kept = has_expired or key in self._before.keys_named_after(replica.shard, index, self._world.codec)
             else:
                 is_later = stored.revision > oracle.revision_at(index)
                 is_kept = is_later or (stored.revision, stored.value) == oracle.at(key, index)

@@ -108,7 +108,12 @@ KNOWN = {
         "old-copy-let-in",
     ),
     "the read tree": ("cut-off-parent-kept", "first-answer-moves-a-learner"),
-    "recovery": ("recovery-drops-the-tail", "recovery-repeats-revisions", "recovery-from-who-holds-least"),
+    "recovery": (
+        "recovery-drops-the-tail",
+        "recovery-repeats-revisions",
+        "recovery-skips-fencing",
+        "recovery-from-who-holds-least",
+    ),
     "feature levels": (
         "level-taken-in-too-early",
         "level-forgotten-at-start",

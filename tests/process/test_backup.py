@@ -3,28 +3,34 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import subprocess
 from pathlib import Path
 from typing import Any
 
+import anyio
 import attrs
 import pytest
 from click.testing import CliRunner
 
+import shardraft_router
 from shardraft.admin.inventory import take_inventory
 from shardraft.admin.procedure import ask
 from shardraft.cli.backup import backup_command
 from shardraft.cli.recover import recover_command
 from shardraft.cli.restore import restore_command
-from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
+from shardraft.errors import Conflict, InvalidArgument, ShardraftError, StorageError, Unavailable
 from shardraft.placement.state import state_of
 from shardraft.requests import LearnerPlace
 from shardraft.requests.recovery import FenceRequest, RescueReply
 from shardraft.shards.lineage import NUMBERS_GAP
+from shardraft.storage.backup_file import BackupFile
 from shardraft.testing import BlockingCluster, cluster
 from shardraft_router import AtLeast
 from shardraft_router.blocking import open_router
 from tests.admin.running import run_procedure
+from tests.dev_cluster import SHARDRAFT
 from tests.eventually import eventually
 
 pytestmark = pytest.mark.slow
@@ -215,3 +221,61 @@ def test_no_connected_host_is_fenced_and_a_shard_of_which_nothing_is_left_may_be
         assert [(each["shard"], each["source"]) for each in done["done"]] == [(1, "nothing")]
         assert contents(hosts) == kept
         assert router.put(min(ITEMS.keys() - kept.keys()), b"anew") > NUMBERS_GAP
+
+
+@pytest.fixture(scope="module")
+def single():
+    with cluster(hosts=1, config=SMALL_CHUNKS) as hosts:
+        fill(hosts, ITEMS)
+        yield hosts
+
+
+def test_a_backup_is_piped_into_a_restore(single, tmp_path):
+    def invoke(command, *arguments, data=None):
+        return CliRunner().invoke(command, ["-", *arguments], data, catch_exceptions=False, standalone_mode=False)
+
+    saved = invoke(backup_command, "--endpoint", single.endpoint)
+    assert "is intact: 200 keys" in saved.stderr
+    assert "is intact: 200 keys" in invoke(backup_command, "--check", data=saved.stdout_bytes).stdout
+    target = ("--id", "1", "--data-dir", str(tmp_path / "new"))
+    with pytest.raises(StorageError, match="standard input is damaged"):
+        invoke(restore_command, *target, data=saved.stdout_bytes[:-1])
+    assert not (tmp_path / "new").exists()
+    assert "restored the backup" in invoke(restore_command, *target, data=saved.stdout_bytes).stdout
+
+
+def test_a_backup_into_a_closed_pipe_fails_and_leaves_no_file(single, tmp_path):
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "wb") as pipe:
+        command, environment = [*SHARDRAFT, "backup", "-", "--endpoint", single.endpoint], {"TMPDIR": str(tmp_path)}
+        ran = subprocess.run(command, stdout=pipe, stderr=subprocess.PIPE, env=os.environ | environment, check=False)
+    assert ran.returncode == 1
+    assert ran.stderr.endswith(b"the backup is incomplete\n")
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_the_async_client_runs_one_backup_at_a_time(single, tmp_path, backend):
+    async def program():
+        async with shardraft_router.open_router(single.endpoints, timeout_seconds=PATIENCE) as router:
+
+            def start_another(event):
+                anyio.from_thread.run(router.admin.backup, BackupFile(tmp_path / "second"))
+
+            with pytest.raises(ShardraftError, match="already running a backup"):
+                await router.admin.backup(
+                    BackupFile(tmp_path / "first"), on_progress=start_another, timeout_seconds=0.5
+                )
+            assert (await router.admin.recover()).healthy_shards == (1, 2)
+            with pytest.raises(Conflict, match="no majority"):
+                await router.admin.away(1, 60, check=True)
+            return await router.admin.backup(BackupFile(tmp_path / "saved"))
+
+    assert sum(shard.keys for shard in anyio.run(program, backend=backend).shards) == len(ITEMS)
+    assert list(tmp_path.iterdir()) == [tmp_path / "saved"]
+
+
+def test_endpoints_of_two_clusters_are_refused(single):
+    with cluster(hosts=1, shards=1) as other, pytest.raises(Conflict, match="different clusters"):
+        run("recover", "--endpoint", f"{single.endpoint},{other.endpoint}")

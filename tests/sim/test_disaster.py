@@ -20,3 +20,13 @@ def test_a_lost_majority_comes_back() -> None:
 def test_nothing_that_a_survivor_held_is_lost(hosts: int, spares: int, seed: int) -> None:
     report = simulate(SimulationOptions(seed=seed, hosts=hosts, spares=spares, seconds=3.0, disaster=True))
     assert report.checked["replicas_compared"] >= 6
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    "features", [{"locks": True, "readers": 2, "watchers": 1}, {"planner": True, "spares": 2}, {"upgrades": True}]
+)
+def test_a_disaster_combines_with_other_features(features, seed):
+    report = simulate(SimulationOptions(seed=seed, seconds=2.0, disaster=True, **features))
+    assert report.checked["replicas_compared"] >= 6

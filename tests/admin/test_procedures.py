@@ -1,0 +1,93 @@
+"""Administrative procedures against simulated hosts, with failures at chosen moments."""
+
+import pytest
+
+from shardraft.admin.backup import back_up
+from shardraft.admin.inventory import CHUNKS_IN_FLIGHT_MAX, fetch_snapshot
+from shardraft.admin.members import CONCURRENT_SHARDS_MAX, MemberChange, change_hosts
+from shardraft.admin.procedure import Send, ask
+from shardraft.errors import DeadlineExceeded, ShardraftError, Unavailable
+from shardraft.host.control.backups import APPLY_US_MAX
+from shardraft.requests.recovery import FetchRequest, RescueReply
+from shardraft.sim.cluster import Cluster
+from shardraft.sim.procedures import SimAdmin
+
+ENDPOINTS = [f"node{host}:7000" for host in (1, 2, 3)]
+
+
+def started(**options):
+    cluster = Cluster(**options)
+    cluster.write(b"key", b"value" * 2000)
+    cluster.settle()
+    return cluster, SimAdmin(cluster.world, ENDPOINTS)
+
+
+def test_a_dead_host_is_replaced_in_a_limited_number_of_shards_at_a_time():
+    shards = CONCURRENT_SHARDS_MAX + 1
+    cluster, admin = started(spares=1, shards=shards)
+    cluster.world.crash(3)
+    events = []
+    results = admin.run(change_hosts(MemberChange(4, 3), on_progress=events.append))
+    assert [each.voters for each in results] == [(1, 2, 4)] * shards
+    first_result = next(number for number, event in enumerate(events) if event.result)
+    assert sum("replaces" in event.message for event in events[:first_result]) == CONCURRENT_SHARDS_MAX
+    assert admin.run(change_hosts(MemberChange(4, 3))) == ()
+
+
+def test_a_change_continues_after_the_wait_times_out():
+    cluster, admin = started(spares=1)
+    links = [(4, host) for host in (1, 2, 3)]
+    cluster.world.cut(links)
+    with pytest.raises(DeadlineExceeded, match=r"not done yet \(staging 4 .*continues in the background"):
+        admin.run(change_hosts(MemberChange(add=4), within_seconds=1))
+    cluster.world.uncut(links)
+    cluster.run_until(lambda: cluster.members() == [1, 2, 3, 4])
+
+
+def test_a_removal_fails_if_no_replica_of_a_shard_is_reachable():
+    cluster, _ = started(spares=1)
+    for host in (1, 2, 3):
+        cluster.world.crash(host)
+    with pytest.raises(ShardraftError, match="timed out"):
+        SimAdmin(cluster.world, ["node4:7000"]).run(change_hosts(MemberChange(remove=3)))
+
+
+def test_a_backup_switches_to_another_replica_when_its_source_crashes():
+    cluster, admin = started()
+    calls = []
+
+    class Sink:
+        def __getattr__(self, name):
+            return lambda *arguments: calls.append(name)
+
+    def crash_the_source(event):
+        if calls == ["begin", "write"]:
+            cluster.world.crash(next(each.node for each in cluster.world.voters() if each.host.backups.fetches))
+
+    admin.run(back_up(ENDPOINTS, Sink(), 0, stale=False, on_progress=crash_the_source))
+    assert [name for name in calls if name != "write"] == ["begin", "discard_shard", "commit_shard", "finish"]
+
+
+def test_a_long_request_waits_for_a_live_host_but_not_for_a_frozen_one():
+    cluster, admin = started()
+    world, never_applied = cluster.world, FetchRequest(0, 1, 0, index_min=500)
+    started_us = world.agenda.now_us
+    world.agenda.after(100_000, world.processes[1].pause, 5_000_000)
+    with pytest.raises(Unavailable, match="lags behind"):
+        admin.run(ask(ENDPOINTS[0], never_applied, RescueReply))
+    assert world.agenda.now_us - started_us > 0.9 * APPLY_US_MAX
+
+    world.agenda.after(100_000, world.processes[1].pause, 50_000_000)
+    with pytest.raises(Unavailable, match="stopped responding"):
+        admin.run(ask(ENDPOINTS[0], never_applied, RescueReply))
+
+
+def test_chunks_are_pipelined_up_to_a_limit():
+    taken, in_flight, value = [], [0], None
+    procedure = fetch_snapshot("host", 1, 0, lambda number, chunk: taken.append(chunk[0]) or ())
+    while len(taken) < 19:
+        effect, value = procedure.send(value), None
+        in_flight.append(in_flight[-1] + (1 if isinstance(effect, Send) else -1))
+        if not isinstance(effect, Send):
+            value = [RescueReply(0, chunks=20, data=bytes([effect.sent[0].request.number]))]
+    assert (taken, max(in_flight)) == (list(range(19)), CHUNKS_IN_FLIGHT_MAX)
