@@ -24,7 +24,7 @@ help:
 	@echo "make sim-soak    fresh seeds of the simulator on all cores, 30 minutes; MINUTES=N: so many"
 	@echo "make planted-bugs  known mistakes, each put into a copy of the code; the simulator must find every one"
 	@echo "make upgrade     a cluster of the last release goes to this program and back, host by host; ROUNDS=N: so often"
-	@echo "make bench       shardraft beside its peers, 45 minutes; QUICK=1: five; what is not installed is skipped"
+	@echo "make bench       shardraft beside its peers, 50 minutes; QUICK=1: seven; what is not installed is skipped"
 	@echo "                 it, bench-puts and sim-soak run compiled; PLAIN=1: as plain Python, without a C compiler"
 	@echo "make compiled    both packages with the core compiled, in build/compiled; what changed since the last time"
 	@echo "make test-compiled  what the compiled core must pass; a C compiler and five minutes"
@@ -146,8 +146,8 @@ bench-tree: $(VENV)/benching $(COMPILE)
 large-tree: $(VENV)/running
 	$(BIN)/python -m bench.large_tree
 
-bench-puts: $(VENV)/running $(COMPILE)
-	$(AS_COMPILED) $(BIN)/python -m bench.puts
+bench-puts: $(VENV)/benching $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m bench --quick --systems shardraft --only puts,batches
 
 clean:
 	rm -rf $(VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis

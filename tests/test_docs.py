@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import json
 import os
 import re
 import shlex
@@ -35,7 +34,7 @@ NOT_RUN = {
     "pip install .": "installs the package that is being tested; the cluster it then starts is this module's fixture",
     "shardraft member replace --host 3 --by 4": "its machines are those of the test about machines",
     "make demo": "the demo is run below; make test is what runs this",
-    "make bench-puts": "takes minutes; a short run is below",
+    "make bench-puts": "takes minutes; tests/bench runs the harness",
 }
 WITH_A_ROUTER = """
 import asyncio, shardraft_router
@@ -345,19 +344,3 @@ def test_the_demo_loses_a_host_and_nothing_else() -> None:
     assert re.search(r"killed with SIGKILL │ host \d", said)
     assert re.search(r"longest gap without a successful │ \d+\.\d\d s, on the worst of 8 shards │", said)
     assert "the cluster stopped cleanly" in said
-
-
-@pytest.mark.slow
-def test_the_bench_reads_back_all_that_it_wrote(cluster: DevCluster) -> None:
-    ran = subprocess.run(
-        [sys.executable, "bench/puts.py", "--seconds", "0.3", "--endpoint", cluster.endpoints[0], "--json"],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
-    )
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    rows = json.loads(ran.stdout)
-    assert [row["loop"] for row in rows] == ["trio"] * 4 + ["asyncio"] * 4
-    assert all(row["wrong"] == 0 and row["read_back"] >= row["puts"] > 0 for row in rows)

@@ -45,7 +45,7 @@ class Scale:
     idlers: tuple[str, ...] = ("shardraft", "etcd", "redis", "nats", "pysyncobj")
     memory_systems: tuple[str, ...] = ("shardraft", "etcd", "redis", "nats", "pysyncobj-at-once")
     simulated_seeds: int = 20
-    minutes_max: float = 45.0
+    minutes_max: float = 50.0
 
 
 FULL = Scale(seconds=5.0, warm_up_seconds=1.0, rounds=2)
@@ -70,9 +70,11 @@ QUICK = Scale(
     idlers=("shardraft", "etcd"),
     memory_systems=("shardraft", "etcd"),
     simulated_seeds=4,
-    minutes_max=5.0,
+    minutes_max=7.0,
 )
 MEMORY_RECORDS = 100_000
+WORKERS = 32
+CONTENTION_SECONDS_MAX = 2.0
 IDLE_SHARDS = 1_000
 SYNC_DELAY_MS = 5.0
 SIMULATED_SHARDS = 2
@@ -85,7 +87,8 @@ def make_plan(scale: Scale, systems: dict[str, System], *, kinds: Iterable[str] 
 
     ``kinds`` picks rows by how their keys begin; none picks all.
     """
-    wishes = [*_puts(scale), *_reads(scale), *_mixes(scale), *_variations(scale), *_rest(scale), *_simulated(scale)]
+    parts = (_puts, _reads, _mixes, _workers, _contenders, _variations, _rest, _simulated)
+    wishes = [wish for part in parts for wish in part(scale)]
     blocks: list[Block] = []
     for name, cluster, rows in wishes:
         system = systems.get(name)
@@ -165,6 +168,25 @@ def _mixes(scale: Scale) -> list[Wish]:
         for mix in scale.mixes
     ]
     return [(name, Cluster(), rows) for name in scale.mixers]
+
+
+def _workers(scale: Scale) -> list[Wish]:
+    one = Row(key="", kind=Kind.WORKERS, seconds=min(scale.seconds, CONTENTION_SECONDS_MAX), warm_up_seconds=0.3)
+    mixes = ("put", "get", "counter", "lock")
+    rows = [attrs.evolve(one, key=f"workers-{mix}", mix=mix, in_flight=WORKERS) for mix in mixes]
+    rows.append(attrs.evolve(one, key="workers-free-lock", mix="lock"))
+    rows.append(attrs.evolve(one, key="workers-first-keys", mix="first-keys", records=scale.records // 2))
+    return [(name, Cluster(), rows) for name in _turns(scale, ("shardraft", "etcd"))]
+
+
+def _contenders(scale: Scale) -> list[Wish]:
+    seconds = min(scale.seconds, CONTENTION_SECONDS_MAX)
+    rows = [
+        Row(key=f"contenders-{mix}-{count}", kind=Kind.CONTENDERS, mix=mix, in_flight=count, seconds=seconds)
+        for mix in ("lock", "counter", "transfer")
+        for count in (10, 1_000)
+    ]
+    return [("shardraft", Cluster(), rows)]
 
 
 def _variations(scale: Scale) -> list[Wish]:

@@ -19,6 +19,8 @@ class Kind(StrEnum):
     GET_MANY = "get-many"
     SCAN = "scan"
     YCSB = "ycsb"
+    WORKERS = "workers"
+    CONTENDERS = "contenders"
     FAILOVER = "failover"
     IDLE = "idle"
     MEMORY = "memory"
@@ -28,6 +30,16 @@ class Kind(StrEnum):
 
 SIMULATED = frozenset({Kind.SIMULATION, Kind.SIMULATED_IDLE})
 """Rows that are run by a program of their own, which starts no server."""
+
+CONTENDING_ROUTERS = 10
+CONTENTION_MIXES = {
+    "put": "puts",
+    "get": "linearizable gets",
+    "counter": "one shared counter",
+    "lock": "one lock, acquired and released",
+    "transfer": "transfers between two accounts",
+    "first-keys": "the first 10 keys of a large prefix",
+}
 
 YCSB_MIXES = {
     "A": "50 % reads, 50 % updates",
@@ -86,6 +98,7 @@ class Row:
     def workload(self) -> str:
         """The work in words; what it is done to is said by ``Block.subject``."""
         many = f"{self.in_flight} in flight"
+        work = CONTENTION_MIXES.get(self.mix)
         return {
             Kind.PUTS: f"puts, {many}",
             Kind.BATCHES: f"puts in batches of {self.batch:,}, {many}",
@@ -96,6 +109,8 @@ class Row:
             Kind.SCAN: f"scan of all {self.records:,} entries",
             Kind.YCSB: f"YCSB {self.mix} ({YCSB_MIXES.get(self.mix, '')}; zipfian), {many}",
             Kind.FAILOVER: f"kill -9 of the leader under 100 puts/s, {self.times} times",
+            Kind.WORKERS: f"{work}, {self.in_flight} blocking process{'es' if self.in_flight > 1 else ''}",
+            Kind.CONTENDERS: f"{work}, {self.in_flight:,} tasks on {CONTENDING_ROUTERS} routers",
             Kind.IDLE: "idle",
             Kind.MEMORY: f"memory after {self.records:,} keys",
             Kind.SIMULATION: f"simulator events, default faults and every invariant, {self.times} seeds",

@@ -66,6 +66,10 @@ def p50(line: Line) -> float | None:
     return line.percentiles[0] if line.percentiles else None
 
 
+def p99(line: Line) -> float | None:
+    return line.percentiles[1] if line.percentiles else None
+
+
 def tail(line: Line) -> float | None:
     """p99 over p50."""
     return line.percentiles[1] / line.percentiles[0] if line.percentiles else None
@@ -129,6 +133,17 @@ TARGETS = (
     Target("failover", "longest gap in s", worst_gap, 0.6, False),
     _against("puts-256-slow-sync", OWN, 0.5, "rate / without the delay", "puts-256"),
     _against("batches-100-slow-sync", OWN, 0.8, "rate / without the delay", "batches-100"),
+    _against("workers-put", "etcd", 2.5, "rate / etcd's"),
+    _against("workers-get", "etcd", 2.5, "rate / etcd's"),
+    _against("workers-counter", "etcd", 30.0, "rate / etcd's"),
+    Target("workers-counter", "p99 / a put's", p99, 3.0, False, ("workers-put", OWN)),
+    _against("workers-lock", "etcd", 1.5, "rate / etcd's"),
+    _against("workers-free-lock", "etcd", 1.3, "rate / etcd's"),
+    Target("workers-first-keys", "p50 in ms", p50, 30.0, False),
+    *(
+        _against(f"contenders-{mix}-1000", OWN, 0.5, "rate / that of 10 tasks", f"contenders-{mix}-10")
+        for mix in ("lock", "counter", "transfer")
+    ),
     Target("simulator-events", "events/s on one core", rate, 20_000, True, system="simulator"),
     Target("simulator-idle", "simulated s per s on one core", rate, 200, True, system="simulator"),
 )

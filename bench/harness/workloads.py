@@ -9,6 +9,7 @@ from random import Random
 import anyio
 import attrs
 
+from bench.harness.contenders import run_contenders
 from bench.harness.failover import failover
 from bench.harness.histogram import count_of, fold
 from bench.harness.keys import value_of
@@ -17,6 +18,7 @@ from bench.harness.ports import Driver
 from bench.harness.process import Meter, Usage
 from bench.harness.rows import SIMULATED, Kind, Measurement, Row
 from bench.harness.stage import Stage
+from bench.harness.workers import run_workers
 from bench.harness.ycsb import ycsb
 
 SETTLE_SECONDS = 2.0
@@ -187,6 +189,11 @@ async def _ycsb(stage: Stage, row: Row) -> Measurement:
     return measurement(load, usage, read_back=checked, wrong=wrong)
 
 
+async def _contention(stage: Stage, row: Row) -> Measurement:
+    load, usage, checked, wrong = await (run_workers if row.kind is Kind.WORKERS else run_contenders)(stage, row)
+    return measurement(load, usage, read_back=checked, wrong=wrong)
+
+
 async def _failover(stage: Stage, row: Row) -> Measurement:
     load, usage, gaps, read_back, wrong = await failover(stage, row)
     found = measurement(load, usage, written=load.operations, read_back=read_back, wrong=wrong)
@@ -203,6 +210,8 @@ _RUN: dict[Kind, Callable[[Stage, Row], Awaitable[Measurement]]] = {
     Kind.GET_MANY: _get_many,
     Kind.SCAN: _scan,
     Kind.YCSB: _ycsb,
+    Kind.WORKERS: _contention,
+    Kind.CONTENDERS: _contention,
     Kind.FAILOVER: _failover,
     Kind.IDLE: _idle,
     Kind.MEMORY: _memory,

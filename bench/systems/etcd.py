@@ -8,7 +8,9 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal
@@ -16,6 +18,7 @@ from typing import Any, Literal
 from bench.harness.launching import LOOPBACK, Processes, find_program, free_ports, output_of
 from bench.harness.ports import Servers
 from bench.harness.rows import Cluster, Kind
+from bench.harness.workers import BlockingClient, Tenure
 from bench.systems import etcd_messages as messages
 
 TXN_OPERATIONS_MAX = 8_192
@@ -155,11 +158,45 @@ class EtcdClient:
             await channel.close()
 
 
+class EtcdWorker:
+    """The blocking client of one worker process. All its locks share one lease, which is the cheapest way in etcd."""
+
+    def __init__(self, leader: str) -> None:
+        import grpc
+
+        self._channel = channel = grpc.insecure_channel(leader)
+        methods = (messages.PUT, messages.RANGE, messages.TXN, messages.LOCK, messages.UNLOCK)
+        self._put, self._range, self._txn, self._lock, self._unlock = map(channel.unary_unary, methods)
+        self._lease = messages.read_lease(channel.unary_unary(messages.LEASE_GRANT)(messages.lease_request(600)))
+
+    def put(self, key: bytes, value: bytes) -> None:
+        self._put(messages.put_request(key, value))
+
+    def get(self, key: bytes) -> bytes | None:
+        return messages.read_versioned(self._range(messages.get_request(key)))[0]
+
+    def increment(self, key: bytes) -> int:
+        while True:
+            value, revision = messages.read_versioned(self._range(messages.get_request(key)))
+            number = int(value or 0) + 1
+            if messages.read_succeeded(self._txn(messages.put_if_request(key, b"%d" % number, revision))):
+                return number
+
+    def lock(self, name: bytes) -> Tenure:
+        key, revision = messages.read_lock(self._lock(messages.lock_request(name, self._lease)))
+        tenure = time.monotonic_ns(), time.monotonic_ns(), revision
+        self._unlock(messages.unlock_request(key))
+        return tenure
+
+    def first_keys(self, prefix: bytes, count: int) -> list[bytes]:
+        return [key for key, _ in messages.read_entries(self._range(messages.prefix_request(prefix, count)))]
+
+
 class Etcd:
     """etcd, whichever version is installed."""
 
     name = "etcd"
-    offers = frozenset(Kind) - {Kind.ATOMIC_BATCHES}
+    offers = frozenset(Kind) - {Kind.ATOMIC_BATCHES, Kind.CONTENDERS}
     loop: Literal["trio", "asyncio"] = "asyncio"
     is_ordered = True
     promise = "fsync on a majority"
@@ -183,6 +220,10 @@ class Etcd:
 
     def start(self, directory: Path, cluster: Cluster) -> Servers:
         return EtcdServers(directory, cluster)
+
+    async def blocking_client(self, servers: Servers) -> Callable[[], BlockingClient]:
+        assert isinstance(servers, EtcdServers)
+        return partial(EtcdWorker, servers.endpoints[await servers.wait_until_whole()])
 
     async def connect(self, servers: Servers) -> EtcdClient:
         assert isinstance(servers, EtcdServers)

@@ -13,6 +13,9 @@ import attrs
 PUT = "/etcdserverpb.KV/Put"
 RANGE = "/etcdserverpb.KV/Range"
 TXN = "/etcdserverpb.KV/Txn"
+LEASE_GRANT = "/etcdserverpb.Lease/LeaseGrant"
+LOCK = "/v3lockpb.Lock/Lock"
+UNLOCK = "/v3lockpb.Lock/Unlock"
 MEMBER_ADD = "/etcdserverpb.Cluster/MemberAdd"
 STATUS = "/etcdserverpb.Maintenance/Status"
 
@@ -49,6 +52,32 @@ def range_request(start: bytes, limit: int) -> bytes:
     return _field(1, start or b"\0") + _field(2, b"\0") + b"\x18" + _varint(limit)
 
 
+def prefix_request(prefix: bytes, limit: int) -> bytes:
+    """RangeRequest for the first keys of a prefix that does not end with 0xff."""
+    return _field(1, prefix) + _field(2, prefix[:-1] + bytes([prefix[-1] + 1])) + b"\x18" + _varint(limit)
+
+
+def put_if_request(key: bytes, value: bytes, revision: int) -> bytes:
+    """TxnRequest with compare = 1, in which target = 2 is MOD, key = 3 and mod_revision = 6."""
+    compare = b"\x10\x02" + _field(3, key) + b"\x30" + _varint(revision)
+    return _field(1, compare) + txn_request([put_request(key, value)], puts=True)
+
+
+def lease_request(seconds: int) -> bytes:
+    """LeaseGrantRequest: TTL = 1."""
+    return b"\x08" + _varint(seconds)
+
+
+def lock_request(name: bytes, lease: int) -> bytes:
+    """LockRequest: name = 1, lease = 2."""
+    return _field(1, name) + b"\x10" + _varint(lease)
+
+
+def unlock_request(key: bytes) -> bytes:
+    """UnlockRequest: key = 1."""
+    return _field(1, key)
+
+
 def add_learner_request(peer_url: str) -> bytes:
     """MemberAddRequest: peerURLs = 1, isLearner = 2."""
     return _field(1, peer_url.encode()) + b"\x10\x01"
@@ -83,6 +112,28 @@ def read_entries(message: bytes) -> list[tuple[bytes, bytes]]:
             fields = dict(_fields(_bytes(content)))
             entries.append((_bytes(fields[1]), _bytes(fields.get(5, b""))))
     return entries
+
+
+def read_versioned(message: bytes) -> tuple[bytes | None, int]:
+    """Value and mod_revision (3) in the RangeResponse for one key; None and 0 if it is absent."""
+    entry = dict(_fields(_bytes(dict(_fields(message)).get(2, b""))))
+    return (_bytes(entry.get(5, b"")), _int(entry[3])) if entry else (None, 0)
+
+
+def read_succeeded(message: bytes) -> bool:
+    """TxnResponse: succeeded = 2."""
+    return bool(dict(_fields(message)).get(2))
+
+
+def read_lease(message: bytes) -> int:
+    """LeaseGrantResponse: ID = 2."""
+    return _int(dict(_fields(message))[2])
+
+
+def read_lock(message: bytes) -> tuple[bytes, int]:
+    """LockResponse: key = 2, and the revision (3) of header = 1."""
+    fields = dict(_fields(message))
+    return _bytes(fields[2]), _int(dict(_fields(_bytes(fields[1])))[3])
 
 
 def read_txn_entries(message: bytes) -> list[list[tuple[bytes, bytes]]]:

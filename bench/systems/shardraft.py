@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
@@ -13,12 +15,13 @@ import anyio
 from bench.harness.launching import LOOPBACK, Processes, free_ports
 from bench.harness.ports import Servers
 from bench.harness.rows import SIMULATED, Cluster, Kind
+from bench.harness.workers import BlockingClient, Tenure
 from bench.systems.slow_sync import slower_disk
 from shardraft import __version__, build
 from shardraft.admin.view import ClusterView, view_of
 from shardraft.errors import ShardraftError
 from shardraft.requests import StatusReply
-from shardraft_router import Put, Router, Stale, open_router
+from shardraft_router import Put, Router, Stale, blocking, open_router
 
 POLL_SECONDS = 0.1
 CALL_SECONDS_MAX = 30.0
@@ -130,6 +133,21 @@ class ShardraftClient:
         await self._resources.aclose()
 
 
+class ShardraftWorker:
+    """The blocking client of one worker process."""
+
+    def __init__(self, endpoints: list[str]) -> None:
+        self._router = router = blocking.open_router(endpoints, timeout_seconds=CALL_SECONDS_MAX)
+        self.put, self.get, self.increment = router.put, router.get, router.add
+
+    def lock(self, name: bytes) -> Tenure:
+        with self._router.lock(name) as lease:
+            return time.monotonic_ns(), time.monotonic_ns(), lease.fencing
+
+    def first_keys(self, prefix: bytes, count: int) -> list[bytes]:
+        return [key for key, _ in self._router.scan(prefix=prefix, limit=count)]
+
+
 class Shardraft:
     """This project, from the checkout that the benchmark lies in."""
 
@@ -157,6 +175,10 @@ class Shardraft:
 
     def start(self, directory: Path, cluster: Cluster) -> Servers:
         return ShardraftServers(directory, cluster)
+
+    async def blocking_client(self, servers: Servers) -> Callable[[], BlockingClient]:
+        assert isinstance(servers, ShardraftServers)
+        return partial(ShardraftWorker, servers.endpoints)
 
     async def connect(self, servers: Servers) -> ShardraftClient:
         assert isinstance(servers, ShardraftServers)

@@ -89,7 +89,7 @@ def test_the_timed_parts_leave_room_for_the_rest_of_the_time() -> None:
         blocks = make_plan(scale, all_systems())
         timed = sum(row.seconds + row.warm_up_seconds + 6 * row.times for block in blocks for row in block.rows)
         assert timed < 0.6 * 60 * scale.minutes_max
-    assert (FULL.minutes_max, QUICK.minutes_max) == (45, 5)
+    assert (FULL.minutes_max, QUICK.minutes_max) == (50, 7)
 
 
 def test_the_row_that_goes_on_for_long_says_how_long() -> None:

@@ -1,0 +1,171 @@
+"""Rows with many worker processes, each making one blocking call at a time, as under gunicorn or Celery."""
+
+from __future__ import annotations
+
+import multiprocessing
+import time
+from array import array
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import pairwise
+from multiprocessing.connection import Connection
+from typing import Any, Protocol, runtime_checkable
+
+import anyio
+import attrs
+
+from bench.harness.keys import key_of, value_of
+from bench.harness.load import Load
+from bench.harness.ports import Servers
+from bench.harness.process import Meter, Usage
+from bench.harness.rows import Row
+from bench.harness.stage import Stage
+
+FIRST_KEYS = 10
+PREFIX = b"list/"
+_KEYS_PER_WORKER = 40
+
+Tenure = tuple[int, int, int]
+"""When a holder entered and left a lock, in nanoseconds of the machine's monotonic clock, and its fencing number."""
+
+
+class BlockingClient(Protocol):
+    """The client of one worker process."""
+
+    def put(self, key: bytes, value: bytes, /) -> object: ...
+
+    def get(self, key: bytes, /) -> bytes | None: ...
+
+    def increment(self, key: bytes, /) -> int:
+        """Add 1 and return the new value."""
+
+    def lock(self, name: bytes, /) -> Tenure:
+        """Acquire and release."""
+
+    def first_keys(self, prefix: bytes, count: int, /) -> list[bytes]: ...
+
+
+@runtime_checkable
+class WorkerSystem(Protocol):
+    """A system that offers these rows."""
+
+    async def blocking_client(self, servers: Servers) -> Callable[[], BlockingClient]:
+        """A picklable function with which each worker connects."""
+
+
+@attrs.frozen(slots=True)
+class _Report:
+    latencies_ns: array[int]
+    cpu_seconds: float
+
+
+async def run_workers(stage: Stage, row: Row) -> tuple[Load, Usage, int, int]:
+    """The load, its cost, and how many results were checked and how many of them were wrong."""
+    assert isinstance(stage.system, WorkerSystem)
+    listed = [PREFIX + key_of(number) for number in range(row.records)]
+    await stage.write((key, value_of(key)) for key in listed)
+    with _workers(await stage.system.blocking_client(stage.servers), row) as pipes:
+        await _ask_all(pipes, 0)  # Returns when all are connected.
+        await _ask_all(pipes, time.monotonic_ns() + int(row.warm_up_seconds * 1e9))
+        meter = Meter(stage.servers.pids)
+        meter.begin()
+        reports: list[_Report] = await _ask_all(pipes, time.monotonic_ns() + int(row.seconds * 1e9))
+        usage = meter.end()
+        results = [result for each in await _ask_all(pipes, None) for result in each]
+    stage.servers.check()
+    latencies = array("q", [latency for report in reports for latency in report.latencies_ns])
+    cpu_seconds = sum(report.cpu_seconds for report in reports)
+    others_share = max(0.0, usage.others_share - cpu_seconds / usage.seconds / multiprocessing.cpu_count())
+    usage = attrs.evolve(usage, client_cpu_seconds=cpu_seconds, others_share=others_share)
+    if row.mix == "put":
+        latest = dict(results)
+        results = [value == await stage.client.get(key) for key, value in latest.items()]
+    elif row.mix == "first-keys":
+        expected = sorted(listed)[:FIRST_KEYS]
+        results = [keys == expected for keys in results]
+    return Load(len(latencies), usage.seconds, latencies), usage, len(results), count_wrong(row.mix, results)
+
+
+def count_wrong(mix: str, results: list[Any]) -> int:
+    """Tenures must not overlap or go back, a counter must return each number once, and other results must be true."""
+    if mix == "lock":
+        return sum(earlier[1] > later[0] or earlier[2] > later[2] for earlier, later in pairwise(sorted(results)))
+    if mix in ("counter", "transfer"):
+        return len(set(range(1, len(results) + 1)) - set(results))
+    return results.count(False)
+
+
+@contextmanager
+def _workers(connect: Callable[[], BlockingClient], row: Row) -> Iterator[list[Connection]]:
+    context = multiprocessing.get_context("forkserver")
+    # Importing in each worker would take longer than the row. A module that is not installed is skipped.
+    context.set_forkserver_preload(["bench.harness.workloads", "bench.systems.shardraft", "bench.systems.etcd", "grpc"])
+    pipes, processes = [], []
+    try:
+        for number in range(row.in_flight):
+            ours, theirs = context.Pipe()
+            pipes.append(ours)
+            with theirs:
+                process = context.Process(target=_work, args=(connect, row, number, theirs), daemon=True)
+                process.start()
+            processes.append(process)
+        yield pipes
+    finally:
+        for process in processes:
+            process.kill()
+            process.join()
+        for pipe in pipes:
+            pipe.close()
+
+
+async def _ask_all(pipes: list[Connection], end_ns: int | None) -> list[Any]:
+    """Let all workers run until ``end_ns`` and return their reports, or with None the results of all their calls."""
+    for pipe in pipes:
+        pipe.send(end_ns)
+    answers = []
+    for pipe in pipes:
+        await anyio.wait_readable(pipe.fileno())
+        answers.append(pipe.recv())
+        if isinstance(answers[-1], str):
+            raise RuntimeError(f"a worker failed: {answers[-1]}")
+    return answers
+
+
+def _work(connect: Callable[[], BlockingClient], row: Row, number: int, pipe: Connection) -> None:
+    results: list[object] = []
+    try:
+        call = _call_of(connect(), row, number)
+        for end_ns in iter(pipe.recv, None):
+            latencies, cpu_seconds = array("q"), time.process_time()
+            while (start := time.monotonic_ns()) < end_ns:
+                results.append(call(len(results)))
+                latencies.append(time.monotonic_ns() - start)
+            pipe.send(_Report(latencies, time.process_time() - cpu_seconds))
+        pipe.send(results)
+    except Exception as error:
+        pipe.send(repr(error))
+
+
+def _call_of(client: BlockingClient, row: Row, worker: int) -> Callable[[int], object]:
+    keys = [b"key-%04d-%07d" % (worker, number) for number in range(_KEYS_PER_WORKER)]
+    for key in keys if row.mix in ("put", "get") else keys[:1]:
+        client.put(key, value_of(key))
+    shared = row.key.encode()
+
+    def put(number: int) -> tuple[bytes, bytes]:
+        item = keys[number % len(keys)], value_of(key_of(number))
+        client.put(*item)
+        return item
+
+    def get(number: int) -> bool:
+        key = keys[number % len(keys)]
+        return client.get(key) == value_of(key)
+
+    calls: dict[str, Callable[[int], object]] = {
+        "put": put,
+        "get": get,
+        "counter": lambda _: client.increment(shared),
+        "lock": lambda _: client.lock(shared),
+        "first-keys": lambda _: client.first_keys(PREFIX, FIRST_KEYS),
+    }
+    return calls[row.mix]

@@ -1,0 +1,14 @@
+"""The rows with contention notice wrong results."""
+
+from bench.harness.workers import count_wrong
+
+
+def test_overlapping_holders_and_falling_fencing_numbers_are_found():
+    assert count_wrong("lock", [(30, 40, 9), (10, 20, 7)]) == 0
+    assert count_wrong("lock", [(15, 40, 9), (10, 20, 7)]) == 1
+    assert count_wrong("lock", [(30, 40, 5), (10, 20, 7)]) == 1
+
+
+def test_a_lost_or_repeated_increment_is_found():
+    assert count_wrong("counter", [2, 3, 1]) == 0
+    assert count_wrong("counter", [1, 2, 2]) == count_wrong("counter", [1, 2, 4]) == 1
