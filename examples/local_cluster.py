@@ -21,7 +21,7 @@ class LocalCluster:
     def __init__(self, directory: Path, *arguments: str) -> None:
         self.ready_file = directory / "ready.json"
         self.log_path = directory / "dev.log"
-        command = [sys.executable, "-m", "shardraft", "dev", "--data-dir", str(directory / "data"), *arguments]
+        command = [sys.executable, "-P", "-m", "shardraft", "dev", "--data-dir", str(directory / "data"), *arguments]
         with open(self.log_path, "wb") as log:
             self.process = subprocess.Popen(
                 [*command, "--ready-file", str(self.ready_file)], stdin=subprocess.DEVNULL, stdout=log, stderr=log

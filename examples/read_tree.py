@@ -99,7 +99,7 @@ def free_port() -> int:
 
 async def newcomer_serves(directory: Path, router: Router, parent: str, learners: int) -> int:
     """Start one more learner below ``parent``; how many of the reads that follow it answers."""
-    command = [sys.executable, "-m", "shardraft", "learner", "--id", str(NEWCOMER)]
+    command = [sys.executable, "-P", "-m", "shardraft", "learner", "--id", str(NEWCOMER)]
     command += ["--listen", f"127.0.0.1:{free_port()}"]
     command += ["--parent", parent, "--data-dir", str(directory / "newcomer"), "--log-level", "error"]
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL)

@@ -44,7 +44,15 @@ class Hosts:
         (directory / "config.toml").write_text(CONFIG)
 
     def start(self, host: int) -> None:
-        command = [sys.executable, "-m", "shardraft", "host", f"--id={host}", f"--listen={self.endpoints[host - 1]}"]
+        command = [
+            sys.executable,
+            "-P",
+            "-m",
+            "shardraft",
+            "host",
+            f"--id={host}",
+            f"--listen={self.endpoints[host - 1]}",
+        ]
         command += [f"--data-dir={self._directory / str(host)}", f"--config={self._directory / 'config.toml'}"]
         if host <= 3:
             command += [f"--shards={SHARDS}", *(f"--peer={peer}={self.endpoints[peer - 1]}" for peer in (1, 2, 3))]

@@ -7,6 +7,7 @@ import types
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from typing import Any, Final
 
+import trio
 from anyio.abc import ByteStream
 from outcome import Outcome
 from trio.lowlevel import (
@@ -23,6 +24,9 @@ from trio.lowlevel import (
 from shardraft_router.event_loops import Channel, SocketChannel
 from shardraft_router.wait_slots import WaitSlots
 from shardraft_router.waiting import Child
+
+_REUSABLE_TRAPS: Final = ("0.32.", "0.33.", "0.34.", "0.35.")
+"""Reusing traps relies on the internals of these versions of trio. Any other gets the slower, documented calls."""
 
 
 class _Woken(Outcome[None]):
@@ -57,6 +61,18 @@ def _trap_of(abort: Callable[[Any], Abort]) -> Any:
     return trap
 
 
+def _new_slots() -> WaitSlots:
+    is_tested = trio.__version__.startswith(_REUSABLE_TRAPS)
+    return WaitSlots(
+        current_task=current_task,
+        reschedule=reschedule if is_tested else lambda task, _: reschedule(task),
+        yielding=_yielding if is_tested else wait_task_rescheduled,
+        trap_of=_trap_of if is_tested else lambda abort: abort,
+        woken=_WOKEN,
+        aborted=Abort.SUCCEEDED,
+    )
+
+
 class TrioWaiting:
     """The ``Waiting`` contract on ``trio.lowlevel``.
 
@@ -65,14 +81,7 @@ class TrioWaiting:
     """
 
     def __init__(self) -> None:
-        slots = WaitSlots(
-            current_task=current_task,
-            reschedule=reschedule,
-            yielding=_yielding,
-            trap_of=_trap_of,
-            woken=_WOKEN,
-            aborted=Abort.SUCCEEDED,
-        )
+        slots = _new_slots()
         self.check_caller = slots.check_caller
         self.wait = slots.wait
         self.wake = slots.wake

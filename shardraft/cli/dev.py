@@ -17,6 +17,7 @@ import attrs
 import click
 import trio
 
+from shardraft import why_plain
 from shardraft.cli.common import endpoint, host_count
 from shardraft.cli.serve import config_of
 from shardraft.errors import InvalidArgument, ShardraftError
@@ -41,7 +42,7 @@ from shardraft.requests import StatusReply
 from shardraft.server.gateway_process import GatewayProcess, listen_for_http
 from shardraft.transport.sockets import check_listen_address, why_not_connected
 from shardraft.types import Endpoint
-from shardraft_router.endpoints import Certificates, default_data_dir
+from shardraft_router.endpoints import Certificates, default_data_dir, find_credentials
 
 HTTP_PORT = 7480
 READY_POLL_SECONDS = 0.1
@@ -214,6 +215,17 @@ async def is_ready(layout: Layout, certificates: Certificates = False) -> bool:
     return all_work(layout, [answer for answer in answers if isinstance(answer, StatusReply)])
 
 
+async def gateway_answers(http: Endpoint, certificates: Certificates) -> bool:
+    """Whether the gateway answers a request. An open port proves nothing, because this process holds the socket."""
+    with trio.move_on_after(ASK_SECONDS_MAX), suppress(OSError, trio.BrokenResourceError):
+        async with await trio.open_tcp_stream(http.host, http.port) as tcp:
+            credentials = find_credentials(certificates)
+            stream: trio.abc.Stream = trio.SSLStream(tcp, credentials.dialing) if credentials else tcp
+            await stream.send_all(f"GET /healthz HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n".encode())
+            return (await stream.receive_some()).startswith(b"HTTP/1.1 200")
+    return False
+
+
 class Dev:
     """One run of the local cluster, from the first process started to the last one stopped."""
 
@@ -244,6 +256,7 @@ class Dev:
         with trio.open_signal_receiver(*stop_signals()) as signals:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.supervisor.run)
+                nursery.start_soon(self.run_gateway)
                 nursery.start_soon(self.watch_start)
                 nursery.start_soon(self.watch_signals, signals, nursery.cancel_scope)
                 await self.finished.wait()
@@ -266,25 +279,35 @@ class Dev:
             say(f"{signal.Signals(number).name}: stopping the cluster")
             self.finished.set()
 
+    async def run_gateway(self) -> None:
+        if self.gateway is not None:
+            await self.gateway.run()
+            if not self.ready and not self.finished.is_set():
+                self.fail("the HTTP gateway does not start; see the errors above, or run without it: --no-http")
+
+    async def gateway_is_ready(self) -> bool:
+        return self.gateway is None or await gateway_answers(self.gateway.endpoint, self.admin)
+
+    def fail(self, reason: str) -> None:
+        print(f"error: {reason}", file=sys.stderr)
+        self.exit_code = EXIT_REFUSED
+        self.finished.set()
+
     async def watch_start(self) -> None:
-        """Wait until the cluster works, then say so and serve HTTP; give up when it cannot start."""
+        """Wait until the cluster and its gateway work, then say so; give up when a host cannot start."""
         started = time.monotonic()
         patience = SLOW_START_SECONDS
         while not self.finished.is_set():
             dead = self.supervisor.deaths_before_use()
             if dead is not None:
-                print(f"error: {dead.name} does not start: {dead.last_line}", file=sys.stderr)
-                self.exit_code = EXIT_REFUSED
-                self.finished.set()
+                self.fail(f"{dead.name} does not start: {dead.last_line}")
                 return
-            if await is_ready(self.layout, self.admin) and not self.finished.is_set():
+            if await is_ready(self.layout, self.admin) and await self.gateway_is_ready() and not self.finished.is_set():
                 self.ready = True
                 # Before this, processes that look for each other in vain are nothing to be alarmed about.
                 self.supervisor.alarming = LEVELS[2:]
                 self.announce(time.monotonic() - started)
                 self.write_ready_file()
-                if self.gateway is not None:
-                    await self.gateway.run()
                 return
             if time.monotonic() - started > patience:
                 say(f"still not ready after {patience:.0f} s; the logs are in {self.options.data_dir / 'logs'}")
@@ -297,6 +320,8 @@ class Dev:
             role = f"tier {place.tier} below {place.parent}" if place.tier else "voter"
             pid = self.supervisor.children[place.name].pid
             say(f"  {place.name:<12} {place.endpoint!s:<18} pid {pid:<8} {role}")
+        if reason := why_plain():
+            say(f"  this is the slower plain Python build: {reason}")
         say(f"ready after {seconds:.1f} s. Try, in another terminal:")
         if self.options.data_dir != default_data_dir():
             say(f"  export SHARDRAFT_ENDPOINT={self.endpoints}")

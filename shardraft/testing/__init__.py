@@ -12,8 +12,11 @@ part of the product, or leave a process behind.
 pytest imports it in every run, so names are loaded when they are first used.
 """
 
-from importlib import import_module
+import sys
 from typing import TYPE_CHECKING
+
+from shardraft import _import_lazily
+from shardraft.platform.processes import NEEDS_WSL
 
 if TYPE_CHECKING:
     from shardraft.testing.clusters import AsyncCluster, BlockingCluster, cluster
@@ -24,4 +27,6 @@ __all__ = ["cluster", "AsyncCluster", "BlockingCluster"]
 def __getattr__(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module("shardraft.testing.clusters"), name)
+    if sys.platform == "win32":
+        raise ImportError(f"a shardraft test cluster {NEEDS_WSL}")
+    return getattr(_import_lazily("shardraft.testing.clusters"), name)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ssl
+import sys
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -21,6 +23,8 @@ HOST_PROTOCOL: Final = "shardraft-host"
 """Hosts and learners offer it by ALPN, and their handshakes go first. It grants nothing."""
 WARNING_SECONDS: Final = 30 * 86_400
 """So long before its end a certificate is warned of; a short-lived one in the last fifth of its life."""
+_IGNORE_DATES: Final = 0x200000
+"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME."""
 
 
 def date_of(seconds: float) -> str:
@@ -95,8 +99,7 @@ class Credentials:
             for name in (TRUSTED, CERTIFICATE, KEY):
                 (self.folder / name).open("rb").close()  # OpenSSL would not say which file it is.
             dialing, accepting = self._context(ssl.PROTOCOL_TLS_CLIENT), self._context(ssl.PROTOCOL_TLS_SERVER)
-            # The standard library has no other way to read one's own certificate, and clients are to need no more.
-            decoded = ssl._ssl._test_decode_cert(str(self.folder / CERTIFICATE))  # type: ignore[attr-defined]
+            decoded = self._decode_certificate()
             certificate = Certificate.of(decoded)
         except (OSError, InvalidArgument) as error:
             raise InvalidArgument(f"the certificates in {self.folder} cannot be used: {_why(error)}") from None
@@ -113,6 +116,23 @@ class Credentials:
         self.certificate: Certificate = attrs.evolve(certificate, ends=min(ends, certificate.ends))
         self.trusted = frozenset(dialing.get_ca_certs(binary_form=True))
         self.dialing, self.accepting = dialing, accepting
+
+    def _decode_certificate(self) -> Any:
+        """Our own certificate, in the form of ``getpeercert``. Clients should not need another library for this."""
+        decode = getattr(sys.modules.get("_ssl"), "_test_decode_cert", None)
+        if decode is not None:
+            return decode(str(self.folder / CERTIFICATE))
+        # The public API only decodes a peer's certificate, so connect to ourselves in memory.
+        dialing, accepting = self._context(ssl.PROTOCOL_TLS_CLIENT), self._context(ssl.PROTOCOL_TLS_SERVER)
+        dialing.verify_mode = ssl.CERT_NONE
+        accepting.load_verify_locations(self.folder / CERTIFICATE)
+        accepting.verify_flags |= _IGNORE_DATES
+        up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client, server = dialing.wrap_bio(down, up), accepting.wrap_bio(up, down, server_side=True)
+        for side in (client, server) * 3:
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+        return server.getpeercert()
 
     def _context(self, protocol: int) -> ssl.SSLContext:
         """A new one each time, since a context never forgets a CA. The default one refuses many ordinary CAs."""

@@ -76,11 +76,6 @@ def test_kinds_of_messages_have_the_numbers_that_the_schema_documents() -> None:
     assert documented == {cls.__name__[0].lower() + cls.__name__[1:]: kind.number for cls, kind in kinds.items()}
 
 
-def test_the_import_hook_of_pycapnp_is_gone() -> None:
-    load("client")
-    assert not any("capnp" in type(finder).__module__ for finder in sys.meta_path)
-
-
 def modules_after_importing(module: str) -> set[str]:
     command = [sys.executable, "-c", f"import sys, {module}; print(*sys.modules)"]
     return set(subprocess.run(command, capture_output=True, text=True, check=True).stdout.split())

@@ -18,7 +18,7 @@ from shardraft.storage.log.segment import BLOCKS_UNDER_WAY_MAX, write_all
 
 try:
     from shardraft.storage.log.block_writer import BlockWriter as _CompiledWriter
-except ImportError:
+except ModuleNotFoundError:
     _CompiledWriter = None  # type: ignore[assignment,misc]  # A source tree has none.
 
 WRITES_MAX: Final = BLOCKS_UNDER_WAY_MAX
