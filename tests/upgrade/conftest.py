@@ -4,14 +4,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.upgrade.released import unpack
+from tests.upgrade.released import LEVELS, unpack
 
 
-@pytest.fixture(scope="session")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The source tree of the last release."""
-    directory = tmp_path_factory.mktemp("released")
-    reason = unpack(directory)
+@pytest.fixture(params=LEVELS, ids=lambda commit: commit[:7])
+def commit(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture
+def released(tmp_path_factory: pytest.TempPathFactory, commit: str) -> Path:
+    """The source tree of an earlier version."""
+    directory = tmp_path_factory.getbasetemp() / commit  # Shared, so that its bytecode is compiled once.
+    reason = "" if directory.exists() else unpack(directory, commit)
     if reason:
         pytest.skip(reason)
     return directory

@@ -1,4 +1,4 @@
-"""The program of the last release, from this clone's own history."""
+"""Earlier versions of the program, from this clone's own history."""
 
 from __future__ import annotations
 
@@ -7,16 +7,20 @@ import subprocess
 import tarfile
 from pathlib import Path
 
-RELEASED = "ca600a7c9af13212e0a6a706f9e4006ce8cdc2b2"
-"""The commit that clusters are upgraded from. A release puts its own here."""
+OLDEST = "ca600a7c9af13212e0a6a706f9e4006ce8cdc2b2"
+LEVELS = {
+    OLDEST: 0,  # A development version before 0.1.0.
+    "7388d5c131e9f5e5252c19ef96062543df442cff": 1,  # 0.1.0
+}
+"""The commits that clusters are upgraded from, and their feature levels. Each release adds its own."""
 
 _ROOT = Path(__file__).parents[2]
 
 
-def unpack(directory: Path) -> str:
+def unpack(directory: Path, commit: str = OLDEST) -> str:
     """Put the released source tree into ``directory``; why that cannot be done here, or nothing."""
     try:
-        command = ["git", "-C", str(_ROOT), "archive", RELEASED, "shardraft", "router", "schema"]
+        command = ["git", "-C", str(_ROOT), "archive", commit, "shardraft", "router", "schema"]
         archive = subprocess.run(command, capture_output=True, check=False)
     except FileNotFoundError:
         return "there is no git to take the released program from history with"

@@ -10,8 +10,10 @@ from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint
 from tests.process.server_process import environment_of, python_of
 from tests.process.wire_client import ask
+from tests.upgrade.released import OLDEST
 
-pytestmark = pytest.mark.slow
+# Only the oldest version stored addresses without validating them.
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("commit", [OLDEST], ids=[OLDEST[:7]])]
 
 
 @pytest.fixture

@@ -4,22 +4,18 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 import trio
 
 from shardraft_router import open_router
 from tests.process.cluster import ProcessCluster
-from tests.upgrade.released import unpack
 
 
-def test_copies_and_entries_pass_through_both_programs(tmp_path: Path) -> None:
-    if why_not := unpack(tmp_path / "released"):
-        pytest.skip(why_not)
+def test_copies_and_entries_pass_through_both_programs(tmp_path: Path, released: Path) -> None:
     limits = "[limits]\nlog_bytes_max = 4000\nflush_age_ms_max = 50\n"
     learners = {101: (1,), 102: (101, 1), 103: (102,)}
     cluster = ProcessCluster(tmp_path, hosts=1, shards=1, learners=learners, limits=limits)
     for host in (1, 102):
-        cluster.processes[host].program = tmp_path / "released"
+        cluster.processes[host].program = released
 
     async def write() -> None:
         async with open_router(cluster.voter_endpoints, timeout_seconds=60) as router:

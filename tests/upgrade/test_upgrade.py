@@ -17,6 +17,7 @@ from shardraft.types import HostId
 from tests.eventually import eventually
 from tests.process.cluster import BEHIND_UNDER_LOAD_MAX, ProcessCluster
 from tests.process.server_process import environment_of, python_of
+from tests.upgrade.released import LEVELS
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +36,6 @@ copy_keep_ms = 500
 log_hold_ms_max = 2000
 """
 """Whoever was away for a moment needs a full copy."""
-HELD = ("--hold-feature-level", "0")
 
 
 class Client:
@@ -156,14 +156,17 @@ def running(upgrade: Upgrade) -> Iterator[Upgrade]:
         upgrade.cluster.abolish()
 
 
-def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade: Upgrade) -> None:
+def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade: Upgrade, commit: str) -> None:
     cluster, released = upgrade.cluster, upgrade.released
+    old_level = LEVELS[commit]
+    held = ("--hold-feature-level", str(old_level))
+    eventually(lambda: all(upgrade.level(host) == old_level for host in cluster.hosts))
     for _ in range(ROUNDS):
         for host in cluster.hosts:
-            upgrade.change_program(host, None, *HELD, kill=host == 2)
-        assert [upgrade.level(host) for host in cluster.hosts] == [0, 0, 0]
+            upgrade.change_program(host, None, *held, kill=host == 2)
+        assert [upgrade.level(host) for host in cluster.hosts] == [old_level] * 3
         take_back(upgrade, 3)
-        upgrade.change_program(3, None, *HELD)
+        upgrade.change_program(3, None, *held)
 
     endpoints = ",".join(cluster.voter_endpoints)
     assert command(["level", "--release", "--endpoint", endpoints]) == 0
