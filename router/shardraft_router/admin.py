@@ -229,7 +229,12 @@ class Admin:
         if not hasattr(file, "commit_shard"):
             raise TypeError(f"file must be a shardraft.storage.backup_file.BackupFile, not {type(file).__name__}")
         procedure = back_up(
-            self._snapshot_endpoints(), file, time.time_ns() // 1000, stale=stale, on_progress=on_progress
+            self._snapshot_endpoints(),
+            file,
+            time.time_ns() // 1000,
+            stale=stale,
+            on_progress=on_progress,
+            founding_id=lambda: self._driver.core.founding_id,
         )
         with closing(file):
             return await self._run(procedure, timeout_seconds)
@@ -255,6 +260,7 @@ class Admin:
             time.time_ns() // 1000,
             backup=backup,
             allow_empty=allow_empty,
+            founding_id=lambda: self._driver.core.founding_id,
             on_progress=on_progress,
         )
         return await self._run(procedure, timeout_seconds)

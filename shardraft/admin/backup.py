@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol, TypeVar
 
 from shardraft.admin.inventory import Inventory, Node, fetch_snapshot, take_inventory
@@ -22,7 +22,7 @@ _READ_TIMEOUT_MS: Final = 2_000
 class BackupSink(Protocol[Result_co]):
     """Receives the snapshots in shard map order. ``storage.backup_file.BackupFile`` writes them to a file."""
 
-    def begin(self, shard_map: ShardMap, taken_us: int) -> None: ...
+    def begin(self, shard_map: ShardMap, taken_us: int, founding_id: bytes) -> None: ...
 
     def write(self, chunk: bytes) -> None: ...
 
@@ -39,13 +39,19 @@ class BackupSink(Protocol[Result_co]):
 
 
 def back_up(
-    endpoints: Sequence[str], sink: BackupSink[Result], wall_us: int, *, stale: bool, on_progress: OnProgress = None
+    endpoints: Sequence[str],
+    sink: BackupSink[Result],
+    wall_us: int,
+    *,
+    stale: bool,
+    on_progress: OnProgress = None,
+    founding_id: Callable[[], bytes] = bytes,
 ) -> Procedure[Result]:
     """Each shard is retried for one timeout after its first failure, to ride out an election or a move."""
     found = yield from take_inventory(endpoints)
     if found.outdated and not found.holdings:
         raise Unimplemented("the hosts run a version without backups: upgrade one, or use shardraft export")
-    yield from invoke(sink.begin, found.shard_map, wall_us)
+    yield from invoke(sink.begin, found.shard_map, wall_us, founding_id())
     for shard in found.shard_map.shards:
         deadline_us = 0
         while True:

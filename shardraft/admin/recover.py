@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
 import attrs
@@ -13,10 +13,13 @@ from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavaila
 from shardraft.requests import PlaceReply, PlaceRequest
 from shardraft.requests.placement import TellMapRequest
 from shardraft.requests.recovery import FenceRequest, ForceRecoverRequest, Holding, RescueReply, StageRequest
+from shardraft.shards.founding import may_match
 from shardraft.shards.lineage import SMALL_GAP, first_number
 from shardraft.shards.marks import DRAIN_LOST, Mark, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Member, ShardId
+
+_FOREIGN_BACKUP = "the backup is from another cluster: use one of this cluster, or shardraft restore"
 
 
 class SavedBackup(Protocol):
@@ -24,6 +27,9 @@ class SavedBackup(Protocol):
 
     @property
     def shard_map(self) -> ShardMap: ...
+
+    @property
+    def founding_id(self) -> bytes: ...
 
     @property
     def holdings(self) -> Sequence[Holding]: ...
@@ -67,9 +73,12 @@ def recover(
     backup: SavedBackup | None = None,
     allow_empty: bool = False,
     on_progress: OnProgress = None,
+    founding_id: Callable[[], bytes] = bytes,
 ) -> Procedure[RecoveryPlan]:
     """Without ``lost``, only return the plan. If shards fail, the others continue and the first error is raised."""
     before = yield from take_inventory(endpoints)
+    if backup is not None and not may_match(backup.founding_id, founding_id()):
+        raise InvalidArgument(_FOREIGN_BACKUP)
     plan = plan_recovery(before, backup, wall_us)
     if plan.shards and before.unreachable_learners:
         learners = listed(before.unreachable_learners, ",")
@@ -194,7 +203,7 @@ def plan_recovery(found: Inventory, backup: SavedBackup | None, wall_us: int) ->
 
 def _holdings_of(backup: SavedBackup, shard_map: ShardMap) -> Iterator[Holding]:
     if backup.shard_map.cluster_id != shard_map.cluster_id:
-        raise InvalidArgument("the backup is from another cluster: use one of this cluster, or shardraft restore")
+        raise InvalidArgument(_FOREIGN_BACKUP)
     for saved, holding in zip(backup.shard_map.shards, backup.holdings, strict=True):
         shard = shard_map.shard_by_id(saved.shard)
         if shard is not None and shard.key_range == saved.key_range:

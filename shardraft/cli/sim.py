@@ -82,6 +82,7 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
     help="A learner starts late and the cluster moves; with --planner, spares reuse the addresses of lost hosts.",
 )
 @click.option("--probes", is_flag=True, help="An operator probes readiness, which is checked, and compacts logs.")
+@click.option("--empty-disks", is_flag=True, help="First found a separate cluster, and empty any subset of its disks.")
 @click.option("--crowded", is_flag=True, help="More tasks than may call at a time, slow lines, and low limits.")
 @json_flag("Print one JSON object per seed.")
 def sim_command(seed: int, seeds: int, trace: bool, shrink: bool, as_json: bool, **world: Any) -> int:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from typing import Final, TypeAlias
 
 import attrs
@@ -185,8 +184,7 @@ class Enrollment:
             return None
         refusals.pop(place.endpoint, None)
         self._cluster_ids[place.host] = reply.cluster_id
-        with suppress(ProtocolError):  # The guard has recorded a conflict, and a stale peer is told when it connects.
-            guard.probe_answered(place.host, Start(reply.incarnation, reply.boot_nonce), reply.identity)
+        guard.probe_answered(place.host, Start(reply.incarnation, reply.boot_nonce), reply.identity)
         return reply
 
     async def _exchange_hellos(self, place: HostPlace) -> HelloReply:
@@ -219,8 +217,11 @@ class Enrollment:
             await trio.sleep(_SURVEY_SECONDS)
             if not guard.rejoin_through:
                 continue
+            founding_id = guard.expected_founding_id()
             # The id of a restored cluster does not follow from the command line.
             replies = await self._survey(attrs.evolve(shard_map, cluster_id=self._cluster_ids[guard.rejoin_through[0]]))
+            if founding_id != guard.expected_founding_id():
+                continue  # The replies describe another cluster than the one to rejoin now.
             shard_map = map_of(replies) if replies else shard_map
             try:
                 self._on_rejoin(plan_rejoin(guard, place, replies))

@@ -30,6 +30,7 @@ class SimulationOptions:
     ``planner``: the real stewards run, the spares join, and hosts are drained and lost for good.
     ``addresses``: a learner starts late, addresses are reused, and the cluster moves (``sim.addresses``).
     ``probes``: an operator probes readiness, which is checked, and compacts logs.
+    ``empty_disks``: first, a separate cluster is founded among crashes and has disks emptied (``sim.empty_disks``).
     ``crowded``: clients have more tasks than may call at a time, slow lines, and hosts with limits unknown to them.
     """
 
@@ -52,6 +53,7 @@ class SimulationOptions:
     workload: WorkloadOptions | None = None
     crowded: bool = False
     planner: bool = False
+    empty_disks: bool = False
     probes: bool = False
     addresses: bool = False
 

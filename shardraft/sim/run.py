@@ -16,6 +16,7 @@ from shardraft.sim.checks.linearizable import check
 from shardraft.sim.client import SimClient
 from shardraft.sim.contention import ContentionWorkload
 from shardraft.sim.disaster import Disaster
+from shardraft.sim.empty_disks import EmptyDisks
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.schedule import Faults
 from shardraft.sim.options import SimulationOptions
@@ -70,12 +71,15 @@ class Simulation:
         self.options = options
         self.world = World(options, listener)
         self.faults = Faults(self.world)
+        self._identity_checks: dict[str, int] = {}
         self.contention = ContentionWorkload(self.world) if options.contention else None
         self.probes = Probes(self.world)
 
     def run(self, progress: Progress | None = None) -> Report:
         """All three acts."""
         world = self.world
+        if self.options.empty_disks:
+            self._identity_checks = EmptyDisks(self.options, world.trace).run()
         addresses = AddressChanges(world) if self.options.addresses else None
         world.start()
         if self.contention is not None:
@@ -245,7 +249,7 @@ class Simulation:
         world, options = self.world, self.options
         counts, told = world.invariants.counts, world.workload.counts
         oracles = [world.invariants.oracle(shard.shard) for shard in world.shard_map.shards]
-        checked = attrs.asdict(counts)
+        checked = attrs.asdict(counts) | self._identity_checks
         if world.readers is not None:
             checked.update(world.readers.checked())
         if world.locks is not None:

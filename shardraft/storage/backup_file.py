@@ -8,6 +8,8 @@ After ``MAGIC`` and a version (u32) it consists of *parts*, little-endian::
     kind 2:             a chunk of a snapshot (``copies``); the snapshots follow each other in the order of the map
     kind 3, the last:   SHA-256 of all that precedes this part
 
+In version 2, the cluster's founding id (16 bytes) follows the time. A cluster without one writes version 1.
+
 The checksum is CRC-32 of the payload: it says where a file is damaged, and the hash that nothing else is.
 """
 
@@ -30,6 +32,7 @@ from shardraft.kv.records import check_record
 from shardraft.octets.functions import crc32
 from shardraft.platform import files
 from shardraft.requests.recovery import Holding
+from shardraft.shards.founding import FOUNDING_ID_BYTES
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.storage.directory import rename_file
 from shardraft.storage.incoming import CheckedCopy
@@ -37,7 +40,7 @@ from shardraft.types import NO_HOST, ShardId
 from shardraft.wire.stored import decode_shard_map, encode_shard_map
 
 MAGIC: Final = b"shardraft backup"
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
 PART_BYTES_MAX: Final = 1 << 30
 """A part that claims more is damaged, and is not read into memory."""
 
@@ -71,6 +74,7 @@ class Backup:
     shards: tuple[SavedShard, ...]
     size_bytes: int
     digest: bytes
+    founding_id: bytes = b""
 
     def chunks_of(self, saved: SavedShard) -> Iterator[bytes]:
         """Read one snapshot again. Raises ``StorageError`` and ``OSError``."""
@@ -106,14 +110,14 @@ class BackupFile:
         self._on_verified = on_verified
         self._cleanup = ExitStack()
 
-    def begin(self, shard_map: ShardMap, taken_us: int) -> None:
+    def begin(self, shard_map: ShardMap, taken_us: int, founding_id: bytes = b"") -> None:
         descriptor, name = tempfile.mkstemp(".partial", f"{self._path.name}.", self._path.parent)
         self._partial = Path(name)
         self._cleanup.callback(self._partial.unlink, missing_ok=True)
         self._file = self._cleanup.enter_context(os.fdopen(descriptor, "wb"))
         self._hash = hashlib.sha256()
-        self._append(MAGIC + _VERSION.pack(FORMAT_VERSION))
-        self._part(_HEAD, _TIME.pack(taken_us) + encode_shard_map(shard_map))
+        self._append(MAGIC + _VERSION.pack(FORMAT_VERSION if founding_id else 1))
+        self._part(_HEAD, _TIME.pack(taken_us) + founding_id + encode_shard_map(shard_map))
         self.commit_shard()
 
     def write(self, chunk: bytes) -> None:
@@ -181,20 +185,22 @@ def read_backup(path: str | os.PathLike[str], advance: Advance = lambda count: N
         lead = file.read(len(MAGIC) + _VERSION.size)
         if lead[: -_VERSION.size] != MAGIC:
             raise StorageError(f"{path} is no backup; a file of shardraft export is read by shardraft import")
-        if lead[len(MAGIC) :] != _VERSION.pack(FORMAT_VERSION):
+        (version,) = _VERSION.unpack_from(lead, len(MAGIC))
+        if version not in (1, FORMAT_VERSION):
             raise StorageError(f"{path} has a later format than this program knows: use the program that made it")
         reader = _Reader(file, advance)
         reader.hash.update(lead)
         try:
             head = reader.part(_HEAD)
-            shard_map = decode_shard_map(head[_TIME.size :])
+            founding_id = head[_TIME.size :][:FOUNDING_ID_BYTES] if version > 1 else b""
+            shard_map = decode_shard_map(head[_TIME.size + len(founding_id) :])
             shards = tuple(_read_snapshot(reader, shard) for shard in shard_map.shards)
             digest = reader.hash.digest()
             if reader.part(_END) != digest or file.read(1):
                 raise StorageError("the backup does not match its trailer")
         except StorageError as error:
             raise StorageError(f"{path} is damaged ({error}): use another backup") from error
-        return Backup(path, _TIME.unpack_from(head)[0], shard_map, shards, file.tell(), digest)
+        return Backup(path, _TIME.unpack_from(head)[0], shard_map, shards, file.tell(), digest, founding_id)
 
 
 def _read_snapshot(reader: _Reader, shard: Shard) -> SavedShard:

@@ -6,6 +6,7 @@ import pytest
 
 from shardraft.cli.main import run
 from shardraft.errors import InvalidArgument, ShardraftError
+from shardraft.storage.backup_file import BackupFile
 from shardraft_router import AtLeast
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
@@ -41,6 +42,7 @@ def test_one_emptied_host_rejoins_and_two_do_not_erase_the_third(tmp_path):
             cluster.start(1, 2)
             with open_router(first, timeout_seconds=30) as new:
                 new.put(b"new", b"1")
+                foreign = new.admin.backup(BackupFile(tmp_path / "backup"))
                 with pytest.raises(InvalidArgument, match="another cluster"):
                     new.read(b"old", AtLeast(token))
             with pytest.raises(ShardraftError):
@@ -50,8 +52,10 @@ def test_one_emptied_host_rejoins_and_two_do_not_erase_the_third(tmp_path):
         for host in (3, 101):
             cluster.processes[host].heard("founding-conflict", reason="different clusters")
             eventually(lambda host=host: readiness(cluster, host).code == "founding-conflict")
-        empty(cluster, 1, 2)
+        with open_router(third) as router, pytest.raises(InvalidArgument, match="backup is from another cluster"):
+            router.admin.recover([1, 2], backup=foreign)
         assert run(["recover", "--lost", "1,2", "--endpoint", third]) == 0
         with open_router(third, timeout_seconds=30) as router:
             assert (router.get(b"old"), router.get(b"new")) == (b"acknowledged", None)
         eventually(lambda: readiness(cluster, 3).ready)
+        assert all(process.runs for process in cluster.processes.values())

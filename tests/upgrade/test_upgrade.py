@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from shardraft.cli.main import run as command
+from shardraft.shards.founding import is_complete
+from shardraft.storage.identity_record import read_record
 from shardraft.types import HostId
 from tests.eventually import eventually
 from tests.process.cluster import BEHIND_UNDER_LOAD_MAX, ProcessCluster
@@ -176,6 +178,12 @@ def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade
     learner = cluster.processes[LEARNER]
     learner.heard("connection-refused", text="uses feature level 2")
     upgrade.change_program(LEARNER, None)
+
+    def founding_ids():
+        return {read_record(process.data_dir).founding_id for process in cluster.processes.values()}
+
+    eventually(lambda: all(map(is_complete, founding_ids())))
+    assert len(founding_ids()) == 1
 
     upgrade.finish()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from random import Random
 from typing import Final, NoReturn
 
@@ -83,6 +84,10 @@ class IdentityGuard:
     @property
     def is_pending(self) -> bool:
         return not self.record.founding_id
+
+    def expected_founding_id(self) -> bytes:
+        """Of the cluster that this host belongs to, or is about to rejoin."""
+        return self.record.founding_id or self.record.emptied_from or b""
 
     def store(self, record: IdentityRecord) -> None:
         if record != self.record:
@@ -217,13 +222,12 @@ class IdentityGuard:
         return Start(self.record.directory.generation + 1, self.record.directory.id)
 
     def probe_answered(self, peer: HostId, start: Start, theirs: PeerIdentity | None) -> None:
-        """Raises ``ProtocolError`` like ``admit_peer``."""
         if self.is_pending:
             self.answers[peer] = theirs or PeerIdentity(founding_id=UPGRADED)
-        elif theirs is None:
-            self._meet(peer, start)
-            self.conflicts.pop(peer, None)
-        elif theirs.founding_id:
+            return
+        with suppress(ProtocolError):  # A conflict has been recorded, and a stale peer is told when it connects.
+            if theirs is None:
+                self._meet(peer, start)
             self.admit_peer(peer, start, theirs)
 
     def probe_failed(self, peer: HostId, code: ErrorCode = ErrorCode.UNAVAILABLE) -> None:

@@ -1,0 +1,168 @@
+"""Who founds, joins and is admitted (docs/protocol.md, "Cluster identity")."""
+
+from random import Random
+
+import attrs
+import pytest
+
+from shardraft.errors import ErrorCode, ProtocolError, Unavailable
+from shardraft.host.identity.rejoin import plan_rejoin
+from shardraft.host.met_starts import BARRED, Start
+from shardraft.shards.founding import FOUNDERS_MAX, UPGRADED, is_complete
+from shardraft.shards.shard_map import HostPlace
+from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role, decode_hello, encode_hello
+from tests.host.guards import OTHER, OURS, member
+
+COMMITTED = UPGRADED + b"c" * 15
+
+
+def probe(guard, *running):
+    peers = {1, 2, 3} - {guard.host}
+    for peer in peers:
+        guard.probe_failed(peer)
+    for other in running:
+        guard.probe_answered(other.host, other.probe_start, other.present_to(guard.host))
+    guard.decide(peers, 0)
+
+
+def link(one, other):
+    for caller, callee in ((one, other), (other, one)):
+        start = Start(caller.record.directory.generation + 5, 1)
+        callee.admit_peer(caller.host, start, caller.present_to(callee.host))
+
+
+def refusal(one, other):
+    with pytest.raises(ProtocolError) as refused:
+        link(one, other)
+    return refused.value.code
+
+
+@pytest.mark.parametrize("count", [3, 5])
+def test_crashes_and_late_answers_never_leave_two_founding_ids(count):
+    founders = tuple(range(1, count + 1))
+    for seed in range(60):
+        random, in_flight = Random(seed), []
+        guards = {host: member(host, b"", founders=founders) for host in founders}
+        for step in range(5_000):
+            host, peer = random.sample(founders, 2)
+            if random.random() < 0.1:
+                guards[host] = member(host, record=guards[host].record, founders=founders)
+            if guards[peer].is_pending or step > 200:  # Hosts that have decided stay unreachable for a while.
+                in_flight.append((host, peer, guards[peer].present_to(host)))
+            if len(in_flight) > 3:
+                host, peer, answer = in_flight.pop(random.randrange(4))
+                guards[host].answers[peer] = answer
+                guards[host].decide((), step * 300_000 // count**2 * 4)
+            if not any(guard.is_pending for guard in guards.values()):
+                break
+        (founding_id,) = {guard.record.founding_id for guard in guards.values()}
+        assert is_complete(founding_id)
+
+
+@pytest.mark.parametrize("may_found", [True, False])
+def test_a_majority_founds_unless_it_is_forbidden(may_found):
+    one, two = member(1, b""), member(2, b"", may_found=may_found)
+    for _ in range(4):
+        probe(one, two)
+        probe(two, one)
+    assert one.record.founding_id == two.record.founding_id
+    assert is_complete(one.record.founding_id) == may_found
+
+
+def test_a_host_that_may_not_found_joins_a_running_cluster_or_exits_if_it_is_alone():
+    late, alone = member(3, b"", may_found=False), member(1, b"", founders=(1,), may_found=False)
+    probe(late, member(1))
+    alone.decide((), 0)
+    assert late.record.founding_id == OURS
+    assert "--no-bootstrap" in alone.failure
+
+
+def test_an_emptied_host_exits_and_never_founds_even_if_its_witness_is_gone():
+    three, emptied, two = member(3), member(1, b""), member(2, b"")
+    link(member(1), three)
+    probe(emptied, two, three)
+    assert "--rejoin-if-empty" in emptied.failure
+    again = member(1, record=emptied.record)
+    for _ in range(4):
+        probe(again, two)
+        probe(two, again)
+    assert (again.is_pending, two.is_pending) == (True, True)
+
+
+def test_a_host_that_never_met_a_founder_still_knows_its_directory():
+    two, three, emptied = member(2), member(3, b""), member(1, b"")
+    link(member(1), two)
+    probe(three, two)
+    probe(emptied, three)
+    assert "knew it with another one" in emptied.failure
+
+
+def test_hosts_that_admitted_different_directories_of_a_founder_do_not_connect():
+    one, two = member(1), member(2)
+    link(one, member(3))
+    link(two, member(3))
+    assert refusal(one, two) is ErrorCode.CONFLICT
+
+
+@pytest.mark.parametrize("ours", [OURS, UPGRADED, COMMITTED])
+def test_another_founding_is_a_conflict_even_if_it_has_fenced_this_host(ours):
+    intact, foreign = member(3, ours), member(1, OTHER, met={3: BARRED})
+    assert refusal(intact, foreign) is refusal(foreign, intact) is ErrorCode.CONFLICT
+    assert intact.record.founding_id == ours
+    assert "shardraft recover" in intact.blocking_conflict((1, 2), ())
+    assert foreign.blocking_conflict((2, 3), (2,)) == ""
+
+
+@pytest.mark.parametrize(("founding_id", "met"), [(COMMITTED, {}), (OURS, {3: Start(1, 1)})])
+def test_an_upgraded_directory_takes_the_id_of_its_own_cluster(founding_id, met):
+    upgraded = member(3, UPGRADED)
+    link(member(1, founding_id, met=met), upgraded)
+    assert upgraded.record.founding_id == founding_id
+
+
+def test_a_fresh_cluster_admits_an_older_program_only_after_it_accepted_a_probe():
+    fresh = member(1)
+    fresh.probe_failed(3, ErrorCode.STALE_DISK)
+    with pytest.raises(ProtocolError, match="not verified"):
+        fresh.admit_peer(3, Start(9, 1), None)
+    fresh.probe_answered(2, Start(1, 1), None)
+    fresh.admit_peer(2, Start(1, 1), None)
+    assert list(fresh.conflicts) == [3]
+
+
+def test_a_directory_that_was_replaced_by_rejoining_is_stale():
+    one, former = member(1), member(3)
+    link(former, one)
+    link(member(3, generation=100), one)
+    assert refusal(former, one) is ErrorCode.STALE_DISK
+
+
+def test_a_fenced_host_cannot_rejoin():
+    emptied = member(3, b"", may_rejoin=True)
+    probe(emptied, member(1, met={3: BARRED}))
+    assert "given up as lost" in emptied.failure
+
+
+def test_a_second_process_does_not_replace_a_running_host():
+    twin = member(3, b"", may_rejoin=True)
+    probe(twin, member(1, met={3: Start(1, 1)}))
+    twin.answers[1] = attrs.evolve(twin.answers[1], is_connected=True)
+    with pytest.raises(Unavailable, match="another process is connected as host 3"):
+        plan_rejoin(twin, HostPlace(3, "three:1"), [])
+
+
+@pytest.mark.parametrize("founding_id", [OTHER, UPGRADED])
+def test_learners_and_clients_of_another_cluster_are_refused(founding_id):
+    learner = member(101, founding_id)
+    with pytest.raises(ProtocolError, match="empty data directory"):
+        member(1).admit_child(101, learner.present_to(1))
+    with pytest.raises(ProtocolError, match="different clusters"):
+        learner.admit_client(OURS)
+
+
+def test_the_longest_list_of_founders_fits_into_a_hello():
+    guard = member(1, record=attrs.evolve(member(1).record, founders=dict.fromkeys(range(2, 999), 2**63)))
+    hello = Hello(role=Role.PEER, cluster_id=bytes(16), endpoint="a" * 260, identity=guard.present_to(2))
+    assert len(hello.identity.founders) == FOUNDERS_MAX
+    assert len(encode_hello(hello)) < HELLO_BYTES_MAX
+    assert decode_hello(encode_hello(hello)) == hello

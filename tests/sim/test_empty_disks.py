@@ -1,0 +1,22 @@
+"""Seeds that found a cluster among crashes and then empty any subset of its disks."""
+
+import pytest
+
+from shardraft.sim.options import SimulationOptions
+from shardraft.sim.run import simulate
+
+
+def checked(seed, hosts=3):
+    return simulate(SimulationOptions(seed=seed, hosts=hosts, learners=(), seconds=0.1, empty_disks=True)).checked
+
+
+def test_an_intact_disk_keeps_its_entries():
+    assert checked(1)["entries_protected"] > 0
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("hosts", [3, 5])
+def test_seeds_produce_second_foundings_and_rejoins(hosts):
+    counts = [checked(seed, hosts) for seed in range(12)]
+    assert any(each["foundings"] > 1 for each in counts)
+    assert any(each["hosts_rejoined"] for each in counts)
