@@ -87,7 +87,7 @@ def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
                 node = _node_of(endpoint, outcomes)
             except Unavailable as error:
                 # The router keeps whichever cluster answers first. That race must not decide what gets recovered.
-                if endpoint in endpoints and error is outcomes[0] and _is_other_cluster(error):
+                if endpoint in endpoints and isinstance(outcomes[0], Unavailable) and _is_other_cluster(error):
                     raise Conflict(f"the endpoints belong to different clusters: correct them ({error})") from error
                 failures.append(str(error))
                 continue

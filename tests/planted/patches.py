@@ -73,8 +73,8 @@ class PlantedBug:
             name = option.removeprefix("--")
             if name in ("hosts", "spares", "readers", "watchers", "shards"):
                 given[name] = int(value)
-            elif feature_flags().get(name):
-                given[name] = value == "yes"
+            elif feature_flags().get(flag := name.replace("-", "_")):
+                given[flag] = value == "yes"
             elif name == "seconds":
                 given[name] = float(value)
             elif name == "learners":

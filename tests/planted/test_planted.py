@@ -107,6 +107,7 @@ KNOWN = {
         "wiped-disk-let-in",
         "old-copy-let-in",
     ),
+    "cluster identity": ("identity-check-skipped", "rejoin-as-former-replica"),
     "the read tree": ("cut-off-parent-kept", "first-answer-moves-a-learner"),
     "recovery": (
         "recovery-drops-the-tail",
