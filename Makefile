@@ -23,7 +23,7 @@ help:
 	@echo "make check       ruff and mypy --strict"
 	@echo "make sim-soak    fresh seeds of the simulator on all cores, 30 minutes; MINUTES=N: so many"
 	@echo "make planted-bugs  known mistakes, each put into a copy of the code; the simulator must find every one"
-	@echo "make upgrade     a cluster of the last release goes to this program and back, host by host; ROUNDS=N: so often"
+	@echo "make upgrade     a cluster of each earlier version goes to this program and back, host by host; ROUNDS=N: so often"
 	@echo "make bench       shardraft beside its peers, 50 minutes; QUICK=1: seven; what is not installed is skipped"
 	@echo "                 it, bench-puts and sim-soak run compiled; PLAIN=1: as plain Python, without a C compiler"
 	@echo "make compiled    both packages with the core compiled, in build/compiled; what changed since the last time"
@@ -31,7 +31,7 @@ help:
 	@echo "make wheel       a wheel with the core compiled, in dist"
 	@echo "make client-wheel  a wheel with only the client, in dist"
 	@echo "make test-frameworks  the blocking client in Django, gunicorn, Celery and a notebook"
-	@echo "make test-install  the README's steps in fresh environments: from a git URL and from both wheels"
+	@echo "make test-install  the README's steps in fresh environments: checkout, git URL, sdist, wheels, no compiler"
 	@echo "make test-newest  what may differ between versions of Python, on the newest of this machine"
 	@echo "make bench-deps  the peers' clients and servers, as far as pip and apt-get have them"
 	@echo "make bench-tree  how soon writes show at learners, beside etcd and Redis; how soon the tree heals"
@@ -101,7 +101,8 @@ test-frameworks: $(VENV)/developing
 	$(BIN)/python -m pip install --quiet --group frameworks
 	$(BIN)/python -m pytest tests/blocking/frameworks.py
 
-# The README's steps in fresh environments. The git URL is that of this checkout, so it takes what is committed.
+# The README's steps in fresh environments. It installs what is committed, and compiles once.
+# INSTALL_PYTHON=PATH makes the environments with another interpreter.
 test-install: $(VENV)/developing
 	$(BIN)/python -m pytest tests/installing.py
 
@@ -109,8 +110,8 @@ test-newest:
 	.ci/newest-python
 
 wheel: $(VENV)/developing
-	rm -f dist/shardraft-*+compiled*.whl
-	HATCH_BUILD_HOOKS_ENABLE=1 $(BIN)/python -m build --wheel --no-isolation
+	rm -f dist/shardraft-*compiled*.whl
+	SHARDRAFT_REQUIRE_COMPILED=1 $(BIN)/python -m build --wheel --no-isolation
 
 # Fresh seeds on all cores; a failure becomes a file in tests/sim/regressions.
 MINUTES ?= 30

@@ -1,48 +1,61 @@
-"""Puts compiled modules into a wheel when ``HATCH_BUILD_HOOKS_ENABLE`` is 1 (``make wheel``).
+"""Adds the compiled modules to a wheel, or records why it is plain Python.
 
 See docs/architecture.md, "The compiled core".
 """
 
 from __future__ import annotations
 
-import hashlib
 import os
-import runpy
 import sys
+import tempfile
 from pathlib import Path
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
+sys.path.insert(0, str(Path(__file__).parent))  # Hatchling loads this file by its path.
+
+from compiling.metadata import BUILD_INFO, build_info, must_compile, source_version, why_not_compile
+from compiling.rooms import generated_files
+from compiling.toolchain import error_of
+
 
 def wheel_version() -> str:
-    """pip takes a wheel of the version that it has for installed already, so a compiled one names its sources."""
-    root = Path(__file__).parent
-    version: str = runpy.run_path(str(root / "shardraft" / "__init__.py"))["__version__"]
-    if os.environ.get("HATCH_BUILD_HOOKS_ENABLE") not in ("1", "true"):
-        return version
-    digest = hashlib.sha256()
-    for folder in ("shardraft", "router", "schema", "compiling"):
-        for path in sorted((root / folder).rglob("*")):
-            if path.suffix in (".py", ".c", ".capnp"):
-                digest.update(path.read_bytes())
-    return f"{version}+compiled.s{digest.hexdigest()[:8]}"
+    """The wheel of ``make wheel`` has its own version, so that pip installs it over a plain build of its sources."""
+    return source_version(Path(__file__).parent) + (".compiled" if must_compile() else "")
 
 
 class CompilingHook(BuildHookInterface):  # type: ignore[type-arg]  # Hatchling's own examples leave the argument out.
-    """Compiles before a wheel is packed; an editable install stays plain Python, so that it follows the source."""
+    """Compiles before a wheel is packed. An editable install stays plain Python, so that it follows the source."""
 
     PLUGIN_NAME = "custom"
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        self._temporary = tempfile.TemporaryDirectory(prefix="shardraft-build-")  # The sources may be read-only.
         if version == "editable":
             return
-        root = Path(self.root)
-        sys.path.insert(0, str(root))
-        from compiling.tree import bring_up_to_date
+        why_plain = why_not_compile() or self._compile(build_data)
+        if why_plain and must_compile():
+            raise SystemExit(f"error: cannot build the compiled shardraft wheel: {why_plain}")
+        if why_plain:
+            print(f"warning: building shardraft as plain Python, which is slower: {why_plain}", file=sys.stderr)
+        info = Path(self._temporary.name, "build_info.py")
+        info.write_text(build_info(self.metadata.version, why_plain and f"at installation, {why_plain}"))
+        build_data["force_include"][str(info)] = BUILD_INFO
 
-        tree = root / "build" / "compiled"
-        for path in bring_up_to_date(root, tree, root / "build" / "compiling"):
+    def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
+        self._temporary.cleanup()
+
+    def _compile(self, build_data: dict[str, Any]) -> str:
+        """Returns why it failed. It runs in a child process, so that even running out of memory allows a fallback."""
+        cache = Path(os.environ.get("SHARDRAFT_BUILD_CACHE") or self._temporary.name).absolute()
+        tree = cache / "compiled"
+        program = "import sys; sys.path.insert(0, sys.argv.pop(1)); from compiling.__main__ import main; main()"
+        arguments = [self.root, str(tree), "--scratch", str(cache / "compiling"), "--for-wheel"]
+        if error := error_of([sys.executable, "-P", "-c", program, *arguments]):
+            return f"compilation failed (pip install --verbose shows the output): {error}"
+        for path in generated_files(tree):
             build_data["force_include"][str(tree / path)] = str(path)
         build_data["pure_python"] = False
         build_data["infer_tag"] = True
+        return ""

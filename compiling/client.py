@@ -13,11 +13,13 @@ from typing import Any, Final
 
 from hatchling.builders.wheel import WheelBuilder
 
+from compiling.metadata import BUILD_INFO, build_info, source_version
 from compiling.rooms import PACKAGES, SCHEMA
-from shardraft import __version__
 
 NEEDED: Final = ("anyio", "attrs", "pycapnp")
 """Of the project's dependencies. trio is imported only in a program that runs it."""
+FOR_TRIO: Final = ("anyio", "outcome", "trio")
+"""The extra ``shardraft-client[trio]``."""
 _SHARED: Final = ("requires-python", "license", "license-files", "keywords")
 
 
@@ -26,9 +28,10 @@ def make_wheel(root: Path, into: Path) -> Path:
     whole = tomllib.loads((root / "pyproject.toml").read_text())["project"]
     project: dict[str, Any] = {name: whole[name] for name in _SHARED} | {
         "name": "shardraft-client",
-        "version": __version__,
+        "version": source_version(root),
         "description": "The client of shardraft, a Raft-replicated, sharded key-value store. shardraft includes it.",
-        "dependencies": [line for line in whole["dependencies"] if line.startswith(NEEDED)],
+        "dependencies": [line.replace("[trio]", "") for line in whole["dependencies"] if line.startswith(NEEDED)],
+        "optional-dependencies": {"trio": [line for line in whole["dependencies"] if line.startswith(FOR_TRIO)]},
     }
     config = {"project": project, "tool": {"hatch": {"build": {"packages": list(PACKAGES)}}}}
     with tempfile.TemporaryDirectory() as scratch:
@@ -40,6 +43,7 @@ def make_wheel(root: Path, into: Path) -> Path:
                     target.parent.mkdir(parents=True, exist_ok=True)
                     shutil.copy(path, target)
         shutil.copytree(root / SCHEMA, Path(scratch, "shardraft", "schema"))
+        Path(scratch, BUILD_INFO).write_text(build_info(project["version"], "the client wheel is not compiled"))
         shutil.copy(root / "LICENSE", scratch)
         (wheel,) = WheelBuilder(scratch, config=config).build(directory=str(into.absolute()), versions=["standard"])
     return Path(wheel)

@@ -4,110 +4,111 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
+import subprocess
 import sys
-from collections.abc import Callable, Sequence
+import sysconfig
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import chdir
 from pathlib import Path
 from typing import Any, Final
 
+from mypy.version import __version__ as mypy_version
 from mypyc.build import mypycify
-from setuptools import Distribution, Extension
-from setuptools.command.build_ext import build_ext
+
+from compiling.toolchain import compiler_command, link_flags
 
 OPTIMIZATION: Final = "1"
-"""gcc's level. Two takes two thirds longer to compile and is not measurably faster.
-
-See docs/performance.md, "Tried, and no gain".
-"""
+"""The C compiler's level. Level 2 takes two thirds longer to compile and is not measurably faster."""
 
 GROUP: Final = "shardraft"
-"""The name of the one library that holds all modules, so that their calls of each other are C calls."""
+"""The name of the one library that holds all modules, so that calls between them are C calls."""
 
-CHECKED_BEFORE: Final = ("misc", "arg-type", "no-any-return", "attr-defined")
-"""What mypy cannot follow in plain values (``attrs.evolve``); the source passes ``mypy --strict`` with all of it."""
+MYPY_CONFIG: Final = """
+[mypy]
+ignore_missing_imports = True
+# mypy cannot follow attrs.evolve in the rewritten classes. The original source passes mypy --strict.
+disable_error_code = misc, arg-type, no-any-return, attr-defined
 
+# pip's build environment lacks these. Skipping them everywhere means that users get the code that was tested.
+[mypy-anyio.*,capnp.*,click.*,cryptography.*,httptools.*,lmdb.*,outcome.*,pytest.*,rich.*,trio.*,uvicorn.*]
+follow_imports = skip
+follow_imports_for_stubs = True
 
-class ParallelBuild(build_ext):
-    """Compiles the C files of one library on all cores, and only those that changed."""
-
-    def build_extensions(self) -> None:
-        compiler: Any = self.compiler
-        # setuptools runs several extensions at a time, but the files of one after each other.
-        compiler.compile = _parallel(compiler)
-        super().build_extensions()
-
-
-def _parallel(compiler: Any) -> Callable[..., list[str]]:
-    def compile_all(
-        sources: list[str],
-        output_dir: str | None = None,
-        macros: Any = None,
-        include_dirs: Any = None,
-        debug: bool = False,
-        extra_preargs: Any = None,
-        extra_postargs: Any = None,
-        depends: Any = None,
-    ) -> list[str]:
-        _, objects, postargs, flags, build = compiler._setup_compile(
-            output_dir, macros, include_dirs, sources, depends, extra_postargs
-        )
-        arguments = compiler._get_cc_args(flags, debug, extra_preargs)
-
-        def one(made: str) -> None:
-            source, suffix = build[made]
-            if not _is_newer(made, source):
-                compiler._compile(made, source, suffix, arguments, postargs, flags)
-
-        with ThreadPoolExecutor(os.cpu_count()) as pool:
-            list(pool.map(one, objects))
-        made_objects: list[str] = objects
-        return made_objects
-
-    return compile_all
+# Only imported for type checkers, and it would pull in the whole server.
+[mypy-shardraft.testing.*]
+follow_imports = skip
+"""
 
 
-def _is_newer(made: str, source: str) -> bool:
-    """Whether an object is newer than its C file and all headers, which say how classes are laid out."""
-    if not Path(made).exists():
-        return False
-    sources = [Path(source), *Path(source).parent.glob("*.h")]
-    return Path(made).stat().st_mtime > max(path.stat().st_mtime for path in sources)
+def compile_in_place(tree: Path, modules: list[str], in_c: Sequence[str], scratch: Path, strict: bool = False) -> None:
+    """Put a compiled module beside each of ``modules`` and ``in_c``, which are relative to ``tree``.
 
-
-def _settings() -> str:
-    """A name for what objects depend on besides their C files: the interpreter and the level of optimization."""
-    return hashlib.sha256(f"{sys.version} {OPTIMIZATION}".encode()).hexdigest()[:12]
-
-
-def compile_in_place(tree: Path, modules: list[str], in_c: Sequence[str], scratch: Path) -> None:
-    """Put a compiled module beside each of ``modules`` and of those ``in_c``, which are relative to ``tree``.
-
-    ``scratch`` keeps what a next run can use again. Raises what mypyc and setuptools raise: a ``SystemExit`` after the
-    errors were printed, or a compiler's error.
+    ``scratch`` caches object files for the next run. With ``strict``, a warning about our own C files is an error.
+    On failure this prints the errors and raises ``SystemExit``.
     """
-    scratch /= _settings()
-    flags = ["--config-file=", "--ignore-missing-imports", f"--cache-dir={scratch / 'mypy'}"]
-    flags += [f"--disable-error-code={code}" for code in CHECKED_BEFORE]
-    before = Path.cwd()
-    os.chdir(tree)
-    try:
-        extensions = mypycify(
-            [*flags, *modules],
+    cc = compiler_command()
+    scratch /= hashlib.sha256(f"{sys.version} {mypy_version} {OPTIMIZATION} {cc}".encode()).hexdigest()[:12]
+    library, *shims = _generate_c(tree, modules, scratch)
+    # A newer compiler's warnings about generated code must not fail an install.
+    generated = [*cc, *library.extra_compile_args, "-w", *(f"-I{path}" for path in library.include_dirs)]
+    headers = sorted((scratch / "c").glob("__native*.h"), key=lambda path: "internal" in path.name)
+    # Parsing the headers once saves doing so for each of some 300 files.
+    for_modules = _precompile(generated, scratch / "modules.h", _common_header(headers))
+    for_shims = _precompile(generated, scratch / "shims.h", "#include <Python.h>\n")
+
+    def output(name: str) -> list[str]:
+        return [*link_flags(), "-o", f"{tree.joinpath(*name.split('.'))}{sysconfig.get_config_var('EXT_SUFFIX')}"]
+
+    jobs = []
+    for source in sorted(map(Path, library.sources), key=lambda path: -path.stat().st_size):
+        if not _is_newer(Path(f"{source}.o"), [source, *headers]):
+            command = for_modules if source.read_bytes().startswith(b'#include "__native') else generated
+            jobs.append([*command, "-c", str(source), "-o", f"{source}.o"])
+    for name in in_c:
+        warnings = ["-Wall", "-Wsign-compare", "-Werror"] if strict else []
+        jobs.append([*cc, "-O3", *warnings, str(tree / name), *output(name.removesuffix(".c"))])
+    jobs += [[*for_shims, *map(str, shim.sources), *output(shim.name)] for shim in shims]
+    with ThreadPoolExecutor(len(os.sched_getaffinity(0)) if sys.platform == "linux" else 1) as pool:
+        list(pool.map(_run, jobs))
+    _run([*cc, *(f"{source}.o" for source in library.sources), *output(library.name)])
+
+
+def _generate_c(tree: Path, modules: list[str], scratch: Path) -> list[Any]:
+    """The library that holds all code, followed by one small shim per module that loads it."""
+    scratch.mkdir(parents=True, exist_ok=True)
+    config = scratch / "mypy.ini"
+    config.write_text(MYPY_CONFIG)
+    with chdir(tree):
+        return mypycify(
+            [f"--config-file={config}", f"--cache-dir={os.devnull}", *modules],
             opt_level=OPTIMIZATION,
             debug_level="0",
             multi_file=True,
             group_name=GROUP,
             target_dir=str(scratch / "c"),
         )
-        for source in in_c:
-            name = ".".join(Path(source).with_suffix("").parts)
-            extensions.append(Extension(name, [source], extra_compile_args=["-pthread", "-Wall", "-Werror"]))
-        distribution = Distribution({"name": "shardraft", "ext_modules": extensions})
-        command = ParallelBuild(distribution)
-        command.inplace = True
-        command.build_lib = str(scratch / "library")
-        command.build_temp = str(scratch / "objects")
-        command.ensure_finalized()
-        command.run()
-    finally:
-        os.chdir(before)
+
+
+def _common_header(headers: list[Path]) -> str:
+    """Includes ``headers``, and turns optimization off for module-level code, which is huge and runs only once."""
+    run_once = re.findall(r"\w+__top_level__(?=\(void\))", "".join(path.read_text() for path in headers))
+    lines = [f'#include "{path}"\n' for path in headers]
+    return "".join([*lines, *(f'__attribute__((optimize("O0"))) char {name}(void);\n' for name in run_once)])
+
+
+def _precompile(command: list[str], header: Path, text: str) -> list[str]:
+    """Make a precompiled header, and return ``command`` with the flags that use it."""
+    header.write_text(text)
+    _run([*command, "-c", "-x", "c-header", str(header), "-o", f"{header}.gch"])
+    return [*command, "-include", str(header)]
+
+
+def _is_newer(target: Path, sources: list[Path]) -> bool:
+    return target.exists() and target.stat().st_mtime > max(path.stat().st_mtime for path in sources)
+
+
+def _run(command: list[str]) -> None:
+    if code := subprocess.call(command):
+        raise SystemExit(f"error: {command[0]} exited with code {code} while building {Path(command[-1]).name}")

@@ -17,8 +17,12 @@ MADE: Final[Any] = object()
 """The default of a field that is made anew for each value; ``__init__`` then takes ``None`` for it."""
 
 
-def describe(kind: Any, members: list[Member]) -> None:
-    """Tell attrs the fields of a native class, and everybody how to make its values again."""
+def describe(kind: Any, source: str, namespace: dict[str, Any]) -> None:
+    """Register the fields of a native class with attrs, copy and pickle.
+
+    ``source`` is a generated list of members. It is evaluated here because compiling such lists to C is slow.
+    """
+    members: list[Member] = eval(source, dict(namespace, _MADE=MADE, attrs=attrs))
     fields = {
         name: attrs.field(default=None if default is MADE else default, init=init, kw_only=kw_only, type=annotation)
         for name, annotation, default, init, kw_only in members
@@ -27,6 +31,11 @@ def describe(kind: Any, members: list[Member]) -> None:
     kind.__attrs_attrs__ = described.__attrs_attrs__
     kind.__match_args__ = described.__match_args__  # type: ignore[misc]
     kind.__reduce__ = _reduce
+
+
+def represent(value: object, name: str, fields: str) -> str:
+    """The ``repr`` of a value, which is not worth compiling for each class."""
+    return f"{name}({', '.join(f'{field}={getattr(value, field)!r}' for field in fields.split())})"
 
 
 def make(kind: Any, arguments: dict[str, Any]) -> Any:

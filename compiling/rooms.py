@@ -56,6 +56,16 @@ LEFT_AS_THEY_ARE: Final = {
 }
 """Modules of the compiled rooms that stay Python, and why. A package's ``__init__`` does too: it only names things."""
 
+NOT_COMPILED_IN_WHEELS: Final = ("shardraft/sim/",)
+"""Hosts and clients never run these, and compiling them would make every install slower."""
+
+DESCRIBED: Final = Path("shardraft", "_described.py")
+
+
+def generated_files(tree: Path) -> list[Path]:
+    """What a compiled wheel holds beside the Python modules, relative to the compiled ``tree``."""
+    return [DESCRIBED, *(path.relative_to(tree) for path in sorted(tree.rglob("*.so")))]
+
 
 def compiled_modules(tree: Path) -> list[str]:
     """The modules to compile in a tree laid out like a wheel, relative to it, sorted."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import hashlib
 import shutil
 import sys
 from collections.abc import Iterator
@@ -12,33 +11,34 @@ from pathlib import Path
 from typing import Final
 
 from compiling.compiler import compile_in_place
+from compiling.metadata import source_digest
 from compiling.names import bind, bind_members, members_of
-from compiling.rooms import PACKAGES, SCHEMA, WRITTEN_IN_C, compiled_modules
+from compiling.rooms import DESCRIBED, NOT_COMPILED_IN_WHEELS, PACKAGES, SCHEMA, WRITTEN_IN_C, compiled_modules
+from compiling.toolchain import error_of
 from compiling.values import Plain
 
 SUFFIX: Final = ".so"
-DESCRIBED: Final = Path("shardraft", "_described.py")
 STAMP: Final = "made-of"
 """The file in a tree that says what it was made of."""
 
 
-def bring_up_to_date(root: Path, into: Path, scratch: Path) -> list[Path]:
-    """Have the packages under ``root`` compiled in ``into``; nothing is done when they are.
+def bring_up_to_date(root: Path, into: Path, scratch: Path, for_wheel: bool = False) -> None:
+    """Compile the packages under ``root`` into ``into``, unless that is up to date.
 
-    Returns what a compiled wheel holds beside the Python modules, relative to ``into``. ``scratch`` keeps what the next
-    run can use again; of several processes that share it one works at a time. Raises what ``compile_in_place`` raises.
+    ``scratch`` is a cache, which one process uses at a time. Raises ``SystemExit`` if compilation fails.
     """
     with _alone(scratch):
-        if not is_up_to_date(root, into):
-            _make_tree(root, into, scratch)
-            (into / STAMP).write_text(_digest(root))
-    return [DESCRIBED, *(path.relative_to(into) for path in sorted(into.rglob(f"*{SUFFIX}")))]
+        if not is_up_to_date(root, into, for_wheel):
+            stamp = _stamp(root, for_wheel)
+            _make_tree(root, into, scratch, for_wheel)
+            _check_loads(into)
+            (into / STAMP).write_text(stamp)
 
 
-def is_up_to_date(root: Path, into: Path) -> bool:
-    """Whether ``into`` was made of what is under ``root`` now, by this interpreter."""
+def is_up_to_date(root: Path, into: Path, for_wheel: bool = False) -> bool:
+    """Whether this interpreter built ``into`` from the current sources. A complete tree also serves for a wheel."""
     stamp = into / STAMP
-    return stamp.exists() and stamp.read_text() == _digest(root)
+    return stamp.exists() and stamp.read_text() in (_stamp(root, False), _stamp(root, for_wheel))
 
 
 @contextmanager
@@ -49,32 +49,31 @@ def _alone(scratch: Path) -> Iterator[None]:
         yield
 
 
-def _digest(root: Path) -> str:
-    """What a tree depends on: the interpreter, this room, and every source."""
-    digest = hashlib.sha256(sys.version.encode())
-    places = [root / place for place in (*PACKAGES.values(), SCHEMA)]
-    for place in [Path(__file__).parent, *places]:
-        for path in sorted(place.rglob("*")):
-            if path.suffix in (".py", ".c", ".capnp", ".typed"):
-                digest.update(f"{path.relative_to(place)} {path.stat().st_size}\n".encode())
-                digest.update(path.read_bytes())
-    return digest.hexdigest()
+def _stamp(root: Path, for_wheel: bool) -> str:
+    return f"{sys.version} {source_digest(root)} {for_wheel=}"
 
 
-def _make_tree(root: Path, into: Path, scratch: Path) -> None:
+def _check_loads(tree: Path) -> None:
+    """A library can link and still not load, for example with another environment's compiler."""
+    program = "import sys; sys.path.insert(0, sys.argv[1]); import shardraft.types"
+    if error := error_of([sys.executable, "-B", "-c", program, str(tree)]):
+        raise SystemExit(f"error: the compiled modules cannot be imported: {error}")
+
+
+def _make_tree(root: Path, into: Path, scratch: Path, for_wheel: bool) -> None:
     """The Python modules beside the compiled ones are those of the source tree, for tracebacks and for readers."""
     work = scratch / "tree"
     for directory in (work, into):
         shutil.rmtree(directory, ignore_errors=True)
         _copy_packages(root, directory)
         shutil.copy(Path(__file__).with_name("described.py"), directory / DESCRIBED)
-    modules = compiled_modules(work)
+    modules = [name for name in compiled_modules(work) if not (for_wheel and name.startswith(NOT_COMPILED_IN_WHEELS))]
     plain = Plain()
     members = members_of(path.read_text() for path in work.rglob("*.py"))
     for module in modules:
         path = work / module
         path.write_text(plain.plain(bind(bind_members(path.read_text(), members))))
-    compile_in_place(work, modules, WRITTEN_IN_C, scratch)
+    compile_in_place(work, modules, WRITTEN_IN_C, scratch, strict=not for_wheel)
     for path in sorted(work.rglob(f"*{SUFFIX}")):
         shutil.copy(path, into / path.relative_to(work))
 

@@ -17,7 +17,9 @@ KINDS: Final = {"attrs.frozen": True, "attrs.define": False}
 """The decorators that make values, and whether those are frozen."""
 
 HEAD: Final = "from __future__ import annotations"
-IMPORTS: Final = "from typing import Final; from shardraft._described import MADE as _MADE, describe as _describe"
+IMPORTS: Final = (
+    "from typing import Final; from shardraft._described import describe as _describe, represent as _represent"
+)
 
 
 class UnknownForm(Exception):
@@ -94,7 +96,8 @@ class Value:
         return lines if "__repr__" in self.methods else lines + self._repr()
 
     def description(self) -> str:
-        return f"_describe({self.name}, [{', '.join(field.member() for field in self.all_fields)}])"
+        members = f"[{', '.join(field.member() for field in self.all_fields)}]"
+        return f"_describe({self.name}, {members!r}, globals())"
 
     def _init(self) -> list[str]:
         taken = [field for field in self.all_fields if field.init]
@@ -121,8 +124,8 @@ class Value:
         return _method("__hash__(self) -> int", [f"return hash(({hashed}))" if self.is_frozen else refused])
 
     def _repr(self) -> list[str]:
-        shown = ", ".join(f"{field.name}={{self.{field.name}!r}}" for field in self.all_fields if field.repr)
-        return _method("__repr__(self) -> str", [f'return f"{self.name}({shown})"'])
+        shown = " ".join(field.name for field in self.all_fields if field.repr)
+        return _method("__repr__(self) -> str", [f"return _represent(self, {self.name!r}, {shown!r})"])
 
 
 def _method(signature: str, body: Iterable[str]) -> list[str]:

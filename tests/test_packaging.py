@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -11,10 +12,12 @@ from pathlib import Path
 import pytest
 
 from compiling.client import make_wheel
+from compiling.metadata import source_version
 from hatch_build import wheel_version
-from shardraft import __version__
 from shardraft.testing import cluster
 from tests.rules import ROOT
+
+VERSION = source_version(ROOT)
 
 
 @pytest.fixture(scope="module")
@@ -22,7 +25,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel's content, unpacked as an installer would."""
     directory = tmp_path_factory.mktemp("wheel")
     command = [sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", str(directory), str(ROOT)]
-    subprocess.run(command, check=True, capture_output=True, timeout=120)
+    subprocess.run(command, env=os.environ | {"SHARDRAFT_PLAIN": "1"}, check=True, capture_output=True, timeout=120)
     (wheel,) = directory.glob("*.whl")
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(directory / "site")
@@ -31,7 +34,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_the_wheel_holds_packages_types_and_schemas_and_nothing_else(installed: Path) -> None:
     tops = {path.name for path in installed.iterdir()}
-    assert tops == {"shardraft", "shardraft_router", f"shardraft-{__version__}.dist-info"}
+    assert tops == {"shardraft", "shardraft_router", f"shardraft-{VERSION}.dist-info"}
     assert (installed / "shardraft" / "py.typed").exists()
     assert (installed / "shardraft_router" / "py.typed").exists()
     schemas = {path.name for path in (ROOT / "schema").glob("*.capnp")}
@@ -53,20 +56,21 @@ def test_the_installed_packages_find_their_schemas(installed: Path) -> None:
 
 
 def test_the_console_script_is_the_commands_entry_point(installed: Path) -> None:
-    entry_points = (installed / f"shardraft-{__version__}.dist-info" / "entry_points.txt").read_text()
+    entry_points = (installed / f"shardraft-{VERSION}.dist-info" / "entry_points.txt").read_text()
     assert "shardraft = shardraft.cli.main:main" in entry_points
 
 
 def test_a_compiled_wheel_has_a_version_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HATCH_BUILD_HOOKS_ENABLE", "1")
-    assert wheel_version().startswith(f"{__version__}+compiled.")
+    monkeypatch.setenv("SHARDRAFT_REQUIRE_COMPILED", "1")
+    assert wheel_version().startswith(f"{VERSION}.compiled")
 
 
 def test_the_clients_wheel_holds_what_a_router_needs_and_no_server(tmp_path: Path) -> None:
     with zipfile.ZipFile(make_wheel(ROOT, tmp_path)) as archive:
         archive.extractall(tmp_path)
-    metadata = (tmp_path / f"shardraft_client-{__version__}.dist-info" / "METADATA").read_text()
-    assert re.findall(r"Requires-Dist: (\w+)", metadata) == ["anyio", "attrs", "pycapnp"]
+    metadata = (tmp_path / f"shardraft_client-{VERSION}.dist-info" / "METADATA").read_text()
+    assert re.findall(r"Requires-Dist: (\w+)[<>][^;\n]+\n", metadata) == ["anyio", "attrs", "pycapnp"]
+    assert re.search(r"Requires-Dist: trio.*>=.*extra == .trio.", metadata)
     assert not any((tmp_path / "shardraft" / room).exists() for room in ("cli", "host", "raft", "storage", "testing"))
     program = (
         "import sys; sys.modules.update(dict.fromkeys(['lmdb', 'rich', 'click', 'trio'])); import shardraft; "

@@ -152,7 +152,7 @@ def test_a_soak_runs_compiled() -> None:
 @pytest.mark.slow
 def test_a_compiled_wheel_is_for_this_platform_and_works(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", str(tmp_path), str(ROOT)]
-    environment = {**os.environ, "HATCH_BUILD_HOOKS_ENABLE": "1"}
+    environment = {**os.environ, "SHARDRAFT_REQUIRE_COMPILED": "1", "SHARDRAFT_BUILD_CACHE": str(TREE.parent)}
     subprocess.run(command, env=environment, check=True, capture_output=True, timeout=COMPILE_SECONDS_MAX)
     (wheel,) = tmp_path.glob("*.whl")
     assert f"cp{sys.version_info.major}{sys.version_info.minor}-" in wheel.name

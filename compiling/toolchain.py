@@ -1,0 +1,62 @@
+"""Finds the C compiler, and checks that it can build an extension module. Needs only the standard library."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+from pathlib import Path
+
+
+def compiler_command() -> list[str]:
+    """The compiler with the flags that every extension module needs; empty if there is none."""
+    # A downloaded Python names the compiler of the machine that built it, which may not exist here.
+    chosen = os.environ.get("CC", "").strip()
+    for candidate in [chosen] if chosen else [sysconfig.get_config_var("CC") or "cc", "cc", "gcc", "clang"]:
+        command = shlex.split(candidate)
+        if shutil.which(command[0]):
+            includes = [f"-I{sysconfig.get_path(name)}" for name in ("include", "platinclude")]
+            flags = ["-fPIC", "-fwrapv", "-pthread", "-DNDEBUG"]
+            return [*command, *flags, *includes, *shlex.split(os.environ.get("CFLAGS", ""))]
+    return []
+
+
+def link_flags() -> list[str]:
+    return ["-shared", *shlex.split(os.environ.get("LDFLAGS", ""))]
+
+
+def why_unusable() -> str:
+    """Why this machine cannot compile shardraft; empty if it can."""
+    if sys.platform != "linux":
+        return "the compiled build needs Linux"
+    if sys.implementation.name != "cpython" or sysconfig.get_config_var("Py_GIL_DISABLED"):
+        return "the compiled build needs CPython with the GIL"
+    command = compiler_command()
+    if not command:
+        return "no C compiler was found"
+    if not Path(sysconfig.get_path("include"), "Python.h").exists():
+        return "Python's C headers were not found"
+    with tempfile.TemporaryDirectory() as directory:
+        source = Path(directory, "probe.c")
+        source.write_text("#include <Python.h>\n")
+        error = error_of([*command, str(source), *link_flags(), "-o", f"{source}.so"])
+    return f"the C compiler {command[0]} does not work: {error}" if error else ""
+
+
+def error_of(command: list[str]) -> str:
+    """Run a command. If it fails, print its output and return the most useful line of it."""
+    try:
+        done = subprocess.run(
+            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False
+        )
+    except OSError as error:
+        return str(error)
+    if done.returncode == 0:
+        return ""
+    print(done.stdout, file=sys.stderr)
+    lines = done.stdout.strip().splitlines() or [f"exit code {done.returncode}"]
+    return next((line for line in lines if "error:" in line), lines[-1])[-300:]
