@@ -1,0 +1,101 @@
+"""What a leader appends for keep, add and expiry, by feature level, disk space and load."""
+
+from itertools import count
+
+import pytest
+
+from shardraft.config import HostConfig, Limits
+from shardraft.errors import TooLarge
+from shardraft.host.expiry import CATCH_UP_ENTRIES
+from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWED_BYTES_MAX
+from shardraft.requests import WriteReply
+from tests.host.cluster import Cluster, write_request
+from tests.host.test_host import SHARD
+from tests.host.test_room import LOW, measure
+from tests.kv.replica import batch_of, put
+from tests.kv.test_counters import add
+from tests.kv.test_expiry import expiring, keep
+
+ROWS_MAX = 8
+
+
+class Leader:
+    def __init__(self, level=2):
+        self.cluster = Cluster(hosts=1, shards=1, config=HostConfig(limits=Limits(expiry_rows_max=ROWS_MAX)))
+        self.cluster.run(2)
+        self.process = self.cluster.leader_of(SHARD)
+        self.process.host.levels.in_use = level
+        self.voter = self.process.host.voters[SHARD]
+        self.numbers = count(1)
+
+    def write(self, *operations, **fields):
+        number = next(self.numbers)
+        batch = batch_of(*operations, **{"sequence": number, **fields})
+        self.cluster.ask(self.process, write_request(number, SHARD, batch))
+        self.cluster.settle()
+        return self.cluster.reply_to(self.process, number)
+
+    def commit_round(self, *operations):
+        """Let 100 ms pass, of which only the end has a log sync."""
+        self.process.is_syncing = False
+        if operations:
+            self.write(*operations)
+        self.cluster.run(0.1)
+        self.cluster.sync(self.process)
+        self.cluster.settle()
+
+    def key_count(self):
+        return len(self.voter.machine.scan(b"", b"", 1 << 20, 1 << 30).rows)
+
+
+@pytest.mark.parametrize("level", [1, 2])
+def test_renewed_bytes_are_limited_only_while_values_are_rewritten(level):
+    leader = Leader(level)
+    leader.write(put(b"large", bytes(1 << 20)))
+    at_limit = [keep(b"large", 9000)] * (RENEWED_BYTES_MAX >> 20)
+    assert isinstance(leader.write(*at_limit, keep(b"large")), WriteReply)
+    reply = leader.write(*at_limit, keep(b"large", 9000))
+    assert isinstance(reply.error, TooLarge) if level == 1 else isinstance(reply, WriteReply)
+
+
+@pytest.mark.parametrize("level", [1, 2])
+def test_a_nearly_full_disk_still_renews_small_keys(level):
+    leader = Leader(level)
+    leader.write(put(b"lock"), put(b"large", bytes(LOW_DISK_RENEWED_BYTES_MAX + 1)))
+    measure(leader.cluster, LOW)
+    leader.cluster.run(3)
+    assert isinstance(leader.write(keep(b"lock", 9000)), WriteReply)
+    reply = leader.write(keep(b"large", 9000))
+    assert "free disk space" in str(reply.error) if level == 1 else isinstance(reply, WriteReply)
+
+
+def test_add_is_refused_below_its_feature_level():
+    assert "needs feature level 2" in str(Leader(1).write(add(b"hits", 1)).error)
+
+
+def test_watchers_see_the_total_of_each_add_once():
+    leader = Leader()
+    operations = [add(b"hits", 5), put(b"hits", if_absent=True), put(b"text"), add(b"text", 1), add(b"hits", -7)]
+    leader.write(operations[0], sequence=1)
+    leader.write(*operations, sequence=1, positions=range(5))
+    history = leader.voter.history
+    history.load(history.save())
+    assert history.changes_after(0).values == [b"5"]
+    changes = history.changes_after(1)
+    assert (changes.keys, changes.values, changes.revisions) == ([b"text", b"hits"], [b"value", b"-2"], [3, 5])
+
+
+@pytest.mark.parametrize("per_round", [2 * ROWS_MAX, 40 * ROWS_MAX])
+def test_expiry_keeps_up_with_any_number_of_writes_per_round(per_round):
+    leader, numbers = Leader(), count()
+    for _ in range(12):
+        leader.commit_round(*[expiring(b"key%d" % next(numbers), 1) for _ in range(per_round)])
+    assert 0 < leader.key_count() <= 3 * per_round
+
+
+def test_a_backlog_takes_several_entries_per_round_without_writes():
+    leader = Leader()
+    leader.write(*[expiring(b"key%d" % number, 1) for number in range(500)])
+    for _ in range(3):
+        leader.commit_round()
+    assert leader.key_count() == 500 - ROWS_MAX * (1 + 2 * CATCH_UP_ENTRIES)
