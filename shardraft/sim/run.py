@@ -129,8 +129,15 @@ class Simulation:
                 self.world.workload.check_places(client)
             except SimulationFailure as failure:
                 raise self.world.failure(failure.reason) from failure
-            if client.given_up and not self.faults.count:
+            if client.given_up and not self.faults.count and not self._is_too_impatient(client):
                 raise self.world.failure(f"client {client.node} gave up a host that answers it")
+
+    def _is_too_impatient(self, client: SimClient) -> bool:
+        """A healthy host may hold a watcher's read without a word for longer than some simulated clients wait."""
+        watchers, config = self.world.watchers, self.world.config
+        drift = (1e6 + config.raft.rho_ppm) / (1e6 - config.raft.rho_ppm)
+        held_ms = config.limits.replica_wait_ms_max * drift
+        return watchers is not None and client in watchers.clients and client.core.limits.silence_ms_max <= held_ms
 
     # Healing.
 

@@ -23,6 +23,7 @@ import attrs
 
 from shardraft.errors import InvalidArgument
 from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.faults.parents import KINDS as TREE
 from shardraft.sim.faults.schedule import name_of
 from shardraft.sim.options import SimulationOptions, feature_flags
 from shardraft.sim.run import Simulation, shrink, simulate
@@ -54,12 +55,13 @@ def _draw(seed: int, random: Random) -> SimulationOptions:
         shards=random.choice((1, 2, 2, 3, 5)),
         learners=random.choice(((), (1,), (1, 1), (1, 1), (2, 2))),
         seconds=random.choice((10.0, 20.0, 20.0, 60.0)),
+        only_faults=() if random.random() < 0.1 else None,
         **{name: True if is_switch else 2 for name, is_switch in feature_flags().items() if random.random() < share},
     )
     available = [name_of(kind) for kind in Simulation(options).faults.available()]
     stories = (*MOVES, *MEANWHILE, "transfer leadership") if options.spares else (*LINKS, *MEANWHILE)
     any_kinds = tuple(random.sample(available, random.randint(1, 8)))
-    options = attrs.evolve(options, kinds=random.choice((None, None, stories, any_kinds)))
+    options = attrs.evolve(options, kinds=random.choice((None, None, None, stories, any_kinds, any_kinds, TREE)))
     return Simulation(options).options
 
 

@@ -37,3 +37,7 @@ def test_an_open_client_follows_late_learners_reused_addresses_and_a_moved_clust
 def test_upgrades_finish_with_a_lost_host_and_a_spare_that_never_joins(seed):
     options = SimulationOptions(seed=seed, seconds=4.0, spares=1, planner=True, upgrades=True, kinds=("lose host",))
     assert "lose host" in simulate(options).faults_by_kind
+
+
+def test_watchers_run_without_faults():
+    assert simulate(SimulationOptions(seed=0, seconds=0.6, learners=(), watchers=2, only_faults=())).faults == 0
