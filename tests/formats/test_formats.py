@@ -139,11 +139,12 @@ def test_a_directory_is_written_on(directory: Path) -> None:
 def test_the_kept_directories_are_small_and_hold_no_lock_files() -> None:
     in_segments = ["log/identity", "log/segment-00000001"]
     logs = {"v1": ["log/data.mdb"], **dict.fromkeys(("v2", "v3", "v4", "v5", "v6"), in_segments)}
+    logs["v7"] = [*in_segments, "founding.json", "peers.json"]  # Its contents are checked in test_level_2.py.
     for name in logs:
         files = [path for path in (HERE / name).rglob("*") if path.is_file()]
         assert sum(path.stat().st_size for path in files) <= DIRECTORY_BYTES_MAX
         found = sorted(str(path.relative_to(HERE / name)) for path in files)
-        assert found == ["identity", *logs[name], "state/data.mdb"]
+        assert found == sorted(["identity", *logs[name], "state/data.mdb"])
     assert sorted(path.name for path in HERE.glob("v*")) == sorted(logs)
 
 
