@@ -127,6 +127,7 @@ class ServerProcess:
         self._scope = trio.CancelScope()
         self._running: Running | None = None
         self._exit_code = 0
+        self._is_stopping = False
 
     async def run(self) -> int:
         """Run until stopped. Raises ``StorageError`` and ``PortRefused``, inside groups."""
@@ -138,22 +139,25 @@ class ServerProcess:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_signals, signals)
                 nursery.start_soon(self._reload_on_hangup, hangups)
-                await self._open_and_serve(nursery)
+                while plan := await self._open_and_serve():
+                    self._running = None
+                    prepare_rejoin(self._options, plan)
                 nursery.cancel_scope.cancel()
         if not self._exit_code:
             self._telemetry.say("stopped")
         return self._exit_code
 
-    async def _open_and_serve(self, background: trio.Nursery) -> None:
+    async def _open_and_serve(self) -> RejoinPlan | None:
         # The port first: a second process for the same host must not even look at the disk.
         listeners = await self._listen()
-        if self._options.http is not None:
-            # Before the log is read, which may take long: /healthz must answer meanwhile.
-            await background.start((await self._gateway_at(self._options.http)).run)
-        while plan := await self._serve(listeners):
-            self._running = None
-            listeners = await self._listen()
-            prepare_rejoin(self._options, plan)
+        # The gateway restarts with a rejoining host, whose cluster id changes if the cluster was restored.
+        async with trio.open_nursery() as background:
+            if self._options.http is not None:
+                # Before the log is read, which may take long: /healthz must answer meanwhile.
+                await background.start((await self._gateway_at(self._options.http)).run)
+            plan = await self._serve(listeners)
+            background.cancel_scope.cancel()
+        return None if self._is_stopping else plan
 
     async def _serve(self, listeners: list[trio.SocketListener]) -> RejoinPlan | None:
         with self._long_check():
@@ -242,6 +246,7 @@ class ServerProcess:
     async def _watch_signals(self, signals: AsyncIterator[int]) -> None:
         """The first SIGTERM or Ctrl-C stops gracefully, within a bound; a second one at once."""
         number = await anext(signals)
+        self._is_stopping = True
         self._telemetry.say("stopping", signal=signal.Signals(number).name)
         notify("STOPPING=1", self._telemetry)
         if self._running is None:

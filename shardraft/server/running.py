@@ -108,21 +108,19 @@ class Running:
         options, config = self._options, self._options.config
         book = PeerBook(options.data_dir)
         self._guard = open_guard(options, recovered, book, secrets.SystemRandom())
-        self._place_checks = PlaceChecks(self._identity, config, self._inbox.put, options.dialing, self._founding_id)
+        self._place_checks = PlaceChecks(
+            self._identity, config, self._inbox.put, options.dialing, self._guard.expected_founding_id
+        )
         self._connections = Connections(
             self._host, self._identity, book, self._inbox, self._network, self._place_checks, self._guard, self._record
         )
         self._peer_links = PeerLinks(self._surroundings(), self._disk_is_stale)
         self._parent_links = ParentLinks(self._surroundings())
-        self._stewardship = Stewardship(self._host, options, self._telemetry, self._founding_id)
+        self._stewardship = Stewardship(self._host, options, self._telemetry, self._guard.expected_founding_id)
         self._enrollment = Enrollment(
             self._host, self._guard, self._surroundings(), self._peer_links, self._stewardship.ask_all, self._rejoin
         )
         self._connections.on_peer = self._enrollment.heard_from
-
-    def _founding_id(self) -> bytes:
-        """Of the cluster that this host belongs to, or is about to rejoin."""
-        return self._guard.record.founding_id or self._guard.record.emptied_from or b""
 
     def _rejoin(self, plan: RejoinPlan) -> None:
         if not self._stop_asked:
@@ -143,7 +141,6 @@ class Running:
 
     def request_stop(self) -> None:
         """Let ``serve`` come to its graceful end."""
-        self.rejoin_plan = None
         self._stop_asked = True
         self._inbox.wake()
 
