@@ -135,6 +135,7 @@ KNOWN = {
         "release-overtakes-a-write",
         "session-freed-too-early",
     ),
+    "transactions": ("single-read-not-validated", "reservation-ignored", "group-applied-in-part"),
     "clients": (
         "granted-place-not-kept",
         "slow-link-taken-for-silent",
