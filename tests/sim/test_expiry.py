@@ -10,6 +10,7 @@ from shardraft.sim.cluster import Cluster
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.types import NEVER_US
+from shardraft_router.core import RouterLimits
 from shardraft_router.core.locks import Claim
 
 
@@ -136,7 +137,7 @@ def test_a_holder_that_is_cut_off_loses_and_a_waiter_gets_in_line_again() -> Non
 
 
 def test_keeps_pass_the_writes_that_wait() -> None:
-    cluster = Cluster(shards=1)
+    cluster = Cluster(shards=1, router=RouterLimits(batch_operations_max=1))  # So that the writes form a backlog.
     cluster.write(b"key", b"")
     claim, client = claim_of(cluster, 150), cluster.client()
     deadline_us = client.clock.now_us() + 10**7
