@@ -22,7 +22,7 @@ from shardraft.errors import (
     Unimplemented,
     Unreachable,
 )
-from shardraft.kv.commands import BatchCodec, BatchResult, Outcome
+from shardraft.kv.commands import ADD, BatchCodec, BatchResult, Outcome
 from shardraft.octets.functions import is_all
 from shardraft.requests import ClientRequest
 from shardraft.types import NEVER_US
@@ -239,10 +239,15 @@ def check_result(batch: FrozenBatch, result: BatchResult) -> None:
     if (
         len(outcomes) != operations
         or len(result.found_revisions) != conflicts + outcomes.count(Outcome.ADDED)
+        or ((Outcome.ADDED in outcomes or Outcome.NOT_ADDED in outcomes) and not _has_add(batch))
         or (result.revisions and len(result.revisions) != operations)
         or outcomes.translate(None, _OUTCOMES if aborts else _OUTCOMES_UNLESS_ABORTED)
     ):
         raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"a result that does not fit its {operations} operations")
+
+
+def _has_add(batch: FrozenBatch) -> bool:
+    return any(isinstance(call, WriteCall) and call.kind == ADD for call in batch.calls)
 
 
 def complete_all(calls: BatchCalls, revision: int, exchange: Exchange) -> None:
