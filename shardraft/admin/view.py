@@ -296,8 +296,13 @@ def _with_members(view: ShardView, membership: Membership, replicas: dict[HostId
         voters_outgoing=tuple(sorted(map(membership.host_of, membership.voters_outgoing))),
         staging=tuple(map(staging_view, membership.staging)),
         leaving=tuple(sorted(map(membership.host_of, membership.leaving))),
-        missing=tuple(sorted(host for host in voting if host not in replicas or replicas[host].role == "stopped")),
+        missing=tuple(sorted(host for host in voting if not _works(replicas.get(host)))),
     )
+
+
+def _works(replica: ShardStatus | None) -> bool:
+    """A replica in term 0 has never heard from its group, as on a host whose volume was emptied."""
+    return replica is not None and replica.role != "stopped" and replica.term > 0
 
 
 def _majority_domain(shard: ShardView, domains: dict[HostId, str]) -> str:

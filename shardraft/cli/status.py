@@ -113,7 +113,7 @@ def _shard_cells(shard: ShardView) -> tuple[str, ...]:
     if shard.leader == NO_HOST:
         return str(shard.shard), "[red]none[/red]", voters, f"{shard.term:,}" if shard.term else "?", *"????", "unknown"
     behind = [
-        f"{host}: " + ("unknown" if lag is None else "diverged" if host in shard.missing else f"{lag:,}")
+        f"{host}: " + ("unknown" if lag is None else "not working" if host in shard.missing else f"{lag:,}")
         for host, lag in shard.follower_lags.items()
         if lag != 0 or host in shard.missing
     ]

@@ -67,6 +67,11 @@ def test_a_leader_whose_only_follower_needs_a_snapshot_has_no_quorum():
     assert judged(view_of(cluster(copying=True)[::2]))[:2] == ["unavailable", "no-quorum"]
 
 
+def test_an_emptied_host_counts_as_missing():
+    emptied = process(3, shard(1, "follower", term=0, commit=0, applied=0))
+    assert view_of([*cluster()[:2], emptied]).shards[0].missing == (3,)
+
+
 def test_both_halves_of_a_joint_configuration_need_their_quorum():
     assert stoppable(view_of(cluster(JOINT, copying=True))) == [3, 9]
 

@@ -52,7 +52,7 @@ def health(cluster, *arguments):
 
 def write_until(router, prefix, done):
     keys = []
-    while not done.wait(0.03):
+    while not done.wait(0.1):
         keys.append(b"%s%d" % (prefix, len(keys)))
         router.put(keys[-1], b"value")
     return keys

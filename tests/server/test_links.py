@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from shardraft.config import HostConfig, Limits
-from shardraft.errors import ProtocolError
+from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.host.events import (
     Event,
     PeerConnected,
@@ -37,7 +37,7 @@ from shardraft.server.peer_book import PeerBook
 from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
 from shardraft.types import Endpoint, HostId, Identity
-from shardraft.wire.hello import Hello, HelloReply, Role, encode_hello_reply
+from shardraft.wire.hello import Hello, HelloRefused, HelloReply, Role, encode_hello_reply
 from shardraft.wire.peer import (
     SIGN_OF_LIFE,
     decode_link_frame,
@@ -135,6 +135,17 @@ async def test_a_link_on_which_nothing_comes_back_is_made_anew(linked: Linked) -
     assert decode_peer_frame(bytes(await renewed.receive_some())) == MESSAGES
     await swallowed.aclose()
     await renewed.aclose()
+
+
+async def test_a_lasting_refusal_is_remembered_until_a_connection_succeeds(linked: Linked) -> None:
+    refusals = linked.link._surroundings.refusals
+    async with await linked.listener.accept() as theirs:
+        await theirs.receive_some()
+        await theirs.send_all(encode_hello_reply(HelloReply(error=HelloRefused(ErrorCode.PERMISSION_DENIED, "no"))))
+        while not refusals:
+            await trio.lowlevel.checkpoint()
+    async with await linked.accepted():
+        assert not refusals
 
 
 async def test_a_link_whose_peer_answers_is_kept(linked: Linked) -> None:
