@@ -165,7 +165,7 @@ class Host:
         self.clients.route(FetchRequest, backups.fetch)
         self.clients.route(InventoryRequest, recovery.inventory)
         self.clients.route(StageRequest, recovery.stage)
-        self.clients.route(ForceRecoverRequest, recovery.revive)
+        self.clients.route(ForceRecoverRequest, recovery.force_recover)
         self.clients.route(FenceRequest, self.fencing.requested)
         return backups, recovery
 

@@ -17,7 +17,7 @@ _UNKNOWN = Membership((), ())
 class Holding:
     """What ``host`` holds of a shard. A learner has no ``replica`` number; a backup has no host either.
 
-    ``lineage`` is the index at which the present life of the shard began, 0 in its first. ``membership`` is the
+    ``lineage`` is the index at which the current recovery epoch began, 0 in the first. ``membership`` is the
     configuration in effect there; the replica ``may_stand`` for election by it, or by one that may still count.
     """
 
@@ -83,10 +83,10 @@ class StageRequest(RescueRequest):
 
 @attrs.frozen(slots=True)
 class ForceRecoverRequest(RescueRequest):
-    """Begin a new life of the shard at index and revision ``start``, with this host as its only voter.
+    """Start a new recovery epoch at index and revision ``start``, with this host as its only voter.
 
     It goes on from the snapshot that was staged, if ``staged_index`` is not 0, else from all that is in the log here.
-    ``others`` are staging; replica numbers go on above ``last_replica``. ``Conflict`` where a later life than
+    ``others`` are staging; replica numbers go on above ``last_replica``. ``Conflict`` if a later epoch than
     ``lineage`` has begun.
     """
 

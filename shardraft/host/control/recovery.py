@@ -1,4 +1,4 @@
-"""A new life for a shard that lost its majority, on the host that an operator chose (docs/protocol.md, "Lineage").
+"""Force-recovers a shard that lost its majority, on the host that an operator chose (docs/protocol.md, "Lineage").
 
 The replica here is withdrawn, applies all that its log holds, and is written with its new numbers and configuration in
 one flush. The rest is the install of a copy: the log is reset behind the state, and a start repairs a crash in between.
@@ -42,7 +42,7 @@ _REPLICA_MAX: Final = 2**31
 
 @attrs.define(slots=True)
 class _Withdrawn:
-    """A shard between two lives: the replica that was here, if any, and the request that is being carried out."""
+    """A shard being recovered: the replica that was here, if any, and the request that is being carried out."""
 
     voter: Voter | None
     replica: ReplicaId
@@ -106,8 +106,8 @@ class Recovery:
         self._staging[request.shard] = (connection, request)
         self._outbox.copies.append(StageChunk(request.shard, request.number, request.data, _OURS, is_awaited=True))
 
-    def revive(self, connection: int, request: ForceRecoverRequest, now_us: int) -> None:
-        """Withdraw the replica; answered once its new life is durable."""
+    def force_recover(self, connection: int, request: ForceRecoverRequest, now_us: int) -> None:
+        """Withdraw the replica; answered once the recovered state is durable."""
         shard = request.shard
         former = self.withdrawn.get(shard)
         if former is None:
@@ -124,9 +124,9 @@ class Recovery:
     def _refusal(self, shard: ShardId) -> ShardraftError | None:
         replica, former = self._replicas.get(shard), self.withdrawn.get(shard)
         if self._lifecycle.empty_state(shard) is None:
-            return InvalidArgument(f"host {self._host} is no voter host of a cluster with shard {shard}")
-        is_reviving = shard in self._staging or (former is not None and former.request is not None)
-        if is_reviving or self._lifecycle.is_changing(shard) or (replica is not None and replica.installing):
+            return InvalidArgument(f"host {self._host} is not a voter host of a cluster with shard {shard}")
+        is_recovering = shard in self._staging or (former is not None and former.request is not None)
+        if is_recovering or self._lifecycle.is_changing(shard) or (replica is not None and replica.installing):
             return Overloaded(f"host {self._host} is replacing its replica of shard {shard}")
         if replica is not None and not replica.serving:
             return Conflict(f"the replica of shard {shard} on host {self._host} is damaged: count that host as lost")
@@ -142,10 +142,10 @@ class Recovery:
         numbers = {former.replica, *[member.replica for member in request.others if member.replica]}
         hosts = {self._host, *[member.host for member in request.others if member.host]}
         if not len(numbers) == len(hosts) == 1 + len(request.others):
-            return InvalidArgument("each member has a number and a host of its own")
+            return InvalidArgument("each member needs a distinct replica id and host")
         is_above = highest < request.start and term < request.term and max(numbers) <= request.last_replica
         if not is_above or max(request.start, request.term) > TERM_MAX // 2 or request.last_replica > _REPLICA_MAX:
-            return InvalidArgument("a new life begins above the numbers of the old one, and far below their limits")
+            return InvalidArgument("recovery must start above the shard's previous counters, and within their range")
         return None
 
     def _answer(self, connection: int, request: RescueRequest, error: ShardraftError | None = None) -> None:
@@ -202,7 +202,7 @@ class Recovery:
         return True
 
     def takes_installed(self, event: CopyInstalled | CopyRejected) -> bool:
-        """Whether the store speaks of a new life; that then begins, or has come to nothing."""
+        """Handle the result of installing a recovered state. False if the event is about another snapshot."""
         if event.number != _OURS:
             return False
         former = self.withdrawn[event.shard]
