@@ -100,14 +100,17 @@ class Replica:
             return
         lookups_max = machine.lookups + _APPLY_LOOKUPS_MAX
         for entry in self.log.entries(low, high, _APPLY_BYTES_MAX):
-            self.apply_entry(entry)
-            if machine.lookups >= lookups_max:
+            self.apply_entry(entry, may_defer=True)
+            if machine.lookups >= lookups_max or machine.last_applied < entry.index:
                 break
 
-    def apply_entry(self, entry: Entry) -> None:
+    def apply_entry(self, entry: Entry, *, may_defer: bool = False) -> None:
+        """Apply the next entry. With ``may_defer``, one that has much to read may need further calls."""
         machine = self.machine
         if entry.kind == EntryKind.BATCH:
             batch = self.batch_of(entry)
+            if may_defer and not machine.prefetch(batch):
+                return  # The next turn continues with this entry.
             before = machine.revision
             result = machine.apply_batch(entry.index, entry.term, entry.time_us, entry.checksum, batch)
             self.history.note_batch(entry.index, before, result)

@@ -38,6 +38,7 @@ from shardraft.kv.commands import (
 )
 from shardraft.kv.counters import ADD_VALUE, AMOUNT_MAX, encode_total, parse_counter
 from shardraft.kv.expiries import EXPIRY_BUDGET, Ended, Expiries, ExpiryReader
+from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN, Prefetch
 from shardraft.kv.records import Record, encode_record, stored_in
 from shardraft.kv.renewals import RENEWALS_LEVEL, REWRITTEN_VALUE_BYTES_MAX, Renewal, RenewalBuffer, renewed
 from shardraft.kv.scan import Page, Scan, read_page
@@ -172,6 +173,7 @@ class Machine:
         self.hash_checks.clear()
         self.checked_index = 0
         self._buffer = WriteBuffer()
+        self._prefetch: Prefetch | None = None
         self._renewals = RenewalBuffer()
         self.expiries = Expiries(state.shard, self._reader)
         self._sessions = SessionTable(state.sessions, self._limits)
@@ -251,9 +253,22 @@ class Machine:
 
     # Applying, one call per entry of the log.
 
+    def prefetch(self, batch: Batch) -> bool:
+        """Read ahead for ``batch``, the next entry. False: call again in a later turn, before applying it."""
+        if len(batch.kinds) < PREFETCH_OPERATIONS_MIN or (not batch.conditions and is_all(batch.kinds, PUT)):
+            return True
+        if self._prefetch is None:
+            self._prefetch = Prefetch()
+        return self._prefetch.advance(batch, self._buffer, self.get)
+
     def apply_batch(self, index: Index, term: Term, time_us: int, checksum: int, batch: Batch) -> ApplyResult:
         """Apply a committed batch, or answer it from the session table when its operations have been applied."""
         self._advance(index, term, time_us, checksum)
+        result = self._apply_in_session(batch, time_us)
+        self._prefetch = None
+        return result
+
+    def _apply_in_session(self, batch: Batch, time_us: int) -> ApplyResult:
         if not batch.kinds:
             self._sessions.close(batch.session)
             return BatchResult(self.revision + 1, b"")
@@ -341,7 +356,7 @@ class Machine:
         elif batch.groups:
             result = self._apply_groups(batch, first_revision)
         else:
-            result, effects = evaluate(batch, first_revision, self.key_range, self.get, self.time_us)
+            result, effects = evaluate(batch, first_revision, self.key_range, self._get_for_write, self.time_us)
             self._install(effects)
         session.keep(batch.sequence, batch.positions, result)
         return result
@@ -351,11 +366,20 @@ class Machine:
         found_revisions: list[Revision] = []
         for group in group_ranges(batch.groups):
             alone = select(batch, group, atomic=True)
-            result, effects = evaluate(alone, first_revision + group.start, self.key_range, self.get, self.time_us)
+            result, effects = evaluate(
+                alone, first_revision + group.start, self.key_range, self._get_for_write, self.time_us
+            )
             self._install(effects)
             outcomes.append(result.outcomes)
             found_revisions += result.found_revisions
         return BatchResult(first_revision, b"".join(outcomes), tuple(found_revisions))
+
+    def _get_for_write(self, key: bytes) -> Stored | None:
+        """As ``get``, using what was prefetched unless an earlier group of the batch has written the key."""
+        if self._prefetch is None or key not in self._prefetch.found or self._buffer.find(key) is not MISSING:
+            return self.get(key)
+        stored = self._prefetch.found[key]
+        return None if stored is None else self._renewals.apply_to(key, stored)
 
     def _install(self, effects: Effects) -> None:
         if effects.changes:

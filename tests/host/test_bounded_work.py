@@ -7,12 +7,14 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import TooLarge
 from shardraft.host.expiry import CATCH_UP_ENTRIES
+from shardraft.kv.machine import LOOKUP_BYTES
+from shardraft.kv.prefetch import PREFETCH_TURN_BYTES_MAX
 from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWED_BYTES_MAX
 from shardraft.requests import WriteReply
 from tests.host.cluster import Cluster, write_request
 from tests.host.test_host import SHARD
 from tests.host.test_room import LOW, measure
-from tests.kv.replica import batch_of, put
+from tests.kv.replica import batch_of, delete, put
 from tests.kv.test_counters import add
 from tests.kv.test_expiry import expiring, keep
 
@@ -67,6 +69,26 @@ def test_a_nearly_full_disk_still_renews_small_keys(level):
     assert isinstance(leader.write(keep(b"lock", 9000)), WriteReply)
     reply = leader.write(keep(b"large", 9000))
     assert "free disk space" in str(reply.error) if level == 1 else isinstance(reply, WriteReply)
+
+
+@pytest.mark.parametrize("operation", [delete, lambda key: keep(key, 9000)])
+def test_an_entry_that_names_many_large_values_reads_them_over_several_turns(operation):
+    leader, value = Leader(), b"v" * (1 << 20)
+    cluster, machine, keys = leader.cluster, leader.voter.machine, [b"key%d" % number for number in range(20)]
+    learner = cluster.add_learner(101, 1)
+    for key in keys:
+        leader.write(put(key, value))
+    cluster.run(35)
+    cluster.ask(leader.process, write_request(99, SHARD, batch_of(*map(operation, keys), sequence=99, atomic=True)))
+    for _ in range(20):
+        if cluster.reply_to(leader.process, 99) is None:
+            assert machine.get(keys[0]).value == value
+            before = machine.lookups
+            cluster.turn(leader.process)
+            assert (machine.lookups - before) * LOOKUP_BYTES < PREFETCH_TURN_BYTES_MAX + len(value)
+    assert isinstance(cluster.reply_to(leader.process, 99), WriteReply)
+    cluster.run(0.2)
+    assert learner.host.replicas[SHARD].machine.revision == machine.revision == 40
 
 
 def test_add_is_refused_below_its_feature_level():

@@ -23,6 +23,7 @@ class Shard:
     """A state machine on a store. Each entry advances the time by a millisecond."""
 
     def __init__(self, disk_world, level):
+        self.prefetches = True
         self.store = disk_world.make_store()
         self.store.save_shard_map(SHARD_MAP)
         self.machine = Machine(recovered(self.store, 1).state, self.store, LIMITS)
@@ -31,6 +32,8 @@ class Shard:
     def write(self, *operations, atomic=False):
         index = self.machine.last_applied + 1
         batch = batch_of(*operations, sequence=index, answered_below=index, atomic=atomic)
+        while self.prefetches and not self.machine.prefetch(batch):
+            pass
         return self.machine.apply_batch(index, 0, 1000 * index, 0, batch)
 
     def expire(self):
@@ -85,7 +88,7 @@ def test_renewals_survive_a_restart_and_a_snapshot_transfer(disk_world, level):
 
 
 def random_operations(random, value):
-    for _ in range(random.randrange(1, 4)):
+    for _ in range(random.choice([1, 1, 2, 3, 10])):
         key, ttl_ms = b"a%d" % random.randrange(4), random.randrange(1, 12)
         others = [put(key, value), expiring(key, ttl_ms, value), expiring(key, 0, value), put(key), delete(key)]
         yield keep(key, ttl_ms) if random.random() < 0.6 else random.choice(others)
@@ -100,6 +103,7 @@ def without_values(machine):
 @pytest.mark.parametrize("seed", range(3))
 def test_large_values_expire_exactly_like_small_ones_across_an_upgrade(disk_world, seed):
     random, small, large = Random(seed), Shard(disk_world, 1), Shard(disk_world, 1)
+    small.prefetches = False
     for step in range(300):
         if step == 80:
             large.store.raise_level(2)
