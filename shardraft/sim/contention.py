@@ -18,7 +18,7 @@ from shardraft.shards.keyspace import LOCKS
 from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
-from shardraft.sim.transactions import SimTransaction
+from shardraft.sim.transactions import SimTransaction, simulated_work
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.prefix_deletion import PrefixDeletion
 from shardraft_router.core.tasks import Steps
@@ -117,7 +117,7 @@ class ContentionWorkload:
         keys = [_DEBITS, _CREDITS] if number % 2 else [_CREDITS, _DEBITS]
         yield from run.read(run.workspace, keys)
         if work_us:
-            yield client.core.tasks.sleep(work_us)
+            yield simulated_work(client, work_us)
         for key in keys:
             count = int((run.workspace.value_of(key) or b"0").split()[0])
             run.workspace.put(key, b"%d %d" % (count + 1, number), 0)

@@ -52,3 +52,8 @@ class SimTransaction:
     def _wake(self) -> None:
         if self._sleep is not None:
             self._core.transactions.exchange.complete(self._sleep)
+
+
+def simulated_work(client: SimClient, duration_us: int) -> Call:
+    """What a transaction's function yields to spend simulated time."""
+    return client.core.tasks.sleep(duration_us)

@@ -7,7 +7,7 @@ import pytest
 from shardraft.sim.cluster import Cluster
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
-from shardraft.sim.transactions import SimTransaction
+from shardraft.sim.transactions import SimTransaction, simulated_work
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.reservations import RECENT_KEYS_MAX, marker_of
 from shardraft_router.core.transaction_runs import TURN_US_MAX, TURN_US_MIN
@@ -80,7 +80,7 @@ def test_a_read_only_transaction_writes_nothing(cluster):
 
 def test_a_stalled_function_loses_its_turn(cluster):
     client = cluster.client()
-    stalls = partial(increment, work=lambda run: [client.core.tasks.sleep(5_000_000)] if run.attempts == 2 else [])
+    stalls = partial(increment, work=lambda run: [simulated_work(client, 5_000_000)] if run.attempts == 2 else [])
     crowd = start(client, [increment, stalls, increment])
     cluster.run(seconds=2 * TURN_US_MIN / 1e6)
     assert [each.run.committed for each in crowd] == [True, False, True]
@@ -90,7 +90,7 @@ def test_a_stalled_function_loses_its_turn(cluster):
 
 def test_functions_that_all_outlast_their_turn_still_commit(cluster):
     client = cluster.client()
-    slow = partial(increment, work=lambda run: [client.core.tasks.sleep(TURN_US_MAX + 500_000)])
+    slow = partial(increment, work=lambda run: [simulated_work(client, TURN_US_MAX + 500_000)])
     finish(cluster, start(client, [slow] * 4))
     assert cluster.read(KEY) == b"4"
 
@@ -98,7 +98,7 @@ def test_functions_that_all_outlast_their_turn_still_commit(cluster):
 def test_a_slow_router_does_not_wait_for_a_busy_one_to_finish(cluster):
     other = cluster.world.add_client(RouterLimits())
     crowd = start(cluster.client(), [increment] * 500)
-    assert finish(cluster, start(other, [partial(increment, work=lambda run: [other.core.tasks.sleep(30_000)])]))
+    assert finish(cluster, start(other, [partial(increment, work=lambda run: [simulated_work(other, 30_000)])]))
     assert sum(each.run.committed for each in crowd) < 400
     cluster.run(seconds=0.02)
     assert cluster.read(marker_of(KEY)) is None
