@@ -108,7 +108,10 @@ class Overloaded(ShardraftError):
 
 
 class Conflict(ShardraftError):
-    """A condition did not hold: the key is at ``found_revision`` (0: absent)."""
+    """A condition did not hold: ``key`` is at ``found_revision`` (0: absent).
+
+    ``key`` is None if the conflict is not about a key, as with a refused membership change.
+    """
 
     code = ErrorCode.CONFLICT
 
@@ -117,11 +120,13 @@ class Conflict(ShardraftError):
         message: str = "the condition does not hold",
         *,
         found_revision: int = 0,
+        key: bytes | None = None,
         applied: Applied = "no",
         shard: int | None = None,
     ) -> None:
         super().__init__(message, applied=applied, shard=shard)
         self.found_revision = found_revision
+        self.key = key
 
 
 class LockHeld(Conflict):

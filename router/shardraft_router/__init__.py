@@ -1,4 +1,4 @@
-"""The client library of shardraft: bytes in, bytes out, for trio and asyncio programs alike.
+"""The client library of shardraft, for trio and asyncio programs alike.
 
 ::
 
@@ -25,22 +25,45 @@ if TYPE_CHECKING:
     from shardraft.errors import (
         Compacted,
         Conflict,
+        CopyFailed,
+        CopyRefused,
         DeadlineExceeded,
         InvalidArgument,
         LeaseLost,
         LockHeld,
+        NotLeader,
         NotYet,
         Overloaded,
         PartialWrite,
+        PermissionDenied,
+        ProtocolError,
         SessionExpired,
         ShardraftError,
+        StaleDisk,
+        StorageError,
         TooLarge,
         TooStale,
         Unavailable,
+        Unimplemented,
+        UnknownRequest,
+        Unreachable,
+        WrongShard,
     )
     from shardraft.requests import ChangeMembersReply, LearnerPlace, SnapshotReply, StatusReply, TransferReply
     from shardraft_router.admin import Admin
     from shardraft_router.async_driver import open_router
+    from shardraft_router.bucket import Bucket, BucketScan, BucketTransaction, BucketWatch
+    from shardraft_router.bucket_values import (
+        BYTES,
+        JSON,
+        TEXT,
+        BucketChange,
+        BucketItem,
+        BucketPage,
+        BucketReading,
+        Codec,
+    )
+    from shardraft_router.conditions import UNCONDITIONAL, UnconditionalWriteWarning
     from shardraft_router.core.cohorts import Change
     from shardraft_router.core.locks import Contender
     from shardraft_router.core.scans import Item, ScanItem, ScanPage
@@ -80,6 +103,20 @@ __all__ = [
     "Put",
     "Delete",
     "Keep",
+    "Bucket",
+    "BucketScan",
+    "BucketTransaction",
+    "BucketWatch",
+    "BucketChange",
+    "BucketItem",
+    "BucketPage",
+    "BucketReading",
+    "Codec",
+    "BYTES",
+    "JSON",
+    "TEXT",
+    "UNCONDITIONAL",
+    "UnconditionalWriteWarning",
     "UntaggedBatchWarning",
     "Reading",
     "ReadPolicy",
@@ -108,17 +145,32 @@ __all__ = [
     "TooLarge",
     "TooStale",
     "Unavailable",
+    "CopyFailed",
+    "CopyRefused",
+    "NotLeader",
+    "PermissionDenied",
+    "ProtocolError",
+    "StaleDisk",
+    "StorageError",
+    "Unimplemented",
+    "UnknownRequest",
+    "Unreachable",
+    "WrongShard",
     "__version__",
 ]
 
 _HOMES: Final = {
     "shardraft.errors": (
         "Conflict DeadlineExceeded InvalidArgument Overloaded PartialWrite SessionExpired ShardraftError TooLarge "
-        "NotYet TooStale Unavailable LeaseLost LockHeld Compacted"
+        "NotYet TooStale Unavailable LeaseLost LockHeld Compacted CopyFailed CopyRefused NotLeader PermissionDenied "
+        "ProtocolError StaleDisk StorageError Unimplemented UnknownRequest Unreachable WrongShard"
     ),
     "shardraft.requests": "ChangeMembersReply LearnerPlace SnapshotReply StatusReply TransferReply",
     "shardraft_router.admin": "Admin",
     "shardraft_router.async_driver": "open_router",
+    "shardraft_router.bucket": "Bucket BucketScan BucketTransaction BucketWatch",
+    "shardraft_router.bucket_values": "BucketChange BucketItem BucketPage BucketReading Codec BYTES JSON TEXT",
+    "shardraft_router.conditions": "UNCONDITIONAL UnconditionalWriteWarning",
     "shardraft_router.readings": "Reading",
     "shardraft_router.core.locks": "Contender",
     "shardraft_router.lock": "Lease",

@@ -27,6 +27,7 @@ from shardraft.shards.marks import AWAY_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
 from shardraft_router.cluster_view import collect_view
+from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import check_key
 from shardraft_router.driver import Driver
 from shardraft_router.procedures import ProcedureRunner
@@ -45,6 +46,9 @@ class Admin:
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
+
+    def __repr__(self) -> str:
+        return f"<Admin for {self._driver}>"
 
     async def view(
         self, *, prove_ages: bool = False, learners: bool = True, timeout_seconds: float | None = None
@@ -91,8 +95,9 @@ class Admin:
         """
         return await self._run(operations.change_members(shard, add, remove), timeout_seconds)
 
-    async def shard_of(self, key: bytes, *, timeout_seconds: float | None = None) -> ShardId:
+    async def shard_of(self, key: Key, *, timeout_seconds: float | None = None) -> ShardId:
         """The shard that holds ``key``, by the map that this router knows."""
+        key = encode_key(key)
         check_key(key, self._driver.limits)
         shard_map = await self._map(self._driver.begin(timeout_seconds))
         return shard_map.locate(key)[0].shard

@@ -107,11 +107,15 @@ class Driver(ABC):
             flush=flush,
         )
         self._waiting = waiting
+        self._endpoints = settings.endpoints
         self._credentials = settings.credentials
         self._stale_reads_under_way = 0
         self._tick_us = NEVER_US
         self._look_us = self.limits.silence_ms_max * 1000 // _LOOKS
         self._connections: dict[str, Connection] = {}
+
+    def __str__(self) -> str:
+        return ",".join(self._endpoints) + (", closed" if self.dispatcher.closed else "")
 
     @property
     def limits(self) -> RouterLimits:

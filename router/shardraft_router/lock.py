@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from shardraft.errors import InvalidArgument, LeaseLost
 from shardraft.types import NEVER_US
+from shardraft_router.conditions import UNCONDITIONAL, HasRevision
+from shardraft_router.core.keys import Key
 from shardraft_router.core.limits import ttl_ms_of
 from shardraft_router.core.locks import Claim
 from shardraft_router.dispatcher import now_us
@@ -55,6 +57,12 @@ class Lease:
         self._claim: Claim | None = None
         self._is_in_body = False
 
+    def __repr__(self) -> str:
+        if self._claim is None or not self._claim.is_acquired:
+            return f"<Lease {self._lock!r}, not acquired>"
+        state = f"held for {left:.1f} s more" if (left := self.seconds_left) else "no longer held"
+        return f"<Lease {self._lock!r}, fencing {self.fencing}, {state}>"
+
     # --- in the body
 
     @property
@@ -85,16 +93,19 @@ class Lease:
 
     async def put(
         self,
-        key: bytes,
+        key: Key,
         value: bytes,
         *,
-        if_revision: int | None = None,
+        if_unchanged: HasRevision = UNCONDITIONAL,
+        if_revision: int | None = UNCONDITIONAL,
         if_absent: bool = False,
         ttl_seconds: float | None = None,
         timeout_seconds: float | None = None,
     ) -> int:
         """As ``Router.put``, but never applied once somebody else has the lock. ``key`` needs the lock's ``{tag}``."""
-        write = Put(key, value, if_revision=if_revision, if_absent=if_absent, ttl_seconds=ttl_seconds)
+        write = Put(
+            key, value, if_unchanged=if_unchanged, if_revision=if_revision, if_absent=if_absent, ttl_seconds=ttl_seconds
+        )
         return (await self.batch([write], timeout_seconds=timeout_seconds))[0]
 
     async def batch(

@@ -6,6 +6,7 @@ from typing import Final
 
 import attrs
 
+from shardraft.errors import Unimplemented
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import UNPROVED_US, ReadCall, ReadGroup
 from shardraft_router.core.limits import RouterLimits
@@ -32,6 +33,18 @@ class Reading:
     age_seconds: float | None
     served_by: str
     tier: int
+    ttl_ms: int | None = None
+    """The remaining TTL as the replica reported it: 0 if the key does not expire, None if the replica did not say."""
+
+    @property
+    def ttl_seconds(self) -> float | None:
+        """The key's remaining TTL; None if it does not expire or is absent.
+
+        Raises ``Unimplemented`` if the replica that answered is too old to report it.
+        """
+        if self.ttl_ms is None and self.value is not None:
+            raise Unimplemented(f"the TTL is unknown: upgrade the host at {self.served_by}, which does not report TTLs")
+        return self.ttl_ms / 1000 if self.ttl_ms else None
 
 
 def reading_of(call: ReadCall) -> Reading:
@@ -41,7 +54,7 @@ def reading_of(call: ReadCall) -> Reading:
         age_seconds = (call.age_us + now_us() - call.completed_us) / _TICKS_PER_SECOND_MIN
     value = call.values[0]
     revision = None if value is None else call.revisions[0]
-    return Reading(value, revision, call.applied_index, age_seconds, call.served_by, call.tier)
+    return Reading(value, revision, call.applied_index, age_seconds, call.served_by, call.tier, call.ttl_ms)
 
 
 def items_of(group: ReadGroup) -> dict[bytes, Item]:

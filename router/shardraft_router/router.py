@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Final, Literal, overload
+from typing import Any, Final, Literal, overload
 
 from shardraft.errors import InvalidArgument, PartialWrite, ShardraftError
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency, LearnerPlace, StatusReply, StatusRequest
 from shardraft_router.admin import Admin
+from shardraft_router.bucket import Bucket
+from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
 from shardraft_router.cluster_view import PROVE_AGES_MS, ask_hosts, ask_statuses, discover
+from shardraft_router.conditions import UNCONDITIONAL, HasRevision, condition_of, warn_if_unconditional
 from shardraft_router.core import Call, HostCall, WriteGroup
+from shardraft_router.core.keys import Key, encode_items, encode_key, encode_keys, encode_range
 from shardraft_router.core.limits import check_scan, expiring, ttl_ms_of
 from shardraft_router.core.locks import Contender
 from shardraft_router.core.scans import Item, ScanPage, plan_scan, start_of, wanted_range
@@ -30,7 +34,6 @@ from shardraft_router.values import (
     Put,
     ReadPolicy,
     UntaggedBatchWarning,
-    condition_of,
     consistency_of,
     operation_of,
 )
@@ -41,7 +44,10 @@ _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 
 
 class Router:
-    """A cluster's keys and values: bytes in, bytes out. Made by ``open_router``; any task of its event loop may use it.
+    """A cluster's keys and values. Made by ``open_router``; any task of its event loop may use it.
+
+    Keys are bytes, or text that is encoded as UTF-8. Values are bytes, and so is every key that a call returns.
+    ``bucket`` offers text keys and typed values.
 
     The deadline of a call is the earlier of the caller's cancel scope and ``timeout_seconds``; within it the router
     retries whatever failed, and no write applies twice. Writes that are refused or whose answer never comes
@@ -51,7 +57,7 @@ class Router:
     Calls of all tasks that are made in one pass of the event loop travel together; nothing waits for that. While
     ``in_flight_max`` calls are under way, further ones wait for their turn.
 
-    Every call raises TypeError for keys or values that are not bytes, ``InvalidArgument`` for an empty or too
+    Every call raises TypeError for keys or values of another type, ``InvalidArgument`` for an empty or too
     long key, ``TooLarge`` for a too large value, all before anything is sent; ``DeadlineExceeded`` when the
     timeout passes first, with what stood in the way as its cause; RuntimeError in another thread, another
     event loop, a forked process, or after the router was closed.
@@ -64,10 +70,25 @@ class Router:
         self._knows_limits = False
         self._has_warned = False
 
+    def __repr__(self) -> str:
+        return f"<Router for {self._driver}>"
+
+    @overload
+    def bucket(self, prefix: Key) -> Bucket[Any]: ...
+
+    @overload
+    def bucket(self, prefix: Key, codec: Codec[Value]) -> Bucket[Value]: ...
+
+    def bucket(self, prefix: Key, codec: Codec[Any] = JSON) -> Bucket[Any]:
+        """A view of the keys under ``prefix``, with text keys and values that ``codec`` encodes. Nothing is sent."""
+        return Bucket(self, BucketEncoding(prefix, codec))
+
     # --- single keys
 
-    async def get(self, key: bytes, *, timeout_seconds: float | None = None) -> bytes | None:
+    async def get(self, key: Key, *, timeout_seconds: float | None = None) -> bytes | None:
         """The value of ``key``, None when it is absent. Linearizable."""
+        if type(key) is not bytes:
+            key = encode_key(key)
         dispatcher = self._dispatcher
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.read(key, _LINEARIZABLE, deadline_us)
@@ -78,16 +99,19 @@ class Router:
 
     async def read(
         self,
-        key: bytes,
+        key: Key,
         policy: ReadPolicy = LINEARIZABLE,
         *,
         timeout_seconds: float | None = None,
     ) -> Reading:
-        """The value of ``key`` as fresh as ``policy`` asks, with its revision and where it came from."""
+        """The value of ``key`` as fresh as ``policy`` asks, with its revision, remaining TTL and origin."""
+        if type(key) is not bytes:
+            key = encode_key(key)
         dispatcher = self._dispatcher
         consistency = consistency_of(policy, self._core)
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.read(key, consistency, deadline_us)
+        call.wants_ttl = True
         await dispatcher.wait(call)
         if call.error is not None:
             raise call.error
@@ -95,24 +119,30 @@ class Router:
 
     async def put(
         self,
-        key: bytes,
+        key: Key,
         value: bytes,
         *,
-        if_revision: int | None = None,
+        if_unchanged: HasRevision = UNCONDITIONAL,
+        if_revision: int | None = UNCONDITIONAL,
         if_absent: bool = False,
         ttl_seconds: float | None = None,
         timeout_seconds: float | None = None,
     ) -> int:
         """Write ``value`` under ``key``; the key's revision from here on.
 
-        With ``if_revision`` only if the key is at that revision (0: absent), with ``if_absent`` only if it is
-        absent; else ``Conflict``, whose ``found_revision`` says where the key is. With ``ttl_seconds`` the key is
-        deleted after that time, never earlier; without, it stays, even if it was to expire.
+        With ``if_unchanged=reading`` the write applies only if the key is as ``read`` found it, present or absent. With
+        ``if_revision`` the key must be at that revision (0: absent), and with ``if_absent`` it must be absent.
+        Otherwise this raises ``Conflict``. An explicit ``if_revision=None`` sets no condition, and warns.
+
+        With ``ttl_seconds`` the key is deleted after that time, never earlier. Without it, any TTL is removed.
         """
+        if type(key) is not bytes:
+            key = encode_key(key)
         dispatcher = self._dispatcher
         condition = ANY_REVISION
-        if if_revision is not None or if_absent:
-            condition = condition_of(if_revision, if_absent)
+        if if_revision is not UNCONDITIONAL or if_unchanged is not UNCONDITIONAL or if_absent:
+            warn_if_unconditional(if_revision, if_absent, if_unchanged)
+            condition = condition_of(if_revision, if_absent, if_unchanged)
         kind = PUT
         if ttl_seconds is not None:
             kind, value = PUT_EXPIRING, expiring(value, ttl_ms_of(ttl_seconds))
@@ -126,14 +156,21 @@ class Router:
         return call.revision
 
     async def delete(
-        self, key: bytes, *, if_revision: int | None = None, timeout_seconds: float | None = None
+        self,
+        key: Key,
+        *,
+        if_unchanged: HasRevision = UNCONDITIONAL,
+        if_revision: int | None = UNCONDITIONAL,
+        timeout_seconds: float | None = None,
     ) -> int | None:
         """Remove ``key``; the revision of the removal, None when the key was absent.
 
-        With ``if_revision`` only if the key is at that revision, else ``Conflict``.
+        ``if_unchanged`` and ``if_revision`` are conditions, as in ``put``.
         """
         dispatcher = self._dispatcher
-        condition = condition_of(if_revision, False)
+        key = encode_key(key)
+        warn_if_unconditional(if_revision, False, if_unchanged)
+        condition = condition_of(if_revision, False, if_unchanged)
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.write(DELETE, key, b"", condition, deadline_us)
         await dispatcher.wait(call)
@@ -142,14 +179,22 @@ class Router:
         return call.revision or None
 
     async def keep(
-        self, key: bytes, ttl_seconds: float, *, if_revision: int | None = None, timeout_seconds: float | None = None
+        self,
+        key: Key,
+        ttl_seconds: float,
+        *,
+        if_unchanged: HasRevision = UNCONDITIONAL,
+        if_revision: int | None = UNCONDITIONAL,
+        timeout_seconds: float | None = None,
     ) -> None:
         """Let ``key`` expire ``ttl_seconds`` from now. Its value and revision stay, and watchers are told nothing.
 
-        Raises ``Conflict`` when the key is absent, or not at ``if_revision``.
+        Raises ``Conflict`` when the key is absent, or when ``if_unchanged`` or ``if_revision`` does not hold.
         """
         dispatcher = self._dispatcher
-        condition, ttl = condition_of(if_revision, False), with_ttl(ttl_ms_of(ttl_seconds))
+        key = encode_key(key)
+        warn_if_unconditional(if_revision, False, if_unchanged)
+        condition, ttl = condition_of(if_revision, False, if_unchanged), with_ttl(ttl_ms_of(ttl_seconds))
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.write(KEEP, key, ttl, condition, deadline_us)
         await dispatcher.wait(call)
@@ -161,7 +206,7 @@ class Router:
     @overload
     async def get_many(
         self,
-        keys: Iterable[bytes],
+        keys: Iterable[Key],
         policy: ReadPolicy = ...,
         *,
         revisions: Literal[False] = ...,
@@ -171,7 +216,7 @@ class Router:
     @overload
     async def get_many(
         self,
-        keys: Iterable[bytes],
+        keys: Iterable[Key],
         policy: ReadPolicy = ...,
         *,
         revisions: Literal[True],
@@ -180,7 +225,7 @@ class Router:
 
     async def get_many(
         self,
-        keys: Iterable[bytes],
+        keys: Iterable[Key],
         policy: ReadPolicy = LINEARIZABLE,
         *,
         revisions: bool = False,
@@ -190,21 +235,25 @@ class Router:
 
         With ``revisions`` each comes as an ``Item``, which also has its revision and its age.
         """
-        wanted = _no_text(keys, "keys")
+        wanted = encode_keys(keys)
         consistency = consistency_of(policy, self._core)
         dispatcher = self._dispatcher
         deadline_us = dispatcher.begin(timeout_seconds)
         if not wanted:
             return {}
         deadline_us = deadline_us or await self._driver.take_turn(timeout_seconds)
-        group = self._core.read_many(list(wanted), consistency, deadline_us)
+        group = self._core.read_many(wanted, consistency, deadline_us)
         await dispatcher.wait(group)
         if group.error is not None:
             raise group.error
         return items_of(group) if revisions else group.found()
 
     async def put_many(
-        self, items: Mapping[bytes, bytes], *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
+        self,
+        items: Mapping[bytes, bytes] | Mapping[str, bytes] | Mapping[Key, bytes],
+        *,
+        ttl_seconds: float | None = None,
+        timeout_seconds: float | None = None,
     ) -> dict[bytes, int]:
         """Write every item, each key by itself; their revisions.
 
@@ -217,7 +266,7 @@ class Router:
         deadline_us = dispatcher.begin(timeout_seconds)
         if not items:
             return {}
-        keys, values = list(items.keys()), list(items.values())
+        keys, values = encode_items(items)
         deadline_us = deadline_us or await self._driver.take_turn(timeout_seconds)
         await self._learn_limits(values, deadline_us)
         group = self._core.put_many(keys, values, deadline_us, 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds))
@@ -257,9 +306,9 @@ class Router:
     def scan(
         self,
         *,
-        prefix: bytes = b"",
-        start: bytes | None = None,
-        end: bytes | None = None,
+        prefix: Key = b"",
+        start: Key | None = None,
+        end: Key | None = None,
         limit: int | None = None,
         ordered: bool = True,
         policy: ReadPolicy = LINEARIZABLE,
@@ -272,12 +321,14 @@ class Router:
         ``ordered=False`` streams shard by shard and is what to use for an export. A prefix with a whole ``{tag}``
         lies in one slot and is cheap either way.
         """
+        prefix, start, end = encode_range(prefix, start, end)
         check_scan(prefix, start, end, limit)
         consistency = consistency_of(policy, self._core)
         self._driver.begin(timeout_seconds)
         core, wanted = self._core, wanted_range(prefix, start, end)
         return Scan(
             self._driver,
+            wanted,
             lambda shard_map: plan_scan(core, shard_map, wanted, ordered, limit, consistency),
             timeout_seconds,
         )
@@ -285,15 +336,16 @@ class Router:
     async def scan_page(
         self,
         *,
-        prefix: bytes = b"",
-        start: bytes | None = None,
-        end: bytes | None = None,
+        prefix: Key = b"",
+        start: Key | None = None,
+        end: Key | None = None,
         limit: int = 1000,
         cursor: str | bytes | None = None,
         policy: ReadPolicy = LINEARIZABLE,
         timeout_seconds: float | None = None,
     ) -> ScanPage:
         """One page of an ordered scan, of about 4 MiB at most. Its ``cursor`` gets the next, from any router."""
+        prefix, start, end = encode_range(prefix, start, end)
         check_scan(prefix, start, end, limit)
         if not limit:
             raise InvalidArgument("a page needs a limit of at least 1")
@@ -304,13 +356,13 @@ class Router:
         )
         return await first_page(scan, limit)
 
-    async def delete_prefix(self, prefix: bytes, *, timeout_seconds: float | None = None) -> int:
+    async def delete_prefix(self, prefix: Key, *, timeout_seconds: float | None = None) -> int:
         """Remove the keys that begin with ``prefix``, which must not be empty; how many there were.
 
         Not atomic: a key that is written meanwhile may stay. The timeout is for each page. After an error, call again.
         The keys of locks are skipped unless ``prefix`` includes their ``.locks/``.
         """
-        return await delete_prefix(self._driver, prefix, timeout_seconds)
+        return await delete_prefix(self._driver, encode_key(prefix, "prefix"), timeout_seconds)
 
     # --- read, compute, write
 
@@ -326,13 +378,14 @@ class Router:
         return await transact(self._driver, function, timeout_seconds)
 
     async def add(
-        self, key: bytes, amount: int = 1, *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
+        self, key: Key, amount: int = 1, *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
     ) -> int:
         """Add ``amount`` to the decimal number under ``key`` (0 when absent); the number right after that.
 
         ``ttl_seconds`` counts only if this creates the key. A call counts once; to repeat one whose outcome is
         unknown may count twice.
         """
+        key = encode_key(key)
         ttl_ms = 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds)
         deadline_us = self._dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.additions.add(key, amount, ttl_ms, deadline_us)
@@ -346,10 +399,10 @@ class Router:
     def watch(
         self,
         *,
-        key: bytes | None = None,
-        prefix: bytes = b"",
-        start: bytes | None = None,
-        end: bytes | None = None,
+        key: Key | None = None,
+        prefix: Key = b"",
+        start: Key | None = None,
+        end: Key | None = None,
         token: str | bytes | None = None,
         timeout_seconds: float | None = None,
         outage_seconds_max: float | None = 60,
@@ -366,10 +419,10 @@ class Router:
     def follow(
         self,
         *,
-        key: bytes | None = None,
-        prefix: bytes = b"",
-        start: bytes | None = None,
-        end: bytes | None = None,
+        key: Key | None = None,
+        prefix: Key = b"",
+        start: Key | None = None,
+        end: Key | None = None,
         timeout_seconds: float | None = None,
         outage_seconds_max: float | None = 60,
     ) -> Watch:
@@ -397,11 +450,11 @@ class Router:
 
     def lock(
         self,
-        lock: bytes,
+        lock: Key,
         *,
         ttl_seconds: float = 10.0,
         wait_seconds: float | None = None,
-        name: bytes = b"",
+        name: Key = b"",
         timeout_seconds: float | None = None,
     ) -> Lease:
         """Wait in turn for ``lock`` and hold it: ``async with router.lock(b"reports") as lease``. Not reentrant.
@@ -411,21 +464,22 @@ class Router:
         """
         return Lease(
             self._driver,
-            lock,
-            name,
+            encode_key(lock, "lock"),
+            encode_key(name, "name"),
             ttl_seconds=ttl_seconds,
             wait_seconds=wait_seconds,
             timeout_seconds=timeout_seconds,
         )
 
     def election(
-        self, election: bytes, *, name: bytes, ttl_seconds: float = 10.0, timeout_seconds: float | None = None
+        self, election: Key, *, name: Key, ttl_seconds: float = 10.0, timeout_seconds: float | None = None
     ) -> Lease:
         """Stand in ``election`` as ``name``; the body runs while this candidate leads. It is a ``lock`` with names."""
         return self.lock(election, name=name, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds)
 
-    async def contenders(self, lock: bytes, *, timeout_seconds: float | None = None) -> list[Contender]:
+    async def contenders(self, lock: Key, *, timeout_seconds: float | None = None) -> list[Contender]:
         """Who holds a lock or leads an election, and then who waits, in turn. Empty when it is free."""
+        lock = encode_key(lock, "lock")
         dispatcher = self._dispatcher
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.locks.queue(lock, deadline_us)
@@ -483,13 +537,6 @@ class Router:
         usual = self._core.limits.value_bytes_max
         if not self._knows_limits and any(isinstance(value, bytes) and len(value) > usual for value in values):
             await self._driver.await_map(deadline_us)
-
-
-def _no_text(keys: Iterable[bytes], what: str) -> dict[bytes, None]:
-    # Iterating text or bytes would give characters or numbers, and an error that points nowhere.
-    if isinstance(keys, str | bytes):
-        raise TypeError(f"{what} must be a collection of bytes, not {type(keys).__name__}")
-    return dict.fromkeys(keys)
 
 
 def _status_of(call: HostCall) -> StatusReply | HostUnreachable:

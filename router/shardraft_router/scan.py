@@ -7,6 +7,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from shardraft.errors import InvalidArgument, ShardraftError
+from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft_router.core import Scan as Cursor
 from shardraft_router.core.limits import check_scan
@@ -27,14 +28,20 @@ class Scan:
     what was read ahead at once. Entries of a page already read are yielded without a checkpoint.
     """
 
-    def __init__(self, driver: Driver, plan: Callable[[ShardMap], Cursor], timeout_seconds: float | None) -> None:
+    def __init__(
+        self, driver: Driver, keys: KeyRange, plan: Callable[[ShardMap], Cursor], timeout_seconds: float | None
+    ) -> None:
         self._driver = driver
+        self._keys = keys
         self._plan = plan
         self._timeout_seconds = timeout_seconds
         self._cursor: Cursor | None = None
         self._rows: Iterator[Row] = iter(())
         self._closed = False
         self._is_reading = False
+
+    def __repr__(self) -> str:
+        return f"<Scan of {self._keys}{', closed' if self._closed else ''}>"
 
     def __aiter__(self) -> Scan:
         return self

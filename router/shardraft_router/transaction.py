@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from shardraft.errors import DeadlineExceeded, InvalidArgument, ShardraftError, Unavailable
+from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.core.limits import check_key, check_value, ttl_ms_of
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.transaction_runs import Pause, TransactionRun
@@ -31,27 +32,33 @@ class Transaction:
         self._workspace = run.workspace
         self._is_over = False
 
-    async def get(self, key: bytes) -> bytes | None:
-        """The value of ``key``, None when it is absent. The commit fails unless it still is so."""
-        return (await self.get_many((key,))).get(key)
+    def __repr__(self) -> str:
+        counts = f"{len(self._workspace.reads)} keys read, {len(self._workspace.writes)} written"
+        return f"<Transaction, {counts}{', finished' if self._is_over else ''}>"
 
-    async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
+    async def get(self, key: Key) -> bytes | None:
+        """The value of ``key``, None when it is absent. The commit fails unless it still is so."""
+        return (await self.get_many((key,))).get(encode_key(key))
+
+    async def get_many(self, keys: Iterable[Key]) -> dict[bytes, bytes]:
         """The values of those ``keys`` that exist, as ``get`` of each but in one round trip."""
-        wanted, workspace = list(keys), self._workspace
+        wanted, workspace = encode_keys(keys), self._workspace
         for key in wanted:
             self._check(key)
-        if unread := [key for key in dict.fromkeys(wanted) if not workspace.has(key)]:
+        if unread := [key for key in wanted if not workspace.has(key)]:
             await self._perform(self._run.read(workspace, unread))
         return {key: value for key in wanted if (value := workspace.value_of(key)) is not None}
 
-    def put(self, key: bytes, value: bytes, *, ttl_seconds: float | None = None) -> None:
+    def put(self, key: Key, value: bytes, *, ttl_seconds: float | None = None) -> None:
         """Write ``value`` at the commit. Without ``ttl_seconds`` a key that expires keeps the time it has left."""
+        key = encode_key(key)
         self._check(key)
         check_value(value, self._driver.limits)
         self._workspace.put(key, value, 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds))
 
-    def delete(self, key: bytes) -> None:
+    def delete(self, key: Key) -> None:
         """Remove ``key`` at the commit."""
+        key = encode_key(key)
         self._check(key)
         self._workspace.delete(key)
 

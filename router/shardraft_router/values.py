@@ -10,37 +10,60 @@ import attrs
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency
+from shardraft_router.conditions import UNCONDITIONAL, HasRevision, condition_of, warn_if_unconditional
 from shardraft_router.core import RouterCore
 from shardraft_router.core.freshness import Demand, Freshness, decode_token
+from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.core.limits import expiring, ttl_ms_of
 
 
+def _key_of(key: Key) -> bytes:
+    return key if type(key) is bytes else encode_key(key)
+
+
+class _Write:
+    """Warns about ``if_revision=None`` on the line that builds the write."""
+
+    __slots__ = ()
+    if_unchanged: HasRevision
+    if_revision: int | None
+
+    def __attrs_post_init__(self) -> None:
+        if self.if_revision is UNCONDITIONAL:
+            object.__setattr__(self, "if_revision", None)  # Programs read None from this attribute as "no condition".
+        else:
+            warn_if_unconditional(self.if_revision, getattr(self, "if_absent", False), self.if_unchanged)
+
+
 @attrs.frozen(slots=True)
-class Put:
+class Put(_Write):
     """One write of a batch, as ``Router.put``. With ``keep_ttl`` the key expires when it would have, if at all."""
 
-    key: bytes
+    key: bytes = attrs.field(converter=_key_of)
     value: bytes
-    if_revision: int | None = attrs.field(default=None, kw_only=True)
+    if_unchanged: HasRevision = attrs.field(default=UNCONDITIONAL, kw_only=True)
+    if_revision: int | None = attrs.field(default=UNCONDITIONAL, kw_only=True)
     if_absent: bool = attrs.field(default=False, kw_only=True)
     ttl_seconds: float | None = attrs.field(default=None, kw_only=True)
     keep_ttl: bool = attrs.field(default=False, kw_only=True)
 
 
 @attrs.frozen(slots=True)
-class Delete:
-    """One delete of a batch; ``if_revision`` as with ``Router.delete``."""
+class Delete(_Write):
+    """One delete of a batch, with conditions as in ``Router.delete``."""
 
-    key: bytes
-    if_revision: int | None = attrs.field(default=None, kw_only=True)
+    key: bytes = attrs.field(converter=_key_of)
+    if_unchanged: HasRevision = attrs.field(default=UNCONDITIONAL, kw_only=True)
+    if_revision: int | None = attrs.field(default=UNCONDITIONAL, kw_only=True)
 
 
 @attrs.frozen(slots=True)
-class Keep:
+class Keep(_Write):
     """A condition of a batch on a key that it does not write. With ``ttl_seconds`` it renews, as ``Router.keep``."""
 
-    key: bytes
-    if_revision: int | None = attrs.field(default=None, kw_only=True)
+    key: bytes = attrs.field(converter=_key_of)
+    if_unchanged: HasRevision = attrs.field(default=UNCONDITIONAL, kw_only=True)
+    if_revision: int | None = attrs.field(default=UNCONDITIONAL, kw_only=True)
     if_absent: bool = attrs.field(default=False, kw_only=True)
     ttl_seconds: float | None = attrs.field(default=None, kw_only=True)
 
@@ -90,9 +113,12 @@ class Causal:
         """All that was seen so far as URL-safe text, for ``AtLeast`` or ``Router.causal`` in any process."""
         return self._core.token(self._demand, None)
 
-    def token_for(self, *keys: bytes) -> str:
+    def token_for(self, *keys: Key) -> str:
         """A shorter token that speaks only of the shards of ``keys``."""
-        return self._core.token(self._demand, keys)
+        return self._core.token(self._demand, encode_keys(keys))
+
+    def __repr__(self) -> str:
+        return "<Causal read policy>"
 
 
 LINEARIZABLE: Final = Linearizable()
@@ -148,23 +174,10 @@ def _text_of(token: str | bytes) -> str:
     return token
 
 
-def condition_of(if_revision: int | None, if_absent: bool) -> int:
-    """A condition as it travels. ``if_revision=0`` means absent, as revision 0 does everywhere."""
-    if if_revision is None:
-        return ABSENT if if_absent else ANY_REVISION
-    if isinstance(if_revision, bool) or not isinstance(if_revision, int):
-        raise TypeError(f"if_revision must be an int, not {type(if_revision).__name__}")
-    if if_absent and if_revision != ABSENT:
-        raise InvalidArgument("if_absent and if_revision contradict each other")
-    if not 0 <= if_revision < ANY_REVISION:
-        raise InvalidArgument(f"{if_revision} is no revision")
-    return if_revision
-
-
 def operation_of(write: Put | Delete | Keep) -> tuple[int, bytes, bytes, int]:
     """(kind, key, value, condition) of one write of a batch."""
     if isinstance(write, Put):
-        condition = condition_of(write.if_revision, write.if_absent)
+        condition = condition_of(write.if_revision, write.if_absent, write.if_unchanged)
         if write.ttl_seconds is None and not write.keep_ttl:
             return PUT, write.key, write.value, condition
         if write.ttl_seconds is not None and write.keep_ttl:
@@ -172,12 +185,12 @@ def operation_of(write: Put | Delete | Keep) -> tuple[int, bytes, bytes, int]:
         ttl_ms = 0 if write.keep_ttl else ttl_ms_of(write.ttl_seconds)
         return PUT_EXPIRING, write.key, expiring(write.value, ttl_ms), condition
     if isinstance(write, Keep):
-        condition = condition_of(write.if_revision, write.if_absent)
+        condition = condition_of(write.if_revision, write.if_absent, write.if_unchanged)
         if write.ttl_seconds is None and condition == ANY_REVISION:
-            raise InvalidArgument("a Keep needs if_revision, if_absent or ttl_seconds")
+            raise InvalidArgument("a Keep needs if_revision, if_unchanged, if_absent or ttl_seconds")
         if write.ttl_seconds is not None and condition == ABSENT:
             raise InvalidArgument("a key that is absent cannot be renewed")
         return KEEP, write.key, b"" if write.ttl_seconds is None else with_ttl(ttl_ms_of(write.ttl_seconds)), condition
     if isinstance(write, Delete):
-        return DELETE, write.key, b"", condition_of(write.if_revision, False)
+        return DELETE, write.key, b"", condition_of(write.if_revision, False, write.if_unchanged)
     raise TypeError(f"a batch holds Put and Delete, and Keep for conditions, not {type(write).__name__}")

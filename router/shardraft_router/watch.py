@@ -10,7 +10,8 @@ from shardraft.errors import InvalidArgument
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NEVER_US
 from shardraft_router.core.cohorts import Change, Watcher
-from shardraft_router.core.limits import check_key, check_scan
+from shardraft_router.core.keys import Key, encode_key, encode_range
+from shardraft_router.core.limits import check_key
 from shardraft_router.core.scans import wanted_range
 from shardraft_router.dispatcher import now_us
 
@@ -51,6 +52,10 @@ class Watch:
         self._watcher: Watcher | None = None
         self._is_closed = False
         self._is_waiting = False
+
+    def __repr__(self) -> str:
+        state = "closed" if self._is_closed else "not entered" if self._watcher is None else "entered"
+        return f"<Watch of {self._keys}, {state}>"
 
     async def __aenter__(self) -> Watch:
         if self._watcher is not None:
@@ -145,11 +150,12 @@ class Watch:
         return self._watcher
 
 
-def watched_keys(driver: Driver, key: bytes | None, prefix: bytes, start: bytes | None, end: bytes | None) -> KeyRange:
+def watched_keys(driver: Driver, key: Key | None, prefix: Key, start: Key | None, end: Key | None) -> KeyRange:
     """The user keys that the arguments of a watch name."""
-    check_scan(prefix, start, end, None)
+    prefix, start, end = encode_range(prefix, start, end)
     if key is None:
         return wanted_range(prefix, start, end)
+    key = encode_key(key)
     check_key(key, driver.limits)
     if prefix or start or end:
         raise InvalidArgument("a watch takes either a key, or a prefix and a range")

@@ -167,7 +167,9 @@ def put_command(
     data = source.read() if value is None else bytes_of(value, is_base64=is_base64)
 
     async def write(router: Router) -> tuple[int, str | None]:
-        revision = await router.put(wanted, data, if_revision=if_revision, if_absent=if_absent, ttl_seconds=ttl_seconds)
+        revision = await router.put(
+            wanted, data, if_revision=_condition(if_revision), if_absent=if_absent, ttl_seconds=ttl_seconds
+        )
         return revision, router.causal().token if as_token else None
 
     revision, token = with_router(target_of(endpoints, timeout_seconds), write)
@@ -195,7 +197,7 @@ def delete_command(
     wanted = bytes_of(key, is_base64=is_base64)
 
     async def write(router: Router) -> tuple[int | None, str | None]:
-        revision = await router.delete(wanted, if_revision=if_revision)
+        revision = await router.delete(wanted, if_revision=_condition(if_revision))
         return revision, router.causal().token if as_token else None
 
     revision, token = with_router(target_of(endpoints, timeout_seconds), write)
@@ -278,3 +280,9 @@ def _is_text(value: bytes) -> bool:
 def _refuse(message: str) -> int:
     print(f"error: {message}", file=sys.stderr)
     return EXIT_REFUSED
+
+
+def _condition(if_revision: int | None) -> int:
+    from shardraft_router import UNCONDITIONAL
+
+    return UNCONDITIONAL if if_revision is None else if_revision

@@ -9,7 +9,7 @@ import anyio
 from shardraft.errors import Conflict, Overloaded
 from shardraft.gateway.exchange import OCTETS, HttpRequest, HttpResponse, Problem, json_response, text_field
 from shardraft.gateway.locks import write_guarded
-from shardraft_router import AtLeast, Bounded, Delete, Linearizable, Put, Reading, ReadPolicy, Stale
+from shardraft_router import UNCONDITIONAL, AtLeast, Bounded, Delete, Linearizable, Put, Reading, ReadPolicy, Stale
 
 _TURN_SECONDS_MAX: Final = 10.0
 
@@ -118,7 +118,7 @@ def _token_header(request: HttpRequest) -> tuple[bytes, bytes]:
     return b"shardraft-token", request.router.causal().token_for(request.key).encode()
 
 
-def _condition(request: HttpRequest) -> int | None:
+def _condition(request: HttpRequest) -> int:
     """The revision that the key must be at, 0 for absent, however it was said."""
     arguments = request.arguments
     revisions: set[int] = {arguments[name] for name in ("if_revision", "If-Match") if name in arguments}
@@ -126,7 +126,7 @@ def _condition(request: HttpRequest) -> int | None:
         revisions.add(0)
     if len(revisions) > 1:
         raise Problem(412, "conflict", "the conditions contradict each other")
-    return revisions.pop() if revisions else None
+    return revisions.pop() if revisions else UNCONDITIONAL
 
 
 def _revision_headers(revision: int) -> list[tuple[bytes, bytes]]:

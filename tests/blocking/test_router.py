@@ -82,7 +82,7 @@ def test_calls_work_without_await_and_without_a_thread(router: Router) -> None:
     with pytest.raises(Conflict):
         router.put(b"{a}1", b"uno", if_absent=True)
     with pytest.raises(TypeError):
-        router.put("text", b"")  # type: ignore[arg-type]
+        router.put(b"key", "text")  # type: ignore[arg-type]
     router.batch([Put(b"{a}2", b"two"), Put(b"{a}3", b"")])
     assert router.delete(b"{a}2")
     assert list(router.scan(prefix=b"{a}")) == [(b"{a}1", b"one"), (b"{a}3", b"")]

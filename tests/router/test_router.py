@@ -160,7 +160,7 @@ async def test_a_batch_is_all_or_nothing(router: Router) -> None:
 @pytest.mark.parametrize(
     ("key", "value", "error"),
     [
-        ("key", b"v", TypeError),
+        ("\ud800", b"v", InvalidArgument),
         (b"key", "v", TypeError),
         (None, b"v", TypeError),
         (b"", b"v", InvalidArgument),
@@ -193,8 +193,8 @@ async def test_text_where_keys_are_expected_is_a_type_error(router: Router) -> N
         await router.get_many(b"abc")  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="mapping"):
         await router.put_many([(b"a", b"b")])  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="prefix must be bytes, not str"):
-        router.scan(prefix="a")  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match="prefix must be bytes or str, not int"):
+        router.scan(prefix=7)  # type: ignore[arg-type]
     with pytest.raises(InvalidArgument, match="below 0"):
         router.scan(limit=-1)
 

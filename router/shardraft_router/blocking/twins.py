@@ -24,13 +24,17 @@ from typing import (
 
 import shardraft_router as original
 from shardraft.platform.processes import after_fork_in_child
+from shardraft_router.blocking.bucket import Bucket, BucketScan, BucketTransaction, BucketWatch
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.signals import SIGNALS
+from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
+from shardraft_router.core.keys import Key
 from shardraft_router.driver import Settings
 from shardraft_router.endpoints import Certificates, find_credentials, find_endpoints
 from shardraft_router.waiting import Signal
 
 __all__ = ["open_router", "Router", "Admin", "Scan", "Watch", "Transaction", "Lease"]
+__all__ += ["Bucket", "BucketScan", "BucketTransaction", "BucketWatch"]
 
 Inner = TypeVar("Inner")
 Result = TypeVar("Result")
@@ -127,6 +131,9 @@ class _Twin(Generic[Inner]):
     def __init__(self, opened: _Opened, find: Callable[[], tuple[BlockingDriver, Inner]]) -> None:
         self._opened = opened
         self._find = find
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of a closed router>" if self._opened.is_closed else repr(self._find()[1])
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a router cannot be sent to another process: make it a global of a module, or open one there")
@@ -351,7 +358,7 @@ class _ForkingCausal(original.Causal):
         self.follow()
         return super().token
 
-    def token_for(self, *keys: bytes) -> str:
+    def token_for(self, *keys: Key) -> str:
         self.follow()
         return super().token_for(*keys)
 
@@ -411,7 +418,7 @@ class BlockingRouter(_Twin[original.Router]):
         @overload
         def get_many(
             self,
-            keys: Iterable[bytes],
+            keys: Iterable[Key],
             policy: original.ReadPolicy = ...,
             *,
             revisions: Literal[False] = ...,
@@ -421,7 +428,7 @@ class BlockingRouter(_Twin[original.Router]):
         @overload
         def get_many(
             self,
-            keys: Iterable[bytes],
+            keys: Iterable[Key],
             policy: original.ReadPolicy = ...,
             *,
             revisions: Literal[True],
@@ -432,6 +439,16 @@ class BlockingRouter(_Twin[original.Router]):
 
     else:
         get_many = _blocking(original.Router.get_many)
+
+    @overload
+    def bucket(self, prefix: Key) -> Bucket[Any]: ...
+
+    @overload
+    def bucket(self, prefix: Key, codec: Codec[Value]) -> Bucket[Value]: ...
+
+    def bucket(self, prefix: Key, codec: Codec[Any] = JSON) -> Bucket[Any]:
+        """A view of the keys under ``prefix``, with text keys and values that ``codec`` encodes. Nothing is sent."""
+        return Bucket(self, BucketEncoding(prefix, codec))
 
     def transact(
         self, function: Callable[[BlockingTransaction], Result], *, timeout_seconds: float | None = None
@@ -483,7 +500,8 @@ class BlockingRouter(_Twin[original.Router]):
         self.close()
 
     def __repr__(self) -> str:
-        return f"<blocking Router for {','.join(self._opened.settings.endpoints)}>"
+        closed = ", closed" if self._opened.is_closed else ""
+        return f"<blocking Router for {','.join(self._opened.settings.endpoints)}{closed}>"
 
 
 Router = BlockingRouter

@@ -134,7 +134,7 @@ class ReadCall(Call):
 
     __slots__ = (
         "age_us", "applied_index", "completed_us", "consistency", "keys", "places", "revisions", "served_by", "tier",
-        "values",
+        "ttl_ms", "values", "wants_ttl",
     )  # fmt: skip
 
     def __init__(
@@ -161,6 +161,9 @@ class ReadCall(Call):
         self.completed_us = 0
         self.tier = 0
         self.served_by = ""
+        self.wants_ttl = False
+        self.ttl_ms: int | None = None
+        """With ``wants_ttl``, that of the only key, as in ``Reading``."""
 
 
 class PageCall(Call):

@@ -76,7 +76,9 @@ class Lanes:
                 self.writes[shard].route.follow_map(shard_place, shard_map.epoch)
                 continue
             route = ShardRoute(shard_place, shard_map.epoch, self._links, self._exchange)
-            self.writes[shard] = WriteLane(route, self._sessions, self._exchange, paces[Pacing.TOGETHER])
+            self.writes[shard] = WriteLane(
+                route, self._sessions, self._exchange, paces[Pacing.TOGETHER], shard_map.partitioning.slot_bytes
+            )
             leader = LeaderTarget(route, self._exchange)
             self.reads[shard] = ReadLane(route, Consistency.LINEARIZABLE, leader, self._exchange, paces[Pacing.HALVES])
             route.lanes = (self.writes[shard], self.reads[shard])

@@ -62,6 +62,7 @@ class WriteLane:
         "_exchange",
         "_may_group",
         "_sessions",
+        "_slot_bytes",
         "_target",
         "closed",
         "pace",
@@ -75,7 +76,10 @@ class WriteLane:
         "waiting",
     )  # fmt: skip
 
-    def __init__(self, route: ShardRoute, sessions: SessionSource, exchange: Exchange, pace: Pace) -> None:
+    def __init__(
+        self, route: ShardRoute, sessions: SessionSource, exchange: Exchange, pace: Pace, slot_bytes: int
+    ) -> None:
+        self._slot_bytes = slot_bytes
         self.route = route
         self._target = LeaderTarget(route, exchange)
         self.pace = pace
@@ -358,7 +362,7 @@ class WriteLane:
         batch.calls = calls = singles(batch.calls)
         for place, (call, outcome) in enumerate(zip(calls, result.outcomes, strict=True)):
             if outcome == Outcome.CONFLICT:
-                self._exchange.fail(call, self._conflict(next(found)))
+                self._exchange.fail(call, self._conflict(call.key, next(found)))
             elif outcome == Outcome.ADDED and isinstance(call, SumWrite):
                 call.total = decode_total(next(found))
                 self._exchange.complete(call)
@@ -388,7 +392,9 @@ class WriteLane:
                 moved.append((call, positions))
             elif Outcome.CONFLICT in outcomes:
                 call.conflict_at = outcomes.index(Outcome.CONFLICT)
-                self._exchange.fail(call, self._conflict(result.found_revisions[conflicts]))
+                self._exchange.fail(
+                    call, self._conflict(call.keys[call.conflict_at], result.found_revisions[conflicts])
+                )
             else:
                 call.revisions = tuple([_revision_after(call, result, start, place) for place in range(len(outcomes))])
                 self._exchange.complete(call)
@@ -401,10 +407,12 @@ class WriteLane:
         del self.unsettled[id(batch)]
         self._exchange.strays.append(atomic_piece(batch, moved))
 
-    def _conflict(self, found_revision: int) -> Conflict:
+    def _conflict(self, routing_key: bytes, found_revision: int) -> Conflict:
+        key = routing_key[self._slot_bytes :]
         state = f"is at revision {found_revision}" if found_revision else "is absent"
         return Conflict(
-            f"the condition does not hold: the key {state}",
+            f"the condition does not hold: key {key!r} {state}",
+            key=key,
             found_revision=found_revision,
             shard=self.route.shard.shard,
         )

@@ -1,0 +1,308 @@
+"""Buckets without ``await``.
+
+The asynchronous classes run here on top of the blocking router, not inside its driver like the other twins. So a codec,
+which is the program's code, never holds up other threads, and a bucket survives a fork as its router does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from functools import wraps
+from inspect import iscoroutinefunction
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, cast
+
+from shardraft_router import bucket as original
+from shardraft_router.bucket_values import BucketChange, BucketEncoding, BucketItem, BucketPage, BucketReading, Value
+from shardraft_router.conditions import UNCONDITIONAL, HasRevision
+from shardraft_router.transaction import Result
+from shardraft_router.values import LINEARIZABLE, ReadPolicy
+
+if TYPE_CHECKING:
+    from shardraft_router.blocking.twins import BlockingRouter, BlockingScan, BlockingTransaction, BlockingWatch
+
+Arguments = ParamSpec("Arguments")
+
+
+class _AwaitableRouter:
+    """Presents the methods of a blocking router as coroutines that never suspend."""
+
+    def __init__(self, router: BlockingRouter) -> None:
+        self._router = router
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+
+        async def call(*arguments: Any, **named: Any) -> Any:
+            return getattr(self._router, name)(*arguments, **named)
+
+        return call
+
+
+def _run(coroutine: Coroutine[Any, Any, Result]) -> Result:
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        return cast(Result, stop.value)
+    raise AssertionError("a bucket awaited something other than its router")
+
+
+def _blocking(
+    method: Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[Any, Arguments], Result]:
+    """The twin of a method whose signature does not mention the value type, which a decorator would lose."""
+
+    @wraps(method)
+    def twin(self: Bucket[Any], /, *arguments: Any, **named: Any) -> Result:
+        return _run(method(self._inner, *arguments, **named))
+
+    return twin
+
+
+class Bucket(Generic[Value]):
+    """The keys under one prefix, with decoded values. See ``shardraft_router.Bucket``."""
+
+    def __init__(self, router: BlockingRouter, encoding: BucketEncoding[Value]) -> None:
+        self._router = router
+        self._encoding = encoding
+        self._inner = original.Bucket(cast(Any, _AwaitableRouter(router)), encoding)
+
+    def __repr__(self) -> str:
+        return f"<Bucket {self._encoding.prefix!r} of {self._router!r}>"
+
+    delete = _blocking(original.Bucket.delete)
+    keep = _blocking(original.Bucket.keep)
+    add = _blocking(original.Bucket.add)
+    delete_prefix = _blocking(original.Bucket.delete_prefix)
+
+    def raw_key(self, key: str) -> bytes:
+        """The router's key for ``key``."""
+        return self._encoding.raw_key(key)
+
+    def get(self, key: str, *, timeout_seconds: float | None = None) -> Value | None:
+        """The value of ``key``, or None if it is absent."""
+        return _run(self._inner.get(key, timeout_seconds=timeout_seconds))
+
+    def read(
+        self, key: str, policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: float | None = None
+    ) -> BucketReading[Value]:
+        """The value of ``key`` with its revision and remaining TTL."""
+        return _run(self._inner.read(key, policy, timeout_seconds=timeout_seconds))
+
+    def get_many(
+        self, keys: Iterable[str], policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: float | None = None
+    ) -> dict[str, Value]:
+        """The values of those ``keys`` that exist."""
+        return _run(self._inner.get_many(keys, policy, timeout_seconds=timeout_seconds))
+
+    def put(
+        self,
+        key: str,
+        value: Value,
+        *,
+        if_unchanged: HasRevision = UNCONDITIONAL,
+        if_revision: int | None = UNCONDITIONAL,
+        if_absent: bool = False,
+        ttl_seconds: float | None = None,
+        timeout_seconds: float | None = None,
+    ) -> int:
+        """Write ``value`` and return the key's new revision."""
+        return _run(
+            self._inner.put(
+                key,
+                value,
+                if_unchanged=if_unchanged,
+                if_revision=if_revision,
+                if_absent=if_absent,
+                ttl_seconds=ttl_seconds,
+                timeout_seconds=timeout_seconds,
+            )
+        )
+
+    def put_many(
+        self, items: Mapping[str, Value], *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
+    ) -> dict[str, int]:
+        """Write every item, not atomically, and return their revisions."""
+        return _run(self._inner.put_many(items, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds))
+
+    def scan(
+        self,
+        *,
+        prefix: str = "",
+        start: str | None = None,
+        end: str | None = None,
+        limit: int | None = None,
+        ordered: bool = True,
+        policy: ReadPolicy = LINEARIZABLE,
+        timeout_seconds: float | None = None,
+    ) -> BucketScan[Value]:
+        """Iterate over ``(key, value)`` pairs."""
+        keys = self._encoding.selection(prefix, start, end)
+        raw = self._router.scan(**keys, limit=limit, ordered=ordered, policy=policy, timeout_seconds=timeout_seconds)
+        return BucketScan(raw, self._encoding)
+
+    def scan_page(
+        self,
+        *,
+        prefix: str = "",
+        start: str | None = None,
+        end: str | None = None,
+        limit: int = 1000,
+        cursor: str | bytes | None = None,
+        policy: ReadPolicy = LINEARIZABLE,
+        timeout_seconds: float | None = None,
+    ) -> BucketPage[Value]:
+        """One page of an ordered scan. Its ``cursor`` gets the next."""
+        page = self._inner.scan_page(
+            prefix=prefix,
+            start=start,
+            end=end,
+            limit=limit,
+            cursor=cursor,
+            policy=policy,
+            timeout_seconds=timeout_seconds,
+        )
+        return _run(page)
+
+    def watch(
+        self,
+        *,
+        key: str | None = None,
+        prefix: str = "",
+        start: str | None = None,
+        end: str | None = None,
+        token: str | bytes | None = None,
+        timeout_seconds: float | None = None,
+        outage_seconds_max: float | None = 60,
+    ) -> BucketWatch[Value]:
+        """The changes from the moment the watch is entered, or from ``token``."""
+        keys = self._encoding.selection(prefix, start, end, key)
+        raw = self._router.watch(
+            **keys, token=token, timeout_seconds=timeout_seconds, outage_seconds_max=outage_seconds_max
+        )
+        return BucketWatch(raw, self._encoding)
+
+    def follow(
+        self,
+        *,
+        key: str | None = None,
+        prefix: str = "",
+        start: str | None = None,
+        end: str | None = None,
+        timeout_seconds: float | None = None,
+        outage_seconds_max: float | None = 60,
+    ) -> BucketWatch[Value]:
+        """The current keys, as changes, and then every later change."""
+        keys = self._encoding.selection(prefix, start, end, key)
+        raw = self._router.follow(**keys, timeout_seconds=timeout_seconds, outage_seconds_max=outage_seconds_max)
+        return BucketWatch(raw, self._encoding)
+
+    def transact(
+        self, function: Callable[[BucketTransaction[Value]], Result], *, timeout_seconds: float | None = None
+    ) -> Result:
+        """Run ``function`` as a transaction. Its keys must share a ``{tag}``, which may be in the bucket's prefix."""
+        if iscoroutinefunction(function):
+            raise TypeError("a blocking bucket runs a plain function: write def, not async def")
+        return self._router.transact(
+            lambda raw: function(BucketTransaction(raw, self._encoding)), timeout_seconds=timeout_seconds
+        )
+
+
+class BucketTransaction(Generic[Value]):
+    """A ``Transaction`` with a bucket's keys and values."""
+
+    def __init__(self, raw: BlockingTransaction, encoding: BucketEncoding[Value]) -> None:
+        self._raw = raw
+        self._encoding = encoding
+
+    def __repr__(self) -> str:
+        return repr(self._raw)
+
+    def get(self, key: str) -> Value | None:
+        """The value of ``key``, or None if it is absent."""
+        raw_key = self._encoding.raw_key(key)
+        return self._encoding.decode_optional(raw_key, self._raw.get(raw_key))
+
+    def get_many(self, keys: Iterable[str]) -> dict[str, Value]:
+        """The values of those ``keys`` that exist, in one round trip."""
+        return self._encoding.decode_many(self._raw.get_many(self._encoding.raw_keys(keys)))
+
+    def put(self, key: str, value: Value, *, ttl_seconds: float | None = None) -> None:
+        """Write ``value`` at the commit. Without ``ttl_seconds`` the key keeps its remaining TTL."""
+        self._raw.put(self._encoding.raw_key(key), self._encoding.encode(value), ttl_seconds=ttl_seconds)
+
+    def delete(self, key: str) -> None:
+        """Delete ``key`` at the commit."""
+        self._raw.delete(self._encoding.raw_key(key))
+
+
+class BucketScan(Iterator[tuple[str, Value]]):
+    """A ``Scan`` with a bucket's keys and values."""
+
+    def __init__(self, raw: BlockingScan, encoding: BucketEncoding[Value]) -> None:
+        self._raw = raw
+        self._encoding = encoding
+
+    def __repr__(self) -> str:
+        return repr(self._raw)
+
+    def __next__(self) -> tuple[str, Value]:
+        return self._encoding.pair(next(self._raw))
+
+    @property
+    def age_seconds(self) -> float | None:
+        """See ``Scan.age_seconds``."""
+        return self._raw.age_seconds
+
+    def items(self) -> Iterator[BucketItem[Value]]:
+        """The same keys with their revisions and remaining TTLs."""
+        return map(self._encoding.item, self._raw.items())
+
+    def close(self) -> None:
+        """End the scan."""
+        self._raw.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class BucketWatch(Iterator[BucketChange[Value]]):
+    """A ``Watch`` with a bucket's keys and values."""
+
+    def __init__(self, raw: BlockingWatch, encoding: BucketEncoding[Value]) -> None:
+        self._raw = raw
+        self._encoding = encoding
+
+    def __repr__(self) -> str:
+        return repr(self._raw)
+
+    def __next__(self) -> BucketChange[Value]:
+        return BucketChange(self._encoding, next(self._raw))
+
+    def next(self, timeout_seconds: float | None = None) -> BucketChange[Value] | None:
+        """The next change, or None after ``timeout_seconds`` or once the watch is closed."""
+        raw = self._raw.next(timeout_seconds)
+        return None if raw is None else BucketChange(self._encoding, raw)
+
+    def take(self) -> list[BucketChange[Value]]:
+        """The changes that are ready, without waiting."""
+        return [BucketChange(self._encoding, raw) for raw in self._raw.take()]
+
+    @property
+    def token(self) -> str:
+        """Resumes after the last change that was yielded or taken."""
+        return self._raw.token
+
+    def close(self) -> None:
+        """End the watch. Any thread may call this."""
+        self._raw.close()
+
+    def __enter__(self) -> Self:
+        self._raw.__enter__()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,319 @@
+"""A typed view of the keys under one prefix. It uses only the router's public calls."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Generic, Self
+
+from shardraft_router.bucket_values import BucketChange, BucketEncoding, BucketItem, BucketPage, BucketReading, Value
+from shardraft_router.conditions import UNCONDITIONAL, HasRevision
+from shardraft_router.scan import Scan, ScanItems
+from shardraft_router.transaction import Result, Transaction
+from shardraft_router.values import LINEARIZABLE, ReadPolicy
+from shardraft_router.watch import Watch
+
+if TYPE_CHECKING:
+    from shardraft_router.router import Router
+
+
+class Bucket(Generic[Value]):
+    """The keys under one prefix, as text without that prefix, and their decoded values. Made by ``Router.bucket``.
+
+    Each call behaves like the router's call of the same name. Errors name whole keys, as ``raw_key`` returns them.
+    """
+
+    def __init__(self, router: Router, encoding: BucketEncoding[Value]) -> None:
+        self._router = router
+        self._encoding = encoding
+
+    def __repr__(self) -> str:
+        return f"<Bucket {self._encoding.prefix!r} of {self._router!r}>"
+
+    def raw_key(self, key: str) -> bytes:
+        """The router's key for ``key``."""
+        return self._encoding.raw_key(key)
+
+    async def get(self, key: str, *, timeout_seconds: float | None = None) -> Value | None:
+        """The value of ``key``, or None if it is absent."""
+        raw_key = self.raw_key(key)
+        return self._encoding.decode_optional(raw_key, await self._router.get(raw_key, timeout_seconds=timeout_seconds))
+
+    async def read(
+        self, key: str, policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: float | None = None
+    ) -> BucketReading[Value]:
+        """The value of ``key`` with its revision and remaining TTL."""
+        raw_key = self.raw_key(key)
+        raw = await self._router.read(raw_key, policy, timeout_seconds=timeout_seconds)
+        return BucketReading(self._encoding.decode_optional(raw_key, raw.value), raw.revision, raw)
+
+    async def get_many(
+        self, keys: Iterable[str], policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: float | None = None
+    ) -> dict[str, Value]:
+        """The values of those ``keys`` that exist."""
+        found = await self._router.get_many(self._encoding.raw_keys(keys), policy, timeout_seconds=timeout_seconds)
+        return self._encoding.decode_many(found)
+
+    async def put(
+        self,
+        key: str,
+        value: Value,
+        *,
+        if_unchanged: HasRevision = UNCONDITIONAL,
+        if_revision: int | None = UNCONDITIONAL,
+        if_absent: bool = False,
+        ttl_seconds: float | None = None,
+        timeout_seconds: float | None = None,
+    ) -> int:
+        """Write ``value`` and return the key's new revision."""
+        return await self._router.put(
+            self.raw_key(key),
+            self._encoding.encode(value),
+            if_unchanged=if_unchanged,
+            if_revision=if_revision,
+            if_absent=if_absent,
+            ttl_seconds=ttl_seconds,
+            timeout_seconds=timeout_seconds,
+        )
+
+    async def put_many(
+        self, items: Mapping[str, Value], *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
+    ) -> dict[str, int]:
+        """Write every item, not atomically, and return their revisions."""
+        raw = {self.raw_key(key): self._encoding.encode(value) for key, value in items.items()}
+        revisions = await self._router.put_many(raw, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds)
+        return {self._encoding.text_key(key): revision for key, revision in revisions.items()}
+
+    async def delete(
+        self,
+        key: str,
+        *,
+        if_unchanged: HasRevision = UNCONDITIONAL,
+        if_revision: int | None = UNCONDITIONAL,
+        timeout_seconds: float | None = None,
+    ) -> int | None:
+        """Delete ``key``. Returns the revision of the deletion, or None if the key was absent."""
+        return await self._router.delete(
+            self.raw_key(key), if_unchanged=if_unchanged, if_revision=if_revision, timeout_seconds=timeout_seconds
+        )
+
+    async def keep(
+        self,
+        key: str,
+        ttl_seconds: float,
+        *,
+        if_unchanged: HasRevision = UNCONDITIONAL,
+        if_revision: int | None = UNCONDITIONAL,
+        timeout_seconds: float | None = None,
+    ) -> None:
+        """Let ``key`` expire ``ttl_seconds`` from now."""
+        await self._router.keep(
+            self.raw_key(key),
+            ttl_seconds,
+            if_unchanged=if_unchanged,
+            if_revision=if_revision,
+            timeout_seconds=timeout_seconds,
+        )
+
+    async def add(
+        self, key: str, amount: int = 1, *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
+    ) -> int:
+        """Add to a counter and return the total. It bypasses the codec: a counter is decimal text, and valid JSON."""
+        return await self._router.add(
+            self.raw_key(key), amount, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds
+        )
+
+    async def delete_prefix(self, prefix: str, *, timeout_seconds: float | None = None) -> int:
+        """Delete the keys that begin with ``prefix`` and return their number. An empty prefix empties the bucket."""
+        return await self._router.delete_prefix(self.raw_key(prefix), timeout_seconds=timeout_seconds)
+
+    def scan(
+        self,
+        *,
+        prefix: str = "",
+        start: str | None = None,
+        end: str | None = None,
+        limit: int | None = None,
+        ordered: bool = True,
+        policy: ReadPolicy = LINEARIZABLE,
+        timeout_seconds: float | None = None,
+    ) -> BucketScan[Value]:
+        """Iterate over ``(key, value)`` pairs."""
+        keys = self._encoding.selection(prefix, start, end)
+        raw = self._router.scan(**keys, limit=limit, ordered=ordered, policy=policy, timeout_seconds=timeout_seconds)
+        return BucketScan(raw, self._encoding)
+
+    async def scan_page(
+        self,
+        *,
+        prefix: str = "",
+        start: str | None = None,
+        end: str | None = None,
+        limit: int = 1000,
+        cursor: str | bytes | None = None,
+        policy: ReadPolicy = LINEARIZABLE,
+        timeout_seconds: float | None = None,
+    ) -> BucketPage[Value]:
+        """One page of an ordered scan. Its ``cursor`` gets the next."""
+        keys = self._encoding.selection(prefix, start, end)
+        raw = await self._router.scan_page(
+            **keys, limit=limit, cursor=cursor, policy=policy, timeout_seconds=timeout_seconds
+        )
+        return BucketPage(tuple(map(self._encoding.item, raw.items)), raw.cursor, raw.age_seconds)
+
+    def watch(
+        self,
+        *,
+        key: str | None = None,
+        prefix: str = "",
+        start: str | None = None,
+        end: str | None = None,
+        token: str | bytes | None = None,
+        timeout_seconds: float | None = None,
+        outage_seconds_max: float | None = 60,
+    ) -> BucketWatch[Value]:
+        """The changes from the moment the watch is entered, or from ``token``."""
+        keys = self._encoding.selection(prefix, start, end, key)
+        raw = self._router.watch(
+            **keys, token=token, timeout_seconds=timeout_seconds, outage_seconds_max=outage_seconds_max
+        )
+        return BucketWatch(raw, self._encoding)
+
+    def follow(
+        self,
+        *,
+        key: str | None = None,
+        prefix: str = "",
+        start: str | None = None,
+        end: str | None = None,
+        timeout_seconds: float | None = None,
+        outage_seconds_max: float | None = 60,
+    ) -> BucketWatch[Value]:
+        """The current keys, as changes, and then every later change."""
+        keys = self._encoding.selection(prefix, start, end, key)
+        raw = self._router.follow(**keys, timeout_seconds=timeout_seconds, outage_seconds_max=outage_seconds_max)
+        return BucketWatch(raw, self._encoding)
+
+    async def transact(
+        self, function: Callable[[BucketTransaction[Value]], Awaitable[Result]], *, timeout_seconds: float | None = None
+    ) -> Result:
+        """Run ``function`` as a transaction. Its keys must share a ``{tag}``, which may be in the bucket's prefix."""
+        return await self._router.transact(
+            lambda raw: function(BucketTransaction(raw, self._encoding)), timeout_seconds=timeout_seconds
+        )
+
+
+class BucketTransaction(Generic[Value]):
+    """A ``Transaction`` with a bucket's keys and values."""
+
+    def __init__(self, raw: Transaction, encoding: BucketEncoding[Value]) -> None:
+        self._raw = raw
+        self._encoding = encoding
+
+    def __repr__(self) -> str:
+        return repr(self._raw)
+
+    async def get(self, key: str) -> Value | None:
+        """The value of ``key``, or None if it is absent."""
+        raw_key = self._encoding.raw_key(key)
+        return self._encoding.decode_optional(raw_key, await self._raw.get(raw_key))
+
+    async def get_many(self, keys: Iterable[str]) -> dict[str, Value]:
+        """The values of those ``keys`` that exist, in one round trip."""
+        return self._encoding.decode_many(await self._raw.get_many(self._encoding.raw_keys(keys)))
+
+    def put(self, key: str, value: Value, *, ttl_seconds: float | None = None) -> None:
+        """Write ``value`` at the commit. Without ``ttl_seconds`` the key keeps its remaining TTL."""
+        self._raw.put(self._encoding.raw_key(key), self._encoding.encode(value), ttl_seconds=ttl_seconds)
+
+    def delete(self, key: str) -> None:
+        """Delete ``key`` at the commit."""
+        self._raw.delete(self._encoding.raw_key(key))
+
+
+class BucketScan(Generic[Value]):
+    """A ``Scan`` with a bucket's keys and values."""
+
+    def __init__(self, raw: Scan, encoding: BucketEncoding[Value]) -> None:
+        self._raw = raw
+        self._encoding = encoding
+
+    def __repr__(self) -> str:
+        return repr(self._raw)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> tuple[str, Value]:
+        return self._encoding.pair(await anext(self._raw))
+
+    @property
+    def age_seconds(self) -> float | None:
+        """See ``Scan.age_seconds``."""
+        return self._raw.age_seconds
+
+    def items(self) -> AsyncIterator[BucketItem[Value]]:
+        """The same keys with their revisions and remaining TTLs."""
+        return _BucketItems(self._raw.items(), self._encoding)
+
+    async def aclose(self) -> None:
+        """End the scan."""
+        await self._raw.aclose()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+
+class _BucketItems(AsyncIterator[BucketItem[Value]]):
+    """Not an async generator, because trio warns when a loop over one is left early."""
+
+    def __init__(self, raw: ScanItems, encoding: BucketEncoding[Value]) -> None:
+        self._raw = raw
+        self._encoding = encoding
+
+    async def __anext__(self) -> BucketItem[Value]:
+        return self._encoding.item(await anext(self._raw))
+
+
+class BucketWatch(Generic[Value]):
+    """A ``Watch`` with a bucket's keys and values."""
+
+    def __init__(self, raw: Watch, encoding: BucketEncoding[Value]) -> None:
+        self._raw = raw
+        self._encoding = encoding
+
+    def __repr__(self) -> str:
+        return repr(self._raw)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> BucketChange[Value]:
+        return BucketChange(self._encoding, await anext(self._raw))
+
+    async def next(self, timeout_seconds: float | None = None) -> BucketChange[Value] | None:
+        """The next change, or None after ``timeout_seconds`` or once the watch is closed."""
+        raw = await self._raw.next(timeout_seconds)
+        return None if raw is None else BucketChange(self._encoding, raw)
+
+    def take(self) -> list[BucketChange[Value]]:
+        """The changes that are ready, without waiting."""
+        return [BucketChange(self._encoding, raw) for raw in self._raw.take()]
+
+    @property
+    def token(self) -> str:
+        """Resumes after the last change that was yielded or taken."""
+        return self._raw.token
+
+    async def aclose(self) -> None:
+        """End the watch."""
+        await self._raw.aclose()
+
+    async def __aenter__(self) -> Self:
+        await self._raw.__aenter__()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()

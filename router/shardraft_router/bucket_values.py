@@ -1,0 +1,148 @@
+"""Codecs, and the decoded values that a bucket returns."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from functools import cached_property, partial
+from typing import Any, Final, Generic, TypeVar
+
+import attrs
+
+from shardraft.errors import InvalidArgument
+from shardraft_router.core.cohorts import Change
+from shardraft_router.core.keys import Key, encode_key
+from shardraft_router.core.scans import ScanItem
+from shardraft_router.readings import Reading
+
+Value = TypeVar("Value")
+
+
+@attrs.frozen(slots=True)
+class Codec(Generic[Value]):
+    """How a bucket stores values, such as ``Codec(User.model_dump_json, User.model_validate_json)``.
+
+    If ``encode`` returns text, it is stored as UTF-8. ``decode`` always receives bytes.
+    """
+
+    encode: Callable[[Value], bytes | str]
+    decode: Callable[[bytes], Value]
+
+
+JSON: Final[Codec[Any]] = Codec(
+    partial(json.dumps, ensure_ascii=False, allow_nan=False, separators=(",", ":")), json.loads
+)
+TEXT: Final[Codec[str]] = Codec(str.encode, bytes.decode)
+BYTES: Final[Codec[bytes]] = Codec(bytes.__bytes__, bytes)
+
+
+@attrs.frozen(slots=True)
+class BucketReading(Generic[Value]):
+    """A decoded ``Reading``. ``revision`` is None only if the key is absent; ``raw`` has the age and the origin."""
+
+    value: Value | None
+    revision: int | None
+    raw: Reading = attrs.field(repr=False)
+
+    @property
+    def ttl_seconds(self) -> float | None:
+        """See ``Reading.ttl_seconds``."""
+        return self.raw.ttl_seconds
+
+
+@attrs.frozen(slots=True)
+class BucketItem(Generic[Value]):
+    """A decoded ``ScanItem``."""
+
+    key: str
+    value: Value
+    revision: int
+    ttl_seconds: float | None
+
+
+@attrs.frozen(slots=True)
+class BucketPage(Generic[Value]):
+    """A decoded ``ScanPage``."""
+
+    items: tuple[BucketItem[Value], ...]
+    cursor: str | None
+    age_seconds: float | None
+
+
+class BucketChange(Generic[Value]):
+    """A decoded ``Change``. ``deleted`` tells a deletion or an expiry from a stored null."""
+
+    def __init__(self, encoding: BucketEncoding[Value], raw: Change) -> None:
+        self._encoding = encoding
+        self.raw = raw
+        self.key = encoding.text_key(raw.key)
+        self.revision = raw.revision
+        self.deleted = raw.value is None
+
+    @cached_property
+    def value(self) -> Value | None:
+        """Decoded on first use, so that one bad value neither ends a watch nor loses other changes."""
+        return self._encoding.decode_optional(self.raw.key, self.raw.value)
+
+    @property
+    def token(self) -> str:
+        """Resumes a watch of the same keys right after this change."""
+        return self.raw.token
+
+    def __repr__(self) -> str:
+        return f"<BucketChange {self.key!r} at revision {self.revision}: {'deleted' if self.deleted else 'written'}>"
+
+
+class BucketEncoding(Generic[Value]):
+    """Translates between a bucket's keys and values and the router's."""
+
+    def __init__(self, prefix: Key, codec: Codec[Value]) -> None:
+        self.prefix = encode_key(prefix, "prefix")
+        if not self.prefix:
+            raise InvalidArgument('a bucket needs a prefix, such as "users/"')
+        if not (hasattr(codec, "encode") and hasattr(codec, "decode")):
+            raise TypeError(f"codec must be JSON, TEXT, BYTES or Codec(encode, decode), not {codec!r}")
+        self._codec = codec
+
+    def raw_key(self, key: str) -> bytes:
+        if not isinstance(key, str):
+            raise TypeError(f"a bucket's key must be str, not {type(key).__name__}")
+        # With surrogateescape, a binary key that was written through the router can still be listed and deleted.
+        return self.prefix + key.encode(errors="surrogateescape")
+
+    def text_key(self, raw_key: bytes) -> str:
+        return raw_key[len(self.prefix) :].decode(errors="surrogateescape")
+
+    def raw_keys(self, keys: Iterable[str]) -> list[bytes]:
+        if isinstance(keys, str):
+            raise TypeError("keys must be a collection of str, not a single str")
+        return [self.raw_key(key) for key in keys]
+
+    def selection(self, prefix: str, start: str | None, end: str | None, key: str | None = None) -> dict[str, Any]:
+        """The arguments that select the same keys in the router's scan or watch."""
+        bounds = {"prefix": prefix if key is None else prefix or None, "start": start, "end": end or None, "key": key}
+        return {name: self.raw_key(bound) for name, bound in bounds.items() if bound is not None}
+
+    def encode(self, value: Value) -> bytes:
+        encoded = self._codec.encode(value)
+        return encoded.encode() if isinstance(encoded, str) else encoded
+
+    def decode(self, raw_key: bytes, value: bytes) -> Value:
+        try:
+            return self._codec.decode(value)
+        except Exception as error:
+            # A note keeps the type of the error, which the program may want to catch.
+            error.add_note(f"while decoding the value of key {raw_key!r}: was it written with another codec?")
+            raise
+
+    def decode_optional(self, raw_key: bytes, value: bytes | None) -> Value | None:
+        return None if value is None else self.decode(raw_key, value)
+
+    def decode_many(self, found: Mapping[bytes, bytes]) -> dict[str, Value]:
+        return dict(map(self.pair, found.items()))
+
+    def pair(self, raw: tuple[bytes, bytes]) -> tuple[str, Value]:
+        return self.text_key(raw[0]), self.decode(*raw)
+
+    def item(self, raw: ScanItem) -> BucketItem[Value]:
+        return BucketItem(self.text_key(raw.key), self.decode(raw.key, raw.value), raw.revision, raw.ttl_seconds)

@@ -1,0 +1,75 @@
+"""The conditions of a write: ``if_unchanged``, ``if_revision`` and ``if_absent``."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from typing import Final, Protocol
+
+from shardraft.errors import InvalidArgument
+from shardraft.kv.commands import ABSENT, ANY_REVISION
+
+
+class HasRevision(Protocol):
+    """What ``if_unchanged`` takes: a reading, or an item of ``get_many`` or of a scan."""
+
+    @property
+    def revision(self) -> int | None:
+        """The key's revision when it was read; None if it was absent."""
+
+
+class UnconditionalWriteWarning(UserWarning):
+    """``if_revision=None`` was passed. It means "no condition", although it is also the revision of an absent key."""
+
+
+class _Unconditional(int):
+    """Compared by identity. It is an int with a ``revision`` so that it fits the types of both arguments."""
+
+    revision = None
+
+    def __repr__(self) -> str:
+        return "UNCONDITIONAL"
+
+    def __reduce__(self) -> str:
+        return "UNCONDITIONAL"
+
+
+UNCONDITIONAL: Final = _Unconditional(-1)
+"""The default of ``if_revision`` and ``if_unchanged``, for code that passes on an optional condition."""
+
+
+def warn_if_unconditional(if_revision: int | None, if_absent: bool, if_unchanged: HasRevision) -> None:
+    """Warn, at the caller's line, if an explicit ``if_revision=None`` leaves a write without any condition."""
+    if if_revision is not None or if_absent or if_unchanged is not UNCONDITIONAL:
+        return
+    frame, level = sys._getframe(), 1
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("shardraft_router."):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(
+        "if_revision=None writes unconditionally, even if None is the revision of an absent key: "
+        "use if_unchanged=reading, or omit if_revision if you want no condition",
+        UnconditionalWriteWarning,
+        stacklevel=level,
+    )
+
+
+def condition_of(if_revision: int | None, if_absent: bool, if_unchanged: HasRevision = UNCONDITIONAL) -> int:
+    """The condition as it is sent. Revision 0 means absent."""
+    if if_revision is UNCONDITIONAL:
+        if_revision = None
+    if if_unchanged is not UNCONDITIONAL:
+        # None is refused too: it may be the result of ``get``, and ignoring it would drop the condition.
+        if not hasattr(if_unchanged, "revision"):
+            raise TypeError(f"if_unchanged takes the result of read(), or an item, not {type(if_unchanged).__name__}")
+        if if_revision is not None or if_absent:
+            raise InvalidArgument("if_unchanged cannot be combined with if_revision or if_absent")
+        if_revision = if_unchanged.revision or ABSENT
+    if if_revision is None:
+        return ABSENT if if_absent else ANY_REVISION
+    if isinstance(if_revision, bool) or not isinstance(if_revision, int):
+        raise TypeError(f"if_revision must be an int, not {type(if_revision).__name__}")
+    if if_absent and if_revision != ABSENT:
+        raise InvalidArgument("if_absent and if_revision contradict each other")
+    if not 0 <= if_revision < ANY_REVISION:
+        raise InvalidArgument(f"{if_revision} is not a valid revision")
+    return if_revision
