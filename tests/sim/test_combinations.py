@@ -41,3 +41,11 @@ def test_upgrades_finish_with_a_lost_host_and_a_spare_that_never_joins(seed):
 
 def test_watchers_run_without_faults():
     assert simulate(SimulationOptions(seed=0, seconds=0.6, learners=(), watchers=2, only_faults=())).faults == 0
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize(
+    "flags", ["--seed=3 --upgrades", "--seed=1 --hosts=1 --spares=2", "--seed=1 --spares=1 --planner --addresses"]
+)
+def test_faults_of_the_read_tree_combine_with_other_flags(flags):
+    assert main.run(["sim", "--shards=1", "--seconds=10", "--kinds=kill parent,cut off parent", *flags.split()]) == 0

@@ -100,6 +100,9 @@ class ParentFaults:
         parents = sorted({host for learner in world.learners() for host in sources_of(learner).values()})
         parent = world.processes[self._schedule.random.choice(parents)]
         lasts_us = _LASTS_US if parent.is_learner else _LASTS_US + _ELECTION_US
+        if parent.is_learner and any(each.parents == (parent.endpoint,) for each in world.learners()):
+            # A learner with no other given parent waits this long before it turns to its ancestors.
+            lasts_us += world.config.limits.parent_lacks_ms_max * 1000 * (len(world.options.learners) - 1)
         world.note(f"the children of {parent.node} lose it")
         self._observe(parent, lasts_us - _READ_US)
         harm(parent, lasts_us)
@@ -120,9 +123,14 @@ class ParentFaults:
         stale = [learner.node for learner in world.learners() if not read_at(learner, _AGE_US_MAX)]
         if world.agenda.now_us < end_us:
             world.agenda.after(_READ_US, self._read, before, lost, end_us)
-        elif all(kind in KINDS for kind in world.options.kinds or ()) and len(world.voters()) > 1:
+        elif self._must_heal():
             for node, sources in before.items():
                 self._judge(world.processes[node], sources, lost, is_stale=node in stale)
+
+    def _must_heal(self) -> bool:
+        """Upgrades restart processes and run versions whose tree does not heal. A sole voter has no substitute."""
+        options = self._world.options
+        return all(kind in KINDS for kind in options.kinds or ()) and options.hosts > 1 and not options.upgrades
 
     def _judge(self, learner: Process, before: dict[ShardId, HostId], lost: HostId, *, is_stale: bool) -> None:
         after = sources_of(learner)
