@@ -25,7 +25,7 @@ async def increment(router: Router) -> int:
         reading = await router.read(KEY)
         value = int(reading.value or b"0") + 1
         try:
-            await router.put(KEY, b"%d" % value, if_revision=reading.revision, if_absent=reading.revision is None)
+            await router.put(KEY, b"%d" % value, if_unchanged=reading)
         except Conflict:
             attempts += 1
         else:

@@ -45,7 +45,7 @@ async def run_job(router: Router, job: Change, seconds: float) -> None:
     """Raises ``Conflict`` when another worker was faster, or has taken the job over."""
     name = job.key.removeprefix(JOBS)
     claim = Put(CLAIMS + name, b"", if_absent=True, ttl_seconds=CLAIM_SECONDS)
-    claimed, _ = await router.batch([claim, Keep(job.key, if_revision=job.revision)])
+    claimed, _ = await router.batch([claim, Keep(job.key, if_unchanged=job)])
     print("started", int(name), flush=True)
     task = asyncio.create_task(perform(job.value or b"", seconds))
     try:

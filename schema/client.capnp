@@ -68,6 +68,8 @@ struct ReadRequest {
   # With `bounded`: how old the answer may be when the request arrives, in microseconds.
   indexMin @3 :UInt64;
   # With `bounded` and `atLeast`: the index that the replica must have applied.
+  wantsTtls @4 :Bool;
+  # Asks for each key's remaining TTL; see `ReadReply.revisions`.
 }
 
 struct ScanRequest {
@@ -260,6 +262,8 @@ struct ReadReply {
   # One value per key answered; empty for an absent key.
   revisions @4 :Data;
   # One u64 per key answered: its revision; 0 means that the key is absent.
+  # With `wantsTtls`, one more u64 per key follows: its remaining TTL in milliseconds, 0 for none. Older hosts omit
+  # these. They share this field so that replies without them keep the layout that clients decode quickly.
 }
 
 struct ScanReply {

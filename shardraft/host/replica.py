@@ -177,7 +177,8 @@ class Replica:
             return _READ_KEY_BYTES
         values: list[bytes | None] = []
         revisions: list[int] = []
-        for stored in machine.get_many(request.keys, room):
+        found = machine.get_many(request.keys, room)
+        for stored in found:
             if stored is None:
                 values.append(None)
                 revisions.append(0)
@@ -187,7 +188,12 @@ class Replica:
                 break
             values.append(stored.value)
             revisions.append(stored.revision)
-        reply = ReadReply(request.request_id, machine.last_applied, pending.age_us, self.tier(), values, revisions)
+        ttls_ms: tuple[int, ...] = ()
+        if request.wants_ttls:
+            ttls_ms = tuple([0 if stored is None else self.time_left_ms(stored) for stored in found[: len(values)]])
+        reply = ReadReply(
+            request.request_id, machine.last_applied, pending.age_us, self.tier(), values, revisions, ttls_ms
+        )
         self._pending.answer(pending, reply)
         return self._limits.page_bytes_max - room + _READ_KEY_BYTES * len(values)
 

@@ -49,6 +49,7 @@ class ReadRequest:
     keys: Sequence[bytes]
     age_us_max: int = 0
     index_min: Index = 0
+    wants_ttls: bool = False
 
 
 @attrs.frozen(slots=True)
@@ -133,6 +134,8 @@ class ReadReply:
     tier: int
     values: Sequence[bytes | None]
     revisions: Sequence[Revision]
+    ttls_ms: Sequence[int] = ()
+    """Each key's remaining TTL, 0 for none. Empty without ``wants_ttls``, and from hosts that do not know it."""
 
 
 @attrs.frozen(slots=True)

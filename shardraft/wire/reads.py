@@ -35,6 +35,8 @@ _REPLY_ROOT: Final = 0x00010002
 _REPLY_READ: Final = 0x00020003
 _READ: Final = 2
 """The union's number of a read, in requests and in replies alike."""
+_WANTS_TTLS: Final = 1 << 16
+"""This flag shares a word with the consistency."""
 _CONSISTENCIES: Final = {int(consistency): consistency for consistency in Consistency}
 
 
@@ -55,7 +57,7 @@ def encode_read_request(request: ReadRequest) -> bytes:
             _READ,
             0,
             _REQUEST_READ,
-            int(request.consistency),
+            int(request.consistency) | (_WANTS_TTLS if request.wants_ttls else 0),
             request.age_us_max,
             request.index_min,
             1,
@@ -74,13 +76,13 @@ def decode_read_request(message: bytes) -> ReadRequest | None:
     )
     if which != _READ or (more, zero, root, near, read, place) != (0, 0, _REQUEST_ROOT, 0, _REQUEST_READ, 1):
         return None
-    consistency = _CONSISTENCIES.get(mode)
+    consistency = _CONSISTENCIES.get(mode & ~_WANTS_TTLS)
     if len(message) != 8 + 8 * words or consistency is None:
         return None
     keys: list[Any] = []
     if _unpack_list(message, _REQUEST_WORDS, kind, keys) != words:
         return None
-    return ReadRequest(request_id, shard, epoch, timeout_ms, consistency, keys, age, index)
+    return ReadRequest(request_id, shard, epoch, timeout_ms, consistency, keys, age, index, mode >= _WANTS_TTLS)
 
 
 def encode_read_reply(reply: ReadReply) -> bytes:
@@ -90,11 +92,12 @@ def encode_read_reply(reply: ReadReply) -> bytes:
     if None in values:
         values = [b"" if value is None else value for value in values]
     count = len(values)
+    numbers = pack_numbers([*reply.revisions, *reply.ttls_ms] if reply.ttls_ms else reply.revisions)
     items = pack_items(values)
     words = len(items) >> 3
     head = _REPLY.pack(
         0,
-        _REPLY_WORDS + words + count,
+        _REPLY_WORDS + words + (len(numbers) >> 3),
         0,
         _REPLY_ROOT,
         reply.request_id,
@@ -107,9 +110,9 @@ def encode_read_reply(reply: ReadReply) -> bytes:
         5,
         count << 3 | OF_POINTERS,
         words << 2 | 1,
-        count << 6 | IN_BYTES,
+        len(numbers) << 3 | IN_BYTES,
     )
-    return head + items + pack_numbers(reply.revisions)
+    return head + items + numbers
 
 
 def decode_read_reply(message: bytes) -> ReadReply | None:
@@ -122,16 +125,18 @@ def decode_read_reply(message: bytes) -> ReadReply | None:
     if which != _READ or (more, zero, root, near, read, place) != (0, 0, _REPLY_ROOT, 0, _REPLY_READ, 5):
         return None
     count = kind >> 3
-    if len(message) != 8 + 8 * words or tier > 0xFFFF or column != count << 6 | IN_BYTES:
+    numbers = count if column >> 6 == count else 2 * count
+    if len(message) != 8 + 8 * words or tier > 0xFFFF or column != numbers << 6 | IN_BYTES:
         return None
     values: list[Any] = []
     end = _unpack_list(message, _REPLY_WORDS, kind, values)
-    if end + count != words or far != (end - _REPLY_WORDS) << 2 | 1:
+    if end + numbers != words or far != (end - _REPLY_WORDS) << 2 | 1:
         return None
     revisions = struct.unpack_from(f"<{count}Q", message, 8 + 8 * end)
+    ttls_ms = () if numbers == count else struct.unpack_from(f"<{count}Q", message, 8 + 8 * (end + count))
     if 0 in revisions:
         values = [value if revision else None for value, revision in zip(values, revisions, strict=True)]
-    return ReadReply(request_id, applied, None if age == 0 else age ^ INTEGER_MAX, tier, values, revisions)
+    return ReadReply(request_id, applied, None if age == 0 else age ^ INTEGER_MAX, tier, values, revisions, ttls_ms)
 
 
 def _unpack_list(message: bytes, start: int, kind: int, items: list[Any]) -> int:

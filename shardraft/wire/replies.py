@@ -124,13 +124,14 @@ def _decode_write(request_id: int, write: Any) -> ClientReply:
 
 
 def _decode_read(request_id: int, read: Any) -> ClientReply:
-    revisions = unpack_numbers(read.revisions)
+    numbers = unpack_numbers(read.revisions)
     values: list[Any] = data_list(read.values)
-    if len(values) != len(revisions):
+    revisions, ttls_ms = numbers[: len(values)], numbers[len(values) :]
+    if len(numbers) not in (len(values), 2 * len(values)):
         raise ValueError("columns of different lengths")
     if 0 in revisions:
         values = [value if revision else None for value, revision in zip(values, revisions, strict=True)]
-    return ReadReply(request_id, read.appliedIndex, _age(read.ageUs), read.tier, values, revisions)
+    return ReadReply(request_id, read.appliedIndex, _age(read.ageUs), read.tier, values, revisions, ttls_ms)
 
 
 def _encode_scan(reply: ScanReply) -> bytes:

@@ -121,7 +121,15 @@ def _decode_read(request_id: int, message: Any) -> ClientRequest:
     consistency = _consistency(request_id, read)
     keys = data_list(read.keys)
     return ReadRequest(
-        request_id, message.shard, message.epoch, message.timeoutMs, consistency, keys, read.ageUsMax, read.indexMin
+        request_id,
+        message.shard,
+        message.epoch,
+        message.timeoutMs,
+        consistency,
+        keys,
+        read.ageUsMax,
+        read.indexMin,
+        read.wantsTtls,
     )
 
 

@@ -134,7 +134,9 @@ def batch_results(draw: st.DrawFn) -> BatchResult:
 
 
 consistencies = st.sampled_from(Consistency)
-read_requests = st.builds(ReadRequest, u64, u32, u64, u32, consistencies, st.lists(data, max_size=20), u64, u64)
+read_requests = st.builds(
+    ReadRequest, u64, u32, u64, u32, consistencies, st.lists(data, max_size=20), u64, u64, st.booleans()
+)
 write_requests = st.builds(WriteRequest, u64, u32, u64, u32, data)
 requests = st.one_of(
     write_requests,
@@ -163,7 +165,8 @@ shard_maps = st.builds(
 def read_replies(draw: st.DrawFn) -> ReadReply:
     revisions = draw(tuples_of(st.just(0) | u64))
     values = [draw(data) if revision else None for revision in revisions]
-    return ReadReply(draw(u64), draw(u64), draw(ages), draw(u16), values, revisions)
+    ttls_ms = tuple(draw(u64) for _ in values) if draw(st.booleans()) else ()
+    return ReadReply(draw(u64), draw(u64), draw(ages), draw(u16), values, revisions, ttls_ms)
 
 
 @st.composite

@@ -29,6 +29,7 @@ def request_of(request: ReadRequest) -> Any:
     read = message.init("read")
     read.consistency = int(request.consistency)
     read.ageUsMax, read.indexMin = request.age_us_max, request.index_min
+    read.wantsTtls = request.wants_ttls
     read.keys = list(request.keys)
     return message
 
@@ -41,10 +42,10 @@ def reply_of(reply: ReadReply, *, revisions_first: bool = False) -> Any:
     if reply.age_us is not None:
         read.ageUs = reply.age_us
     if revisions_first:
-        read.revisions = pack_numbers(reply.revisions)
+        read.revisions = pack_numbers([*reply.revisions, *reply.ttls_ms])
     read.values = [value or b"" for value in reply.values]
     if not revisions_first:
-        read.revisions = pack_numbers(reply.revisions)
+        read.revisions = pack_numbers([*reply.revisions, *reply.ttls_ms])
     return message
 
 
@@ -56,8 +57,9 @@ def read_request(frame: bytes) -> ClientRequest | None:
             return None
         consistency = message.read.consistency.raw
         keys = data_list(message.read.keys)
+        read = message.read
         fields = (message.requestId, message.shard, message.epoch, message.timeoutMs)
-        return ReadRequest(*fields, Consistency(consistency), keys, message.read.ageUsMax, message.read.indexMin)
+        return ReadRequest(*fields, Consistency(consistency), keys, read.ageUsMax, read.indexMin, read.wantsTtls)
     except MALFORMED:
         return None
 
@@ -86,6 +88,7 @@ def test_a_request_is_written_as_the_library_writes_it(request: ReadRequest) -> 
 def test_a_reply_is_written_as_the_library_writes_it(reply: ReadReply) -> None:
     assert encode_reply(reply) == reply_of(reply).to_bytes()
     assert decode_read_reply(encode_reply(reply)) == reply
+    assert decode_reply(reply_of(reply, revisions_first=True).to_bytes()) == reply
 
 
 def test_another_layout_is_left_to_the_library() -> None:

@@ -215,8 +215,11 @@ class ReadLane:
         if not calls:
             return
         keys: list[bytes] = []
+        wants_ttls = False
         for call in calls:
             call.sent = True
+            if call.wants_ttl:
+                wants_ttls = True
             keys += call.keys[len(call.values) :] if call.values else call.keys
         wave = ReadWave(self, calls)
         exchange = self._exchange
@@ -226,7 +229,7 @@ class ReadLane:
         consistency, age_us_max, index_min = self._terms(link, len(calls))
         shard, epoch = self.route.shard.shard, self.route.epoch
         request = ReadRequest(
-            exchange.take_request_id(), shard, epoch, timeout_ms, consistency, keys, age_us_max, index_min
+            exchange.take_request_id(), shard, epoch, timeout_ms, consistency, keys, age_us_max, index_min, wants_ttls
         )
         exchange.send(link, wave, request, now_us)
 
@@ -298,6 +301,8 @@ class ReadLane:
                     call.group.as_of_us = min(call.group.as_of_us, _as_of_us(age_us, now_us))
                 if len(found) == count:
                     call.applied_index = reply.applied_index
+                    if call.wants_ttl and reply.ttls_ms:
+                        call.ttl_ms = reply.ttls_ms[begin]
                     call.tier = reply.tier
                     call.served_by = link.endpoint
                     call.age_us = age_us
