@@ -40,8 +40,8 @@ def test_a_wiped_disk_under_a_known_id_is_refused(tmp_path: Path) -> None:
         victim = stopped(cluster, 3)
         kept = victim.data_dir.rename(tmp_path / "kept")
         said = refusal_of(victim)
-        assert "the disk was wiped or is an old copy" in said
-        assert "bring back its newest data directory, or put a host under a new id in its place" in said
+        assert "the disk was wiped or is not mounted" in said
+        assert "Bring back its newest data directory, add --rejoin-if-empty, or start a host with an id" in said
         assert "shardraft backup and shardraft restore" in said
         shutil.rmtree(victim.data_dir)
         kept.rename(victim.data_dir)

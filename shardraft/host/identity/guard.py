@@ -282,7 +282,8 @@ class IdentityGuard:
             self.failure = (
                 f"the data directory of host {self.host} is empty, but the cluster of host {through[0]} knew it with "
                 "another one: the disk was wiped or is not mounted, or the id was used before. Bring back its newest "
-                f"data directory, add --rejoin-if-empty, or {_NEW_ID}"
+                f"data directory, add --rejoin-if-empty, or {_NEW_ID}. "
+                "If a majority is lost, see shardraft recover, or shardraft backup and shardraft restore"
             )
 
     def _join(self, members: dict[HostId, PeerIdentity]) -> None:
