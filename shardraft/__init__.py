@@ -3,10 +3,12 @@
 This package is the server side: the pure core (``raft``, ``kv``, ``shards``, ``learner``,
 ``host``), the two worlds that drive it (``server`` and ``sim``) and the commands (``cli``).
 Programs that use a cluster import ``shardraft_router``; its ``open_router`` is here too.
+``open_local`` and ``open_host`` let a program run its own host (docs/embedding.md).
 
 Importing ``shardraft`` loads neither trio nor lmdb nor pycapnp.
 """
 
+import sys
 from importlib import import_module
 from importlib.util import find_spec
 from types import ModuleType
@@ -14,6 +16,11 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from shardraft import testing as testing
+    from shardraft.embedding.attachment import HostFailed as HostFailed
+    from shardraft.embedding.host import EmbeddedHost as EmbeddedHost
+    from shardraft.embedding.host import open_host as open_host
+    from shardraft.embedding.local import LocalStore as LocalStore
+    from shardraft.embedding.local import open_local as open_local
     from shardraft_router import open_router as open_router
 
 RELEASE = "0.2.0"
@@ -48,7 +55,22 @@ def _import_lazily(name: str) -> ModuleType:
         raise ImportError(f"importing {name} failed: {error}") from error
 
 
+_EMBEDDING_MODULES = {
+    "open_local": "local",
+    "LocalStore": "local",
+    "open_host": "host",
+    "EmbeddedHost": "host",
+    "HostFailed": "attachment",
+}
+
+
 def __getattr__(name: str) -> object:
+    if name in _EMBEDDING_MODULES:
+        if sys.platform == "win32":
+            raise ImportError(f"shardraft.{name} {import_module('shardraft.platform.processes').NEEDS_WSL}")
+        if not find_spec("shardraft.embedding"):
+            raise ImportError(f"shardraft.{name} runs a host: install shardraft instead of shardraft-client")
+        return getattr(_import_lazily(f"shardraft.embedding.{_EMBEDDING_MODULES[name]}"), name)
     if name == "open_router":
         return _import_lazily("shardraft_router").open_router
     if name == "testing" and find_spec("shardraft.testing"):

@@ -1,0 +1,218 @@
+"""``shardraft.open_host``: a voter or learner that runs as long as the application does."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Final, Literal, Self, TypeAlias
+
+import anyio
+import anyio.to_thread
+
+from shardraft.embedding.attachment import Attachment, HostFailed
+from shardraft.embedding.directory import STOP_SECONDS_MAX, Directory
+from shardraft.embedding.options import Options
+from shardraft.errors import DeadlineExceeded, InvalidArgument, Unavailable
+from shardraft.platform.processes import process_exists
+from shardraft_router.endpoints import parse_endpoint, parse_endpoints
+
+StrPath: TypeAlias = str | os.PathLike[str]
+
+_POLL_SECONDS: Final = 0.02
+_CLOSE_SECONDS: Final = STOP_SECONDS_MAX + 1
+
+
+def open_host(
+    path: StrPath,
+    *,
+    id: int,  # noqa: A002
+    listen: str,
+    peers: Mapping[int, str] | None = None,
+    join: str | Sequence[str] | None = None,
+    parents: str | Sequence[str] | None = None,
+    advertise: str | None = None,
+    certificates: StrPath | None = None,
+    tls: Literal["allow", "prefer", "require"] | None = None,
+    insecure: bool = False,
+    shards: int = 8,
+    partitioning: Literal["hash", "range"] = "hash",
+    cluster: str = "shardraft",
+    domain: str | None = None,
+    no_bootstrap: bool = False,
+    rejoin_if_empty: bool = False,
+    http: str | None = None,
+    http_certificates: StrPath | None = None,
+    hold_feature_level: int | None = None,
+    config: StrPath | None = None,
+    start_timeout_seconds: float = 60.0,
+) -> EmbeddedHost:
+    """A host in a separate process, shared by all that open ``path``. Use ``with``, ``async with`` or ``start()``.
+
+    Pass exactly one of ``peers`` (the founding voters as ``{id: "HOST:PORT"}``, including this one), ``join`` (hosts of
+    a running cluster, to add a voter) and ``parents`` (hosts or learners to follow, for a learner). The other arguments
+    are the flags of ``shardraft host``; ``shards``, ``partitioning`` and ``cluster`` apply only with ``peers``.
+
+    Starting waits until the host serves, but not for a majority. It raises ``InvalidArgument`` for options that are
+    invalid or differ from the directory's, and ``HostFailed`` with the host's reason if it cannot start.
+    """
+    if [bool(peers), bool(join), bool(parents)].count(True) != 1:
+        raise InvalidArgument("open_host needs exactly one of peers (founding voter), join (voter), parents (learner)")
+    options: Options = {"kind": "learner" if parents else "voter", "id": id, "listen": _address("listen", listen)}
+    if peers:
+        if not isinstance(peers, Mapping):
+            raise TypeError(f'peers must be a mapping such as {{1: "HOST:PORT"}}, not {type(peers).__name__}')
+        options["peers"] = sorted(f"{number}={_address('peers', address)}" for number, address in peers.items())
+        options |= {"shards": shards, "partitioning": partitioning, "cluster": cluster}
+    elif join:
+        options["join"] = list(parse_endpoints(join))
+    elif parents:
+        if domain or no_bootstrap or rejoin_if_empty:
+            raise InvalidArgument("domain, no_bootstrap and rejoin_if_empty apply only to voters: omit them")
+        options["parents"] = list(parse_endpoints(parents))
+    options |= {"advertise": advertise, "domain": domain, "http": http, "tls": tls, "insecure": insecure}
+    options |= {"no_bootstrap": no_bootstrap, "rejoin_if_empty": rejoin_if_empty}
+    options |= {"certificates": absolute(certificates), "http_certificates": absolute(http_certificates)}
+    options |= {"hold_feature_level": hold_feature_level, "config": absolute(config)}
+    return EmbeddedHost(path, options, start_timeout_seconds)
+
+
+def _address(argument: str, text: str) -> str:
+    if not isinstance(text, str):
+        raise TypeError(f'{argument}: an address must be a "HOST:PORT" string, not {type(text).__name__}')
+    try:
+        return str(parse_endpoint(text))
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{argument}: {error}") from None
+
+
+def absolute(path: StrPath | None) -> str | None:
+    """Symbolic links stay unresolved, because certificates are often renewed by replacing one."""
+    return None if path is None else str(Path(path).expanduser().absolute())
+
+
+class EmbeddedHost:
+    """This process's handle on an embedded host. The host stops when the last handle is closed or its process ends."""
+
+    def __init__(self, path: StrPath, options: Options, start_timeout_seconds: float) -> None:
+        if not os.fspath(path):
+            raise InvalidArgument("path is empty: name the directory in which the host keeps its data")
+        if not start_timeout_seconds > 0:
+            raise InvalidArgument(f"start_timeout_seconds must be above 0, not {start_timeout_seconds}")
+        self._directory = Directory(Path(path).expanduser().resolve())
+        self._options = options
+        self._start_timeout_seconds = start_timeout_seconds
+        self._attachment: Attachment | None = None
+
+    @property
+    def path(self) -> Path:
+        """The directory, as an absolute path."""
+        return self._directory.path
+
+    @property
+    def endpoint(self) -> str:
+        """The "HOST:PORT" at which this machine reaches the host, for ``open_router``."""
+        return self._attached().endpoint
+
+    @property
+    def pid(self) -> int | None:
+        """The host's process id, which changes at each restart. None while it is not serving."""
+        status = self._directory.read_status()
+        return status.pid if status.state == "running" and status.pid and process_exists(status.pid) else None
+
+    def check(self) -> None:
+        """Raise ``HostFailed`` if the host has stopped and will not be restarted, as after a disk failure.
+
+        If the host and its supervisor were both killed, this starts them again without waiting for the host.
+        """
+        self._attached().check()
+
+    def start(self) -> Self:
+        """Start the host, or share the running one, until ``close`` or the end of this process."""
+        attachment = self._new_attachment()
+        try:
+            if not _poll(attachment.try_attach, self._start_timeout_seconds):
+                raise self._timeout_error()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def close(self) -> None:
+        """Stop using the host. The last user waits until it has stopped. Closing twice does nothing."""
+        attachment, self._attachment = self._attachment, None
+        if attachment is not None:
+            attachment.detach()
+            _poll(attachment.is_released, _CLOSE_SECONDS)
+
+    async def aclose(self) -> None:
+        """``close`` for trio and asyncio."""
+        attachment, self._attachment = self._attachment, None
+        if attachment is not None:
+            attachment.detach()
+            with anyio.CancelScope(shield=True):
+                await _poll_async(attachment.is_released, _CLOSE_SECONDS)
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._explain(error)
+        self.close()
+
+    async def __aenter__(self) -> Self:
+        attachment = self._new_attachment()
+        try:
+            if not await _poll_async(attachment.try_attach, self._start_timeout_seconds):
+                raise self._timeout_error()
+        except BaseException:
+            await self.aclose()
+            raise
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._explain(error)
+        await self.aclose()
+
+    def __repr__(self) -> str:
+        return f"<EmbeddedHost in {self.path}>"
+
+    def _attached(self) -> Attachment:
+        if self._attachment is None:
+            raise RuntimeError(f"the host in {self.path} is not open: use `with`, `async with` or start()")
+        return self._attachment
+
+    def _new_attachment(self) -> Attachment:
+        if self._attachment is not None:
+            raise RuntimeError(f"this handle on {self.path} is already open: call open_host or open_local for another")
+        self._attachment = Attachment(self._directory, self._options)
+        return self._attachment
+
+    def _timeout_error(self) -> HostFailed:
+        reason = self._directory.read_status().reason
+        return HostFailed(
+            f"the host in {self.path} did not start within start_timeout_seconds={self._start_timeout_seconds:g}"
+            f"{f'; its last message: {reason}' if reason else ''} (see {self._directory.log})"
+        )
+
+    def _explain(self, error: BaseException | None) -> None:
+        """A router can only report that the host is unreachable, so add the cause to its error."""
+        if isinstance(error, Unavailable | DeadlineExceeded) and not isinstance(error, HostFailed):
+            status = self._directory.read_status()
+            if status.state in ("failed", "invalid"):
+                error.add_note(f"the host in {self.path} failed: {status.reason}")
+
+
+def _poll(step: Callable[[], bool], seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    while not (is_done := step()) and time.monotonic() < deadline:
+        time.sleep(_POLL_SECONDS)
+    return is_done
+
+
+async def _poll_async(step: Callable[[], bool], seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    while not (is_done := await anyio.to_thread.run_sync(step)) and time.monotonic() < deadline:
+        await anyio.sleep(_POLL_SECONDS)
+    return is_done

@@ -1,0 +1,140 @@
+"""``shardraft.open_local``: a private single-host store together with its router."""
+
+from __future__ import annotations
+
+import time
+import weakref
+from contextlib import AsyncExitStack
+from types import TracebackType
+from typing import Any, Final, Self
+
+import attrs
+
+from shardraft.embedding.directory import Directory
+from shardraft.embedding.host import EmbeddedHost, StrPath, absolute
+from shardraft.tls.credentials import Credentials
+from shardraft_router import Router, open_router
+from shardraft_router.blocking.driver import BlockingDriver
+from shardraft_router.blocking.twins import BlockingRouter, _Opened
+from shardraft_router.driver import Settings
+
+CHECK_SECONDS: Final = 1.0
+"""A blocking call first checks for a failed host if the last check is older than this."""
+
+
+def open_local(
+    path: StrPath,
+    *,
+    shards: int = 1,
+    config: StrPath | None = None,
+    timeout_seconds: float = 10.0,
+    in_flight_max: int = 4096,
+    start_timeout_seconds: float = 60.0,
+) -> LocalStore:
+    """Open a durable store in the directory ``path``, which any number of processes on this machine may share.
+
+    The result is a blocking router. It starts the host when ``with`` is entered or at its first call, so it can be a
+    module's global. With ``async with`` you get an asynchronous router instead, under trio or asyncio.
+
+    ``shards`` is fixed when the store is created; with one shard, any keys can share a batch or transaction. ``config``
+    is a host configuration file. ``timeout_seconds`` and ``in_flight_max`` are those of ``open_router``.
+
+    Starting raises ``InvalidArgument`` for options that are invalid or differ from the directory's, and ``HostFailed``
+    with the host's reason if it cannot start.
+    """
+    host = EmbeddedHost(path, {"kind": "local", "shards": shards, "config": absolute(config)}, start_timeout_seconds)
+    return LocalStore(host, Settings((), timeout_seconds, in_flight_max))
+
+
+class _OpenedWithHost(_Opened):
+    """Starts the host before the first connection, because its port and certificates are unknown until then."""
+
+    def __init__(self, host: EmbeddedHost, settings: Settings) -> None:
+        super().__init__(settings)
+        self._host = host
+        self._check_due = 0.0
+        self._at_exit: weakref.finalize[[], _OpenedWithHost] | None = None
+        self.is_async = False
+
+    def current(self) -> tuple[BlockingDriver, Router]:
+        if time.monotonic() >= self._check_due:
+            self.notice_fork()
+            with self._lock:
+                if not self.is_closed:
+                    self._start_or_check()
+        return super().current()
+
+    def _start_or_check(self) -> None:
+        if self.is_async:
+            raise RuntimeError("this store was opened with `async with`: use the router that it returned")
+        if self._at_exit is None:
+            self._host.close()  # An earlier attempt may have been interrupted by an exception or a fork.
+            self._host.start()
+            credentials = Credentials(Directory(self._host.path).certificates / "admin")
+            self.settings = attrs.evolve(self.settings, endpoints=(self._host.endpoint,), credentials=credentials)
+            # Unlike an atexit handler, this is sure to run after the router's own finalizer, which needs the host.
+            self._at_exit = weakref.finalize(self, self._close_host)
+        else:
+            self._host.check()
+        self._check_due = time.monotonic() + CHECK_SECONDS
+
+    def close(self) -> None:
+        try:
+            super().close()
+        finally:
+            self._close_host()
+
+    def _close_host(self) -> None:
+        at_exit, self._at_exit, self._check_due = self._at_exit, None, 0.0
+        if at_exit is not None:
+            at_exit.detach()
+        self._host.close()
+
+
+class LocalStore(BlockingRouter):
+    """The result of ``open_local``: a blocking router, and an asynchronous context manager for an asynchronous one."""
+
+    _opened: _OpenedWithHost
+
+    def __init__(self, host: EmbeddedHost, settings: Settings) -> None:
+        opened = _OpenedWithHost(host, settings)
+        super().__init__(opened, opened.current)
+        self.host: Final = host
+        self._exit_stack = AsyncExitStack()
+
+    def start(self) -> Self:
+        """Start the host now instead of at the first call, so that errors appear when the application starts."""
+        self._opened.current()
+        return self
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, *exception: Any) -> None:
+        try:
+            self.close()
+        finally:
+            self.host.__exit__(*exception)
+
+    async def __aenter__(self) -> Router:
+        settings = self._opened.settings
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(self.host)
+            self._opened.is_async = True
+            opening = open_router(
+                self.host.endpoint,
+                timeout_seconds=settings.timeout_seconds,
+                in_flight_max=settings.in_flight_max,
+                certificates=Directory(self.host.path).certificates / "admin",
+            )
+            router = await stack.enter_async_context(opening)
+            self._exit_stack = stack.pop_all()
+        return router
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._exit_stack.__aexit__(kind, error, trace)
+
+    def __repr__(self) -> str:
+        return f"<LocalStore in {self.host.path}{', closed' if self._opened.is_closed else ''}>"

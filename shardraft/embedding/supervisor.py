@@ -1,0 +1,165 @@
+"""The process that keeps an embedded host running while it has users. It needs only the standard library.
+
+Arguments: the directory, the descriptor of the held ``alive.lock``, and the host's command line.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import logging
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+from contextlib import suppress
+from logging.handlers import RotatingFileHandler
+from pathlib import Path
+from typing import IO, Final
+
+from shardraft.embedding.directory import STOP_SECONDS_MAX, Directory, Status, open_lock
+
+LOG_BYTES_MAX: Final = 16 << 20
+"""At this size the log replaces ``host.log.1``."""
+RESTART_SECONDS_MIN: Final = 0.05
+RESTART_SECONDS_MAX: Final = 5.0
+"""The delay before a restart doubles between these bounds, and is reset once a host has run for the longer one."""
+
+_EXIT_USAGE: Final = 2
+_EVENT: Final = re.compile(r"\S+Z (\w+) +(\S+) ?(.*)")
+
+
+def log_line(level: str, text: str) -> str:
+    """A line in the host's log format."""
+    now = time.time()
+    return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(now))}.{int(now % 1 * 1000):03}Z {level:7} {text}"
+
+
+class Supervisor:
+    def __init__(self, directory: Directory, alive: int, command: list[str]) -> None:
+        self._directory = directory
+        self._command = command
+        self._alive = alive
+        self._users = open_lock(directory.users_lock)
+        self._start = open_lock(directory.start_lock)
+        self._log = RotatingFileHandler(directory.log, maxBytes=LOG_BYTES_MAX, backupCount=1, encoding="utf-8")
+        self._unused = threading.Event()
+        self._spawning = threading.Lock()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._status = Status("starting")
+        self._has_served = False
+        self._failure = ""
+        self._last_line = ""
+
+    def run(self) -> None:
+        threading.Thread(target=self._stop_when_unused, daemon=True).start()
+        try:
+            outcome = self._keep_running()
+        except OSError as error:
+            outcome = Status("failed", reason=f"cannot start the host process: {error}")
+        # Users must see the outcome and the release of both locks as one step.
+        fcntl.flock(self._start, fcntl.LOCK_EX)
+        self._publish(outcome)
+        fcntl.flock(self._alive, fcntl.LOCK_UN)
+        fcntl.flock(self._users, fcntl.LOCK_UN)
+
+    def _keep_running(self) -> Status:
+        delay = 0.0
+        while not self._unused.wait(delay) and not self._is_deleted():
+            began = time.monotonic()
+            code = self._run_host()
+            ending = f"killed by signal {-code}" if code < 0 else f"exit code {code}"
+            # A host that gives a reason has a problem that a restart would hide or repeat, such as a failed disk.
+            if self._failure or (code > 0 and not self._has_served):
+                reason = self._failure or f"{ending}: {self._last_line}"
+                return Status("invalid" if code == _EXIT_USAGE else "failed", reason=reason)
+            if not self._unused.is_set():
+                self._publish(Status("starting", None, os.getpid(), reason=ending))
+                self._write_log(log_line("warning", f'restarting reason="{ending}"'))
+            was_steady = time.monotonic() - began > RESTART_SECONDS_MAX
+            delay = RESTART_SECONDS_MIN if was_steady or not delay else min(2 * delay, RESTART_SECONDS_MAX)
+        return Status("stopped")
+
+    def _run_host(self) -> int:
+        with self._spawning:
+            if self._unused.is_set():
+                return 0
+            process = self._process = subprocess.Popen(
+                self._command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                pass_fds=[self._alive],
+                process_group=0,
+            )
+        self._publish(Status("starting", process.pid, os.getpid(), reason=self._status.reason))
+        with process:
+            assert process.stdout is not None
+            self._read_output(process.stdout)
+            return process.wait()
+
+    def _read_output(self, output: IO[bytes]) -> None:
+        for raw in output:
+            line = self._last_line = raw.decode(errors="replace").rstrip()
+            self._write_log(line)
+            level, event, fields = match.groups() if (match := _EVENT.fullmatch(line)) else ("", "", "")
+            if event == "starting":
+                self._status = self._status._replace(version=fields.removeprefix("version="))
+            elif event == "started":
+                self._has_served = True
+                self._publish(self._status._replace(state="running", reason=""))
+            elif event == "failed" and not self._failure:
+                self._failure = fields.partition("reason=")[2]
+                with suppress(ValueError):
+                    self._failure = str(json.loads(self._failure))
+            elif self._status.state == "starting":
+                if line.startswith("error: "):  # The command line was rejected before logging was set up.
+                    self._failure = line.removeprefix("error: ")
+                elif level:
+                    self._publish(self._status._replace(reason=f"{event} {fields}"))
+
+    def _stop_when_unused(self) -> None:
+        fcntl.flock(self._users, fcntl.LOCK_EX)
+        with self._spawning:
+            self._unused.set()
+        if self._process is not None:
+            self._process.terminate()
+            time.sleep(STOP_SECONDS_MAX)
+            self._process.kill()
+
+    def _is_deleted(self) -> bool:
+        """If so, the path may already belong to a new store, which must be left alone."""
+        return os.fstat(self._alive).st_nlink == 0
+
+    def _publish(self, status: Status) -> None:
+        self._status = status
+        with suppress(OSError):  # A host with a full disk still serves reads and deletes.
+            if not self._is_deleted():
+                self._directory.write_status(status)
+
+    def _write_log(self, line: str) -> None:
+        self._log.handle(logging.makeLogRecord({"msg": line}))
+
+
+def main() -> None:
+    # Ignored and blocked signals are inherited from the application.
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        # A service manager signals all processes at once, but the application needs its host until it has finished.
+        signal.signal(number, lambda *_: None)
+    command = [sys.executable, "-m", "shardraft.embedding.host_process", *sys.argv[1:]]
+    supervisor = Supervisor(Directory(Path(sys.argv[1])), int(sys.argv[2]), command)
+    if os.fork():  # Detach, so that the application has no child to reap.
+        os._exit(0)
+    with open(os.devnull, "wb") as nowhere:
+        os.dup2(nowhere.fileno(), 1)
+        os.dup2(nowhere.fileno(), 2)
+    supervisor.run()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,214 @@
+"""Embedded hosts in whole applications: ``make test-frameworks``."""
+
+import asyncio
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
+from itertools import islice
+from pathlib import Path
+
+import anyio
+import pytest
+
+from shardraft import HostFailed, open_host, open_local
+from shardraft.errors import ShardraftError
+from shardraft.local.layout import free_ports
+from shardraft.tls.authority import Authority
+from shardraft_router import Stale
+from shardraft_router.blocking import open_router
+from tests.blocking.frameworks import running
+from tests.dev_cluster import SHARDRAFT
+from tests.embedding.processes import kill_host_and_supervisor, status, wait_for_new_host
+from tests.eventually import eventually, eventually_async
+from tests.rules import ROOT
+
+SITE = """
+import json, os, shardraft
+
+store = shardraft.open_local("data", timeout_seconds=60).start()
+
+def application(environ, start_response):
+    start_response("200 OK", [])
+    return [json.dumps([store.add(b"visits"), os.getpid()]).encode()]
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_temporary_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+
+
+def addresses(count):
+    return [f"127.0.0.1:{port}" for port in islice(free_ports(()), count)]
+
+
+def request(address, method="GET", path="/"):
+    with closing(HTTPConnection(address, timeout=90)) as http:
+        http.request(method, path)
+        response = http.getresponse()
+        assert response.status == 200, response.read()
+        return json.load(response)
+
+
+@pytest.mark.parametrize("options", ["", "--preload", "--worker-class gevent"])
+def test_four_gunicorn_workers_through_a_reload_and_a_killed_host(options):
+    Path("shop.py").write_text(SITE)
+    data, visits, done = Path("data"), [], threading.Event()
+
+    def visit():
+        while not done.wait(0.02):
+            visits.append(request(f"127.0.0.1:{listener.getsockname()[1]}"))
+
+    def wait_for_workers(count, since=0):
+        eventually(lambda: len({pid for _, pid in visits[since:]}) >= count, within_seconds=90)
+
+    command = f"gunicorn shop --workers 4 --pid pid --timeout 90 {options}"
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        running(f"{command} --bind fd://{listener.fileno()}", listener.fileno()),
+        ThreadPoolExecutor(6) as pool,
+    ):
+        visitors = [pool.submit(visit) for _ in range(6)]
+        try:
+            wait_for_workers(4)
+            assert (data / "host.log").read_text().count(" starting ") == 1
+            os.kill(int(Path("pid").read_text()), signal.SIGHUP)
+            wait_for_workers(8)
+            os.kill(pid := status(data).pid, signal.SIGKILL)
+            wait_for_new_host(data, pid)
+            wait_for_workers(4, since=len(visits))
+        finally:
+            done.set()
+            for visitor in visitors:
+                visitor.result()
+    assert sorted(count for count, _ in visits) == list(range(1, len(visits) + 1))
+    eventually(lambda: status(data).state == "stopped")
+    with open_local(data) as store:
+        assert int(store.get(b"visits")) == len(visits)
+
+
+def test_three_copies_of_the_example_survive_the_loss_of_any_one():
+    places = addresses(6)
+    peers, sites, copies, votes = places[:3], dict(enumerate(places[3:], start=1)), {}, 0
+
+    def start(number):
+        command = [sys.executable, ROOT / "examples/embedded_cluster.py", str(number), "--peers", *peers]
+        command += ["--port", sites[number].split(":")[1]]
+        copies[number] = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+        stack.callback(copies[number].kill)
+        assert copies[number].stdout.readline().startswith(b"serving")
+
+    with ExitStack() as stack:
+        for number in sites:
+            start(number)  # One after the other, so opening cannot be waiting for a majority.
+        assert [request(site) for site in sites.values()] == [{}] * 3
+        for with_host in (False, True):
+            for victim in sites:
+                path = Path("votes-data", str(victim))
+                if with_host:
+                    kill_host_and_supervisor(path)
+                copies[victim].kill()
+                if not with_host:
+                    eventually(lambda path=path: status(path).state == "stopped")
+                for survivor in sites.keys() - {victim}:
+                    votes += 1
+                    assert request(sites[survivor], "POST", "/tea") == {"tea": votes}
+                start(victim)
+                assert request(sites[victim]) == {"tea": votes}
+    eventually(lambda: all(status(path).state == "stopped" for path in Path("votes-data").iterdir()))
+
+
+def test_a_killed_supervisor_is_replaced(tmp_path):
+    with open_local(tmp_path, timeout_seconds=60) as store:
+        store.put(b"key", b"value")
+        before = status(tmp_path)
+        os.kill(before.supervisor_pid, signal.SIGKILL)
+        wait_for_new_host(tmp_path, before.pid)
+        kill_host_and_supervisor(tmp_path)
+
+        def value():
+            with suppress(ShardraftError):
+                return store.get(b"key", timeout_seconds=1)
+
+        assert eventually(value) == b"value"
+    assert status(tmp_path).state == "stopped"
+
+
+def test_a_voter_joins_and_a_learner_follows_with_tls():
+    first, second, third = addresses(3)
+    authority = Authority.create(Path("ca"), "test")
+    tls = {n: authority.issue(f"n{n}", role, host=n) for n, role in {1: "host", 2: "host", 3: "learner"}.items()}
+    with (
+        open_host("1", id=1, listen=first, peers={1: first}, shards=1, certificates=tls[1]),
+        open_host("2", id=2, listen=second, join=first, certificates=tls[2]) as voter,
+        open_host("3", id=3, listen=third, parents=[first], certificates=tls[3]) as learner,
+        open_router([voter.endpoint, learner.endpoint], certificates=authority.issue("app", "write")) as router,
+    ):
+        router.put(b"key", b"value")
+        eventually(lambda: (read := router.read(b"key", Stale())).tier == 1 and read.value == b"value")
+
+
+def test_an_emptied_voter_is_refused_unless_it_may_rejoin():
+    peers = dict(enumerate(addresses(3), start=1))
+
+    def host(number, **options):
+        return open_host(str(number), id=number, listen=peers[number], peers=peers, shards=1, **options)
+
+    with host(1), open_router(peers[1], timeout_seconds=60) as router, ExitStack() as second:
+        with host(3):
+            router.put(b"key", b"value")
+            second.enter_context(host(2))
+        shutil.rmtree("3")
+        with pytest.raises(HostFailed, match="rejoin_if_empty"), host(3) as emptied:
+            eventually(emptied.check)
+        with host(3, rejoin_if_empty=True):
+            eventually(lambda: " rejoined " in Path("3/host.log").read_text(), within_seconds=60)
+            second.close()
+            assert router.get(b"key") == b"value"
+            router.close()
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_a_cancelled_start_leaves_no_host(tmp_path, backend):
+    listen, absent = addresses(2)
+
+    async def enter():
+        async with open_host(tmp_path, id=9, listen=listen, parents=absent):
+            pytest.fail("a new learner cannot start without its parent")
+
+    async def is_waiting():
+        return absent in status(tmp_path).reason
+
+    async def main():
+        if backend == "asyncio":
+            task = asyncio.create_task(enter())
+            await eventually_async(is_waiting)
+            task.cancel()
+            await asyncio.wait([task])
+        else:
+            async with anyio.create_task_group() as group:
+                group.start_soon(enter)
+                await eventually_async(is_waiting)
+                group.cancel_scope.cancel()
+
+    anyio.run(main, backend=backend)
+    assert status(tmp_path).state == "stopped"
+
+
+def test_a_local_store_is_backed_up_and_restored():
+    with open_local("data") as store:
+        store.put(b"key", b"value")
+        backup = f"backup file --endpoint {store.host.endpoint} --certificates data/certificates/admin"
+        for command in (backup, "restore file --id 1 --data-dir restored/host"):
+            subprocess.run([*SHARDRAFT, *command.split()], check=True, timeout=120)
+        with open_local("restored") as restored:
+            assert restored.get(b"key") == b"value"
