@@ -30,7 +30,7 @@ help:
 	@echo "make test-compiled  what the compiled core must pass; a C compiler and five minutes"
 	@echo "make wheel       a wheel with the core compiled, in dist"
 	@echo "make client-wheel  a wheel with only the client, in dist"
-	@echo "make test-frameworks  the blocking client in Django, gunicorn, Celery and a notebook"
+	@echo "make test-frameworks  the blocking client in Django, gunicorn, Celery and a notebook; embedded hosts"
 	@echo "make test-install  the README's steps in fresh environments: checkout, git URL, sdist, wheels, no compiler"
 	@echo "make test-newest  what may differ between versions of Python, on the newest of this machine"
 	@echo "make bench-deps  the peers' clients and servers, as far as pip and apt-get have them"
@@ -99,7 +99,7 @@ client-wheel: $(VENV)/developing
 # The blocking client in Django, gunicorn, Celery and a notebook's kernel.
 test-frameworks: $(VENV)/developing
 	$(BIN)/python -m pip install --quiet --group frameworks
-	$(BIN)/python -m pytest tests/blocking/frameworks.py
+	$(BIN)/python -m pytest tests/embedding/scenarios.py tests/blocking/frameworks.py
 
 # The README's steps in fresh environments. It installs what is committed, and compiles once.
 # INSTALL_PYTHON=PATH makes the environments with another interpreter.

@@ -142,7 +142,8 @@ def test_the_lowest_dependency_versions_without_linux_calls(user):
 def test_the_client_alone(user: NewUser, tmp_path: Path) -> None:
     installed = user.run(f"pip install --quiet {make_wheel(ROOT, tmp_path).name}; pip list").split()
     assert {"lmdb", "rich", "click", "trio"}.isdisjoint(installed)
-    program = next(text for language, text in FENCED.findall(README) if language == "python").replace("trio", "asyncio")
+    program = next(text for language, text in FENCED.findall(README) if language == "python" and "open_router" in text)
+    program = program.replace("trio", "asyncio")
     with cluster() as running:
         user.environment["SHARDRAFT_ENDPOINT"] = running.endpoint
         program = program.replace("run(main)", "run(main())").replace("127.0.0.1:7400", running.endpoint)

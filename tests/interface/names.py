@@ -32,7 +32,7 @@ PINNED = Path(__file__).parent / "pinned"
 CLUSTER = ("--shards", "2", "--learners", "1,1")
 
 PUBLIC_MODULES = {
-    "shardraft": ("build", "open_router"),
+    "shardraft": ("build", "open_router", "open_local", "open_host", "LocalStore", "EmbeddedHost", "HostFailed"),
     "shardraft.cli.layout": ("LOOPBACK", "free_ports"),
     "shardraft.errors": None,
     "shardraft.gateway": None,
