@@ -53,6 +53,8 @@ WRITTEN_IN_C: Final = (
 
 LEFT_AS_THEY_ARE: Final = {
     "shardraft/sim/failure.py": "mypyc makes no subclass of AssertionError",
+    "shardraft/sim/machines.py": "it marks a method as a command, and inherits from a plain class",
+    "shardraft_router/core/machines/": "it inspects and runs the program's own classes",
 }
 """Modules of the compiled rooms that stay Python, and why. A package's ``__init__`` does too: it only names things."""
 
@@ -73,4 +75,4 @@ def compiled_modules(tree: Path) -> list[str]:
     for room in ROOMS:
         paths = [tree / room] if room.endswith(".py") else sorted((tree / room).rglob("*.py"))
         found += [str(path.relative_to(tree)) for path in paths if path.name != "__init__.py"]
-    return [module for module in found if module not in LEFT_AS_THEY_ARE]
+    return [module for module in found if not module.startswith(tuple(LEFT_AS_THEY_ARE))]

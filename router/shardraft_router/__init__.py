@@ -66,8 +66,11 @@ if TYPE_CHECKING:
     from shardraft_router.conditions import UNCONDITIONAL, UnconditionalWriteWarning
     from shardraft_router.core.cohorts import Change
     from shardraft_router.core.locks import Contender
+    from shardraft_router.core.machines.definition import command
+    from shardraft_router.core.machines.errors import Diverged, Outdated
     from shardraft_router.core.scans import Item, ScanItem, ScanPage
     from shardraft_router.lock import Lease
+    from shardraft_router.machine import Machine
     from shardraft_router.readings import Reading
     from shardraft_router.router import Router
     from shardraft_router.scan import Scan
@@ -100,6 +103,10 @@ __all__ = [
     "Transaction",
     "Lease",
     "Contender",
+    "Machine",
+    "command",
+    "Diverged",
+    "Outdated",
     "Put",
     "Delete",
     "Keep",
@@ -174,6 +181,9 @@ _HOMES: Final = {
     "shardraft_router.readings": "Reading",
     "shardraft_router.core.locks": "Contender",
     "shardraft_router.lock": "Lease",
+    "shardraft_router.machine": "Machine",
+    "shardraft_router.core.machines.definition": "command",
+    "shardraft_router.core.machines.errors": "Diverged Outdated",
     "shardraft_router.router": "Router",
     "shardraft_router.scan": "Scan",
     "shardraft_router.core.scans": "Item ScanItem ScanPage",

@@ -18,10 +18,12 @@ from shardraft_router.core import Call, HostCall, WriteGroup
 from shardraft_router.core.keys import Key, encode_items, encode_key, encode_keys, encode_range
 from shardraft_router.core.limits import check_scan, expiring, ttl_ms_of
 from shardraft_router.core.locks import Contender
+from shardraft_router.core.machines.writer import STATE_BYTES_MAX
 from shardraft_router.core.scans import Item, ScanPage, plan_scan, start_of, wanted_range
 from shardraft_router.driver import Driver
 from shardraft_router.endpoints import parse_endpoint, parse_endpoints
 from shardraft_router.lock import Lease
+from shardraft_router.machine import Machine, State
 from shardraft_router.readings import Reading, items_of, reading_of
 from shardraft_router.scan import Scan, delete_prefix, first_page
 from shardraft_router.transaction import Result, Transaction, transact
@@ -445,6 +447,25 @@ class Router:
     def prefer(self, endpoint: str | None) -> None:
         """Send reads that need no leader to the learner or host at "HOST:PORT", and to others only where it fails."""
         self._core.prefer(None if endpoint is None else parse_endpoints([endpoint])[0])
+
+    # --- state machines
+
+    def machine(
+        self,
+        name: str | bytes,
+        cls: type[State],
+        *,
+        state_bytes_max: int = STATE_BYTES_MAX,
+        repair: bool = False,
+        timeout_seconds: float | None = None,
+    ) -> Machine[State]:
+        """Replicate an instance of ``cls``: ``async with router.machine("stock", Stock) as stock``.
+
+        Commands raise ``TooLarge`` once a snapshot exceeds ``state_bytes_max``. ``repair`` opens a machine that has
+        diverged and makes all copies adopt this one's state. ``timeout_seconds`` applies to each request made to load
+        or save the state. See docs/machines.md.
+        """
+        return Machine(self._driver, name, cls, state_bytes_max, repair, timeout_seconds)
 
     # --- locks
 

@@ -27,6 +27,7 @@ class SimulationOptions:
     None let the seed choose: limits small enough that logs are compacted and copies sent within seconds.
     ``locks``: further clients contend for a lock, keep keys alive, and close their sessions.
     ``contention``: further clients compete for keys with transactions, counters and prefix deletions.
+    ``machines``: further clients share a replicated object, and have every result and query checked.
     ``planner``: the real stewards run, the spares join, and hosts are drained and lost for good.
     ``addresses``: a learner starts late, addresses are reused, and the cluster moves (``sim.addresses``).
     ``probes``: an operator probes readiness, which is checked, and compacts logs.
@@ -45,6 +46,7 @@ class SimulationOptions:
     upgrades: bool = False
     locks: bool = False
     contention: bool = False
+    machines: bool = False
     disaster: bool = False
     faults: bool = True
     only_faults: tuple[int, ...] | None = None

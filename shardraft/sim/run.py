@@ -19,6 +19,7 @@ from shardraft.sim.disaster import Disaster
 from shardraft.sim.empty_disks import EmptyDisks
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.schedule import Faults
+from shardraft.sim.machines import MachineWorkload
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.probes import Probes
 from shardraft.sim.report import Report
@@ -72,7 +73,11 @@ class Simulation:
         self.world = World(options, listener)
         self.faults = Faults(self.world)
         self._identity_checks: dict[str, int] = {}
-        self.contention = ContentionWorkload(self.world) if options.contention else None
+        self._workloads: list[ContentionWorkload | MachineWorkload] = []
+        if options.contention:
+            self._workloads.append(ContentionWorkload(self.world))
+        if options.machines:
+            self._workloads.append(MachineWorkload(self.world))
         self.probes = Probes(self.world)
 
     def run(self, progress: Progress | None = None) -> Report:
@@ -82,8 +87,8 @@ class Simulation:
             self._identity_checks = EmptyDisks(self.options, world.trace).run()
         addresses = AddressChanges(world) if self.options.addresses else None
         world.start()
-        if self.contention is not None:
-            self.contention.start()
+        for workload in self._workloads:
+            workload.start()
         if self.options.probes:
             self.probes.tick()
         if addresses is not None:
@@ -99,14 +104,14 @@ class Simulation:
         self.probes.is_running = False
         self._check_clients()
         if self.options.disaster:
-            if self.contention is not None:
-                self.contention.stop()
+            for workload in self._workloads:
+                workload.stop()
             compared = Disaster(world).run()
             return self._report((world.agenda.now_us - end_us) // 1000, compared)
         recovery_ms = self._recover()
-        if self.contention is not None:
-            self.contention.check_progress()
-            self.contention.stop()
+        for workload in self._workloads:
+            workload.check_progress()
+            workload.stop()
             self._demand([])
         if world.locks is not None:
             world.locks.finish()
@@ -264,8 +269,8 @@ class Simulation:
         if world.watchers is not None:
             checked.update(world.watchers.counts)
         checked.update(self.probes.counts)
-        if self.contention is not None:
-            checked |= self.contention.counts
+        for workload in self._workloads:
+            checked |= workload.counts
         checked["replicas_compared"] = compared
         checked["operations_linearized"] = len(world.workload.history.operations)
         return Report(

@@ -29,11 +29,14 @@ from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
 from shardraft_router.core.keys import Key
+from shardraft_router.core.machines.writer import STATE_BYTES_MAX
 from shardraft_router.driver import Settings
 from shardraft_router.endpoints import Certificates, find_credentials, find_endpoints
+from shardraft_router.machine import CommandArguments, State
+from shardraft_router.values import LINEARIZABLE
 from shardraft_router.waiting import Signal
 
-__all__ = ["open_router", "Router", "Admin", "Scan", "Watch", "Transaction", "Lease"]
+__all__ = ["open_router", "Router", "Admin", "Scan", "Watch", "Transaction", "Lease", "Machine"]
 __all__ += ["Bucket", "BucketScan", "BucketTransaction", "BucketWatch"]
 
 Inner = TypeVar("Inner")
@@ -363,6 +366,51 @@ class _ForkingCausal(original.Causal):
         return super().token_for(*keys)
 
 
+class BlockingMachine(_Twin[original.Machine[State]]):
+    """``with router.machine("stock", Stock) as stock``, for any thread. See ``shardraft_router.Machine``.
+
+    Commands and queries run inside the driver: one at a time, and never interrupted by a signal handler.
+    """
+
+    def do(
+        self,
+        command: Callable[[State, *CommandArguments], Result],
+        /,
+        *arguments: *CommandArguments,
+        call_id: str | None = None,
+        timeout_seconds: float | None = None,
+    ) -> Result:
+        """Apply a ``@command`` method in every copy, and return its result or raise its exception."""
+        driver, machine = self._find()
+        return driver.run(lambda: machine.do(command, *arguments, call_id=call_id, timeout_seconds=timeout_seconds))
+
+    def query(
+        self,
+        function: Callable[[State], Result],
+        policy: original.ReadPolicy = LINEARIZABLE,
+        *,
+        timeout_seconds: float | None = None,
+    ) -> Result:
+        """Return a copy of ``function(state)``, on a state as fresh as ``policy`` requires. It must not modify it."""
+        driver, machine = self._find()
+        policy = _drawn(policy)
+        return driver.run(lambda: machine.query(function, policy, timeout_seconds=timeout_seconds))
+
+    def close(self) -> None:
+        """Close this copy. The stored machine is not affected."""
+        driver, machine = self._find()
+        if driver.pid == os.getpid():
+            driver.run(machine.aclose)
+
+    def __enter__(self) -> Self:
+        driver, machine = self._find()
+        _enter(driver, machine.__aenter__, self.close)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
 class BlockingAdmin(_Twin[original.Admin]):
     """Changes to a running cluster. See ``shardraft_router.Admin``."""
 
@@ -464,6 +512,20 @@ class BlockingRouter(_Twin[original.Router]):
         result: Result = driver.run(router.transact, attempt, timeout_seconds=timeout_seconds)
         return result
 
+    def machine(
+        self,
+        name: str | bytes,
+        cls: type[State],
+        *,
+        state_bytes_max: int = STATE_BYTES_MAX,
+        repair: bool = False,
+        timeout_seconds: float | None = None,
+    ) -> BlockingMachine[State]:
+        """Replicate an instance of ``cls``. See ``shardraft_router.Router.machine``."""
+        driver = self._find()[0]
+        machine = driver.call(lambda: original.Machine(driver, name, cls, state_bytes_max, repair, timeout_seconds))
+        return BlockingMachine(self._opened, lambda: (driver, machine))
+
     def causal(self, token: str | bytes | None = None) -> original.Causal:
         """A read policy that sees this router's own writes. See ``shardraft_router.Router.causal``."""
         return _ForkingCausal(self._opened, token)
@@ -510,3 +572,4 @@ Scan = BlockingScan
 Watch = BlockingWatch
 Transaction = BlockingTransaction
 Lease = BlockingLease
+Machine = BlockingMachine

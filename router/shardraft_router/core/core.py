@@ -436,6 +436,7 @@ class RouterCore:
         self.locks.close()
         self._expire(NEVER_US - 1)
         self.watches.close()
+        self.tasks.close()
 
     # --- inside
 

@@ -6,6 +6,7 @@ from collections.abc import Generator
 from heapq import heappop, heappush
 from typing import TypeAlias
 
+from shardraft.errors import Unavailable
 from shardraft_router.core.calls import Call, Group
 from shardraft_router.core.exchange import Exchange
 
@@ -45,10 +46,25 @@ class CoreTasks:
 
     def sleep(self, duration_us: int) -> Call:
         """What a task yields to let time pass."""
-        call = Call(self.now_us + duration_us)
+        return self.timer(self.now_us + duration_us)
+
+    def timer(self, deadline_us: int) -> Call:
+        """A call that is done at ``deadline_us``, or when it is woken. Timers only fire while some task exists."""
+        call = Call(deadline_us)
         self._serial += 1
         heappush(self._sleeping, (call.deadline_us, self._serial, call))
         return call
+
+    def wake(self, call: Call) -> None:
+        self._exchange.complete(call)
+
+    def close(self) -> None:
+        """Fail the timers that callers wait for."""
+        for _, _, call in self._sleeping:
+            if call.group is None:
+                self._exchange.fail(
+                    call, Unavailable("the Router was closed", applied="unknown" if call.sent else "no")
+                )
 
     def conflict_wait_us(self, conflicts: int) -> int:
         """How long to wait after that many conflicts in a row. All of it is jitter: rivals must come apart."""

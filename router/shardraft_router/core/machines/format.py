@@ -1,0 +1,111 @@
+"""The keys and records of a machine. tests/formats has a sample of each version."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import attrs
+
+from shardraft.errors import InvalidArgument
+from shardraft.shards.keyspace import KeyRange
+from shardraft_router.core.machines.errors import Diverged, Outdated
+from shardraft_router.core.machines.values import from_json, to_json
+
+FORMAT: Final = 1
+NAME_BYTES_MAX: Final = 200
+"""Each key contains the name twice."""
+ENTRY_HEADER_BYTES_MAX: Final = 128
+
+
+class MachineKeys:
+    """The name comes first so that a certificate for ``NAME/`` covers the keys, and the tag keeps them in one shard."""
+
+    def __init__(self, name: bytes) -> None:
+        if not 0 < len(name) <= NAME_BYTES_MAX or b"{" in name or b"}" in name:
+            raise InvalidArgument(
+                f"a machine's name must have 1 to {NAME_BYTES_MAX} bytes and no braces: {name[:40]!r}"
+            )
+        self.label = f"machine {name.decode(errors='replace')!r}"
+        self.prefix = b"%s/.machine{%s}/" % (name, name)
+        self.chunks = self.prefix + b"chunk/"
+        self.head = self.prefix + b"head"
+        self.log = self.prefix + b"log/"
+        self.manifest = self.prefix + b"manifest"
+        self.watched = KeyRange(self.log, self.manifest + b"\0")
+
+    def chunks_at(self, position: int) -> bytes:
+        return b"%s%020d-" % (self.chunks, position)
+
+    def chunk(self, position: int, number: int) -> bytes:
+        return b"%s%06d" % (self.chunks_at(position), number)
+
+
+@attrs.frozen(slots=True)
+class LogEntry:
+    """Commands of one writer, each as [name, call id, arguments...]. An entry without commands is a checkpoint.
+
+    The writer had applied the log up to ``position``, after ``repairs`` repairs, and its results had ``checksum``.
+    """
+
+    writer: str
+    number: int
+    repairs: int
+    position: int
+    checksum: int
+    commands: list[list[Any]]
+
+    def encode(self, commands: list[str]) -> bytes:
+        """``commands`` are already JSON: each is encoded when it is submitted."""
+        header = to_json([FORMAT, self.writer, self.number, self.repairs, self.position, self.checksum])
+        return f"{header[:-1]},[{','.join(commands)}]]".encode()
+
+
+@attrs.frozen(slots=True)
+class Manifest:
+    """Marks a prefix as a machine, and describes the snapshot at ``position`` (0: there is none).
+
+    Entries up to ``trimmed`` may have been deleted. ``hashes`` are those of the parts of the state.
+    """
+
+    creator: str
+    repairs: int = 0
+    position: int = 0
+    trimmed: int = 0
+    size: int = 0
+    crc: int = 0
+    version: int = 0
+    hashes: dict[str, int] = attrs.field(factory=dict)
+
+    def encode(self) -> bytes:
+        return to_json([FORMAT, *attrs.astuple(self, recurse=False)]).encode()
+
+
+def decode_entry(key: bytes, value: bytes) -> LogEntry:
+    entry = LogEntry(*_decode(key, value, [str, int, int, int, int, list]))
+    for command in entry.commands:
+        match command:
+            case [str(), str() | None, *_]:
+                pass
+            case _:
+                raise _invalid(key)
+    return entry
+
+
+def decode_manifest(key: bytes, value: bytes) -> Manifest:
+    return Manifest(*_decode(key, value, [str, int, int, int, int, int, int, dict]))
+
+
+def _decode(key: bytes, value: bytes, types: list[type]) -> list[Any]:
+    try:
+        version, *fields = from_json(value.decode())
+    except (ValueError, TypeError, RecursionError):
+        raise _invalid(key) from None
+    if isinstance(version, int) and version > FORMAT:
+        raise Outdated(f"{key!r} has machine format {version}, but this client reads {FORMAT}: upgrade shardraft")
+    if version != FORMAT or list(map(type, fields)) != types:
+        raise _invalid(key)
+    return list(fields)
+
+
+def _invalid(key: bytes) -> Diverged:
+    return Diverged(f"{key!r} is not a valid record of a machine: something else has written to this key")

@@ -1,0 +1,217 @@
+"""One process's copy of a machine: loads it, follows its log, and tells queries when it is fresh enough."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from copy import copy
+from typing import Final
+
+from shardraft.errors import Applied, DeadlineExceeded, ShardraftError, Unavailable
+from shardraft.requests import Consistency
+from shardraft.types import NEVER_US
+from shardraft_router.core.calls import UNPROVED_US, Call
+from shardraft_router.core.cohorts import Watcher
+from shardraft_router.core.core import RouterCore
+from shardraft_router.core.exchange import FINAL_ERRORS
+from shardraft_router.core.freshness import Demand, Freshness
+from shardraft_router.core.machines.definition import Definition
+from shardraft_router.core.machines.errors import Diverged, Outdated
+from shardraft_router.core.machines.format import MachineKeys
+from shardraft_router.core.machines.state import MachineState
+from shardraft_router.core.machines.storage import MachineStorage, finished
+from shardraft_router.core.tasks import Steps
+
+_RETRY_US: Final = 200_000
+_REPAIR_POLL_US: Final = 1_000_000
+_SLICE_BYTES: Final = 64 << 10
+"""After applying this much of the log, the router's other work gets a turn."""
+
+
+class LocalCopy:
+    """``writer`` is a random id that no other copy uses. While ``error`` is set, ``state`` must not be used."""
+
+    state: MachineState
+
+    def __init__(
+        self, core: RouterCore, keys: MachineKeys, definition: Definition, writer: str, timeout_us: int, repair: bool
+    ) -> None:
+        self.core = core
+        self.keys = keys
+        self.writer = writer
+        self.storage = MachineStorage(core, keys, timeout_us)
+        self.error: ShardraftError | None = None
+        self.on_change: Callable[[], None] = lambda: None
+        self.loads = 0
+        self.is_closed = False
+        self.is_repairing = repair
+        self._definition = definition
+        self._timeout_us = timeout_us
+        self._watcher: Watcher | None = None
+        self._idle = Call(NEVER_US)
+        self._waiting: dict[Call, Callable[[], bool]] = {}
+        self._is_loading = True
+        self._repairs = 0
+        self._slice_bytes = 0
+        self._fresh_us = UNPROVED_US
+        """The state includes every command that was acknowledged before this time."""
+
+    def open(self) -> Steps:
+        self.spawn(self._run())
+        yield from self.wait_until(lambda: self.loads > 0 and not self.is_repairing, NEVER_US)
+
+    def close(self) -> None:
+        self.is_closed = True
+        self.stop(Unavailable("it was closed while the call was in flight"))
+
+    def stop(self, error: ShardraftError) -> None:
+        self.error = error
+        self._end_watch()
+        self.notify()
+
+    def failure(self, error: ShardraftError, applied: Applied = "no") -> ShardraftError:
+        """A copy of ``error`` for one caller, which names the machine."""
+        own = copy(error)
+        own.args, own.applied, own.__cause__ = (f"{self.keys.label}: {error}",), applied, error.__cause__
+        return own
+
+    def spawn(self, steps: Steps) -> None:
+        """Run ``steps`` in the core until this copy is closed."""
+
+        def until_closed() -> Steps:
+            while not self.is_closed and (call := next(steps, None)) is not None:
+                yield call
+
+        self.core.tasks.spawn(until_closed())
+
+    def wait_until(self, condition: Callable[[], bool], deadline_us: int) -> Steps:
+        if self.error is None and not condition():
+            timer = self.core.tasks.timer(deadline_us)
+            self._waiting[timer] = condition
+            try:
+                yield timer
+            finally:
+                del self._waiting[timer]
+        if self.error is not None:
+            raise self.failure(self.error)
+        if not condition():
+            raise self.failure(DeadlineExceeded("timed out waiting for this copy to catch up with the log"))
+
+    def notify(self) -> None:
+        self.on_change()
+        for timer, condition in list(self._waiting.items()):
+            if self.error is not None or condition():
+                self.core.tasks.wake(timer)
+
+    # --- queries
+
+    def is_fresh(self, freshness: Freshness, now_us: int) -> bool:
+        """Whether a query may run without asking a host."""
+        if self.error is not None:
+            raise self.failure(self.error)
+        if not isinstance(freshness, Demand):
+            return freshness is Consistency.STALE
+        return now_us - self._fresh_us < (freshness.age_us_max or 0) * (1 - self.core.limits.rho_ppm / 1e6)
+
+    def catch_up(self, freshness: Freshness, deadline_us: int) -> Steps:
+        position, loads = self.state.position, self.loads
+        head = yield from finished(self.core.read(self.keys.head, freshness, deadline_us))
+        last = max(0, head.revisions[0] - 1)
+        if last < position and freshness is Consistency.LINEARIZABLE:
+            # The machine was deleted, or a recovery lost entries that this copy has applied.
+            self._end_watch()
+            yield from self.wait_until(lambda: self.loads > loads, deadline_us)
+        yield from self.wait_until(lambda: self.state.position >= last, deadline_us)
+        if head.age_us is not None:
+            self._fresh_us = max(self._fresh_us, head.completed_us - head.age_us)
+
+    # --- following the log
+
+    def appended(self, key: bytes, value: bytes, revision: int) -> None:
+        """An own entry that directly follows the previous head need not wait for the watch."""
+        if not self._is_loading and self.error is None and revision == self.state.position + 2:
+            try:
+                self.state.apply(key, value, revision)
+            except ShardraftError as error:
+                self.stop(error)
+            self.notify()
+
+    def _run(self) -> Steps:
+        while True:
+            try:
+                yield from self._load_and_follow()
+            except ShardraftError as error:
+                if not self.loads or isinstance(error, (Diverged, Outdated, *FINAL_ERRORS)):
+                    self.stop(error)
+                else:
+                    yield self.core.tasks.sleep(_RETRY_US)
+            self._end_watch()
+            if self.error is not None:
+                yield from self._wait_for_repair()
+
+    def _wait_for_repair(self) -> Steps:
+        while True:
+            yield self.core.tasks.sleep(_REPAIR_POLL_US)
+            with suppress(ShardraftError):
+                if (yield from self.storage.read_manifest()).repairs != self._repairs:
+                    return
+
+    def _load_and_follow(self) -> Steps:
+        """Returns when the machine has to be loaded again."""
+        self._is_loading = True
+        watcher = self._watcher = self.core.watches.open(self.keys.watched, self._wake, timeout_us=self._timeout_us)
+        while not watcher.is_started and not watcher.is_ended:
+            yield self._wait_for_watch()
+        if watcher.error is not None:
+            raise watcher.error
+        yield from self._load()
+        while not watcher.is_ended:
+            if not watcher.backlog:
+                self.notify()
+                yield self._wait_for_watch()
+                continue
+            change = watcher.pop()
+            if change.key == self.keys.manifest:
+                manifest = self.storage.check_manifest(change.value)
+                if manifest.repairs > self._repairs:
+                    return
+                if manifest.position > self.state.manifest.position:
+                    self.state.snapshot_stored(manifest)
+            elif change.value is not None and change.revision > self.state.position:
+                yield from self._apply(self.state, change.key, change.value, change.revision)
+        if isinstance(watcher.error, FINAL_ERRORS):
+            raise watcher.error
+
+    def _load(self) -> Steps:
+        """Queries use the previous state until the new one is complete, so they never go back in time."""
+        yield from self.storage.create_if_absent(self.writer)
+        stored = yield from self.storage.load(self.is_repairing)
+        is_repairing = self.is_repairing and not (self.loads and stored.manifest.repairs > self._repairs)
+        self._repairs = stored.manifest.repairs
+        state = MachineState(self._definition, self.writer, stored.manifest, stored.snapshot)
+        state.is_repairing = is_repairing
+        for key, value, revision, _ in stored.entries:
+            yield from self._apply(state, key, value, revision)
+        self.state, self.error, self._is_loading, self.is_repairing = state, None, False, is_repairing
+        self.loads += 1
+        self.notify()
+
+    def _apply(self, state: MachineState, key: bytes, value: bytes, revision: int) -> Steps:
+        state.apply(key, value, revision)
+        self._slice_bytes += len(value)
+        if self._slice_bytes > _SLICE_BYTES:
+            self._slice_bytes = 0
+            self.notify()
+            yield self.core.tasks.sleep(1)
+
+    def _wait_for_watch(self) -> Call:
+        self._idle = Call(NEVER_US)
+        return self._idle
+
+    def _wake(self) -> None:
+        self.core.tasks.wake(self._idle)
+
+    def _end_watch(self) -> None:
+        if self._watcher is not None:
+            self._watcher.close()
+            self._wake()

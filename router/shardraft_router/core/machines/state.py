@@ -1,0 +1,167 @@
+"""What the log determines: the program's object, and the results that callers may still ask for."""
+
+from __future__ import annotations
+
+import json
+from collections import OrderedDict
+from typing import Any, Final, TypeAlias
+from zlib import crc32
+
+from shardraft_router.core.machines.definition import Definition
+from shardraft_router.core.machines.errors import Diverged, Outdated
+from shardraft_router.core.machines.format import LogEntry, Manifest, decode_entry
+from shardraft_router.core.machines.values import pack, pack_exception, to_json
+
+CALL_IDS_MAX: Final = 10_000
+WRITERS_MAX: Final = 1_024
+"""These two decide whether a command applies, so changing either needs a new format."""
+SAVED_RESULTS_BYTES_MAX: Final = 4 << 20
+"""A snapshot includes the results of each writer's last entry, newest first, up to this size."""
+_CHECKSUMS_KEPT: Final = 4_096
+_NOT_DETERMINISTIC: Final = (
+    "A command is not deterministic or was changed, or a query modified the state. "
+    "Fix the class, then open the machine once with repair=True"
+)
+
+Outcome: TypeAlias = list[Any]
+"""A list of one packed result, or a packed exception."""
+
+
+class MachineState:
+    """The state after the entry whose revision is ``position``. It is unusable once ``apply`` has raised."""
+
+    def __init__(self, definition: Definition, writer: str, manifest: Manifest, snapshot: bytes) -> None:
+        self.manifest = manifest
+        self.position = self.checkpoint = manifest.position
+        self.checksum = 0
+        self.bytes_before_checkpoint = self.bytes_since_checkpoint = 0
+        self.writers: OrderedDict[str, tuple[int, list[Outcome] | None]] = OrderedDict()
+        """The number and outcomes of each writer's last entry."""
+        self.exceptions: dict[int, Exception] = {}
+        """Those of the local writer's last entry by index, with their tracebacks."""
+        self.captured: tuple[Manifest, bytes] | Exception | None = None
+        """The snapshot at the local writer's last checkpoint, or why it could not be made."""
+        self.is_repairing = False
+        self._definition = definition
+        self._writer = writer
+        self._calls: OrderedDict[str, Outcome] = OrderedDict()
+        self._hashes: dict[str, int] = {}
+        self.instance = self._restore(snapshot) if manifest.position else definition.cls()
+        self._checksums = OrderedDict({self.position: self.checksum})
+
+    def apply(self, key: bytes, value: bytes, revision: int) -> None:
+        entry = decode_entry(key, value)
+        is_comparable = entry.repairs == self.manifest.repairs and not self.is_repairing
+        if is_comparable and self._checksums.get(entry.position, entry.checksum) != entry.checksum:
+            raise Diverged(f"the writer of {key!r} got different results than this copy. {_NOT_DETERMINISTIC}")
+        self.position = revision
+        self.bytes_since_checkpoint += len(key) + len(value)
+        # An entry that timed out may arrive after its successor. Skipping it keeps each writer's commands in order.
+        if entry.number > self.writers.get(entry.writer, (0, None))[0]:
+            _remember(self.writers, entry.writer, (entry.number, self._run_all(key, entry)), WRITERS_MAX)
+            # Of several concurrent checkpoints only the first counts.
+            if not entry.commands and entry.position >= self.checkpoint:
+                self._take_checkpoint(entry.writer == self._writer)
+        _remember(self._checksums, revision, self.checksum, _CHECKSUMS_KEPT)
+
+    def _run_all(self, key: bytes, entry: LogEntry) -> list[Outcome]:
+        outcomes: list[Outcome] = []
+        exceptions = {}
+        for name, call_id, *arguments in entry.commands:
+            outcome = self._calls.get(call_id)
+            if outcome is None:
+                if name not in self._definition.commands:
+                    owner = self._definition.cls.__name__
+                    raise Outdated(f"{key!r} calls {name!r}, which is not a command of {owner}: upgrade this program")
+                try:
+                    outcome = [self._run(name, arguments)]
+                except (MemoryError, RecursionError, SystemExit) as error:
+                    # Another process might have completed the command, so this cannot be its result.
+                    remedy = "Reopen the machine; if it happens again, delete that key and open it with repair=True"
+                    raise Diverged(f"{type(error).__name__} in command {name!r} of {key!r}. {remedy}") from error
+                except Exception as error:
+                    outcome, exceptions[len(outcomes)] = pack_exception(error), error
+                if call_id is not None:
+                    _remember(self._calls, call_id, outcome, CALL_IDS_MAX)
+            outcomes.append(outcome)
+        if entry.writer == self._writer:
+            self.exceptions = exceptions
+        # Only the class name of an exception counts: messages differ between Python versions.
+        self.checksum = crc32(to_json([outcome[0] for outcome in outcomes]).encode(), self.checksum)
+        return outcomes
+
+    def _run(self, name: str, arguments: list[Any]) -> Any:
+        result = self._definition.commands[name](self.instance, *arguments)
+        try:
+            return pack(result)
+        except TypeError as error:
+            raise TypeError(f"command {name!r} was applied, but its result cannot be encoded: {error}") from None
+
+    # --- snapshots
+
+    def _take_checkpoint(self, is_local: bool) -> None:
+        self.checkpoint, self._hashes = self.position, {}
+        self.bytes_before_checkpoint += self.bytes_since_checkpoint
+        self.bytes_since_checkpoint = 0
+        try:
+            text, self._hashes = self._definition.save(self.instance)
+            if is_local:
+                self._definition.check_round_trip(text)
+                self.captured = self._capture(text)
+        except Exception as error:  # The state is intact, and the checkpoint's writer reports the problem.
+            if is_local:
+                self.captured = error
+
+    def _capture(self, text: str) -> tuple[Manifest, bytes]:
+        writers, bytes_left = [], SAVED_RESULTS_BYTES_MAX
+        for writer, (number, outcomes) in reversed(self.writers.items()):
+            size = len(to_json(outcomes))
+            fits = size <= bytes_left
+            bytes_left -= size if fits else 0
+            writers.append([writer, number, outcomes if fits else None])
+        header = to_json([self.checksum, self.bytes_before_checkpoint, writers[::-1], self._calls])
+        snapshot = f"{header}\n{text}".encode()
+        manifest = Manifest(
+            creator=self.manifest.creator,
+            repairs=self.manifest.repairs + self.is_repairing,
+            position=self.position,
+            trimmed=self.manifest.position,
+            size=len(snapshot),
+            crc=crc32(snapshot),
+            version=self._definition.version,
+            hashes=self._hashes,
+        )
+        return manifest, snapshot
+
+    def _restore(self, snapshot: bytes) -> Any:
+        self._check_version(self.manifest)
+        header, text = snapshot.decode().split("\n")
+        self.checksum, self.bytes_before_checkpoint, writers, calls = json.loads(header)
+        self.writers.update({writer: (number, outcomes) for writer, number, outcomes in writers})
+        self._calls.update(calls)
+        try:
+            return self._definition.restore(text)
+        except Exception as error:
+            raise Outdated(f"{self._definition.cls.__name__} cannot restore the stored snapshot: {error!r}") from error
+
+    def snapshot_stored(self, manifest: Manifest) -> None:
+        """Compare states with the copy that stored a snapshot."""
+        self._check_version(manifest)
+        self.manifest = manifest
+        if (manifest.position, manifest.version) != (self.checkpoint, self._definition.version) or self.is_repairing:
+            return
+        for name, own in self._hashes.items():
+            if manifest.hashes.get(name, own) != own:
+                raise Diverged(f"{self._definition.cls.__name__}.{name} differs between copies. {_NOT_DETERMINISTIC}")
+
+    def _check_version(self, manifest: Manifest) -> None:
+        if manifest.version > self._definition.version:
+            own = f"{self._definition.cls.__name__}.snapshot_version is {self._definition.version}"
+            raise Outdated(f"the snapshot has version {manifest.version}, but {own}: upgrade this program")
+
+
+def _remember(recent: OrderedDict[Any, Any], key: object, value: object, count_max: int) -> None:
+    recent[key] = value
+    recent.move_to_end(key)
+    if len(recent) > count_max:
+        recent.popitem(last=False)

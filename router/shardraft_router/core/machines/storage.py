@@ -1,0 +1,149 @@
+"""Reads and writes the keys of a machine. Each generator yields the calls it waits for, and raises their errors."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import suppress
+from typing import Final, TypeVar
+from zlib import crc32
+
+import attrs
+
+from shardraft.errors import Conflict, InvalidArgument, Overloaded
+from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT
+from shardraft.requests import Consistency
+from shardraft.shards.keyspace import prefix_range
+from shardraft_router.core.calls import AtomicCall, Call
+from shardraft_router.core.core import RouterCore
+from shardraft_router.core.machines.errors import Diverged
+from shardraft_router.core.machines.format import MachineKeys, Manifest, decode_manifest
+from shardraft_router.core.scans import PagedScan, Row
+from shardraft_router.core.tasks import Steps
+
+AnyCall = TypeVar("AnyCall", bound=Call)
+
+_CHUNK_BYTES: Final = 512 << 10
+_LOAD_ATTEMPTS: Final = 10
+
+
+@attrs.frozen(slots=True)
+class StoredMachine:
+    """A snapshot and all entries after it, in order."""
+
+    manifest: Manifest
+    snapshot: bytes
+    entries: list[Row]
+
+
+def finished(call: AnyCall) -> Generator[Call, None, AnyCall]:
+    yield call
+    if call.error is not None:
+        raise call.error
+    return call
+
+
+class MachineStorage:
+    """``timeout_us`` applies to each request."""
+
+    def __init__(self, core: RouterCore, keys: MachineKeys, timeout_us: int) -> None:
+        self._core = core
+        self._keys = keys
+        self._timeout_us = timeout_us
+        self._creator = ""
+
+    def deadline_us(self) -> int:
+        return self._core.tasks.now_us + self._timeout_us
+
+    def append(self, name: bytes, entry: bytes, deadline_us: int) -> AtomicCall:
+        """The head's revision is always that of the last entry plus one."""
+        writes = [(PUT, self._keys.log + name, entry, ANY_REVISION), (PUT, self._keys.head, name, ANY_REVISION)]
+        return self._core.write_atomic(writes, deadline_us)
+
+    def create_if_absent(self, creator: str) -> Steps:
+        keys = self._keys
+        if self._creator:
+            return
+        if not (yield from self._scan(keys.prefix, keys_only=True, limit=1)):
+            with suppress(Conflict):
+                yield from self._put(keys.manifest, Manifest(creator).encode(), ABSENT)
+        value, _ = yield from self._get(keys.manifest)
+        if value is None:
+            raise InvalidArgument(f"{keys.prefix!r} contains keys but no manifest: delete them or use another name")
+        self._creator = decode_manifest(keys.manifest, value).creator
+
+    def check_manifest(self, value: bytes | None) -> Manifest:
+        manifest = None if value is None else decode_manifest(self._keys.manifest, value)
+        if manifest is None or manifest.creator != self._creator:
+            raise InvalidArgument("its keys were deleted while it was open: open it again")
+        return manifest
+
+    def read_manifest(self) -> Generator[Call, None, Manifest]:
+        value, _ = yield from self._get(self._keys.manifest)
+        return self.check_manifest(value)
+
+    def load(self, is_repairing: bool) -> Generator[Call, None, StoredMachine]:
+        keys = self._keys
+        for _ in range(_LOAD_ATTEMPTS):
+            manifest = yield from self.read_manifest()
+            chunks = yield from self._scan(keys.chunks_at(manifest.position))
+            last_name, head = yield from self._get(keys.head)
+            rows = yield from self._scan(keys.log)
+            if (yield from self.read_manifest()).trimmed <= manifest.position:
+                break
+        else:
+            raise Overloaded("snapshots are replaced faster than this process can load them: try again")
+        snapshot = b"".join(row[1] for row in chunks)
+        if (len(snapshot), crc32(snapshot)) != (manifest.size, manifest.crc):
+            raise Diverged(f"the snapshot under {keys.chunks!r} was changed or deleted: restore a backup")
+        last = next((row[2] for row in rows if row[0] == keys.log + (last_name or b"")), None)
+        if last not in (None, head - 1) or head < manifest.position:
+            raise Diverged("its keys were rewritten, as by import, which loses the order of the log: restore a backup")
+        if last is None and head > manifest.position + 1 and not is_repairing:
+            raise Diverged("the last entry of its log was deleted: open it once with repair=True")
+        # A scan is not atomic, so it may have missed some of the entries after the head. The watch delivers those.
+        entries = sorted((row for row in rows if manifest.position < row[2] < head), key=lambda row: row[2])
+        return StoredMachine(manifest, snapshot, entries)
+
+    def store_snapshot(self, manifest: Manifest, snapshot: bytes) -> Steps:
+        """Raises ``Conflict`` if another snapshot was stored since the one that this replaces."""
+        value, revision = yield from self._get(self._keys.manifest)
+        if self.check_manifest(value).position != manifest.trimmed:
+            raise Conflict("another copy stored a snapshot first")
+        size = min(_CHUNK_BYTES, self._core.limits.value_bytes_max)
+        for number, start in enumerate(range(0, len(snapshot), size)):
+            yield from self._put(self._keys.chunk(manifest.position, number), snapshot[start : start + size])
+        yield from self._put(self._keys.manifest, manifest.encode(), revision)
+
+    def trim(self, manifest: Manifest) -> Steps:
+        """The previous snapshot and the entries after it stay, so that a load in progress can finish."""
+        keys = self._keys
+        current, previous = keys.chunks_at(manifest.position), keys.chunks_at(manifest.trimmed)
+        deletes = []
+        for key, _, revision, _ in (yield from self._scan(keys.prefix, keys_only=True)):
+            is_old_chunk = keys.chunks <= key < current and not key.startswith(previous)
+            if is_old_chunk or (key.startswith(keys.log) and revision <= manifest.trimmed):
+                deletes.append(self._core.write(DELETE, key, b"", ANY_REVISION, self.deadline_us()))
+            if len(deletes) == self._core.limits.batch_operations_max:
+                yield from deletes
+                deletes = []
+        yield from deletes  # The next trim repeats any that fail.
+
+    def _get(self, key: bytes) -> Generator[Call, None, tuple[bytes | None, int]]:
+        call = yield from finished(self._core.read(key, Consistency.LINEARIZABLE, self.deadline_us()))
+        return call.values[0], call.revisions[0]
+
+    def _put(self, key: bytes, value: bytes, condition: int = ANY_REVISION) -> Steps:
+        yield from finished(self._core.write(PUT, key, value, condition, self.deadline_us()))
+
+    def _scan(
+        self, prefix: bytes, keys_only: bool = False, limit: int | None = None
+    ) -> Generator[Call, None, list[Row]]:
+        shard_map = self._core.shard_map
+        assert shard_map is not None, "the watch has waited for the map"
+        scan = PagedScan(self._core, shard_map, prefix_range(prefix), Consistency.LINEARIZABLE, limit, keys_only)
+        rows: list[Row] = []
+        while not scan.finished:
+            while (page := scan.step(self.deadline_us())) is not None:
+                yield page
+            rows += scan.take_rows()
+        return rows

@@ -1,0 +1,105 @@
+"""Python values as JSON. Pickle would let any writer run code in every reader.
+
+Types that JSON lacks or changes become an object with a single ``$tag`` key, so every value keeps its exact type.
+"""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+NESTING_MAX: Final = 64
+"""Deeper values are refused, so that decoding cannot overflow the stack in some processes only."""
+IMMUTABLE_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
+
+_DECIMAL_BITS_MAX: Final = 1024
+"""Longer integers are stored in hexadecimal, because each process has its own limit on decimal digits."""
+_UNCHANGED: Final = frozenset({type(None), bool, float, str})
+_TAGS: Final[dict[str, Callable[[Any], object]]] = {
+    "$tuple": tuple,
+    "$set": set,
+    "$frozenset": frozenset,
+    "$dict": dict,
+    "$bytes": b64decode,
+    "$int": lambda text: int(text, 16),
+}
+
+
+def _untag(value: dict[str, Any]) -> object:
+    if len(value) == 1:
+        ((tag, content),) = value.items()
+        if tag in _TAGS:
+            return _TAGS[tag](content)
+    return value
+
+
+to_json: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+"""A packed value as ASCII text."""
+from_json: Final = json.JSONDecoder(object_hook=_untag).decode
+"""The original value of such a text."""
+
+
+def pack(value: Any, seen: set[int] | None = None, depth: int = 0) -> Any:
+    """A copy of ``value`` made of JSON's types; raises TypeError. With ``seen``, shared containers are refused too."""
+    kind = type(value)
+    if kind in _UNCHANGED:
+        return value
+    if kind is int:
+        return value if value.bit_length() <= _DECIMAL_BITS_MAX else {"$int": hex(value)}
+    if kind is bytes:
+        return {"$bytes": b64encode(value).decode()}
+    if depth == NESTING_MAX:
+        raise TypeError(f"the value contains itself or is nested more than {NESTING_MAX} levels deep")
+    if seen is not None and kind in (list, dict, set):
+        if id(value) in seen:
+            raise TypeError(f"one {kind.__name__} is referenced from two places, and would be restored as two")
+        seen.add(id(value))
+    depth += 1
+    if kind is dict:
+        if set(map(type, value)) <= {str} and not (len(value) == 1 and next(iter(value)) in _TAGS):
+            return {key: pack(item, seen, depth) for key, item in value.items()}
+        return {"$dict": [[pack(key, seen, depth), pack(item, seen, depth)] for key, item in value.items()]}
+    if kind not in (list, tuple, set, frozenset):
+        raise TypeError(f"{kind.__name__} is not one of None, bool, int, float, str, bytes, list, tuple, set and dict")
+    items = [pack(item, seen, depth) for item in value]
+    if kind is list:
+        return items
+    return {f"${kind.__name__}": items if kind is tuple else sorted(items, key=to_json)}
+
+
+def unpack(packed: Any) -> Any:
+    return packed if type(packed) in IMMUTABLE_SCALARS else from_json(to_json(packed))
+
+
+def pack_exception(error: Exception) -> list[Any]:
+    """Class name, module, arguments and attributes, as far as they can be encoded."""
+    arguments, attributes = [], {}
+    with suppress(Exception):  # Even ``__str__`` may raise.
+        try:
+            arguments = pack(list(error.args))
+        except TypeError:
+            arguments = [str(error)]
+    for name, value in vars(error).items():
+        with suppress(TypeError):
+            attributes[name] = pack(value)
+    return [type(error).__qualname__, type(error).__module__, arguments, attributes]
+
+
+def unpack_exception(packed: list[Any]) -> Exception:
+    """Stored data must not run code, so this imports nothing and calls only built-in constructors."""
+    name, module, arguments, attributes = unpack(packed)
+    kinds = [Exception]
+    while kinds:
+        kind = kinds.pop()
+        if (kind.__qualname__, kind.__module__) == (name, module):
+            base: type[Exception] = next(each for each in kind.__mro__ if each.__module__ == "builtins")
+            with suppress(TypeError):
+                error = base.__new__(kind, *arguments)
+                base.__init__(error, *arguments)
+                vars(error).update(attributes)
+                return error
+        kinds += type.__subclasses__(kind)
+    return RuntimeError(f"the command raised {module}.{name}{tuple(arguments)}")

@@ -1,0 +1,211 @@
+"""Appends one copy's commands to the log, returns their results, and stores snapshots."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from typing import Any, Final
+
+from shardraft.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, ShardraftError, TooLarge
+from shardraft.types import NEVER_US
+from shardraft_router.core.calls import Call
+from shardraft_router.core.exchange import FINAL_ERRORS
+from shardraft_router.core.machines.format import ENTRY_HEADER_BYTES_MAX, LogEntry, Manifest
+from shardraft_router.core.machines.local_copy import LocalCopy
+from shardraft_router.core.machines.state import Outcome
+from shardraft_router.core.machines.values import unpack, unpack_exception
+from shardraft_router.core.tasks import Steps
+
+STATE_BYTES_MAX: Final = 64 << 20
+"""The default limit on the size of a snapshot."""
+_TRIM_WAIT_US: Final = 500_000
+"""Commands wait this long for old entries to be deleted; the rest is deleted in the background."""
+_FIRST_INTERVAL_BYTES: Final = 1 << 10
+_INTERVAL_BYTES: Final = 256 << 10
+"""The log between snapshots doubles from the first size to this one, so mistakes in a class show up in its tests."""
+
+
+class PendingCommand:
+    """``call`` is done when there is an outcome or an error, at the deadline, or when the caller cancels it."""
+
+    __slots__ = ("call", "error", "outcome", "text")
+
+    def __init__(self, text: str, call: Call) -> None:
+        self.text = text
+        self.call = call
+        self.outcome: Outcome | None = None
+        self.error: Exception | None = None
+
+
+class LogWriter:
+    """Has one entry in flight, because snapshots keep the results of only one entry per writer."""
+
+    def __init__(self, local: LocalCopy, state_bytes_max: int, interval_bytes: int = _INTERVAL_BYTES) -> None:
+        self._local = local
+        self._tasks = local.core.tasks
+        self._state_bytes_max = state_bytes_max
+        self._interval_bytes = interval_bytes
+        self._queue: deque[PendingCommand] = deque()
+        self._in_flight: list[PendingCommand] = []
+        self._number = 0
+        self._idle = Call(NEVER_US)
+        self._refusal: tuple[int, ShardraftError] | None = None
+        """The position at which the state could not be saved, and why."""
+        local.on_change = self._copy_changed
+        local.spawn(self._run())
+
+    def submit(self, text: str, deadline_us: int) -> PendingCommand:
+        local = self._local
+        if local.error is not None:
+            raise local.failure(local.error)
+        if len(text) > self._bytes_max():
+            raise local.failure(TooLarge(f"a command of {len(text)} bytes exceeds the limit of {self._bytes_max()}"))
+        pending = PendingCommand(text, self._tasks.timer(deadline_us))
+        self._queue.append(pending)
+        self._tasks.wake(self._idle)
+        return pending
+
+    def result_of(self, pending: PendingCommand) -> Any:
+        """Return or raise what became of a command whose call is done."""
+        if pending.error is not None:
+            raise pending.error
+        if pending.outcome is None:
+            is_sent = pending.call.sent
+            effect = "may still be applied; retrying is safe only with a call_id" if is_sent else "was not applied"
+            error = pending.call.error or DeadlineExceeded(f"the command timed out and {effect}")
+            raise self._local.failure(error, "unknown" if is_sent else "no")
+        if len(pending.outcome) > 1:
+            raise unpack_exception(pending.outcome)
+        return unpack(pending.outcome[0])
+
+    def _bytes_max(self) -> int:
+        return self._local.core.limits.value_bytes_max - ENTRY_HEADER_BYTES_MAX
+
+    def _copy_changed(self) -> None:
+        local = self._local
+        if local.error is not None:
+            self._fail([*self._in_flight, *self._queue], local.error)
+            self._queue.clear()
+            self._tasks.wake(self._idle)
+        elif self._in_flight:
+            number, outcomes = local.state.writers.get(local.writer, (0, None))
+            if number == self._number and outcomes is not None:
+                for index, (pending, outcome) in enumerate(zip(self._in_flight, outcomes, strict=True)):
+                    pending.outcome, pending.error = outcome, local.state.exceptions.get(index)
+                    self._tasks.wake(pending.call)
+                self._in_flight = []
+
+    def _fail(self, commands: list[PendingCommand], error: ShardraftError) -> None:
+        for pending in commands:
+            pending.error = self._local.failure(error, "unknown" if pending.call.sent else "no")
+            self._tasks.wake(pending.call)
+
+    def _run(self) -> Steps:
+        if self._local.is_repairing:
+            yield from self._repair()
+        while True:
+            while not self._queue:
+                self._idle = Call(NEVER_US)
+                yield self._idle
+            if self._refusal is not None and self._local.state.manifest.position > self._refusal[0]:
+                self._refusal = None
+            # Snapshots precede commands, or programs that exit after one command would never finish one.
+            if self._refusal is None and self._is_snapshot_due():
+                yield from self._try_snapshot()
+            commands = self._take_commands()
+            if self._refusal is not None:
+                self._fail(commands, self._refusal[1])
+            elif commands:
+                yield from self._send(commands)
+
+    def _take_commands(self) -> list[PendingCommand]:
+        commands, bytes_left = [], self._bytes_max()
+        while self._queue and len(self._queue[0].text) <= bytes_left:
+            pending = self._queue.popleft()
+            if not pending.call.done:
+                commands.append(pending)
+                bytes_left -= len(pending.text) + 1
+        return commands
+
+    def _send(self, commands: list[PendingCommand]) -> Steps:
+        self._in_flight = commands
+        try:
+            yield from self._append(commands, max(pending.call.deadline_us for pending in commands))
+        except ShardraftError as error:
+            self._fail(self._in_flight, error)
+        else:
+            self._copy_changed()
+            lost = Compacted("the command was applied, but this copy fell too far behind to learn its result")
+            self._fail(self._in_flight, lost)
+        self._in_flight = []
+
+    def _append(self, commands: list[PendingCommand], deadline_us: int) -> Steps:
+        """Write an entry and wait until it is applied here. The router's session makes the write exactly-once."""
+        local, state = self._local, self._local.state
+        self._number += 1
+        name = f"{local.writer}-{self._number}".encode()
+        header = LogEntry(local.writer, self._number, state.manifest.repairs, state.position, state.checksum, [])
+        value = header.encode([pending.text for pending in commands])
+        write = local.storage.append(name, value, deadline_us)
+        for pending in commands:
+            pending.call.sent = True
+        yield write
+        if write.error is not None:
+            for pending in commands:
+                pending.call.sent = write.error.applied != "no"
+            raise write.error
+        local.appended(local.keys.log + name, value, write.revisions[0])
+        yield from local.wait_until(lambda: local.state.position >= write.revisions[0], deadline_us)
+
+    # --- snapshots
+
+    def _is_snapshot_due(self) -> bool:
+        state = self._local.state
+        if not self._number and state.checkpoint > state.manifest.position:
+            return True  # The last attempt failed, perhaps for a reason that this process has fixed.
+        interval = min(self._interval_bytes, max(_FIRST_INTERVAL_BYTES, state.bytes_before_checkpoint))
+        return state.bytes_since_checkpoint > max(interval, state.manifest.size)
+
+    def _try_snapshot(self) -> Steps:
+        try:
+            yield from self._snapshot()
+        except ShardraftError as error:
+            # After a temporary error the log just grows until the next checkpoint.
+            if isinstance(error, FINAL_ERRORS):
+                self._refusal = self._local.state.checkpoint, error
+
+    def _snapshot(self) -> Steps:
+        local = self._local
+        yield from self._append([], local.storage.deadline_us())
+        captured, local.state.captured = local.state.captured, None
+        if captured is None:
+            raise Conflict("another copy is storing a snapshot")
+        if isinstance(captured, Exception):
+            problem = f"{type(captured).__name__}: {captured}"
+            raise InvalidArgument(f"commands are refused because the state cannot be saved ({problem})") from captured
+        manifest, snapshot = captured
+        if manifest.size > self._state_bytes_max:
+            raise TooLarge(
+                f"commands are refused because the state has {manifest.size} bytes: "
+                f"reopen it with a higher state_bytes_max (now {self._state_bytes_max})"
+            )
+        yield from local.storage.store_snapshot(manifest, snapshot)
+        trimmed = self._tasks.sleep(_TRIM_WAIT_US)
+        local.spawn(self._trim(manifest, trimmed))
+        yield trimmed
+
+    def _trim(self, manifest: Manifest, trimmed: Call) -> Steps:
+        with suppress(ShardraftError):
+            yield from self._local.storage.trim(manifest)
+        self._tasks.wake(trimmed)
+
+    def _repair(self) -> Steps:
+        local = self._local
+        try:
+            yield from local.wait_until(lambda: local.loads > 0, NEVER_US)
+            while local.is_repairing:
+                with suppress(Conflict):
+                    yield from self._snapshot()
+                    yield from local.wait_until(lambda: not local.is_repairing, local.storage.deadline_us())
+        except ShardraftError as error:
+            local.stop(local.error or error)

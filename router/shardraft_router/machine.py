@@ -1,0 +1,134 @@
+"""A replicated instance of a program's own class (docs/machines.md)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import closing
+from copy import deepcopy
+from typing import Generic, Self, TypeVar, TypeVarTuple
+
+from shardraft.errors import InvalidArgument
+from shardraft_router.core.machines.definition import Definition
+from shardraft_router.core.machines.format import MachineKeys
+from shardraft_router.core.machines.local_copy import LocalCopy
+from shardraft_router.core.machines.values import IMMUTABLE_SCALARS
+from shardraft_router.core.machines.writer import LogWriter
+from shardraft_router.core.tasks import Steps
+from shardraft_router.dispatcher import now_us
+from shardraft_router.driver import Driver
+from shardraft_router.values import LINEARIZABLE, ReadPolicy, consistency_of
+
+State = TypeVar("State")
+Result = TypeVar("Result")
+CommandArguments = TypeVarTuple("CommandArguments")
+
+
+class Machine(Generic[State]):
+    """This process's copy of a replicated object: ``async with router.machine("stock", Stock) as stock``.
+
+    Every copy applies the same commands, once, in one order. A copy that cannot raises ``Diverged`` or ``Outdated``.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        name: str | bytes,
+        cls: type[State],
+        state_bytes_max: int,
+        repair: bool,
+        timeout_seconds: float | None,
+    ) -> None:
+        if not isinstance(name, str | bytes):
+            raise TypeError(f"a machine's name must be str or bytes, not {type(name).__name__}")
+        if type(state_bytes_max) is not int or state_bytes_max < 1:
+            raise InvalidArgument(f"state_bytes_max must be a positive int, not {state_bytes_max!r}")
+        keys = MachineKeys(name.encode() if isinstance(name, str) else name)
+        timeout_us = driver.begin(timeout_seconds) - now_us()
+        self._driver = driver
+        self._definition = Definition(cls)
+        self._local = LocalCopy(driver.core, keys, self._definition, os.urandom(12).hex(), timeout_us, bool(repair))
+        self._state_bytes_max = state_bytes_max
+        self._writer: LogWriter | None = None
+        self._closed = driver.signal()
+
+    async def __aenter__(self) -> Self:
+        if self._writer is not None or self._local.is_closed:
+            raise RuntimeError("a Machine can be entered only once: call router.machine() again")
+        self._driver.begin(None)
+        self._writer = LogWriter(self._local, self._state_bytes_max)
+        try:
+            await self._run(self._local.open())
+            self._driver.run_until(self._closed, now_us())
+        except BaseException:
+            await self.aclose()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        """Close this copy; calls in flight raise ``Unavailable``. The stored machine is not affected."""
+        self._local.close()
+        self._closed.set()
+        self._driver.dispatcher.flush_soon()
+
+    async def do(
+        self,
+        command: Callable[[State, *CommandArguments], Result],
+        /,
+        *arguments: *CommandArguments,
+        call_id: str | None = None,
+        timeout_seconds: float | None = None,
+    ) -> Result:
+        """Apply a ``@command`` method in every copy, and return its result or raise its exception.
+
+        If ``call_id`` is among the last 10,000 used, the first call's outcome is repeated and nothing is applied. That
+        makes it safe to retry after an error whose ``applied`` is "unknown".
+        """
+        driver, writer = self._driver, self._check_open()
+        text = self._definition.encode_command(command, arguments, call_id)
+        deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.take_turn(timeout_seconds)
+        pending = writer.submit(text, deadline_us)
+        await driver.wait(pending.call)
+        result: Result = writer.result_of(pending)
+        return result
+
+    async def query(
+        self,
+        function: Callable[[State], Result],
+        policy: ReadPolicy = LINEARIZABLE,
+        *,
+        timeout_seconds: float | None = None,
+    ) -> Result:
+        """Return a copy of ``function(state)``, on a state as fresh as ``policy`` requires. It must not modify it."""
+        driver, local = self._driver, self._local
+        self._check_open()
+        self._definition.check_query(function)
+        freshness = consistency_of(policy, driver.core)
+        deadline_us = driver.dispatcher.begin(timeout_seconds)
+        if not local.is_fresh(freshness, now_us()):
+            await self._run(local.catch_up(freshness, deadline_us or await driver.take_turn(timeout_seconds)))
+        result = function(local.state.instance)
+        if type(result) in IMMUTABLE_SCALARS:
+            return result
+        try:
+            return deepcopy(result)
+        except TypeError as error:
+            raise TypeError(f"the query's result cannot be copied ({error}): return data, such as a list") from None
+
+    def _check_open(self) -> LogWriter:
+        if self._local.is_closed:
+            raise RuntimeError(f"{self._local.keys.label} is closed")
+        if self._writer is None or not self._local.loads:
+            raise RuntimeError(f"{self._local.keys.label} is not open: use router.machine() in a with statement")
+        return self._writer
+
+    async def _run(self, steps: Steps) -> None:
+        with closing(steps):
+            for call in steps:
+                if not call.done:
+                    await self._driver.wait(call)
+                if call.error is not None:
+                    raise call.error
