@@ -6,7 +6,10 @@ from collections.abc import Iterable
 from functools import partial, reduce
 from typing import Final
 
+import attrs
+
 from shardraft.admin.view import ClusterView, Unreachable, view_of
+from shardraft.errors import Unavailable
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST
@@ -61,4 +64,10 @@ async def collect_view(driver: Driver, deadline_us: int, *, prove_ages: bool, le
         for host, endpoint, is_learner in expected
         if host not in answered
     ]
-    return view_of(replies, shard_map, unreachable)
+    problem = address_problem([call.error for call in calls if call.error is not None])
+    return attrs.evolve(view_of(replies, shard_map, unreachable), address_problem=problem)
+
+
+def address_problem(errors: Iterable[Exception]) -> str:
+    """The cause that the router attaches to failed host calls when no advertised address works; empty if none."""
+    return next((str(error.__cause__) for error in errors if isinstance(error.__cause__, Unavailable)), "")

@@ -151,6 +151,9 @@ def _replicas(view: ClusterView) -> Iterator[Finding]:
 
 
 def _unreachable(view: ClusterView) -> Iterator[Finding]:
+    if view.address_problem:
+        remedy = "check again from the cluster's own network before acting on any other finding"
+        yield Finding("unavailable", "addresses-unreachable", view.address_problem, remedy, (), ())
     voting = {host for shard in view.shards for host in shard.voting}
     for each in view.unreachable:
         if each.host != NO_HOST:

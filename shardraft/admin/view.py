@@ -150,6 +150,8 @@ class ClusterView:
     processes: tuple[StatusReply, ...] = ()
     """The replies of the hosts, followed by those of the learners."""
     unreachable: tuple[Unreachable, ...] = ()
+    address_problem: str = ""
+    """Set if the observer reaches the endpoint it was given, but no address that the cluster advertises."""
 
     def unreachable_as_value(self) -> list[dict[str, str]]:
         """The unreachable processes as JSON."""

@@ -13,6 +13,7 @@ from shardraft.errors import DeadlineExceeded, ShardraftError
 from shardraft.reporting import line_of
 from shardraft.requests import StatusReply
 from shardraft.types import NO_HOST
+from shardraft_router.cluster_view import address_problem
 
 if TYPE_CHECKING:
     from shardraft_router import HostUnreachable, Router
@@ -50,11 +51,13 @@ def what_is_missing(answers: Answers) -> str:
     replies = [answer for answer in answers if isinstance(answer, StatusReply)]
     silent = [answer for answer in answers if not isinstance(answer, StatusReply)]
     unreachable = [Unreachable(NO_HOST, each.endpoint, line_of(each.error)) for each in silent]
-    return why_unavailable(view_of(replies, None, unreachable))
+    return address_problem(each.error for each in silent) or why_unavailable(view_of(replies, None, unreachable))
 
 
 def why_unavailable(view: ClusterView) -> str:
     """The same for a cluster view."""
+    if view.address_problem:
+        return view.address_problem
     places = ", ".join(map(str, view.unreachable))
     if not view.processes:
         if "certificate" in places:

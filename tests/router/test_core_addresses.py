@@ -3,10 +3,12 @@
 import attrs
 import pytest
 
-from shardraft.cli.explaining import what_is_missing
+from shardraft.admin.view import view_of
+from shardraft.cli.explaining import what_is_missing, why_unavailable
 from shardraft.requests import LearnerPlace, MapRequest, StatusRequest
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft_router import HostUnreachable
+from shardraft_router.cluster_view import address_problem
 from tests.router.cluster import CLUSTER_ID, FakeCluster, World, at, learner_at
 
 SERVICE = "service:7000"
@@ -123,7 +125,8 @@ def test_the_error_says_that_only_the_given_address_answers():
     error = finished(world, world.put(b"key")).error
     calls = [finished(world, world.core.ask_host(each, StatusRequest, world.deadline())) for each in world.core.voters]
     status = [call.reply or HostUnreachable(call.endpoint, call.error) for call in calls]
-    for text in (str(error), what_is_missing(status)):
+    view = attrs.evolve(view_of(status[:1]), address_problem=address_problem(each.error for each in status[1:]))
+    for text in (str(error), what_is_missing(status), why_unavailable(view)):
         assert f"{SERVICE} answers, but the addresses that the cluster advertises are unreachable" in text
         assert f"{at(2)}: connection refused" in text
         assert "majority" not in text
