@@ -302,7 +302,9 @@ class IdentityGuard:
         vote = next_vote(self.host, before, votes, majority, FRESH + self._random.randbytes(FOUNDING_ID_BYTES - 1))
         agreeing = supporters(vote, votes)
         if vote.accepted and len(agreeing) + 1 >= majority:
-            self._become_member(vote.proposal, {peer: answers[peer].directory.id for peer in agreeing})
+            # Not inline: mypyc would free ``vote`` at the end of the comprehension, while its proposal is borrowed.
+            founders = {peer: answers[peer].directory.id for peer in agreeing}
+            self._become_member(vote.proposal, founders)
             return
         if vote == before and len(votes) + 1 >= majority:
             if now_us < self._ballot_due_us:
