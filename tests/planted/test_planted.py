@@ -19,6 +19,7 @@ SEEDS_TRIED = 40
 """After a change of the simulator each seed is another world; most bugs are found within a few."""
 
 KNOWN = {
+    "readiness": ["ready-before-caught-up"],
     "terms and votes": (
         "vote-not-persisted",
         "vote-forgotten-at-start",
@@ -133,6 +134,8 @@ KNOWN = {
         "lock-lease-from-a-repeated-sending",
         "former-holder-writes-late",
         "release-overtakes-a-write",
+        "try-gives-up-at-the-front",
+        "release-wakes-nobody",
         "session-freed-too-early",
     ),
     "transactions": ("single-read-not-validated", "reservation-ignored", "group-applied-in-part"),
