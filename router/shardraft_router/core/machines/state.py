@@ -34,7 +34,7 @@ class MachineState:
         self.manifest = manifest
         self.position = self.checkpoint = manifest.position
         self.checksum = 0
-        self.bytes_before_checkpoint = self.bytes_since_checkpoint = 0
+        self.bytes_before_checkpoint = self.bytes_since_checkpoint = self.entries_since_checkpoint = 0
         self.writers: OrderedDict[str, tuple[int, list[Outcome] | None]] = OrderedDict()
         """The number and outcomes of each writer's last entry."""
         self.exceptions: dict[int, Exception] = {}
@@ -56,6 +56,7 @@ class MachineState:
             raise Diverged(f"the writer of {key!r} got different results than this copy. {_NOT_DETERMINISTIC}")
         self.position = revision
         self.bytes_since_checkpoint += len(key) + len(value)
+        self.entries_since_checkpoint += 1
         # An entry that timed out may arrive after its successor. Skipping it keeps each writer's commands in order.
         if entry.number > self.writers.get(entry.writer, (0, None))[0]:
             _remember(self.writers, entry.writer, (entry.number, self._run_all(key, entry)), WRITERS_MAX)
@@ -102,7 +103,7 @@ class MachineState:
     def _take_checkpoint(self, is_local: bool) -> None:
         self.checkpoint, self._hashes = self.position, {}
         self.bytes_before_checkpoint += self.bytes_since_checkpoint
-        self.bytes_since_checkpoint = 0
+        self.bytes_since_checkpoint = self.entries_since_checkpoint = 0
         try:
             text, self._hashes = self._definition.save(self.instance)
             if is_local:

@@ -21,8 +21,10 @@ STATE_BYTES_MAX: Final = 64 << 20
 _TRIM_WAIT_US: Final = 500_000
 """Commands wait this long for old entries to be deleted; the rest is deleted in the background."""
 _FIRST_INTERVAL_BYTES: Final = 1 << 10
-_INTERVAL_BYTES: Final = 256 << 10
+_INTERVAL_BYTES: Final = 4 << 20
 """The log between snapshots doubles from the first size to this one, so mistakes in a class show up in its tests."""
+_INTERVAL_ENTRIES: Final = 2_000
+"""Many small entries take longer to replay than their size suggests."""
 
 
 class PendingCommand:
@@ -164,7 +166,8 @@ class LogWriter:
         if not self._number and state.checkpoint > state.manifest.position:
             return True  # The last attempt failed, perhaps for a reason that this process has fixed.
         interval = min(self._interval_bytes, max(_FIRST_INTERVAL_BYTES, state.bytes_before_checkpoint))
-        return state.bytes_since_checkpoint > max(interval, state.manifest.size)
+        is_long = state.bytes_since_checkpoint > interval or state.entries_since_checkpoint > _INTERVAL_ENTRIES
+        return is_long and state.bytes_since_checkpoint > state.manifest.size
 
     def _try_snapshot(self) -> Steps:
         try:

@@ -1,0 +1,129 @@
+"""The trio, asyncio and blocking interfaces against a real host."""
+
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import anyio
+import pytest
+
+from shardraft import testing
+from shardraft_router import AtLeast, Bounded, Linearizable, Stale, Unavailable, blocking, command, open_router
+from shardraft_router.core.machines.format import NAME_BYTES_MAX
+from tests.blocking.conftest import paused
+from tests.blocking.test_router import TimeLimit, handling, raise_time_limit
+from tests.eventually import eventually
+from tests.machines.simulated import Table
+
+
+class Awkward(Table):
+    @command
+    def return_object(self):
+        return object()
+
+    @command
+    def take_next(self):
+        return next(iter(self.rows))
+
+    @command
+    def get_signalled(self):
+        signal.raise_signal(signal.SIGUSR1)
+        self.writes += 1
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with testing.cluster(hosts=1) as started:
+        yield started
+
+
+@pytest.fixture
+def router(cluster):
+    with blocking.open_router(cluster.endpoints, timeout_seconds=60) as opened:
+        yield opened
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_tasks_share_a_machine(cluster, backend):
+    async def main():
+        async with (
+            open_router(cluster.endpoints, timeout_seconds=60, in_flight_max=16) as router,
+            router.machine(backend, Table) as first,
+            router.machine(backend.encode(), Table) as second,
+        ):
+            async with anyio.create_task_group() as tasks:
+                for number in range(200):
+                    tasks.start_soon((first, second)[number % 2].do, Table.set, number, 0)
+            for policy in (AtLeast(router.causal().token), router.causal(), Linearizable(), Bounded(1), Stale()):
+                assert await second.query(lambda table: (table.writes, len(table.rows)), policy) == (200, 200)
+            for copy in (first, second):
+                with pytest.raises(KeyError, match="absent"):
+                    await copy.do(Table.pop, "absent", call_id="fails")
+            with paused(cluster), anyio.move_on_after(0.01):
+                await first.do(Table.set, 0, 0, call_id="cancelled")
+            assert await first.do(Table.set, 0, 0, call_id="cancelled") == 201
+
+    anyio.run(main, backend=backend)
+
+
+def test_threads_share_a_machine_and_an_idle_copy_follows(cluster, router):
+    name = "n" * NAME_BYTES_MAX
+    with (
+        blocking.open_router(cluster.endpoints, timeout_seconds=60) as other,
+        other.machine(name, Table) as idle,
+        router.machine(name, Table) as table,
+        ThreadPoolExecutor(8) as pool,
+    ):
+        assert sorted(pool.map(lambda n: table.do(Table.set, n, {n}), range(100))) == list(range(1, 101))
+        eventually(lambda: idle._find()[1]._local.state.instance.writes == 100)
+        with paused(cluster):
+            idle.query(lambda state: state.rows, Stale()).clear()
+            assert idle.query(lambda state: state.rows[7], Stale()) == {7}
+
+
+def test_mistakes_get_clear_errors_and_leave_the_machine_usable(router):
+    table = router.machine("mistakes", Awkward)
+    with pytest.raises(RuntimeError, match="not open"):
+        table.do(Table.pop, 1)
+    with table:
+        for mistake, message in [
+            (lambda: table.do(Table.set, 1, object()), "argument of Awkward.set cannot be encoded"),
+            (lambda: table.do(Awkward.return_object), "was applied, but its result"),
+            (lambda: table.do("set", 1, 1), "not a command"),
+            (lambda: table.query(Awkward.return_object), "pass it to do"),
+            (lambda: table.query(lambda state: state.rows.keys()), "cannot be copied"),
+            (lambda: router.machine("other", Table()), "needs a class"),
+            (lambda: command(anyio.connect_tcp), "plain method"),
+        ]:
+            with pytest.raises(TypeError, match=message):
+                mistake()
+        with pytest.raises(RuntimeError, match="StopIteration"):
+            table.do(Awkward.take_next)
+        assert table.do(Table.set, 1, 1) == 1
+    with pytest.raises(RuntimeError, match="is closed"):
+        table.query(vars, Stale())
+
+
+def test_an_exception_from_a_signal_handler_does_not_become_a_result(router):
+    with router.machine("signalled", Awkward) as table:
+        with handling(raise_time_limit), pytest.raises(TimeLimit):
+            table.do(Awkward.get_signalled)
+        assert table.query(lambda state: state.writes) == 1
+
+
+@pytest.mark.parametrize("closed", ["machine", "router"])
+def test_closing_fails_a_command_in_flight(cluster, closed):
+    async def expect_failure(table):
+        with pytest.raises(Unavailable, match="closed") as raised:
+            await table.do(Table.set, 1, 1)
+        assert raised.value.applied == "unknown"
+
+    async def main():
+        opening = open_router(cluster.endpoints, timeout_seconds=60)
+        async with opening as router, router.machine(closed, Table) as table:
+            with paused(cluster):
+                async with anyio.create_task_group() as tasks:
+                    tasks.start_soon(expect_failure, table)
+                    await anyio.wait_all_tasks_blocked()
+                    await (table.aclose() if closed == "machine" else table._driver.close())
+
+    anyio.run(main, backend="trio")
