@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     )
     from shardraft.requests import ChangeMembersReply, LearnerPlace, SnapshotReply, StatusReply, TransferReply
     from shardraft_router.admin import Admin
-    from shardraft_router.async_driver import open_router
     from shardraft_router.bucket import Bucket, BucketScan, BucketTransaction, BucketWatch
     from shardraft_router.bucket_values import (
         BYTES,
@@ -72,8 +71,10 @@ if TYPE_CHECKING:
     from shardraft_router.lock import Lease
     from shardraft_router.machine import Machine
     from shardraft_router.readings import Reading
+    from shardraft_router.registration import Registration
     from shardraft_router.router import Router
     from shardraft_router.scan import Scan
+    from shardraft_router.shared_router import open_router
     from shardraft_router.transaction import Transaction
     from shardraft_router.values import (
         AtLeast,
@@ -102,6 +103,7 @@ __all__ = [
     "Change",
     "Transaction",
     "Lease",
+    "Registration",
     "Contender",
     "Machine",
     "command",
@@ -174,7 +176,8 @@ _HOMES: Final = {
     ),
     "shardraft.requests": "ChangeMembersReply LearnerPlace SnapshotReply StatusReply TransferReply",
     "shardraft_router.admin": "Admin",
-    "shardraft_router.async_driver": "open_router",
+    "shardraft_router.shared_router": "open_router",
+    "shardraft_router.registration": "Registration",
     "shardraft_router.bucket": "Bucket BucketScan BucketTransaction BucketWatch",
     "shardraft_router.bucket_values": "BucketChange BucketItem BucketPage BucketReading Codec BYTES JSON TEXT",
     "shardraft_router.conditions": "UNCONDITIONAL UnconditionalWriteWarning",

@@ -1,4 +1,4 @@
-"""The face for trio and asyncio: opening a router, its tasks, and its connections.
+"""The driver for trio and asyncio: a router's tasks and connections in one event loop.
 
 One task flushes (woken by the first operation of a pass, so that everything submitted until it runs
 shares a batch), one keeps time, and one per endpoint keeps a connection. None belongs to a caller.
@@ -6,9 +6,8 @@ shares a batch), one keeps time, and one per endpoint keeps a connection. None b
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager
-from types import TracebackType
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import anyio
@@ -24,62 +23,13 @@ from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
 from shardraft_router.dispatcher import now_us
-from shardraft_router.driver import CONNECT_SECONDS_MAX, Driver, Settings, why_failed
-from shardraft_router.endpoints import Certificates, find_credentials, find_endpoints, parse_endpoint
+from shardraft_router.driver import CONNECT_SECONDS_MAX, Driver, LeaseScope, Settings, why_failed
+from shardraft_router.endpoints import parse_endpoint
 from shardraft_router.event_loops import Channel, waiting_here
-from shardraft_router.router import Router
 from shardraft_router.waiting import Awaited, Child, Signal, nobody_waits
 
 _PASSES_TO_READ: Final = 3
 """After so many passes of an event loop each task has what had arrived."""
-
-
-def open_router(
-    endpoints: str | Sequence[str] | None = None,
-    *,
-    timeout_seconds: float = 10.0,
-    in_flight_max: int = 4096,
-    zone: str | None = None,
-    certificates: Certificates = None,
-) -> AbstractAsyncContextManager[Router]:
-    """Open a router: ``async with open_router("shardraft://h1:7001,h2:7001") as router``.
-
-    ``endpoints``: any hosts or learners of the cluster, "HOST:PORT"; the others are learned from these. Without them,
-    those of ``SHARDRAFT_ENDPOINT``, else the cluster of ``shardraft dev``. Connections are made in the background, and
-    a call waits for them within its own timeout. ``timeout_seconds`` (above 0, at most 60): for calls that name none
-    of their own. ``in_flight_max``: calls under way at a time; further ones wait for their turn. ``zone``: where this
-    program runs; kept for choosing near learners, which do not tell their zone yet. ``certificates``: the folder
-    with which to speak TLS, by default that of ``SHARDRAFT_CERTIFICATES``; without one, or with False, plain text.
-
-    Works under trio and under asyncio, in the task that opens it and any other of the same event loop. An
-    error in the body leaves as itself, never inside an ExceptionGroup. Raises ``InvalidArgument`` for
-    endpoints or limits that make no sense.
-    """
-    credentials = find_credentials(certificates)
-    return _Opening(Settings(find_endpoints(endpoints), timeout_seconds, in_flight_max, zone, credentials=credentials))
-
-
-class _Opening:
-    """The context manager; a class, because a generator must not yield inside a task group or cancel scope."""
-
-    def __init__(self, settings: Settings) -> None:
-        self._settings = settings
-        self._driver: AsyncDriver | None = None
-
-    async def __aenter__(self) -> Router:
-        if self._driver is not None:
-            raise RuntimeError("this router was opened before; call open_router again for another")
-        self._driver = AsyncDriver(self._settings)
-        self._driver.open()
-        return Router(self._driver)
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        assert self._driver is not None
-        await self._driver.close()
-        if error is None and self._driver.fault is not None:
-            raise self._driver.fault
 
 
 class AsyncDriver(Driver):
@@ -89,11 +39,13 @@ class AsyncDriver(Driver):
         self._loop = waiting_here()
         self._flush_wanted = Signal(self._loop)
         self._time_changed = Signal(self._loop)
+        self._close_wanted = Signal(self._loop)
         super().__init__(settings, self._loop, self._flush_wanted.set)
         self._tasks: TaskGroup | None = None
-        self._unstarted: list[Child] = [self._keep_flushing, self._keep_time]
+        self._unstarted: list[Child] = [self._keep_flushing, self._keep_time, self._close_on_request]
         self._scope = anyio.CancelScope()
         self._finished = anyio.Event()
+        self._has_failed = False
 
     def open(self) -> None:
         """Start the tasks; connections are made in the background."""
@@ -102,12 +54,48 @@ class AsyncDriver(Driver):
     async def close(self) -> None:
         """End all tasks and connections; calls under way fail."""
         try:
-            await self._close_sessions()
+            await self._leave_cluster()
         finally:
             self._end()
             self._scope.cancel()
             with anyio.CancelScope(shield=True):
                 await self._finished.wait()
+
+    def close_soon(self) -> None:
+        """Close from any thread, without waiting."""
+        self.call_soon(self._close_wanted.set)
+
+    async def _close_on_request(self) -> None:
+        await self._close_wanted.wait()
+        await self._leave_cluster()
+        self._scope.cancel()
+
+    def loop_is_ending(self) -> None:
+        """The loop cancels all tasks of a router that nobody closed. Send what ``close`` would, without waiting."""
+        if not (self.is_closing or self.dispatcher.closed or self._has_failed):
+            self._start_leaving()
+            self.pump()
+            self.core.close_sessions(now_us())
+            self.pump()
+
+    def is_loop_closed(self) -> bool:
+        try:
+            self._loop.call_soon(lambda: None)
+        except RuntimeError:
+            return True
+        return False
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        def run() -> None:
+            if not self.dispatcher.closed:
+                callback()
+                self.dispatcher.flush_soon()
+
+        with suppress(RuntimeError):  # The loop is closed.
+            self._loop.call_soon(run)
+
+    def lease_scope(self) -> LeaseScope:
+        return self._loop.lease_scope()
 
     async def wait_until(self, signal: Signal, deadline_us: int) -> bool:
         with anyio.move_on_after(max(0.0, (deadline_us - now_us()) / 1e6)) as scope:
@@ -124,7 +112,14 @@ class AsyncDriver(Driver):
         if self._tasks is None:
             self._unstarted.append(work)
         elif not self.dispatcher.closed:
-            self._tasks.start_soon(self.guarded(work))
+            self._tasks.start_soon(self.guarded(self._run_child), work)
+
+    async def _run_child(self, work: Child) -> None:
+        try:
+            await work()
+        except Exception:
+            self._has_failed = True  # The other tasks are cancelled next, and must not send from a broken core.
+            raise
 
     def channel(self, stream: ByteStream) -> Channel:
         return self._loop.channel(stream)
@@ -341,7 +336,12 @@ class AsyncConnection:
                 self._session = tasks.cancel_scope
                 tasks.start_soon(self._owner.guarded(self._write), outbox, tasks.cancel_scope)
                 self._owner.connected(self, host, tier)
-                await self._read(channel)
+                try:
+                    await self._read(channel)
+                except anyio.get_cancelled_exc_class():
+                    if self._outbox is outbox:  # Otherwise the owner ended this connection.
+                        self._owner.loop_is_ending()
+                    raise
                 # Told before anything is awaited, so that nothing more is sent into a closed connection.
                 self._end(outbox)
                 tasks.cancel_scope.cancel()

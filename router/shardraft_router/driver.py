@@ -6,9 +6,11 @@ coroutines run in the tasks of an event loop (``async_driver``) and in the threa
 
 from __future__ import annotations
 
+import logging
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from random import Random
 from typing import Any, Final, Protocol
 
@@ -21,6 +23,7 @@ from shardraft.tls.session import TlsSession
 from shardraft.wire.client import CapnpBatchCodec, encode_requests
 from shardraft.wire.hello import Hello, Role, decode_hello_reply, encode_hello
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
+from shardraft_router.core.renewals import KeyRenewal
 from shardraft_router.dispatcher import Dispatcher, now_us
 from shardraft_router.waiting import Awaited, Child, Signal, Waiting
 
@@ -33,6 +36,10 @@ RETRY_SECONDS_MAX: Final = 1.0
 """The wait before the next attempt to connect doubles from the one to the other, each time jittered."""
 _LOOKS: Final = 8
 """How often one looks at what has left, within the time in which a silent host is found."""
+_CLEANUP_POLL_SECONDS: Final = 0.005
+
+LOGGER: Final = logging.getLogger("shardraft_router")
+LOGGER.addHandler(logging.NullHandler())
 
 
 @attrs.frozen(slots=True)
@@ -84,6 +91,20 @@ class Scope(Protocol):
     def cancel(self) -> None: ...
 
 
+class LeaseScope:
+    """Interrupts the body of a lock when its lease is lost. This base is for threads, which cannot be interrupted."""
+
+    def cancel(self) -> None:
+        """The lease is lost."""
+
+    def note_raised(self, error: BaseException) -> None:
+        """The caller is about to get this ``LeaseLost``."""
+
+    def leave(self, kind: Any, error: BaseException | None, trace: Any) -> bool:
+        """The body has ended. Returns whether ``error`` is this scope's own cancellation."""
+        return False
+
+
 class Driver(ABC):
     """The shell around one ``RouterCore``. ``flush`` asks the face to ``pump`` soon."""
 
@@ -113,6 +134,11 @@ class Driver(ABC):
         self._tick_us = NEVER_US
         self._look_us = self.limits.silence_ms_max * 1000 // _LOOKS
         self._connections: dict[str, Connection] = {}
+        self._unreachable_since_us: dict[str, int] = {}
+        self.renewals: set[KeyRenewal] = set()
+        self.is_closing = False
+        self.logs_outages = True
+        """Off for probes that wait for a host to start."""
 
     def __str__(self) -> str:
         return ",".join(self._endpoints) + (", closed" if self.dispatcher.closed else "")
@@ -179,10 +205,38 @@ class Driver(ABC):
     async def sleep(self, seconds: float) -> None:
         await self.wait_until(self.signal(), now_us() + round(seconds * 1e6))
 
+    async def wait_for_cleanup(self, is_done: Callable[[], bool]) -> None:
+        """Wait briefly for deletes in the background, even when cancelled. Keys that remain expire by themselves."""
+        deadline_us = now_us() + 1000 * self.limits.release_ms_max
+        with self.cancel_scope(shield=True), suppress(Unavailable):  # Another thread may close the router.
+            while not self.dispatcher.closed and not is_done() and now_us() < deadline_us:
+                self.dispatcher.flush_soon()
+                await self.sleep(_CLEANUP_POLL_SECONDS)
+
+    def can_call(self) -> bool:
+        """Whether the caller runs in this driver's event loop, if it has one."""
+        try:
+            self._waiting.check_caller()
+        except RuntimeError:
+            return False
+        return True
+
     def signal(self) -> Signal:
         return Signal(self._waiting)
 
     # --- what each face does in its own way
+
+    def log(self, level: int, message: str, *arguments: object) -> None:
+        """Log to the client's logger."""
+        LOGGER.log(level, message, *arguments)
+
+    def lease_scope(self) -> LeaseScope:
+        """Begin the body of a lock in the calling task."""
+        return LeaseScope()
+
+    @abstractmethod
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Run ``callback`` where it may use the core. Safe in any thread and in finalizers; ignored once closed."""
 
     @abstractmethod
     async def wait_until(self, signal: Signal, deadline_us: int) -> bool:
@@ -222,6 +276,21 @@ class Driver(ABC):
         """What broke the router down: a bug, since every operating error is handled."""
         return self.dispatcher.fault
 
+    def _start_leaving(self) -> None:
+        """Start to delete the keys of lock waiters and registrations, which would otherwise stay for their TTL."""
+        self.is_closing = True
+        for claim in list(self.core.locks.claims):
+            claim.stop_waiting()
+        for renewal in self.renewals:
+            renewal.stop()
+
+    async def _leave_cluster(self) -> None:
+        if not self.dispatcher.closed:
+            self._start_leaving()
+            claims = self.core.locks.claims
+            await self.wait_for_cleanup(lambda: not self.renewals and not any(each.is_releasing for each in claims))
+            await self._close_sessions()
+
     async def _close_sessions(self) -> None:
         """Shards have room for only so many sessions, and short-lived programs would use it up."""
         if self.dispatcher.closed:
@@ -233,6 +302,8 @@ class Driver(ABC):
 
     def _end(self) -> None:
         """Fail all calls under way, and refuse further ones."""
+        if self.fault is not None and not self.dispatcher.closed:
+            self.log(logging.ERROR, "the router failed, ending its locks, watches and registrations: %r", self.fault)
         self.dispatcher.closed = True
         self.core.close()
         failed = self.core.take().completed
@@ -268,6 +339,7 @@ class Driver(ABC):
         for endpoint in output.drops:
             if endpoint in self._connections:  # It may have been let go since.
                 self._connections[endpoint].drop()
+                self._log_outage(endpoint, "it gave no usable answer in time")
         if output.wanted is not None:
             self._connect_to(output.wanted)
         if self.dispatcher.places.line:
@@ -285,6 +357,7 @@ class Driver(ABC):
     def _connect_to(self, wanted: Sequence[str]) -> None:
         for endpoint in [endpoint for endpoint in self._connections if endpoint not in wanted]:
             self._connections.pop(endpoint).close()
+            self._unreachable_since_us.pop(endpoint, None)
             self.core.host_disconnected(endpoint, now_us(), "it is not needed")
             self.dispatcher.flush_soon()
         for endpoint in wanted:
@@ -327,6 +400,8 @@ class Driver(ABC):
         if self._connections.get(connection.endpoint) is not connection:
             return  # It was let go between the answer's arrival and its task's turn.
         now = now_us()
+        if (since_us := self._unreachable_since_us.pop(connection.endpoint, None)) is not None:
+            self.log(logging.INFO, "reconnected to %s after %.1f s", connection.endpoint, (now - since_us) / 1e6)
         self.core.host_connected(connection.endpoint, host, tier, now)
         self._pump(now)
 
@@ -349,8 +424,15 @@ class Driver(ABC):
 
     def disconnected(self, connection: Connection, reason: str) -> None:
         """It is gone, or could not be made."""
+        self._log_outage(connection.endpoint, reason)
         self.core.host_disconnected(connection.endpoint, now_us(), reason)
         self.pump()
+
+    def _log_outage(self, endpoint: str, reason: str) -> None:
+        """Once per outage, not for each attempt to reconnect."""
+        if self.logs_outages and endpoint not in self._unreachable_since_us and not self.is_closing:
+            self._unreachable_since_us[endpoint] = now_us()
+            self.log(logging.WARNING, "%s is unreachable, retrying: %s", endpoint, reason)
 
 
 def why_failed(error: Exception) -> str:

@@ -19,6 +19,9 @@ CERTIFICATES_VARIABLE: Final = "SHARDRAFT_CERTIFICATES"
 
 Certificates: TypeAlias = str | os.PathLike[str] | Literal[False] | None
 
+is_collecting_tests = False
+"""Set by the pytest plugin while test modules are imported: their global routers may get a cluster from the fixture."""
+
 
 def find_credentials(given: Certificates = None, *, for_http: bool = False) -> Credentials | None:
     """From the folder that is given, else from that of ``SHARDRAFT_CERTIFICATES``. None without one, or for False."""

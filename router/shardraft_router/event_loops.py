@@ -19,7 +19,8 @@ import anyio
 from anyio.abc import ByteStream, SocketAttribute
 
 from shardraft.platform.tcp import SOCKETS_ARE_FILES, unsent_bytes
-from shardraft_router.driver import RECEIVE_BYTES
+from shardraft_router.driver import RECEIVE_BYTES, LeaseScope
+from shardraft_router.lease_scopes import AsyncioLeaseScope
 from shardraft_router.waiting import Awaited, Child, Waiting, elsewhere
 
 _PIECE_BYTES: Final = 64 << 10
@@ -138,6 +139,12 @@ class EventLoop(Waiting, Protocol):
         """The cheapest way to send and receive on a connection."""
         ...
 
+    def lease_scope(self) -> LeaseScope: ...
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Run ``callback`` in this loop, from any thread. Raises RuntimeError if the loop is closed."""
+        ...
+
 
 class AsyncioWaiting:
     """The ``Waiting`` contract on futures of one event loop."""
@@ -187,6 +194,12 @@ class AsyncioWaiting:
     def channel(self, stream: ByteStream) -> Channel:
         return StreamChannel(stream)
 
+    def lease_scope(self) -> LeaseScope:
+        return AsyncioLeaseScope()
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        self._loop.call_soon_threadsafe(callback)
+
 
 def _is_trio_running() -> bool:
     """Works with any version of trio, since an asyncio program may have imported an old one."""
@@ -198,6 +211,18 @@ def _is_trio_running() -> bool:
     except RuntimeError:
         return False
     return True
+
+
+def current_loop() -> object:
+    """An object that identifies the running event loop."""
+    if _is_trio_running():
+        return sys.modules["trio"].lowlevel.current_trio_token()
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        raise RuntimeError(
+            "this call needs a running event loop: make it in an async function, or use shardraft_router.blocking"
+        ) from None
 
 
 def waiting_here() -> EventLoop:

@@ -2,35 +2,44 @@
 
 from __future__ import annotations
 
+import logging
 import os
-from collections.abc import Sequence
+import weakref
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from copy import copy
 from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
-from shardraft.errors import InvalidArgument, LeaseLost
+from shardraft.errors import InvalidArgument, LeaseLost, ShardraftError
 from shardraft.types import NEVER_US
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision
 from shardraft_router.core.keys import Key
+from shardraft_router.core.lanes import NOT_ONE_SHARD, NOT_ONE_SLOT
 from shardraft_router.core.limits import ttl_ms_of
 from shardraft_router.core.locks import Claim
 from shardraft_router.dispatcher import now_us
+from shardraft_router.transaction import Result, Transaction, transact
 from shardraft_router.values import Delete, Keep, Put, operation_of
+from shardraft_router.waiting import Signal
 
 if TYPE_CHECKING:
-    from shardraft_router.driver import Driver
+    from shardraft_router.driver import Driver, LeaseScope
 
-_ENTERED: Final[ContextVar[tuple[Lease, ...]]] = ContextVar("shardraft leases", default=())
-"""The leases in whose body the running code is, or was started."""
+_ENTERED: Final[ContextVar[tuple[weakref.ref[Lease], ...]]] = ContextVar("shardraft leases", default=())
+"""The leases in whose body the running code is, or was started. Weak, so that an abandoned lease is collected."""
 
 
 class Lease:
-    """A lock while it is held: ``async with router.lock(...) as lease``.
+    """A lock, held with ``async with router.lock(...) as lease``, or from ``acquire`` until ``release``.
 
-    It is renewed in the background. Once that cannot be proved, the body is cancelled at its next await, and leaving it
-    raises ``LeaseLost`` even if the body swallowed the cancellation.
+    It is renewed in the background. If the lease is lost, the body of ``async with`` is cancelled at its next await,
+    and leaving it raises ``LeaseLost`` even if the body swallowed the cancellation.
+
+    Plain router calls know of the loss only inside that body. ``put``, ``batch`` and ``transact`` are safe anywhere.
     """
+
+    _claim: Claim | None = None
 
     def __init__(
         self,
@@ -52,10 +61,14 @@ class Lease:
         self._timeout_seconds = timeout_seconds
         self._process = os.getpid()
         self._changed = driver.signal()
-        self._ended = driver.signal()
-        self._scope = driver.cancel_scope()
-        self._claim: Claim | None = None
-        self._is_in_body = False
+        self._scope: LeaseScope | None = None
+        """Set while the body runs."""
+        self._is_released = False
+
+    def __del__(self) -> None:
+        claim = self._claim
+        if claim is not None and not (self._is_released or claim.is_released) and self._process == os.getpid():
+            self._driver.call_soon(self._abandon)
 
     def __repr__(self) -> str:
         if self._claim is None or not self._claim.is_acquired:
@@ -84,12 +97,19 @@ class Lease:
     def check(self) -> None:
         """Raise ``LeaseLost`` unless the lock is held now. It asks no host, and any thread may call it."""
         claim = self._acquired()
+        if self._is_released or not claim.holds(now_us()) or self._process != os.getpid():
+            raise self._loss(claim)  # Not through a variable, which would keep the error alive in its own traceback.
+
+    def _loss(self, claim: Claim) -> ShardraftError:
         if self._process != os.getpid():
-            raise claim.loss("it belongs to the parent process")
+            return claim.loss("it belongs to the parent process")
         if claim.error is not None:
-            raise copy(claim.error)
-        if not claim.holds(now_us()):
-            raise claim.loss("it was released") if claim.is_ended else claim.loss()
+            error = copy(claim.error)
+        else:
+            error = claim.loss("it was released") if claim.is_ended or self._is_released else claim.loss()
+        if (scope := self._scope) is not None:
+            scope.note_raised(error)
+        return error
 
     async def put(
         self,
@@ -125,43 +145,96 @@ class Lease:
             claim.key_is_gone()
             self.check()
         if isinstance(call.error, InvalidArgument) and not call.sent:
-            tag = self._lock[self._lock.index(b"{") : self._lock.index(b"}") + 1]
-            raise InvalidArgument(f"a lease guards only keys with the tag of its lock, such as {tag + b'/state'!r}")
+            raise self._wrong_tag()
         if call.error is not None:
             raise call.error
         return call.revisions[1:]
 
+    async def transact(
+        self, function: Callable[[Transaction], Awaitable[Result]], *, timeout_seconds: float | None = None
+    ) -> Result:
+        """As ``Router.transact``, but never committed once somebody else has the lock: that raises ``LeaseLost``.
+
+        All keys need the lock's ``{tag}``.
+        """
+        self.check()
+        claim = self._acquired()
+
+        async def guarded(transaction: Transaction) -> Result:
+            if not await transaction._require(claim.key, claim.fencing):
+                claim.key_is_gone()
+            self.check()
+            return await function(transaction)
+
+        try:
+            return await transact(self._driver, guarded, timeout_seconds)
+        except InvalidArgument as error:
+            if str(error) in (NOT_ONE_SLOT, NOT_ONE_SHARD):
+                raise self._wrong_tag() from None
+            raise
+
+    def _wrong_tag(self) -> InvalidArgument:
+        tag = self._lock[self._lock.index(b"{") : self._lock.index(b"}") + 1]
+        return InvalidArgument(f"a lease guards only keys with the tag of its lock, such as {tag + b'/state'!r}")
+
     def _acquired(self) -> Claim:
         if self._claim is None or not self._claim.is_acquired:
-            raise RuntimeError("take the lock first: async with router.lock(...) as lease")
+            raise RuntimeError("this lock is not acquired: use it in a with block, or call acquire() first")
         return self._claim
 
     # --- taking and releasing
 
+    async def acquire(self) -> Lease:
+        """Wait for the lock, and return this lease. Raises ``LockHeld`` after the lock's ``wait_seconds``.
+
+        Keep the lease and ``release`` it, from any task or thread: once it is garbage-collected, the lock expires.
+        Losing it cancels nothing, so write through the lease or call ``check``.
+        """
+        await self._acquire()
+        return self
+
+    async def release(self) -> None:
+        """Release the lock. Raises ``LeaseLost`` if it was lost before. A second call does nothing."""
+        claim = self._acquired()
+        if self._is_released or self._process != os.getpid():
+            return
+        loss = self._loss_at_release(claim)
+        await self._release(claim)
+        if loss is not None:
+            raise loss
+
     async def __aenter__(self) -> Lease:
-        claim = await self._acquire()
-        self._is_in_body = True
-        _ENTERED.set((*_ENTERED.get(), self))
+        await self._acquire()
+        self._scope = self._driver.lease_scope()
+        _ENTERED.set(tuple(weakref.ref(lease) for lease in (*_entered(), self)))
         self._driver.dispatcher.check_leases = _check_entered
-        self._driver.run_until(self._ended, claim.renewal_due_us)
-        self._scope.__enter__()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._is_in_body = False
-        _ENTERED.set(tuple(lease for lease in _ENTERED.get() if lease is not self))
+        scope, self._scope = self._scope, None
         if self._process != os.getpid():
             return
+        if kind is not GeneratorExit:  # The garbage collector may be interrupting another update of the context.
+            _ENTERED.set(tuple(weakref.ref(lease) for lease in _entered()))
         claim = self._acquired()
-        loss = None if claim.holds(now_us()) else claim.error or claim.loss()
+        loss = self._loss_at_release(claim)
         try:
-            was_cancelled = self._scope.__exit__(kind, error, trace)
+            was_cancelled = scope is not None and scope.leave(kind, error, trace)
         finally:
             await self._release(claim)
-        if loss is not None and (error is None or was_cancelled or _says_only_lost(error)):
+        if was_cancelled:
+            raise claim.error or claim.loss() from None
+        if loss is not None and (error is None or _says_only_lost(error)):
             raise loss from None
+
+    def _loss_at_release(self, claim: Claim) -> ShardraftError | None:
+        if self._is_released or claim.holds(now_us()):
+            return None
+        if not claim.is_ended:  # The core has not noticed yet, and after the release it never will.
+            self._driver.log(logging.WARNING, "%s", str(claim.loss()))
+        return claim.error or claim.loss()
 
     async def acquire_detached(self) -> tuple[bytes, int]:
         """Take the lock without a body, for a holder that lives elsewhere; its ``key`` and ``fencing``.
@@ -191,8 +264,11 @@ class Lease:
             raise RuntimeError("a Lease is entered once; call router.lock again for another")
         driver, now = self._driver, now_us()
         timeout_us = driver.begin(self._timeout_seconds) - now
-        claim = self._claim = driver.core.locks.claim(
-            self._lock, self._name, self._ttl_ms, timeout_us, now + self._wait_us, self._claim_changed
+        if driver.is_closing:
+            raise driver.dispatcher.closed_error()
+        observer = _ClaimObserver(self, driver.signal())
+        claim = self._claim = observer.claim = driver.core.locks.claim(
+            self._lock, self._name, self._ttl_ms, timeout_us, now + self._wait_us, observer.changed
         )
         driver.dispatcher.flush_soon()
         try:
@@ -201,37 +277,80 @@ class Lease:
                     raise claim.error
                 await self._changed.wait()
             self.check()
+            driver.run_until(observer.released, claim.renewal_due_us)
         except BaseException:
             await self._release(claim)
+            self._claim, self._is_released = None, False  # A failed attempt may be repeated.
             raise
         return claim
 
     async def _release(self, claim: Claim) -> None:
         """Wait a little for the release, even when cancelled. It goes on in the background, or the key expires."""
         driver = self._driver
-        if claim.is_released:
+        if not driver.can_call():
+            self._release_soon()
+        was_released, self._is_released = self._is_released, True
+        if was_released or driver.dispatcher.closed:
             return
-        claim.release()
+        claim.release()  # Even after ``_abandon``: a collected async generator is closed only afterwards.
         driver.dispatcher.flush_soon()
         deadline_us = now_us() + 1000 * driver.limits.release_ms_max
         with driver.cancel_scope(shield=True):
             while not claim.is_released and await driver.wait_until(self._changed, deadline_us):
                 pass
 
-    def _claim_changed(self) -> None:
-        assert self._claim is not None
+    def _release_soon(self) -> None:
+        """Release from where the core must not be touched: another event loop, or a finalizer."""
+        if self._claim is not None and self._claim.is_acquired and not self._is_released:
+            self._is_released = True
+            self._driver.call_soon(self._claim.release)
+
+    def _abandon(self) -> None:
+        """Let the lock expire instead of releasing it: whoever dropped the lease may still be doing the work."""
+        # A generator that was collected together with its lease may have released it since.
+        if self._claim is not None and not self._is_released:
+            message = "the lease of the lock %r was garbage-collected without release(); the lock will expire"
+            self._driver.log(logging.WARNING, message, self._lock)
+            self._claim.detach()
+
+
+class _ClaimObserver:
+    """Passes a claim's changes to its lease, without keeping the lease alive."""
+
+    def __init__(self, lease: Lease, released: Signal) -> None:
+        self.claim: Claim | None = None
+        self.released = released
+        self._lease = weakref.ref(lease)
+        self._changed = lease._changed
+        self._is_lost = False
+
+    def changed(self) -> None:
+        claim, lease = self.claim, self._lease()
+        if claim is None:
+            return
+        if claim.is_released:
+            self.claim = None
+            self.released.set()
         self._changed.set()
-        if self._claim.is_released:
-            self._ended.set()
-        if self._claim.error is not None and self._is_in_body:
-            self._scope.cancel()
+        if lease is not None and claim.is_acquired and claim.error is not None and not self._is_lost:
+            self._is_lost = True
+            lease._driver.log(logging.WARNING, "%s", str(claim.error))
+            if lease._scope is not None:
+                lease._scope.cancel()
+
+
+def _entered() -> list[Lease]:
+    """A lease that was left in another context is still in ``_ENTERED`` here."""
+    leases = [reference() for reference in _ENTERED.get()]
+    return [lease for lease in leases if lease is not None and lease._scope is not None and not lease._is_released]
 
 
 def _check_entered() -> None:
     """No call begins in the body of a lost lease, although the timer that cancels it may not have run yet."""
-    for lease in _ENTERED.get():
-        if lease._is_in_body and lease._process == os.getpid():
-            lease.check()
+    if _ENTERED.get():
+        for lease in _entered():
+            if lease._process == os.getpid():
+                lease.check()
 
 
 def _says_only_lost(error: BaseException) -> bool:

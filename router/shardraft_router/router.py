@@ -25,6 +25,7 @@ from shardraft_router.endpoints import parse_endpoint, parse_endpoints
 from shardraft_router.lock import Lease
 from shardraft_router.machine import Machine, State
 from shardraft_router.readings import Reading, items_of, reading_of
+from shardraft_router.registration import Registration
 from shardraft_router.scan import Scan, delete_prefix, first_page
 from shardraft_router.transaction import Result, Transaction, transact
 from shardraft_router.values import (
@@ -508,6 +509,15 @@ class Router:
         if call.error is not None:
             raise call.error
         return call.contenders
+
+    def register(
+        self, key: Key, value: bytes, *, ttl_seconds: float = 10.0, timeout_seconds: float | None = None
+    ) -> Registration:
+        """A key that the router keeps renewing: ``async with router.register("workers/7", b"10.0.0.7")``.
+
+        It is deleted at the end of the block, or at most ``ttl_seconds`` after the program dies.
+        """
+        return Registration(self, encode_key(key), value, ttl_seconds, timeout_seconds)
 
     # --- the cluster
 

@@ -69,6 +69,13 @@ class Transaction:
             "every writer of the range also writes, get it here, and then use router.scan"
         )
 
+    async def _require(self, key: bytes, revision: int) -> bool:
+        """Commit only if ``key`` is at ``revision``. False if it is not; only a retry spends a read to find out."""
+        if self._run.attempts > 1:
+            await self.get(key)
+        self._workspace.note_read(key, b"", revision)
+        return self._workspace.reads[key][1] == revision
+
     def _check(self, key: bytes) -> None:
         if self._is_over:
             raise RuntimeError("this Transaction is over: use it only inside the function given to transact")

@@ -22,6 +22,7 @@ from trio.lowlevel import (
 )
 
 from shardraft_router.event_loops import Channel, SocketChannel
+from shardraft_router.lease_scopes import TrioLeaseScope
 from shardraft_router.wait_slots import WaitSlots
 from shardraft_router.waiting import Child
 
@@ -85,6 +86,13 @@ class TrioWaiting:
         self.check_caller = slots.check_caller
         self.wait = slots.wait
         self.wake = slots.wake
+        self._token = trio.lowlevel.current_trio_token()
+
+    def lease_scope(self) -> TrioLeaseScope:
+        return TrioLeaseScope()
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        self._token.run_sync_soon(callback)
 
     def spawn(self, main: Callable[[], Awaitable[None]]) -> None:
         async def run() -> None:

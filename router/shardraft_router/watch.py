@@ -87,6 +87,9 @@ class Watch:
 
     async def aclose(self) -> None:
         """End the watch, and with it the loop of whoever waits. It may be called more than once."""
+        self._close()
+
+    def _close(self) -> None:
         self._is_closed = True
         self._ready.set()
         if self._watcher is not None:

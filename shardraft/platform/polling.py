@@ -8,6 +8,7 @@ import select
 import selectors
 import socket
 import sys
+from types import ModuleType
 from typing import Any, Final, Protocol
 
 READABLE: Final[int] = getattr(select, "POLLIN", 1)
@@ -105,6 +106,18 @@ class _SelectPoll:
 def new_poll() -> Poll:
     """A poll for one wait. Looked up on each call, because gevent replaces ``select.poll`` and eventlet removes it."""
     poll: Poll = getattr(select, "poll", _SelectPoll)()
+    return poll
+
+
+def unpatched(module: ModuleType, name: str) -> Any:
+    """A standard library function as it was before gevent patched it, so that it never switches greenlets."""
+    monkey = sys.modules.get("gevent.monkey")
+    return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)
+
+
+def new_immediate_poll() -> Poll:
+    """A poll to use with a timeout of 0. The one from gevent switches greenlets even then."""
+    poll: Poll = unpatched(select, "poll")() if hasattr(select, "poll") else _SelectPoll()
     return poll
 
 

@@ -206,13 +206,14 @@ async def test_a_closed_router_says_so(server: FakeServer) -> None:
 
 
 @pytest.mark.anyio
-async def test_a_router_is_opened_once(server: FakeServer) -> None:
-    opening = open_router(server.endpoints)
-    async with opening:
-        pass
-    with pytest.raises(RuntimeError, match="opened before"):
-        async with opening:
-            pass
+async def test_a_router_can_be_entered_again_and_closes_with_its_outermost_block(server: FakeServer) -> None:
+    shared = open_router(server.endpoints)
+    for _ in range(2):
+        async with shared as router:
+            async with shared:
+                await shared.put(b"key", b"value")
+            assert await router.get(b"key") == b"value"
+        await server.connections(0)
 
 
 @pytest.mark.anyio

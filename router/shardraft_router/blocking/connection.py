@@ -7,15 +7,14 @@ from __future__ import annotations
 
 import os
 import socket
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ProtocolError
-from shardraft.platform.polling import READABLE, WRITABLE
+from shardraft.platform.polling import READABLE, WRITABLE, unpatched
 from shardraft.platform.tcp import CONNECT_STARTED, NO_SIGPIPE, unsent_bytes
 from shardraft.tls.session import TlsSession
 from shardraft.types import NEVER_US, Endpoint
@@ -24,7 +23,10 @@ from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
 from shardraft_router.dispatcher import now_us
-from shardraft_router.driver import CONNECT_SECONDS_MAX, RECEIVE_BYTES, Driver, why_failed
+from shardraft_router.driver import CONNECT_SECONDS_MAX, RECEIVE_BYTES, why_failed
+
+if TYPE_CHECKING:
+    from shardraft_router.blocking.driver import BlockingDriver
 
 
 class _Progress(Enum):
@@ -37,27 +39,24 @@ class _Progress(Enum):
 class _NameLookup:
     """The addresses of an endpoint. A name server may take any time, so a thread asks it, and then calls ``done``."""
 
-    def __init__(self, endpoint: str, done: Callable[[], None]) -> None:
+    def __init__(self, endpoint: str, driver: BlockingDriver, done: Callable[[], None]) -> None:
         self.found: list[Any] | OSError | None = None
         is_local = endpoint.startswith("localhost:")
-        found = self._ask(endpoint, 0 if is_local else socket.AI_NUMERICHOST)
+        found = self._ask(unpatched(socket, "getaddrinfo"), endpoint, 0 if is_local else socket.AI_NUMERICHOST)
         if is_local or not isinstance(found, socket.gaierror):
             self.found = found
             return
 
         def look_up() -> None:
-            self.found = self._ask(endpoint, 0)
+            self.found = self._ask(socket.getaddrinfo, endpoint, 0)
             done()
 
-        try:
-            threading.Thread(target=look_up, name="shardraft-lookup", daemon=True).start()
-        except RuntimeError:  # No thread starts while the program exits.
-            look_up()
+        driver.start_thread("shardraft-lookup", look_up, otherwise=look_up)
 
-    def _ask(self, endpoint: str, flags: int) -> list[Any] | OSError:
+    def _ask(self, resolve: Callable[..., list[Any]], endpoint: str, flags: int) -> list[Any] | OSError:
         try:
             place = Endpoint.of(endpoint)
-            return socket.getaddrinfo(place.host, place.port, type=socket.SOCK_STREAM, flags=flags)
+            return resolve(place.host, place.port, type=socket.SOCK_STREAM, flags=flags)
         except OSError as error:
             return error
         except ValueError:
@@ -67,7 +66,7 @@ class _NameLookup:
 class PolledConnection:
     """A ``Connection``. Call ``ready`` when ``socket`` has one of ``events``, and ``tick`` before each wait."""
 
-    def __init__(self, endpoint: str, driver: Driver, wake: Callable[[], None]) -> None:
+    def __init__(self, endpoint: str, driver: BlockingDriver, wake: Callable[[], None]) -> None:
         self.endpoint = endpoint
         self.socket: socket.socket | None = None
         self.due_us = 0
@@ -137,7 +136,8 @@ class PolledConnection:
                 self._fail(f"no answer within {CONNECT_SECONDS_MAX:g} s")
                 return
             self._progress, self.due_us = _Progress.RESOLVING, now + round(CONNECT_SECONDS_MAX * 1e6)
-            self._lookup = self._lookup or _NameLookup(self.endpoint, self._wake)  # A slow one is not begun again.
+            if self._lookup is None:  # A slow lookup is not restarted.
+                self._lookup = _NameLookup(self.endpoint, self._driver, self._wake)
         if self._progress is _Progress.RESOLVING and self._lookup is not None and self._lookup.found is not None:
             found, self._lookup = self._lookup.found, None
             if isinstance(found, OSError):

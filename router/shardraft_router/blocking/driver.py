@@ -4,25 +4,31 @@ A call runs its coroutine in its own thread, under a mutex that it gives up only
 awaits is as atomic as in an event loop, and nothing ever yields. The first thread that waits polls the sockets for all.
 The others sleep until their call is done, or until that thread leaves and wakes one of them to take over. A single
 thread is never switched.
+
+Under gevent nothing may switch greenlets while the mutex is held, or a timeout would be raised inside the core. So
+logging and starting threads are put off until the mutex is released.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 import threading
-import time
+from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from shardraft.errors import Applied
-from shardraft.platform.polling import READABLE, Poll, Waker, new_poll
+from shardraft.platform.polling import READABLE, Poll, Waker, new_immediate_poll, new_poll
+from shardraft.platform.processes import after_fork_in_child
 from shardraft.types import NEVER_US
 from shardraft_router.blocking.connection import PolledConnection
 from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.core import HostCall
 from shardraft_router.dispatcher import now_us
-from shardraft_router.driver import Driver, Settings
+from shardraft_router.driver import LOGGER, Driver, Settings
 from shardraft_router.waiting import Awaited, Child, Signal
 
 Result = TypeVar("Result")
@@ -33,6 +39,9 @@ _IDLE_US: Final = 5_000
 """When nobody drove for this long, what happened meanwhile is read before anything is sent."""
 _WAIT_US_MAX: Final = 1_000_000
 """Timeouts stand still while a machine is suspended and the router's clock does not, so it is read this often."""
+_THREADS_INSIDE: Final[set[int]] = set()
+"""The threads that are in the middle of a call of any router. Only a finalizer can call a router from there."""
+after_fork_in_child(_THREADS_INSIDE.clear)
 
 
 class _Sleeper:
@@ -98,9 +107,12 @@ class BlockingDriver(Driver):
         self._poll: tuple[Poll, _Polled] | None = None
         self._poll_sockets: list[object] = []
         """The sockets for which ``_poll`` can be used again, as long as all connections only read."""
-        self._deferred: list[Signal] = []
-        self._deferred_us = NEVER_US
-        """When the next background thread takes over the ``_deferred`` signals."""
+        self._callbacks: deque[Callable[[], object]] = deque()
+        self._after_unlock: deque[Callable[[], object]] = deque()
+        self._needed_us: dict[Signal, int] = {}
+        """From when each lock, watch and registration needs the background thread, until its signal is set."""
+        self._background: _Sleeper | None = None
+        self._background_due_us = NEVER_US
         self._driven_us = self._looked_us = now_us()
 
     # --- stepping in and out
@@ -120,6 +132,23 @@ class BlockingDriver(Driver):
         finally:
             self._leave()
 
+    def finish(self, soon: Callable[[], object], function: Child, /, *arguments: Any) -> None:
+        """Run a cleanup ``function`` where that is possible, and then ``soon``, which schedules whatever is left.
+
+        The garbage collector ends ``with`` blocks in the middle of other calls, and a timeout can prevent ``function``.
+        """
+        if self.pid != os.getpid():
+            return
+        if sys.is_finalizing():  # All other threads are stopped for good, wherever they were.
+            if self._mutex.locked():
+                return
+            self._polling, self._poll, self._sleeping = None, None, {}
+        try:
+            if threading.get_ident() not in _THREADS_INSIDE:
+                self.run(function, *arguments)
+        finally:
+            soon()
+
     def outside(self, function: Callable[..., Result], /, *arguments: Any) -> Result:
         """Run code of the program in the middle of a call: other threads go on, and signal handlers run."""
         try:
@@ -136,6 +165,7 @@ class BlockingDriver(Driver):
         if self.pid != os.getpid():
             raise RuntimeError("this was begun in the parent process and belongs to it; begin it anew after a fork")
         SIGNALS.hold()
+        _THREADS_INSIDE.add(threading.get_ident())
         self._lock()
         if self._polling is None and now_us() > self._driven_us + _IDLE_US:
             self._work(self._catch_up)
@@ -144,6 +174,8 @@ class BlockingDriver(Driver):
         try:
             if self._holder == threading.get_ident() and self.pid == os.getpid():
                 try:
+                    if self._callbacks:
+                        self._work(self._run_callbacks)
                     if self._polling is None:
                         if self._sleeping:
                             self.wake(next(iter(self._sleeping)))
@@ -152,7 +184,24 @@ class BlockingDriver(Driver):
                 finally:
                     self._unlock()
         finally:
-            SIGNALS.release()
+            _THREADS_INSIDE.discard(threading.get_ident())
+            try:
+                if self._after_unlock and self.pid == os.getpid():
+                    self._run_after_unlock()
+            finally:
+                SIGNALS.release()
+
+    def _run_after_unlock(self) -> None:
+        while True:
+            try:
+                action = self._after_unlock.popleft()
+            except IndexError:  # Other threads take from it too.
+                return
+            try:
+                action()
+            except BaseException:
+                self._run_after_unlock()  # One caller's timeout must not keep the background thread from starting.
+                raise
 
     def _lock(self) -> None:
         self._mutex.acquire()
@@ -171,15 +220,17 @@ class BlockingDriver(Driver):
             while awaited.waiter is me:
                 if self.dispatcher.closed:
                     raise self._ended("unknown")
-                if SIGNALS.pending and SIGNALS.are_mine:
+                if self._after_unlock or (SIGNALS.pending and SIGNALS.are_mine):
                     self.outside(lambda: None)
+                elif self._callbacks:
+                    self._work(self._run_callbacks)
                 elif now_us() >= deadline_us:
                     return False
                 elif self._polling is not None:
                     self._sleep(me, deadline_us)
                 else:
                     self._work(self._prepare)
-                    if awaited.waiter is me and self._bell is not None:
+                    if awaited.waiter is me and self._bell is not None and not self._after_unlock:
                         self._drive(me, self._bell, deadline_us)
             return True
         finally:
@@ -214,7 +265,7 @@ class BlockingDriver(Driver):
                 sockets.append(object())  # Equal to nothing, so the poll is built again.
                 tick_us = min(tick_us, connection.due_us)
         if self._poll is None or sockets != self._poll_sockets:
-            poller, polled = self._poller()
+            poller, polled = self._poller(new_poll())
             poller.register(bell.descriptor, READABLE)
             self._poll, self._poll_sockets = (poller, polled), sockets
         poller, polled = self._poll
@@ -254,6 +305,11 @@ class BlockingDriver(Driver):
             self._end()
             raise
 
+    def _run_callbacks(self) -> None:
+        while self._callbacks:
+            self._callbacks.popleft()()
+        self.dispatcher.flush_soon()
+
     def _flush(self) -> None:
         dispatcher = self.dispatcher
         while dispatcher.flush_scheduled:
@@ -269,8 +325,7 @@ class BlockingDriver(Driver):
         if self.dispatcher.flush_scheduled:
             self._flush()
 
-    def _poller(self) -> tuple[Poll, _Polled]:
-        poller = new_poll()
+    def _poller(self, poller: Poll) -> tuple[Poll, _Polled]:
         polled: _Polled = {}
         for connection in self._connections.values():
             if connection.socket is not None:
@@ -297,7 +352,7 @@ class BlockingDriver(Driver):
             self._pump(now)
 
     def _read_arrived(self) -> None:
-        poller, polled = self._poller()
+        poller, polled = self._poller(new_immediate_poll())
         self._read(polled, poller.poll(0))
 
     def _catch_up(self) -> None:
@@ -334,8 +389,32 @@ class BlockingDriver(Driver):
     def cancel_scope(self, *, shield: bool = False) -> _NoScope:
         return _NoScope()
 
+    def log(self, level: int, message: str, *arguments: object) -> None:
+        self._after_unlock.append(partial(LOGGER.log, level, message, *arguments))
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        bell, background = self._bell, self._background
+        if bell is not None:
+            self._callbacks.append(callback)
+            bell.wake()
+            if background is not None:
+                background.wake()
+
+    def start_thread(self, name: str, target: Callable[[], object], *, otherwise: Callable[[], object]) -> None:
+        """Start a thread once the mutex is released. Calls ``otherwise`` where that is impossible, as in ``atexit``."""
+
+        def start() -> None:
+            if not sys.is_finalizing():
+                with suppress(RuntimeError):
+                    threading.Thread(target=target, name=name, daemon=True).start()
+                    return
+            otherwise()
+
+        self._after_unlock.append(start)
+
     def spawn(self, work: Child) -> None:
-        threading.Thread(target=self.run, args=(self._in_background, work), name="shardraft", daemon=True).start()
+        thread = threading.Thread(target=self.run, args=(self._in_background, work), name="shardraft", daemon=True)
+        self._after_unlock.append(thread.start)
 
     async def _in_background(self, work: Child) -> None:
         try:
@@ -346,21 +425,35 @@ class BlockingDriver(Driver):
                 self._end()
 
     def run_until(self, ended: Signal, needed_us: int) -> None:
-        # Starting a thread costs as much as taking a lock, so all locks of the same second share one that starts late.
-        needed_us = min(needed_us, now_us() + _WAIT_US_MAX)
-        if needed_us < self._deferred_us:
-            threading.Thread(target=self._run_deferred, args=(needed_us,), name="shardraft", daemon=True).start()
-            self._deferred_us = needed_us
-        self._deferred.append(ended)
+        # The thread stays away from the sockets until it is needed, so short locks cause no thread switches.
+        needed_us = self._needed_us[ended] = min(needed_us, now_us() + _WAIT_US_MAX)
+        if self._background is None:
+            self._background, self._background_due_us = _Sleeper(), needed_us
+            self.start_thread("shardraft", partial(self._run_background, self._background), otherwise=self._no_thread)
+        elif needed_us < self._background_due_us:
+            self._background_due_us = needed_us
+            self._background.wake()
 
-    def _run_deferred(self, start_us: int) -> None:
-        async def wait_for_all() -> None:
-            signals, self._deferred, self._deferred_us = self._deferred, [], NEVER_US
-            for signal in signals:
-                await signal.wait()
+    def _no_thread(self) -> None:
+        self._background = None
+        LOGGER.warning("cannot start a background thread: locks and registrations are renewed only during router calls")
 
-        time.sleep(max(0, start_us - now_us()) / 1e6)
-        self.run(self._in_background, wait_for_all)
+    def _run_background(self, me: _Sleeper) -> None:
+        while self._background is me and not self.dispatcher.closed:
+            me.sleep(max(0, self._background_due_us - now_us()) / 1000)
+            self.run(self._in_background, self._drive_while_needed)
+
+    async def _drive_while_needed(self) -> None:
+        while True:
+            needed_us = self._needed_us = {signal: at for signal, at in self._needed_us.items() if not signal.is_set}
+            if not needed_us:
+                self._background = None
+                return
+            first = min(needed_us, key=needed_us.__getitem__)
+            self._background_due_us = needed_us[first]
+            if now_us() < needed_us[first]:
+                return
+            self.block(first, now_us() + _WAIT_US_MAX)
 
     async def _wait_in_line(self, turn: Awaited, deadline_us: int) -> bool:
         return self.block(turn, deadline_us)
@@ -377,12 +470,13 @@ class BlockingDriver(Driver):
 
     @property
     def is_in_use(self) -> bool:
-        return bool(self._holder or self._polling or self._sleeping) or not all(each.is_set for each in self._deferred)
+        is_needed = not all(each.is_set for each in self._needed_us.copy())
+        return is_needed or bool(self._holder or self._polling or self._sleeping)
 
     async def close(self) -> None:
         """Close all connections; calls under way fail."""
         try:
-            await self._close_sessions()
+            await self._leave_cluster()
         finally:
             if not self.dispatcher.closed:
                 self._end()
@@ -394,6 +488,8 @@ class BlockingDriver(Driver):
             self._tick_sooner()
             for sleeper in list(self._sleeping):
                 self.wake(sleeper)
+            if self._background is not None:
+                self._background.wake()
             self._close_connections()
 
     def disown(self) -> None:

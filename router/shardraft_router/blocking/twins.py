@@ -24,6 +24,7 @@ from typing import (
 
 import shardraft_router as original
 from shardraft.platform.processes import after_fork_in_child
+from shardraft_router import environment
 from shardraft_router.blocking.bucket import Bucket, BucketScan, BucketTransaction, BucketWatch
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.signals import SIGNALS
@@ -31,12 +32,12 @@ from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
 from shardraft_router.core.keys import Key
 from shardraft_router.core.machines.writer import STATE_BYTES_MAX
 from shardraft_router.driver import Settings
-from shardraft_router.endpoints import Certificates, find_credentials, find_endpoints
+from shardraft_router.endpoints import Certificates, find_credentials
 from shardraft_router.machine import CommandArguments, State
 from shardraft_router.values import LINEARIZABLE
 from shardraft_router.waiting import Signal
 
-__all__ = ["open_router", "Router", "Admin", "Scan", "Watch", "Transaction", "Lease", "Machine"]
+__all__ = ["open_router", "Router", "Admin", "Scan", "Watch", "Transaction", "Lease", "Registration", "Machine"]
 __all__ += ["Bucket", "BucketScan", "BucketTransaction", "BucketWatch"]
 
 Inner = TypeVar("Inner")
@@ -60,8 +61,10 @@ def open_router(
     Nothing is connected before the first call, so it may be a module's global. ``with`` or ``close`` closes it, and so
     does the end of the program.
     """
-    credentials = find_credentials(certificates)
-    opened = _Opened(Settings(find_endpoints(endpoints), timeout_seconds, in_flight_max, zone, credentials=credentials))
+    credentials, found = find_credentials(certificates), environment.initial_endpoints(endpoints)
+    opened = _Opened(Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials))
+    if endpoints is None:
+        environment.track(opened, certificates)
     return BlockingRouter(opened, opened.current)
 
 
@@ -89,6 +92,7 @@ class _Opened:
             if self.is_closed:
                 raise RuntimeError("the Router is closed")
             if self._current is None or self._current[0].dispatcher.closed:
+                self.settings = environment.with_endpoints(self.settings)
                 driver = BlockingDriver(self.settings)
                 self._current = driver, original.Router(driver)
                 if self.preferred is not None:
@@ -103,6 +107,13 @@ class _Opened:
         if self._current is not None:
             driver = self._current[0]
             driver.run(driver.close)
+
+    def reset(self, settings: Settings) -> None:
+        self.notice_fork()
+        with self._lock:
+            previous, self._current, self.settings, self.preferred = self._current, None, settings, None
+        if previous is not None:
+            previous[0].run(previous[0].close)
 
     def notice_fork(self) -> None:
         if self._pid != os.getpid():
@@ -211,8 +222,7 @@ class _Stream(_Twin[Any], Generic[Result]):
     def close(self) -> None:
         """End it; what was read ahead is dropped. It may be called more than once."""
         driver, inner = self._find()
-        if driver.pid == os.getpid():
-            driver.run(inner.aclose)
+        driver.finish(lambda: None, inner.aclose)
 
     def __enter__(self) -> Self:
         return self
@@ -245,7 +255,7 @@ class BlockingScan(_Stream[tuple[bytes, bytes]]):
 class BlockingWatch(_Stream[original.Change]):
     """``with router.watch(...) as changes``, then ``for change in changes``. See ``shardraft_router.Watch``.
 
-    A thread keeps it up to date while the program does something else. Any thread may close it, which ends the loop.
+    The router's background thread keeps it up to date. Any thread may close it, which ends the loop.
     """
 
     _ended: Signal | None = None
@@ -265,16 +275,23 @@ class BlockingWatch(_Stream[original.Change]):
         async def enter() -> None:
             await watch.__aenter__()
             self._ended = driver.signal()
-            driver.spawn(self._ended.wait)
+            driver.run_until(self._ended, 0)
 
         _enter(driver, enter, self.close)
         return self
 
     def close(self) -> None:
-        super().close()
-        driver = self._find()[0]
-        if self._ended is not None and driver.pid == os.getpid():
-            driver.call(self._ended.set)
+        driver, watch = self._find()
+
+        def close() -> None:
+            watch._close()
+            if self._ended is not None:
+                self._ended.set()
+
+        async def close_now() -> None:
+            close()
+
+        driver.finish(lambda: None if watch._is_closed else driver.call_soon(close), close_now)
 
 
 def _enter(driver: BlockingDriver, enter: Callable[[], Coroutine[Any, Any, object]], undo: Callable[[], None]) -> None:
@@ -300,6 +317,20 @@ class BlockingTransaction(_Twin[original.Transaction]):
     put = _guarded(original.Transaction.put)
     delete = _guarded(original.Transaction.delete)
     scan = original.Transaction.scan  # It only refuses.
+
+
+def _transact(
+    twin: _Twin[Any], function: Callable[[BlockingTransaction], Result], timeout_seconds: float | None
+) -> Result:
+    if iscoroutinefunction(function):
+        raise TypeError("a blocking router runs a plain function: write def, not async def")
+    driver, inner = twin._find()
+
+    async def attempt(transaction: original.Transaction) -> Result:
+        return driver.outside(function, BlockingTransaction(twin._opened, lambda: (driver, transaction)))
+
+    result: Result = driver.run(inner.transact, attempt, timeout_seconds=timeout_seconds)
+    return result
 
 
 class BlockingLease(_Twin[original.Lease]):
@@ -333,6 +364,23 @@ class BlockingLease(_Twin[original.Lease]):
         """Raise ``LeaseLost`` unless the lock is held now. It asks no host."""
         self._find()[1].check()
 
+    def transact(
+        self, function: Callable[[BlockingTransaction], Result], *, timeout_seconds: float | None = None
+    ) -> Result:
+        """As ``Router.transact``, but never committed once somebody else has the lock: that raises ``LeaseLost``."""
+        return _transact(self, function, timeout_seconds)
+
+    def acquire(self) -> Self:
+        """Wait for the lock, and return this lease. See ``shardraft_router.Lease.acquire``."""
+        driver, lease = self._find()
+        _enter(driver, lease.acquire, self.release)
+        return self
+
+    def release(self) -> None:
+        """Release the lock, from any thread. Raises ``LeaseLost`` if it was lost before. A second call does nothing."""
+        driver, lease = self._find()
+        driver.finish(lease._release_soon, lease.release)
+
     def __enter__(self) -> Self:
         driver, lease = self._find()
         _enter(driver, lease.__aenter__, lambda: self.__exit__(None, None, None))
@@ -340,8 +388,32 @@ class BlockingLease(_Twin[original.Lease]):
 
     def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
         driver, lease = self._find()
-        if driver.pid == os.getpid():
-            driver.run(lease.__aexit__, kind, error, trace)
+        driver.finish(lease._release_soon, lease.__aexit__, kind, error, trace)
+
+
+class BlockingRegistration(_Twin[original.Registration]):
+    """A self-renewing key: ``with router.register(key, value)``. See ``shardraft_router.Registration``."""
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the last renewal found the key, and its TTL has not run out since. It asks no host."""
+        return self._find()[1].is_registered
+
+    def start(self) -> Self:
+        """Write the key, replacing any value, and renew it until this or the router is closed. Returns itself."""
+        driver, registration = self._find()
+        _enter(driver, registration.start, self.close)
+        return self
+
+    def close(self) -> None:
+        """Stop renewing and delete the key. In an outage it is left to expire. It may be called more than once."""
+        driver, registration = self._find()
+        driver.finish(registration._close_soon, registration.aclose)
+
+    __enter__ = start
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
 
 class _ForkingCausal(original.Causal):
@@ -349,12 +421,13 @@ class _ForkingCausal(original.Causal):
 
     def __init__(self, opened: _Opened, token: str | bytes | None) -> None:
         super().__init__(opened.current()[0].core, token)
-        self._opened = opened
+        self._opened, self._settings = opened, opened.settings
 
     def follow(self) -> None:
         if not self._opened.is_closed and (core := self._opened.current()[0].core) is not self._core:
-            moved = original.Causal(core, super().token)
-            self._demand, self._core = moved._demand, core
+            # After a reset by the test fixture, the token would be that of another cluster.
+            moved = original.Causal(core, super().token if self._settings is self._opened.settings else None)
+            self._demand, self._core, self._settings = moved._demand, core, self._opened.settings
 
     @property
     def token(self) -> str:
@@ -455,6 +528,7 @@ class BlockingRouter(_Twin[original.Router]):
     follow = _making(BlockingWatch, original.Router.follow)
     lock = _making(BlockingLease, original.Router.lock)
     election = _making(BlockingLease, original.Router.election)
+    register = _making(BlockingRegistration, original.Router.register)
     contenders = _blocking(original.Router.contenders)
     status_of = _blocking(original.Router.status_of)
     status = _blocking(original.Router.status)
@@ -502,15 +576,7 @@ class BlockingRouter(_Twin[original.Router]):
         self, function: Callable[[BlockingTransaction], Result], *, timeout_seconds: float | None = None
     ) -> Result:
         """Run ``function(transaction)``, again on each conflict. See ``shardraft_router.Router.transact``."""
-        if iscoroutinefunction(function):
-            raise TypeError("a blocking router runs a plain function: write def, not async def")
-        driver, router = self._find()
-
-        async def attempt(transaction: original.Transaction) -> Result:
-            return driver.outside(function, BlockingTransaction(self._opened, lambda: (driver, transaction)))
-
-        result: Result = driver.run(router.transact, attempt, timeout_seconds=timeout_seconds)
-        return result
+        return _transact(self, function, timeout_seconds)
 
     def machine(
         self,
@@ -572,4 +638,5 @@ Scan = BlockingScan
 Watch = BlockingWatch
 Transaction = BlockingTransaction
 Lease = BlockingLease
+Registration = BlockingRegistration
 Machine = BlockingMachine

@@ -252,6 +252,7 @@ class Claim:
         self.error: ShardraftError | None = None
         self.is_acquired = False
         self.is_ended = False
+        self.is_releasing = False
         self.is_released = False
         self.is_withdrawing = False
         """A conditional delete of ``key`` is in flight."""
@@ -302,8 +303,16 @@ class Claim:
 
     def release(self) -> None:
         """Leave the line, as holder or not."""
-        self._end()
-        self._tasks.spawn(self._release())
+        if not self.is_releasing:
+            self.is_releasing = True
+            self._end()
+            self._tasks.spawn(self._release())
+
+    def stop_waiting(self) -> None:
+        """The router is about to close. A holder keeps its key, because its body may still be running."""
+        if not self.is_acquired:
+            self._fail(Unavailable("the Router was closed while it waited for a lock"))
+            self.release()
 
     def detach(self) -> None:
         """Renew no more, and leave the key to whoever knows it."""

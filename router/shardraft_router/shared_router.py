@@ -1,0 +1,148 @@
+"""``open_router`` for trio and asyncio: a router that connects in whichever event loop uses it."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from shardraft_router import environment
+from shardraft_router.async_driver import AsyncDriver
+from shardraft_router.driver import Settings
+from shardraft_router.endpoints import Certificates, find_credentials, parse_endpoints
+from shardraft_router.event_loops import current_loop
+from shardraft_router.router import Router
+
+
+def open_router(
+    endpoints: str | Sequence[str] | None = None,
+    *,
+    timeout_seconds: float = 10.0,
+    in_flight_max: int = 4096,
+    zone: str | None = None,
+    certificates: Certificates = None,
+) -> SharedRouter:
+    """Open a router for trio or asyncio: ``async with open_router("shardraft://h1:7001,h2:7001") as router``.
+
+    It also works without ``async with``, as a module global: ``router = open_router()`` connects at the first call in
+    each event loop, and disconnects when that loop ends.
+
+    ``endpoints``: any hosts or learners of the cluster, "HOST:PORT"; the others are discovered. The default is
+    ``SHARDRAFT_ENDPOINT``, else the cluster of ``shardraft dev``. Connections are made in the background, and a call
+    waits for them within its own timeout. ``timeout_seconds`` (above 0, at most 60): the default for calls.
+    ``in_flight_max``: the number of concurrent calls; further ones wait. ``zone``: where this program runs; not used
+    yet. ``certificates``: the directory with the TLS certificates, by default ``SHARDRAFT_CERTIFICATES``; without one,
+    or with False, connections are not encrypted.
+
+    An error in the body is never wrapped in an ExceptionGroup. Raises ``InvalidArgument`` for invalid arguments.
+    """
+    credentials, found = find_credentials(certificates), environment.initial_endpoints(endpoints)
+    drivers = LoopDrivers(Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials))
+    if endpoints is None:
+        environment.track(drivers, certificates)
+    return SharedRouter(drivers)
+
+
+class LoopDrivers:
+    """One driver for each event loop that uses a router."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self.preferred: str | None = None
+        self.by_loop: dict[object, AsyncDriver] = {}
+        self.blocks: dict[object, int] = {}
+        """The number of open ``async with`` blocks in each loop."""
+        self.bound: weakref.WeakSet[Router] = weakref.WeakSet()
+        """The routers that ``async with`` returned."""
+
+    def current(self) -> AsyncDriver:
+        loop = current_loop()
+        driver = self.by_loop.get(loop)
+        if driver is None or driver.dispatcher.closed:
+            for other_loop, other in self.by_loop.copy().items():
+                if other.is_loop_closed():
+                    self.by_loop.pop(other_loop, None)
+            self.settings = environment.with_endpoints(self.settings)
+            driver = self.by_loop[loop] = AsyncDriver(self.settings)
+            if self.preferred is not None:
+                driver.core.prefer(self.preferred)
+            driver.open()
+        return driver
+
+    def reset(self, settings: Settings) -> None:
+        self.settings, self.preferred = settings, None
+        for router in list(self.bound):
+            if not router._dispatcher.closed:
+                # The program holds this object, and a new driver can only be made inside its loop. Changing the class
+                # here keeps the lookup off the hot path of all routers that are never reset.
+                router.__class__ = SharedRouter
+        self.bound.clear()
+        while self.by_loop:
+            self.by_loop.popitem()[1].close_soon()
+
+
+class _BoundRouter(Router):
+    """What ``async with`` returns: a router of one event loop."""
+
+    def __init__(self, drivers: LoopDrivers) -> None:
+        super().__init__(drivers.current())
+        self._drivers = drivers
+
+
+def _of_current_driver(select: Callable[[AsyncDriver], object]) -> property:
+    return property(lambda router: select(router._drivers.current()))
+
+
+class SharedRouter(Router):
+    """A ``Router`` for any event loop, thread or forked process. Each loop gets its own connections.
+
+    ``async with`` returns a router for the running loop alone, and closes that loop's connections at the end.
+    """
+
+    if not TYPE_CHECKING:  # ``Router`` has these as plain attributes.
+        _driver = _of_current_driver(lambda driver: driver)
+        _dispatcher = _of_current_driver(lambda driver: driver.dispatcher)
+        _core = _of_current_driver(lambda driver: driver.core)
+        _knows_limits = _of_current_driver(lambda driver: driver.core.shard_map is not None).setter(lambda *_: None)
+
+    def __init__(self, drivers: LoopDrivers) -> None:
+        self._drivers = drivers
+        self._has_warned = False
+
+    def __repr__(self) -> str:
+        return f"<Router for {','.join(self._drivers.settings.endpoints) or 'no cluster yet'}>"
+
+    def prefer(self, endpoint: str | None) -> None:
+        """As ``Router.prefer``, for all event loops."""
+        drivers = self._drivers
+        drivers.preferred = None if endpoint is None else parse_endpoints([endpoint])[0]
+        for driver in drivers.by_loop.copy().values():
+            if driver.can_call():
+                driver.core.prefer(drivers.preferred)
+            else:
+                driver.call_soon(partial(driver.core.prefer, drivers.preferred))
+
+    async def aclose(self) -> None:
+        """Close the connections of the running event loop. Calls in flight fail, and a later call connects again."""
+        driver = self._drivers.by_loop.get(current_loop())
+        if driver is not None:
+            del self._drivers.by_loop[current_loop()]
+            await driver.close()
+
+    async def __aenter__(self) -> Router:
+        drivers, loop = self._drivers, current_loop()
+        router = _BoundRouter(drivers)
+        drivers.bound.add(router)
+        drivers.blocks[loop] = drivers.blocks.get(loop, 0) + 1
+        return router
+
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        drivers, loop = self._drivers, current_loop()
+        if remaining := drivers.blocks.pop(loop, 1) - 1:
+            drivers.blocks[loop] = remaining
+            return
+        driver = drivers.by_loop.get(loop)
+        await self.aclose()
+        if error is None and driver is not None and driver.fault is not None:
+            raise driver.fault

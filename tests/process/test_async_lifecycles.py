@@ -1,0 +1,170 @@
+"""Locks, registrations and global routers of the async client across tasks and event loops."""
+
+import asyncio
+import contextlib
+import gc
+from concurrent.futures import ThreadPoolExecutor
+
+import anyio
+import pytest
+
+from shardraft import testing
+from shardraft_router import LeaseLost, Unavailable, open_router
+from tests.process.test_locks import LONG, until_in_line
+
+both_loops = pytest.mark.parametrize("anyio_backend", ["asyncio", "trio"])
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with testing.cluster(hosts=1, shards=1, config={"limits": {"sessions_max": 10}}) as running:
+        yield running
+
+
+@pytest.fixture
+def router(cluster):
+    return open_router(cluster.endpoints, timeout_seconds=30)
+
+
+async def lose(router, lease):
+    await router.delete(lease.key)
+    await lease.put(lease.key + b"/late", b"")
+
+
+async def lose_quietly(router, lease):
+    with contextlib.suppress(LeaseLost):
+        await lose(router, lease)
+
+
+async def lose_in_another_task(router, lease):
+    await asyncio.create_task(lose_quietly(router, lease))
+
+
+async def lose_and_keep_the_error(router, lease):
+    try:
+        await lose(router, lease)
+    except LeaseLost:
+        await anyio.sleep_forever()
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("body", [lose, lose_quietly, lose_in_another_task, lose_and_keep_the_error])
+async def test_a_lost_lease_stops_its_body_once_and_cleanup_runs(router, body, monkeypatch):
+    limit = 0.01 if body is lose_and_keep_the_error else LONG
+    monkeypatch.setattr("shardraft_router.lease_scopes.CLEANUP_SECONDS_MAX", limit)
+    cleaned = []
+
+    async def hold():
+        async with asyncio.timeout(60), router.lock("once", ttl_seconds=LONG) as lease:
+            try:
+                await body(router, lease)
+                await anyio.sleep_forever()
+            finally:
+                for step in range(5):
+                    await anyio.lowlevel.checkpoint()
+                    cleaned.append(step)
+
+    with pytest.raises(LeaseLost):
+        await hold()
+    assert (len(cleaned), asyncio.current_task().cancelling()) == (5, 0)
+
+
+@pytest.mark.anyio
+async def test_a_lost_lease_does_not_swallow_another_cancellation(router):
+    async def hold():
+        async with router.lock("twice", ttl_seconds=LONG) as lease:
+            try:
+                await lose_quietly(router, lease)
+                await anyio.sleep_forever()
+            finally:
+                asyncio.current_task().cancel()
+                await anyio.sleep_forever()
+
+    (task,), _ = await asyncio.wait([asyncio.create_task(hold())])
+    assert task.cancelled()
+
+
+@pytest.mark.anyio
+async def test_a_block_is_left_in_another_task_or_loop_or_by_the_collector(router):
+    async def dependency():
+        async with router.lock("moved", ttl_seconds=LONG) as lease:
+            yield lease
+
+    generator = dependency()
+    await asyncio.ensure_future(anext(generator))
+    await anext(generator, None)
+    await until_in_line(router, b"moved", 0)
+
+    generator = dependency()
+    await lose_quietly(router, await asyncio.ensure_future(anext(generator)))
+    assert await router.get("absent") is None
+    with pytest.raises(LeaseLost):
+        await anext(generator)
+
+    lease = await router.lock("moved", ttl_seconds=LONG).__aenter__()
+    await asyncio.to_thread(asyncio.run, lease.__aexit__(None, None, None))
+    await until_in_line(router, b"moved", 0)
+
+    await anext(dependency())
+    await until_in_line(router, b"moved", 0)
+
+
+@pytest.mark.anyio
+async def test_a_generator_in_a_reference_cycle_releases_its_lock(router):
+    async def rows(_owner):
+        async with router.lock("cycle", ttl_seconds=LONG):
+            yield
+
+    owner = []
+    owner.append(rows(owner))
+    await anext(owner[0])
+    del owner
+    gc.collect()
+    await until_in_line(router, b"cycle", 0)
+
+
+@both_loops
+@pytest.mark.anyio
+async def test_acquire_transact_and_release_work_in_different_tasks(router):
+    async def write(transaction):
+        transaction.put("{tasks}/n", b"%d" % lease.fencing)
+
+    lease = router.lock("tasks", ttl_seconds=LONG)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(lease.acquire)
+    await lease.transact(write)
+    await lease.release()
+    assert (int(await router.get("{tasks}/n")), await router.contenders("tasks")) == (lease.fencing, [])
+
+
+@both_loops
+@pytest.mark.anyio
+async def test_closing_removes_waiters_and_registrations(cluster, router):
+    async def wait(closing):
+        with pytest.raises(Unavailable, match="closed"):
+            await closing.lock("standby", ttl_seconds=LONG).acquire()
+
+    async with router.lock("standby", ttl_seconds=LONG), router.register("a", b"up", ttl_seconds=LONG):
+        async with anyio.create_task_group() as tasks, open_router(cluster.endpoints) as closing:
+            await closing.register("b", b"up", ttl_seconds=LONG).start()
+            tasks.start_soon(wait, closing)
+            await until_in_line(router, b"standby", 2)
+        assert (len(await router.contenders("standby")), await router.get_many(["a", "b"])) == (1, {b"a": b"up"})
+    assert await router.get("a") is None
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_a_global_router_serves_more_loops_than_a_shard_has_sessions(cluster, router, backend):
+    counters = router.bucket("loops/")
+    router.prefer(cluster.endpoint)
+    with ThreadPoolExecutor(2) as pool:
+        totals = pool.map(lambda _: anyio.run(counters.add, backend, backend=backend), range(15))
+        assert sorted(totals) == list(range(1, 16))
+    assert len(router._drivers.by_loop) <= 3
+    with pytest.raises(RuntimeError, match="needs a running event loop"):
+        router.lock("outside")
