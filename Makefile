@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics test-deploy check bench bench-deps bench-profile bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-install test-newest clean
+.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics test-deploy check bench bench-deps bench-profile bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
 
 help:
 	@echo "make demo        the main job: a real cluster, an import, a kill -9 in the middle, every byte compared"
@@ -31,6 +31,7 @@ help:
 	@echo "make wheel       a wheel with the core compiled, in dist"
 	@echo "make client-wheel  a wheel with only the client, in dist"
 	@echo "make test-frameworks  the blocking client in Django, gunicorn, Celery and a notebook; embedded hosts"
+	@echo "make test-adapters  Django, Flask-Limiter, slowapi and py-key-value, with a leader killed under load"
 	@echo "make test-install  the README's steps in fresh environments: checkout, git URL, sdist, wheels, no compiler"
 	@echo "make test-newest  what may differ between versions of Python, on the newest of this machine"
 	@echo "make bench-deps  the peers' clients and servers, as far as pip and apt-get have them"
@@ -100,6 +101,12 @@ client-wheel: $(VENV)/developing
 test-frameworks: $(VENV)/developing
 	$(BIN)/python -m pip install --quiet --group frameworks
 	$(BIN)/python -m pytest tests/embedding/scenarios.py tests/blocking/frameworks.py
+
+# Each web application runs on Redis first, to show that only its settings change.
+test-adapters: $(VENV)/developing
+	command -v redis-server || { apt-get update && apt-get install --yes --no-install-recommends redis-server; }
+	$(BIN)/python -m pip install --quiet --group adapters --editable ".[django,key-value,limits]"
+	$(BIN)/python -m pytest tests/adapters/with_*.py
 
 # The README's steps in fresh environments. It installs what is committed, and compiles once.
 # INSTALL_PYTHON=PATH makes the environments with another interpreter.

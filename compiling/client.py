@@ -31,7 +31,10 @@ def make_wheel(root: Path, into: Path) -> Path:
         "version": source_version(root),
         "description": "The client of shardraft, a Raft-replicated, sharded key-value store. shardraft includes it.",
         "dependencies": [line.replace("[trio]", "") for line in whole["dependencies"] if line.startswith(NEEDED)],
-        "optional-dependencies": {"trio": [line for line in whole["dependencies"] if line.startswith(FOR_TRIO)]},
+        "optional-dependencies": {
+            **whole["optional-dependencies"],
+            "trio": [line for line in whole["dependencies"] if line.startswith(FOR_TRIO)],
+        },
     }
     config = {"project": project, "tool": {"hatch": {"build": {"packages": list(PACKAGES)}}}}
     with tempfile.TemporaryDirectory() as scratch:

@@ -30,6 +30,8 @@ README = (ROOT / "README.md").read_text()
 PAGES = {page.name: page.read_text() for page in sorted((ROOT / "docs").glob("*.md"))}
 OPERATING = PAGES["operating.md"]
 NOT_RUN = {
+    "import shardraft_router.adapters.limits  # Registers shardraft://": "needs an extra; see make test-adapters",
+    "from shardraft_router.adapters.key_value import ShardraftStore": "needs an extra; see make test-adapters",
     "curl -X PUT 127.0.0.1:7480/v1/kv/colour -d blue": "its watch never ends; tests/gateway runs it",
     "pip install .": "installs the package that is being tested; the cluster it then starts is this module's fixture",
     "shardraft member replace --host 3 --by 4": "its machines are those of the test about machines",

@@ -133,7 +133,9 @@ def decode_read_reply(message: bytes) -> ReadReply | None:
     if end + numbers != words or far != (end - _REPLY_WORDS) << 2 | 1:
         return None
     revisions = struct.unpack_from(f"<{count}Q", message, 8 + 8 * end)
-    ttls_ms = () if numbers == count else struct.unpack_from(f"<{count}Q", message, 8 + 8 * (end + count))
+    ttls_ms: tuple[int, ...] = ()
+    if numbers != count:
+        ttls_ms = struct.unpack_from(f"<{count}Q", message, 8 + 8 * (end + count))
     if 0 in revisions:
         values = [value if revision else None for value, revision in zip(values, revisions, strict=True)]
     return ReadReply(request_id, applied, None if age == 0 else age ^ INTEGER_MAX, tier, values, revisions, ttls_ms)

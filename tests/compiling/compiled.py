@@ -58,7 +58,7 @@ import importlib, pkgutil
 import shardraft, shardraft_router
 for package in (shardraft, shardraft_router):
     for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
-        if not module.name.endswith("__main__"):
+        if not module.name.endswith("__main__") and ".adapters." not in module.name:  # Adapters need their extras.
             importlib.import_module(module.name)
 found, new = set(), [object]
 while new:

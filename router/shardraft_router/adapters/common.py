@@ -1,0 +1,50 @@
+"""What the adapters share: URLs, the layout of their keys, and one blocking router per cluster."""
+
+from __future__ import annotations
+
+from functools import cache
+from hashlib import sha256
+from typing import Any, Final
+from urllib.parse import quote
+
+from shardraft_router.blocking import InvalidArgument, Router, open_router
+
+SEGMENT_BYTES_MAX: Final = 150
+"""A key is an adapter's name and up to three segments, which together must fit the limit of 480 bytes."""
+ROUTER_OPTIONS: Final = ("certificates", "in_flight_max", "timeout_seconds", "zone")
+
+
+def segment(name: str) -> str:
+    """``name`` as one part of a key. Different names give different segments.
+
+    Braces are escaped because they would choose the shard, and slashes so that no prefix contains another. A long name
+    ends in its hash, after a "#" that no escaped name contains.
+    """
+    escaped = quote(name, safe=":@", errors="surrogatepass")
+    if len(escaped) <= SEGMENT_BYTES_MAX:
+        return escaped
+    digest = "#" + sha256(escaped.encode()).hexdigest()
+    return escaped[: SEGMENT_BYTES_MAX - len(digest)] + digest
+
+
+def parse_url(url: str | None, adapter: str) -> tuple[str | None, str]:
+    """The endpoints of ``shardraft://HOSTS/NAMESPACE`` (None: the default cluster) and the adapter's key prefix."""
+    rest = (url or "").strip().removeprefix("shardraft://")
+    if any(mark in rest for mark in ("://", "?", "@")):
+        # The URL is not quoted here because it may contain a password.
+        raise InvalidArgument(
+            f"the URL of the {adapter} adapter must look like shardraft://HOST:PORT,HOST:PORT/NAMESPACE, "
+            "without a user, a password or a query"
+        )
+    endpoints, _, namespace = rest.partition("/")
+    return endpoints or None, f"{adapter}/{segment(namespace.strip('/') or 'default')}/"
+
+
+def shared_router(endpoints: str | None, options: dict[str, Any]) -> Router:
+    """Django makes a backend for each thread or request. Sharing a router saves connections and batches their calls."""
+    if unknown := sorted(options.keys() - ROUTER_OPTIONS):
+        raise InvalidArgument(f"unknown options {', '.join(unknown)}: shardraft takes {', '.join(ROUTER_OPTIONS)}")
+    return _open_once(endpoints, **options)
+
+
+_open_once: Final = cache(open_router)

@@ -1,0 +1,152 @@
+"""A Django cache backend, which can also hold sessions. It needs the extra ``django``."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property, partial
+from typing import Any, Final
+
+from asgiref.sync import sync_to_async
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
+
+from shardraft_router.adapters.common import parse_url, segment, shared_router
+from shardraft_router.blocking import BYTES, Bucket, BucketTransaction, Conflict, InvalidArgument
+
+TIMEOUT_SECONDS_MAX: Final = 99 * 365 * 86400
+"""A longer timeout means "never", since the cluster refuses TTLs above 100 years."""
+
+
+class PickleSerializer:
+    """Stores integers as decimal text, so that the cluster can add to them, and pickles everything else."""
+
+    def dumps(self, value: Any) -> bytes:
+        return b"%d" % value if type(value) is int and value.bit_length() <= 64 else pickle.dumps(value, 5)
+
+    def loads(self, data: bytes) -> Any:
+        return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
+
+
+class ShardraftCache(BaseCache):
+    """``LOCATION`` is ``shardraft://HOSTS/NAMESPACE``. ``OPTIONS`` are ``serializer`` and those of ``open_router``."""
+
+    def __init__(self, location: str | Sequence[str], params: dict[str, Any]) -> None:
+        super().__init__(params)
+        self._urls = [location] if isinstance(location, str) else location
+        self._options = dict(params.get("OPTIONS", {}))
+        serializer = self._options.pop("serializer", PickleSerializer)
+        if isinstance(serializer, str):
+            serializer = import_string(serializer)
+        self._serializer = serializer() if callable(serializer) else serializer
+
+    @cached_property
+    def _bucket(self) -> Bucket[bytes]:
+        """Opened on first use: commands such as collectstatic create every backend, and must run without a cluster."""
+        try:
+            parsed = [parse_url(url, "django") for url in self._urls or [""]]
+            if len({prefix for _, prefix in parsed}) > 1:
+                raise InvalidArgument("all URLs in LOCATION must have the same namespace")
+            router = shared_router(",".join(hosts for hosts, _ in parsed if hosts) or None, self._options)
+        except InvalidArgument as error:
+            raise ImproperlyConfigured(f"CACHES: {error}") from error
+        return router.bucket(f"{parsed[0][1]}{segment(str(self.key_prefix))}/", BYTES)
+
+    def _key(self, key: Any, version: int | None) -> str:
+        return segment(self.make_and_validate_key(key, version=version))
+
+    def _dumps(self, value: Any) -> bytes:
+        data = self._serializer.dumps(value)
+        return data if isinstance(data, bytes) else str(data).encode()  # Serializers for Redis also return int or str.
+
+    def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
+        """The TTL in seconds: None for no expiry, 0 for a key that expires at once."""
+        if timeout is DEFAULT_TIMEOUT:
+            timeout = self.default_timeout
+        return None if timeout is None or float(timeout) > TIMEOUT_SECONDS_MAX else max(0.0, float(timeout))
+
+    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+        data = self._bucket.get(self._key(key, version))
+        return default if data is None else self._serializer.loads(data)
+
+    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        names = {self._key(key, version): key for key in keys}
+        return {names[name]: self._serializer.loads(data) for name, data in self._bucket.get_many(names).items()}
+
+    def has_key(self, key: Any, version: int | None = None) -> bool:
+        return self._bucket.get(self._key(key, version)) is not None
+
+    def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
+        if (ttl := self.get_backend_timeout(timeout)) == 0:
+            self.delete(key, version)
+        else:
+            self._bucket.put(self._key(key, version), self._dumps(value), ttl_seconds=ttl)
+
+    def set_many(
+        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
+        if (ttl := self.get_backend_timeout(timeout)) == 0:
+            self.delete_many(data, version)
+        else:
+            items = {self._key(key, version): self._dumps(value) for key, value in data.items()}
+            self._bucket.put_many(items, ttl_seconds=ttl)
+        return []
+
+    def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        if (ttl := self.get_backend_timeout(timeout)) == 0:
+            return not self.has_key(key, version)
+        try:
+            self._bucket.put(self._key(key, version), self._dumps(value), if_absent=True, ttl_seconds=ttl)
+        except Conflict:
+            return False
+        return True
+
+    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        if (ttl := self.get_backend_timeout(timeout)) == 0:
+            return self.delete(key, version)
+        if ttl is None:
+            return self._bucket.transact(partial(_remove_ttl, self._key(key, version)))
+        try:
+            self._bucket.keep(self._key(key, version), ttl)
+        except Conflict:
+            return False
+        return True
+
+    def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        name = self._key(key, version)
+        reading = self._bucket.read(name)
+        if reading.value is None:
+            raise ValueError(f"Key '{key}' not found")
+        if not reading.value.removeprefix(b"-").isdigit():  # Callers take any ValueError to mean "not found".
+            raise TypeError(f"the value of key '{key}' is not an integer")
+        # If the key expires between the two calls, add creates it again. The TTL keeps it from staying forever.
+        return self._bucket.add(name, delta, ttl_seconds=reading.ttl_seconds)
+
+    def delete(self, key: Any, version: int | None = None) -> bool:
+        return self._bucket.delete(self._key(key, version)) is not None
+
+    def clear(self) -> None:
+        """Delete the keys of this namespace and ``KEY_PREFIX``, and no others."""
+        self._bucket.delete_prefix("")
+
+    # Django's defaults for these three would lose concurrent increments, and make a round trip per key.
+
+    async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        return await sync_to_async(self.incr)(key, delta, version)
+
+    async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> Any:
+        return await sync_to_async(self.get_many)(keys, version)
+
+    async def aset_many(
+        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        return await sync_to_async(self.set_many)(data, timeout, version)
+
+
+def _remove_ttl(name: str, transaction: BucketTransaction[bytes]) -> bool:
+    data = transaction.get(name)
+    if data is not None:
+        transaction.delete(name)  # Without this, the put would keep the TTL.
+        transaction.put(name, data)
+    return data is not None

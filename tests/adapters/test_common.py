@@ -1,0 +1,36 @@
+"""The adapters' keys and URLs. The other files here need the frameworks: ``make test-adapters``."""
+
+import pytest
+
+from shardraft_router import InvalidArgument
+from shardraft_router.adapters.common import SEGMENT_BYTES_MAX, parse_url, segment, shared_router
+from shardraft_router.core.limits import RouterLimits
+from tests.adapters.conftest import AWKWARD_KEYS
+
+
+def test_segments_are_distinct_short_and_free_of_tags_and_separators():
+    names = {*AWKWARD_KEYS, *map(segment, AWKWARD_KEYS), "\ud800"}
+    segments = set(map(segment, names))
+    assert len(segments) == len(names)
+    assert max(len(each.encode()) for each in segments) == SEGMENT_BYTES_MAX
+    assert not set("".join(segments)) & set("{}/")
+    assert len("key-value") + 3 * (1 + SEGMENT_BYTES_MAX) <= RouterLimits().key_bytes_max
+
+
+def test_a_url_gives_endpoints_and_a_prefix():
+    assert parse_url("shardraft://a:1,[::1]:2/0", "x") == ("a:1,[::1]:2", "x/0/")
+    assert parse_url("a:1/", "x") == ("a:1", "x/default/")
+    assert parse_url("shardraft:///a/b/", "x") == (None, "x/a%2Fb/")
+    assert parse_url(None, "x") == (None, "x/default/")
+
+
+@pytest.mark.parametrize("url", ["redis://a:1/0", "shardraft://:secret@a:1", "shardraft://a:1/0?password=secret"])
+def test_settings_left_over_from_redis_are_refused_without_showing_a_password(url):
+    with pytest.raises(InvalidArgument, match="must look like shardraft://") as caught:
+        parse_url(url, "x")
+    assert "secret" not in str(caught.value)
+
+
+def test_an_unknown_option_is_named():
+    with pytest.raises(InvalidArgument, match="pool_class"):
+        shared_router(None, {"pool_class": []})

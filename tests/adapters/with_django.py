@@ -1,0 +1,127 @@
+"""The cache backend in the real Django."""
+
+import asyncio
+import json
+import subprocess
+import sys
+
+import httpx
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+
+from shardraft_router import TooLarge
+from shardraft_router.adapters.django import TIMEOUT_SECONDS_MAX, ShardraftCache
+from tests.adapters.conftest import AWKWARD_KEYS, gunicorn, run_while_leader_is_killed
+from tests.eventually import eventually
+
+URLS = """
+import uuid
+from django.contrib import auth
+from django.core.cache import cache
+from django.http import JsonResponse
+from django.urls import path
+from django.views.decorators.cache import cache_page
+
+def login(request):
+    auth.login(request, auth.get_user_model().objects.get_or_create(username="ada")[0])
+    return JsonResponse({})
+
+def logout(request):
+    auth.logout(request)
+    return JsonResponse({})
+
+def visit(request):
+    cache.add("visits", 0, 600)
+    request.session["last"] = visits = cache.incr("visits")
+    return JsonResponse([visits, request.user.username], safe=False)
+
+@cache_page(600)
+def report(request):
+    return JsonResponse({"id": uuid.uuid4()})
+
+urlpatterns = [path(view.__name__, view) for view in (login, logout, visit, report)]
+"""
+
+
+def test_a_project_moves_from_redis_by_its_settings_and_survives_a_killed_leader(
+    cluster, router, url, redis_url, tmp_path
+):
+    subprocess.run([sys.executable, "-m", "django", "startproject", "shop", tmp_path], check=True)
+    (tmp_path / "shop/urls.py").write_text(URLS)
+    subprocess.run([sys.executable, "manage.py", "migrate", "-v0"], cwd=tmp_path, check=True)
+    settings = tmp_path / "shop/settings.py"
+    common = settings.read_text() + "SESSION_ENGINE = 'django.contrib.sessions.backends.cache'\n"
+    for backend, location in (
+        ("django.core.cache.backends.redis.RedisCache", redis_url),
+        ("shardraft_router.adapters.django.ShardraftCache", url),
+    ):
+        settings.write_text(common + "CACHES = " + repr({"default": {"BACKEND": backend, "LOCATION": location}}))
+        with gunicorn(tmp_path, "shop.wsgi") as site, httpx.Client(base_url=site, timeout=60, trust_env=False) as http:
+            assert http.get("/visit").json() == [1, ""]
+            http.get("/login").raise_for_status()
+            assert http.get("/visit").json() == [2, "ada"]
+            report = http.get("/report").json()
+            if location == url:
+                key = f"django/{tmp_path.name}//:1:visits".encode()
+                visits = run_while_leader_is_killed(cluster, key, lambda: http.get("/visit").json(), 200)
+                assert sorted(visits) == [[number, "ada"] for number in range(3, 203)]
+                assert router.get(key) == b"202"
+            assert http.get("/report").json() == report
+            http.get("/logout").raise_for_status()
+            assert http.get("/visit").json()[1] == ""
+
+
+@pytest.mark.filterwarnings("ignore:Cache key")
+def test_any_key_works_and_clear_spares_all_other_data(router, url):
+    cache = ShardraftCache(url, {"KEY_PREFIX": "{a}"})
+    others = [ShardraftCache(url, {"KEY_PREFIX": "{a}/b"}), ShardraftCache([url + "2"], {"KEY_PREFIX": "{a}"})]
+    data = {key: [number] for number, key in enumerate(AWKWARD_KEYS)}
+    router.put("django/mine", b"kept")
+    for each in (cache, *others):
+        each.set_many(data)
+    assert cache.get_many(data) == data
+    cache.clear()
+    assert [each.get_many(data) for each in (cache, *others)] == [{}, data, data]
+    assert router.get("django/mine") == b"kept"
+
+
+def test_timeouts(router, url, tmp_path):
+    def ttl():
+        (item,) = router.scan(prefix=f"django/{tmp_path.name}/").items()
+        return item.ttl_seconds
+
+    cache = ShardraftCache(url, {})
+    cache.set("n", 1)
+    assert cache.decr("n", 3) == cache.get("n") == -2
+    assert 0 < ttl() <= 300
+    assert cache.touch("n", TIMEOUT_SECONDS_MAX)
+    assert ttl() > 300
+    assert cache.touch("n", TIMEOUT_SECONDS_MAX + 1)
+    assert ttl() is None
+    assert not cache.add("n", 5, 0)
+    assert cache.touch("n", 0.01)
+    eventually(lambda: "n" not in cache)
+    assert not any(cache.touch("n", timeout) for timeout in (None, 0, 5))
+    with pytest.raises(ValueError, match="not found"):
+        cache.incr("n")
+
+
+def test_async_increments_are_atomic(url):
+    async def count(cache):
+        await cache.aset_many({"n": 0})
+        await asyncio.gather(*(cache.aincr("n") for _ in range(20)))
+        return await cache.aget_many(["n"])
+
+    assert asyncio.run(count(ShardraftCache(url, {}))) == {"n": 20}
+
+
+def test_options_and_limits(url):
+    cache = ShardraftCache(url, {"OPTIONS": {"serializer": json, "timeout_seconds": 30}})
+    cache.set("pair", (1, 2))
+    assert cache.get("pair") == [1, 2]
+    with pytest.raises(TypeError, match="not an integer"):
+        cache.incr("pair")
+    with pytest.raises(TooLarge):
+        cache.set("large", "x" * (1 << 20))
+    with pytest.raises(ImproperlyConfigured, match="pool_class"):
+        ShardraftCache(url, {"OPTIONS": {"pool_class": ""}}).get("key")
