@@ -55,6 +55,12 @@ def test_the_installed_packages_find_their_schemas(installed: Path) -> None:
     assert all(path.startswith(str(installed)) for path in ran.stdout.split())
 
 
+def test_a_program_in_the_checkout_does_not_mix_it_with_the_install(installed: Path) -> None:
+    program = "from shardraft_router import endpoints; import shardraft; print(endpoints.__file__, shardraft.__file__)"
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, env={"PYTHONPATH": str(installed)})
+    assert output.decode() == f"{ROOT}/router/shardraft_router/endpoints.py {ROOT}/shardraft/__init__.py\n"
+
+
 def test_the_console_script_is_the_commands_entry_point(installed: Path) -> None:
     entry_points = (installed / f"shardraft-{VERSION}.dist-info" / "entry_points.txt").read_text()
     assert "shardraft = shardraft.cli.main:main" in entry_points

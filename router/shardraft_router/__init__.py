@@ -17,8 +17,10 @@ neither anyio nor pycapnp is installed.
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+import shardraft
 from shardraft import __version__, _import_lazily
 
 if TYPE_CHECKING:
@@ -198,6 +200,20 @@ _HOMES: Final = {
     ),
 }
 _HOME_OF: Final = {name: home for home, names in _HOMES.items() for name in names.split()}
+
+
+def _matching_path() -> list[str]:
+    """Where to find the submodules that match the ``shardraft`` package that Python imported.
+
+    A program started in a checkout gets ``shardraft`` from there, but this package from the install. Compiled modules
+    cannot run on the checkout's plain ones, so in that case both packages come from the checkout.
+    """
+    in_checkout = Path(shardraft.__file__).parents[1] / "router" / __name__
+    is_installed = (Path(__file__).parents[1] / "shardraft").is_dir()
+    return [str(in_checkout)] if is_installed and in_checkout.is_dir() else list(__path__)
+
+
+__path__ = _matching_path()
 
 
 def __getattr__(name: str) -> object:
