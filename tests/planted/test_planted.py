@@ -48,6 +48,11 @@ KNOWN = {
         "retried-batch-told-twice",
         "watcher-ignores-its-floor",
     ),
+    "state machines": (
+        "results-lost-across-a-snapshot",
+        "call-ids-lost-across-a-snapshot",
+        "machine-query-does-not-wait",
+    ),
     "members": (
         "two-changes-at-once",
         "change-before-own-commit",
