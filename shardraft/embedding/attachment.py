@@ -137,7 +137,7 @@ class Attachment:
             status = directory.read_status()
             if alive is None:
                 return status
-            reason = with_argument_names(status.reason)
+            reason = status.reason and describe_failure(status, self._options)
             if status.state == "invalid":
                 raise InvalidArgument(f"cannot start the host in {directory.path}: {reason}")
             if status.state == "failed":
@@ -145,6 +145,16 @@ class Attachment:
             directory.write_status(Status("starting"))
             _start_supervisor(directory, alive, command_line(directory, self._options, self.endpoint))
             return Status("starting")
+
+
+def describe_failure(status: Status, options: Options) -> str:
+    """The host's reason, with a remedy that fits an embedded host."""
+    reason = with_argument_names(status.reason)
+    if options["kind"] == "local":  # There are no peers from which a replacement could copy the data.
+        from shardraft.storage.inspection import REPLACE_HOST  # Applications need not load LMDB otherwise.
+
+        return reason.replace(REPLACE_HOST, "check the disk, and restore a backup into a new directory")
+    return reason
 
 
 def _prepare(directory: Directory) -> None:

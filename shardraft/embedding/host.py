@@ -11,7 +11,7 @@ from typing import Final, Literal, Self, TypeAlias
 import anyio
 import anyio.to_thread
 
-from shardraft.embedding.attachment import Attachment, HostFailed
+from shardraft.embedding.attachment import Attachment, HostFailed, describe_failure
 from shardraft.embedding.directory import STOP_SECONDS_MAX, Directory
 from shardraft.embedding.options import Options
 from shardraft.errors import DeadlineExceeded, InvalidArgument, Unavailable
@@ -201,7 +201,7 @@ class EmbeddedHost:
         if isinstance(error, Unavailable | DeadlineExceeded) and not isinstance(error, HostFailed):
             status = self._directory.read_status()
             if status.state in ("failed", "invalid"):
-                error.add_note(f"the host in {self.path} failed: {status.reason}")
+                error.add_note(f"the host in {self.path} failed: {describe_failure(status, self._options)}")
 
 
 def _poll(step: Callable[[], bool], seconds: float) -> bool:

@@ -127,6 +127,12 @@ def test_three_copies_of_the_example_survive_the_loss_of_any_one():
     eventually(lambda: all(status(path).state == "stopped" for path in Path("votes-data").iterdir()))
 
 
+def test_the_first_example_of_the_readme_needs_nothing_else():
+    program = (ROOT / "README.md").read_text().split("```python\n")[1].split("```")[0]
+    subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=120)
+    assert status(Path("my-store")).state == "stopped"
+
+
 def test_a_killed_supervisor_is_replaced(tmp_path):
     with open_local(tmp_path, timeout_seconds=60) as store:
         store.put(b"key", b"value")
@@ -167,6 +173,8 @@ def test_an_emptied_voter_is_refused_unless_it_may_rejoin():
         with host(3):
             router.put(b"key", b"value")
             second.enter_context(host(2))
+            # Rejoining needs the current feature level, which rises only once all founders have met.
+            eventually(lambda: all(router.status_of(peer).level.in_use >= 2 for peer in peers.values()))
         shutil.rmtree("3")
         with pytest.raises(HostFailed, match="rejoin_if_empty"), host(3) as emptied:
             eventually(emptied.check)

@@ -107,7 +107,7 @@ def test_a_disk_failure_is_reported_and_not_restarted(tmp_path):
                 failing.get(b"key", timeout_seconds=0.1)
             return caught.type is HostFailed and str(caught.value)
 
-        assert "cannot be read" in eventually(failure)
+        assert "check the disk, and restore a backup" in eventually(failure)
         assert failing.host.pid is None
     assert (tmp_path / "host.log").read_text().count(" starting ") == 1
 
