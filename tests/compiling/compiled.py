@@ -69,6 +69,17 @@ while new:
 ours = [kind for kind in found if str(kind.__module__).startswith("shardraft")]
 print(len(ours) > 100, [kind for kind in ours if 0 < kind.__dictoffset__ == kind.__weakrefoffset__])
 """
+BORROWING = """
+from typing import Callable, Final
+class Owner:
+    def __init__(self, field: object) -> None:
+        self.field: Final = field
+def use(field: object, numbers: dict[int, int]) -> None:
+    print("used")
+def run(make: Callable[[], object], numbers: list[int]) -> None:
+    owner = Owner(make())
+    use(owner.field, {number: number for number in numbers})
+"""
 UNIT_TESTS = (
     *("octets", "raft", "kv", "shards", "learner", "host", "conformance", "wire"),
     *("storage", "formats", "transport", "server", "router"),
@@ -130,6 +141,14 @@ def test_the_compiled_rooms_pass_their_tests() -> None:
 
 def test_frozen_values_stay_frozen() -> None:
     assert run(["-c", FROZEN]).stdout == "2\n"
+
+
+def test_a_frozen_field_outlives_a_comprehension_in_the_same_call(tmp_path: Path) -> None:
+    """mypyc 2.5 frees the field before the call, which crashed hosts."""
+    (tmp_path / "borrowing.py").write_text(BORROWING)
+    subprocess.run([sys.executable, "-m", "mypyc", "borrowing.py"], cwd=tmp_path, check=True, capture_output=True)
+    program = "import borrowing; borrowing.run(type('Field', (), {'__del__': lambda _: print('freed')}), [1])"
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path).split() == [b"used", b"freed"]
 
 
 def test_values_go_from_process_to_process() -> None:
