@@ -170,7 +170,7 @@ class BlockingCluster(_Processes):
         began = time.monotonic()
         while (waited := time.monotonic() - began) < WAIT_SECONDS_MAX:
             for host, fork in self._forks.items():
-                if (fork.returncode or 0) > 0:
+                if fork.returncode not in (None, 0, -signal.SIGKILL, -signal.SIGTERM):  # Tests may send these.
                     raise self._failed(f"{self._place(host).name} ended with exit code {fork.returncode}", [host])
             yield self._status()
             time.sleep(0.02 + waited / 20)
