@@ -31,6 +31,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "delete": ("data", "Delete a key."),
         "scan": ("data", "List keys and values."),
         "watch": ("watch", "Print changes as they happen."),
+        "lock": ("lock", "Run a command while holding a lock."),
         "import": ("import_export", "Store a directory tree, JSON, CSV or TSV."),
         "export": ("import_export", "Write all keys and values as JSON lines or a directory."),
         "status": ("status", "Show shards, leaders and learners."),

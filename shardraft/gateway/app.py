@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import AsyncExitStack
 from urllib.parse import quote, unquote
 
 import anyio
+from anyio.lowlevel import RunVar
 
 from shardraft.errors import ShardraftError, Unavailable
 from shardraft.gateway.admission import DoorPolicy
 from shardraft.gateway.exchange import Backend, CallerLeft, HttpRequest, HttpResponse, Problem, Receive, Scope, Send
 from shardraft.gateway.limits import GatewayLimits, Usage
 from shardraft.gateway.routes import Access, HttpRoute, find_route
-from shardraft_router import Router, open_router
+from shardraft_router import open_router
 from shardraft_router.endpoints import Certificates, find_credentials
+from shardraft_router.shared_router import SharedRouter
 
 
 class Gateway:
@@ -28,8 +29,8 @@ class Gateway:
     With ``certificates``, as for ``open_router``, callers need theirs too, which only ``shardraft gateway`` can see.
     A program that mounts it checks its callers itself, and says ``takes_plain``: they then have the gateway's rights.
 
-    It connects with its first request. A mounted app is told nothing of the program's start and end, so to close it
-    in good order, or to share its ``router``, put ``async with gateway:`` into the program's lifespan.
+    It connects at the first request in each event loop. A mounted app gets no lifespan events, so for a graceful
+    shutdown put ``async with gateway:`` into the program's lifespan.
     """
 
     def __init__(
@@ -49,37 +50,41 @@ class Gateway:
         self._near = near
         self._timeout_seconds = timeout_seconds
         self.policy = DoorPolicy(allowed_hosts, find_credentials(certificates, for_http=True), takes_plain)
-        self._closing = AsyncExitStack()
-        self._backend: Backend | None = None
+        self._router: SharedRouter | None = None
+        self._backends: RunVar[Backend | None] = RunVar("shardraft gateway", None)
         self._streams: set[anyio.CancelScope] = set()
         self._is_stopping = False
 
     @property
-    def router(self) -> Router:
+    def router(self) -> SharedRouter:
         """The gateway's own router, which the program may use too."""
-        if self._backend is None:
-            raise RuntimeError("this Gateway is not open: use it inside 'async with gateway:'")
-        return self._backend.router
+        if self._router is None:
+            folder: Certificates = False if self.policy.credentials is None else self.policy.credentials.folder
+            router = open_router(self._endpoints, timeout_seconds=self._timeout_seconds, certificates=folder)
+            router.prefer(self._near)
+            self._router = router
+        return self._router
 
     async def __aenter__(self) -> Gateway:
-        await self._open()
+        self._backend()
+        await self.router.__aenter__()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self.end_streams()
-        self._backend = None
-        await self._closing.aclose()
+        self._backends.set(None)
+        router, self._router = self._router, None
+        if router is not None:
+            await router.__aexit__(None, None, None)
 
-    async def _open(self) -> Backend:
-        if self._backend is None:
-            folder: Certificates = False if self.policy.credentials is None else self.policy.credentials.folder
-            opening = open_router(self._endpoints, timeout_seconds=self._timeout_seconds, certificates=folder)
-            router = await self._closing.enter_async_context(opening)
-            router.prefer(self._near)
+    def _backend(self) -> Backend:
+        backend = self._backends.get()
+        if backend is None:
             listings = anyio.Semaphore(self.limits.listings_max)
-            self._backend = Backend(router, self._near, self.limits, self.usage, listings)
+            backend = Backend(self.router, self._near, self.limits, self.usage, listings)
+            self._backends.set(backend)
             self._is_stopping = False
-        return self._backend
+        return backend
 
     def end_streams(self) -> None:
         """End all watches and refuse further ones: a server that is to stop waits for them otherwise."""
@@ -89,7 +94,7 @@ class Gateway:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
-            await self._serve(HttpRequest(self._backend or await self._open(), scope, receive, send))
+            await self._serve(HttpRequest(self._backend(), scope, receive, send))
         elif scope["type"] == "lifespan":
             await receive()
             async with self:

@@ -18,6 +18,7 @@ import pytest
 
 from shardraft.testing import BlockingCluster
 from shardraft_router.blocking import Router
+from tests.blocking.test_router import run_program
 from tests.eventually import eventually
 
 SITE = """
@@ -154,3 +155,32 @@ def test_a_notebook_goes_on_after_an_interrupt(router: Router) -> None:
     said = subprocess.check_output([sys.executable, "-c", NOTEBOOK], text=True, timeout=180)
     assert said.split() == ["ok", "KeyboardInterrupt", "ok"]
     assert router.get(b"after") == b"the interrupt"
+
+
+def test_a_gevent_timeout_cancels_only_its_own_call(cluster: BlockingCluster) -> None:
+    program = """
+        from gevent import monkey; monkey.patch_all()
+        import gevent, greenlet, logging, os
+        from shardraft_router.blocking import open_router
+
+        class YieldingHandler(logging.Handler):
+            def emit(self, record):
+                gevent.idle()
+
+        def request(number):
+            with gevent.Timeout(number % 10 / 1000 or None, False), router.lock(f"order/{number}"):
+                with router.watch(key="flag"):
+                    driver.call(driver.log, logging.WARNING, "a record")
+                    router.get("flag")
+
+        logging.getLogger().addHandler(YieldingHandler())
+        router = open_router(os.environ["SHARDRAFT_ENDPOINT"].replace("127.0.0.1", "localhost"))
+        driver, was_locked = router._find()[0], set()
+        greenlet.settrace(lambda *_: was_locked.add(driver._mutex.locked()))
+        for first in range(0, 500, 10):
+            gevent.joinall([gevent.spawn(request, first + number) for number in range(10)], raise_error=True)
+        greenlet.settrace(None)
+        print(was_locked, driver.dispatcher.closed, any(not claim.is_ended for claim in driver.core.locks.claims))
+        router.close()
+    """
+    assert run_program(cluster, program) == "{False} False False\n", "no greenlet switch happens inside the core"

@@ -3,14 +3,17 @@
 import asyncio
 import contextlib
 import gc
+import runpy
 from concurrent.futures import ThreadPoolExecutor
 
 import anyio
 import pytest
 
 from shardraft import testing
+from shardraft.gateway import Gateway
 from shardraft_router import LeaseLost, Unavailable, open_router
 from tests.process.test_locks import LONG, until_in_line
+from tests.rules import ROOT
 
 both_loops = pytest.mark.parametrize("anyio_backend", ["asyncio", "trio"])
 
@@ -168,3 +171,40 @@ def test_a_global_router_serves_more_loops_than_a_shard_has_sessions(cluster, ro
     assert len(router._drivers.by_loop) <= 3
     with pytest.raises(RuntimeError, match="needs a running event loop"):
         router.lock("outside")
+
+
+async def http_get(app, path):
+    sent = []
+
+    async def send(message):
+        sent.append(message)
+
+    scope = {"type": "http", "method": "GET", "path": path, "query_string": b"", "headers": [(b"host", b"localhost")]}
+    await app(scope, anyio.sleep_forever, send)
+    return sent[0]["status"], b"".join(message.get("body", b"") for message in sent)
+
+
+def test_a_gateway_outlives_its_first_event_loop(cluster, router):
+    asyncio.run(router.put("mounted", b"value"))
+    gateway = Gateway(cluster.endpoint)
+    for backend in ("asyncio", "asyncio", "trio"):
+        assert anyio.run(http_get, gateway, "/v1/kv/mounted", backend=backend) == (200, b"value")
+
+
+@pytest.mark.anyio
+async def test_two_workers_of_the_fastapi_example_share_flags_limit_and_job(cluster, router, monkeypatch):
+    example = ROOT / "examples" / "fastapi_service.py"
+    assert len(example.read_text().splitlines()) < 80
+    monkeypatch.setenv("SHARDRAFT_ENDPOINT", cluster.endpoint)
+    first, second = (runpy.run_path(str(example))["app"] for _ in range(2))
+    async with asyncio.timeout(60), first.router.lifespan_context(first):
+        async with second.router.lifespan_context(second):
+            await until_in_line(router, b"report", 2)
+            assert await http_get(first, "/greet/Ada") == (200, b'"Hello, Ada"')
+            await router.put("flags/shout", b"true")
+            assert await http_get(second, "/greet/Ada") == (200, b'"HELLO, ADA!"')
+            assert [(await http_get(app, "/greet/Ada"))[0] for app in [first, second] * 5] == [200] * 8 + [429] * 2
+        async with router.follow(key="{report}/latest") as reports:
+            while (await anext(reports)).value != b"10 greetings so far":
+                pass
+    assert await router.contenders("report") == []

@@ -1,0 +1,104 @@
+"""``shardraft lock``: run a command while holding a lock."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+import sys
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from shardraft.cli.common import target_of, target_options
+from shardraft.errors import LeaseLost
+from shardraft.platform.process_groups import ProcessGroup, run_group
+from shardraft.reporting import shown
+
+if TYPE_CHECKING:
+    from shardraft_router.blocking import Lease
+
+_POLL_SECONDS: Final = 0.05
+
+
+@click.command("lock")
+@click.argument("name")
+@click.argument("command", nargs=-1, required=True, metavar="-- COMMAND [ARGUMENT]...")
+@click.option(
+    "--ttl",
+    type=click.FloatRange(min=1),
+    default=15.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long the lock outlives this process if it dies.",
+)
+@click.option(
+    "--wait",
+    type=click.FloatRange(min=0),
+    metavar="SECONDS",
+    help="Exit with code 1 if the lock is not free in time; 0 tries once.  [default: no limit]",
+)
+@click.option(
+    "--grace",
+    type=click.FloatRange(min=0),
+    metavar="SECONDS",
+    help="The time between SIGTERM and SIGKILL; at most half of --ttl.  [default: a fifth of --ttl]",
+)
+@click.option("--holder", metavar="TEXT", help="The name that other contenders see.  [default: HOSTNAME:PID]")
+@target_options
+def lock_command(
+    name: str,
+    command: tuple[str, ...],
+    ttl: float,
+    wait: float | None,
+    grace: float | None,
+    holder: str | None,
+    endpoints: tuple[str, ...],
+    timeout_seconds: float,
+) -> int:
+    """Wait for the lock NAME, run COMMAND, release the lock, and exit with the command's exit code.
+
+    If the lease is lost or about to expire, the command and its children get SIGTERM and then SIGKILL, and the exit
+    code is 1. The command finds the lock's fencing number in SHARDRAFT_FENCING.
+    """
+    from shardraft_router.blocking import open_router
+
+    if grace is not None and not grace <= ttl / 2:
+        raise click.UsageError(f"--grace must be at most half of --ttl ({ttl:g} s); raise --ttl")
+    if shutil.which(command[0]) is None:
+        raise click.UsageError(f"cannot run {shown(os.fsencode(command[0]))}: not found, or not executable")
+    lock, holder_name = os.fsencode(name), os.fsencode(holder or f"{socket.gethostname()}:{os.getpid()}")
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)  # So that a stopped waiter leaves the queue.
+    try:
+        with open_router(target_of(endpoints, timeout_seconds).endpoints, timeout_seconds=timeout_seconds) as router:
+            if wait != 0 and os.isatty(2) and (queue := router.contenders(lock)):
+                print(f"waiting for {shown(lock)}, held by {shown(queue[0].name) or 'another client'}", file=sys.stderr)
+            with router.lock(lock, name=holder_name, ttl_seconds=ttl, wait_seconds=wait) as lease:
+                return _supervise(command, lease, shown(lock), ttl / 5 if grace is None else grace)
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+
+
+def _supervise(command: Sequence[str], lease: Lease, name: str, grace_seconds: float) -> int:
+    with run_group(command, {**os.environ, "SHARDRAFT_FENCING": str(lease.fencing)}) as group:
+        # The grace period begins before the lease ends, so the command is gone when the next holder starts.
+        while lease.seconds_left > grace_seconds + 2 * _POLL_SECONDS:
+            if (code := group.wait(_POLL_SECONDS)) is not None:
+                return code
+        reason = f"the lease of the lock {name} is lost: it could not be renewed in time"
+        try:
+            lease.check()
+        except LeaseLost as error:
+            reason = str(error)
+        _terminate(group, min(grace_seconds, lease.seconds_left or grace_seconds))
+        raise LeaseLost(f"{reason}; the command was stopped")  # ``run_group`` kills what is left.
+
+
+def _terminate(group: ProcessGroup, grace_seconds: float) -> None:
+    deadline = time.monotonic() + grace_seconds
+    group.send(signal.SIGTERM)
+    while group.is_running() and (left := deadline - time.monotonic()) > 0:
+        time.sleep(min(left, _POLL_SECONDS))

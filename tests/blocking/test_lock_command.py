@@ -1,0 +1,73 @@
+"""``shardraft lock`` as a real process."""
+
+import subprocess
+import sys
+from contextlib import ExitStack, nullcontext
+
+import pytest
+
+from shardraft.cli.main import run
+from tests.blocking.conftest import paused
+from tests.eventually import eventually
+
+STUBBORN = "trap 'echo terminated' TERM; (trap '' TERM; echo started; sleep 600) & wait; wait"
+"""Its child ignores SIGTERM, and keeps standard output open for as long as it lives."""
+
+
+@pytest.fixture
+def start(cluster):
+    def start(name, script, *options):
+        command = [sys.executable, "-m", "shardraft", "lock", name, "--endpoint", cluster.endpoint, *options]
+        process = subprocess.Popen(
+            [*command, "--", "sh", "-c", script], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        )
+        stack.callback(stack.enter_context(process).kill)
+        return process
+
+    with ExitStack() as stack:
+        yield start
+
+
+def test_it_waits_forwards_signals_and_returns_the_exit_code(router, start):
+    with router.lock("job", ttl_seconds=600):
+        process = start("job", "trap 'exit 7' TERM; sleep 600 & echo $SHARDRAFT_FENCING; wait", "--ttl=600")
+        (waiter,) = eventually(lambda: router.contenders("job")[1:])
+        impatient = start("job", "echo ran", "--ttl=600")
+        eventually(lambda: router.contenders("job")[2:])
+        impatient.terminate()
+        assert impatient.communicate(timeout=60)[0] == ""
+    assert int(process.stdout.readline()) == waiter.fencing
+    process.terminate()
+    assert (process.wait(60), router.contenders("job")) == (7, [])
+
+
+@pytest.mark.parametrize("cause", ["deleted", "outage"])
+def test_a_lost_lease_stops_the_command_and_its_children(cluster, router, start, cause):
+    process = start(cause, STUBBORN, "--ttl=3")
+    assert process.stdout.readline() == "started\n"
+    if cause == "deleted":
+        router.delete_prefix(".locks/{deleted}")
+    with paused(cluster) if cause == "outage" else nullcontext():
+        assert process.stdout.read() == "terminated\n"
+    assert (process.wait(60), "the command was stopped" in process.stderr.read()) == (1, True)
+
+
+def test_the_command_dies_with_its_supervisor(start):
+    process = start("killed", STUBBORN)
+    assert process.stdout.readline() == "started\n"
+    process.kill()
+    assert process.communicate(timeout=60) == ("", "")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "text"),
+    [
+        (["--wait=0", "--", "true"], 1, "held by me"),
+        (["--grace=8", "--", "true"], 2, "half of --ttl"),
+        (["--", "no-such-program"], 2, "not found"),
+    ],
+)
+def test_refusals(cluster, router, capsys, arguments, code, text):
+    with router.lock("refused", name=b"me", ttl_seconds=600):
+        assert run(["lock", "refused", "--endpoint", cluster.endpoint, *arguments]) == code
+    assert text in capsys.readouterr().err
