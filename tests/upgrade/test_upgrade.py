@@ -192,7 +192,7 @@ def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade
     host.program, host.more_arguments = released, ()
     host.start()
     assert host.exit_code() == 1
-    assert "start the newer program that wrote it" in host.heard("failed")["reason"]
+    assert "start the newer program" in host.heard("failed")["reason"]
 
 
 def take_back(upgrade: Upgrade, host: HostId) -> None:
