@@ -74,6 +74,7 @@ if TYPE_CHECKING:
     from shardraft_router.machine import Machine
     from shardraft_router.readings import Reading
     from shardraft_router.registration import Registration
+    from shardraft_router.replica import Replica
     from shardraft_router.router import Router
     from shardraft_router.scan import Scan
     from shardraft_router.shared_router import open_router
@@ -107,6 +108,7 @@ __all__ = [
     "Lease",
     "Registration",
     "Contender",
+    "Replica",
     "Machine",
     "command",
     "Diverged",
@@ -189,6 +191,7 @@ _HOMES: Final = {
     "shardraft_router.machine": "Machine",
     "shardraft_router.core.machines.definition": "command",
     "shardraft_router.core.machines.errors": "Diverged Outdated",
+    "shardraft_router.replica": "Replica",
     "shardraft_router.router": "Router",
     "shardraft_router.scan": "Scan",
     "shardraft_router.core.scans": "Item ScanItem ScanPage",

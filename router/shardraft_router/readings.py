@@ -13,6 +13,8 @@ from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.scans import Item
 from shardraft_router.dispatcher import now_us
 
+SERVED_LOCALLY: Final = "local"
+"""The ``served_by`` of an answer from an in-memory replica."""
 _TICKS_PER_SECOND_MIN: Final = 1e6 - RouterLimits().rho_ppm
 """What this clock shows in a true second if it runs as slowly as it may (docs/protocol.md, "Clocks")."""
 
@@ -43,6 +45,8 @@ class Reading:
         Raises ``Unimplemented`` if the replica that answered is too old to report it.
         """
         if self.ttl_ms is None and self.value is not None:
+            if self.served_by == SERVED_LOCALLY:
+                raise Unimplemented("an in-memory replica does not track TTLs: use router.read")
             raise Unimplemented(f"the TTL is unknown: upgrade the host at {self.served_by}, which does not report TTLs")
         return self.ttl_ms / 1000 if self.ttl_ms else None
 

@@ -17,6 +17,7 @@ from shardraft_router.conditions import UNCONDITIONAL, HasRevision, condition_of
 from shardraft_router.core import Call, HostCall, WriteGroup
 from shardraft_router.core.keys import Key, encode_items, encode_key, encode_keys, encode_range
 from shardraft_router.core.limits import check_scan, expiring, ttl_ms_of
+from shardraft_router.core.local_replica import REPLICA_BYTES_MAX
 from shardraft_router.core.locks import Contender
 from shardraft_router.core.machines.writer import STATE_BYTES_MAX
 from shardraft_router.core.scans import Item, ScanPage, plan_scan, start_of, wanted_range
@@ -26,6 +27,7 @@ from shardraft_router.lock import Lease
 from shardraft_router.machine import Machine, State
 from shardraft_router.readings import Reading, items_of, reading_of
 from shardraft_router.registration import Registration
+from shardraft_router.replica import Replica
 from shardraft_router.scan import Scan, delete_prefix, first_page
 from shardraft_router.transaction import Result, Transaction, transact
 from shardraft_router.values import (
@@ -448,6 +450,23 @@ class Router:
     def prefer(self, endpoint: str | None) -> None:
         """Send reads that need no leader to the learner or host at "HOST:PORT", and to others only where it fails."""
         self._core.prefer(None if endpoint is None else parse_endpoints([endpoint])[0])
+
+    def open_replica(
+        self,
+        prefix: Key,
+        policy: ReadPolicy | None = None,
+        *,
+        age_seconds_max: float = 1.0,
+        bytes_max: int = REPLICA_BYTES_MAX,
+        timeout_seconds: float | None = None,
+    ) -> Replica:
+        """Keep the keys under ``prefix`` in memory: ``async with router.open_replica("flags/") as flags``.
+
+        Its reads use ``policy``, by default ``Bounded(age_seconds_max)``. With ``Stale()`` they continue through an
+        outage, and opening needs no quorum. Above ``bytes_max`` of memory, opening and reading raise ``TooLarge``.
+        ``timeout_seconds`` is for opening. See docs/replicas.md.
+        """
+        return Replica(self, prefix, policy, age_seconds_max, bytes_max, timeout_seconds)
 
     # --- state machines
 

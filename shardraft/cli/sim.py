@@ -76,6 +76,7 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
 @click.option("--locks", is_flag=True, help="Clients also take locks and keep keys that expire.")
 @click.option("--contention", is_flag=True, help="Clients also compete for keys with transact, add and delete_prefix.")
 @click.option("--machines", is_flag=True, help="Clients also share a replicated object (router.machine).")
+@click.option("--local-replicas", is_flag=True, help="Clients also read from memory (router.open_replica).")
 @click.option("--planner", is_flag=True, help="Run the planner while the spares join and hosts are drained and lost.")
 @click.option(
     "--addresses",

@@ -28,6 +28,7 @@ class SimulationOptions:
     ``locks``: further clients contend for a lock, keep keys alive, and close their sessions.
     ``contention``: further clients compete for keys with transactions, counters and prefix deletions.
     ``machines``: further clients share a replicated object, and have every result and query checked.
+    ``local_replicas``: further clients keep prefixes in memory, and have their states and ages checked.
     ``planner``: the real stewards run, the spares join, and hosts are drained and lost for good.
     ``addresses``: a learner starts late, addresses are reused, and the cluster moves (``sim.addresses``).
     ``probes``: an operator probes readiness, which is checked, and compacts logs.
@@ -47,6 +48,7 @@ class SimulationOptions:
     locks: bool = False
     contention: bool = False
     machines: bool = False
+    local_replicas: bool = False
     disaster: bool = False
     faults: bool = True
     only_faults: tuple[int, ...] | None = None

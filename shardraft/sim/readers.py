@@ -50,10 +50,13 @@ class AgeObserver:
             arrived_us = self._world.processes[host].clock.world_us(event.now_us)
             self._arrived[host, event.connection, request.request_id] = request.shard, arrived_us
 
-    def turn_begun(self, host: HostId, turn: Turn) -> None:
+    def note_commits(self) -> None:
         world = self._world
         for shard, times_us in self._committed_us.items():
             times_us += [world.agenda.now_us] * (world.invariants.oracle(shard).applied_index - len(times_us))
+
+    def turn_begun(self, host: HostId, turn: Turn) -> None:
+        self.note_commits()
         for connection, replies in turn.replies:
             for reply in replies:
                 arrived = self._arrived.pop((host, connection, reply.request_id), None)

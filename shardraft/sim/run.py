@@ -19,6 +19,7 @@ from shardraft.sim.disaster import Disaster
 from shardraft.sim.empty_disks import EmptyDisks
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.schedule import Faults
+from shardraft.sim.local_replicas import ReplicaWorkload
 from shardraft.sim.machines import MachineWorkload
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.probes import Probes
@@ -73,11 +74,13 @@ class Simulation:
         self.world = World(options, listener)
         self.faults = Faults(self.world)
         self._identity_checks: dict[str, int] = {}
-        self._workloads: list[ContentionWorkload | MachineWorkload] = []
+        self._workloads: list[ContentionWorkload | MachineWorkload | ReplicaWorkload] = []
         if options.contention:
             self._workloads.append(ContentionWorkload(self.world))
         if options.machines:
             self._workloads.append(MachineWorkload(self.world))
+        if options.local_replicas:
+            self._workloads.append(ReplicaWorkload(self.world))
         self.probes = Probes(self.world)
 
     def run(self, progress: Progress | None = None) -> Report:

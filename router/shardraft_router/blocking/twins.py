@@ -27,6 +27,7 @@ from shardraft.platform.processes import after_fork_in_child
 from shardraft_router import environment
 from shardraft_router.blocking.bucket import Bucket, BucketScan, BucketTransaction, BucketWatch
 from shardraft_router.blocking.driver import BlockingDriver
+from shardraft_router.blocking.replica import Replica
 from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
 from shardraft_router.core.keys import Key
@@ -38,7 +39,7 @@ from shardraft_router.values import LINEARIZABLE
 from shardraft_router.waiting import Signal
 
 __all__ = ["open_router", "Router", "Admin", "Scan", "Watch", "Transaction", "Lease", "Registration", "Machine"]
-__all__ += ["Bucket", "BucketScan", "BucketTransaction", "BucketWatch"]
+__all__ += ["Bucket", "BucketScan", "BucketTransaction", "BucketWatch", "Replica"]
 
 Inner = TypeVar("Inner")
 Result = TypeVar("Result")
@@ -484,6 +485,10 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         self.close()
 
 
+def _replica_twin(opened: _Opened, find: Callable[[], tuple[BlockingDriver, original.Replica]]) -> Replica:
+    return Replica(find()[1], opened.current, _drawn)
+
+
 class BlockingAdmin(_Twin[original.Admin]):
     """Changes to a running cluster. See ``shardraft_router.Admin``."""
 
@@ -526,6 +531,7 @@ class BlockingRouter(_Twin[original.Router]):
     add = _blocking(original.Router.add)
     watch = _making(BlockingWatch, original.Router.watch)
     follow = _making(BlockingWatch, original.Router.follow)
+    open_replica = _making(_replica_twin, original.Router.open_replica)
     lock = _making(BlockingLease, original.Router.lock)
     election = _making(BlockingLease, original.Router.election)
     register = _making(BlockingRegistration, original.Router.register)

@@ -173,8 +173,9 @@ class PageCall(Call):
     """
 
     __slots__ = (
-        "age_us", "as_of_us", "consistency", "end", "found_keys", "found_revisions", "found_ttls_ms", "found_values",
-        "keys_only", "limit", "lowest", "next_start", "revision", "shard_end", "start", "within",
+        "age_us", "applied_index", "as_of_us", "consistency", "end", "found_keys", "found_revisions", "found_ttls_ms",
+        "found_values", "keys_only", "limit", "lowest", "next_start", "revision", "shard_end", "start", "tier",
+        "within",
     )  # fmt: skip
 
     def __init__(
@@ -197,6 +198,8 @@ class PageCall(Call):
         self.next_start: bytes | None = None
         self.age_us: int | None = None
         self.as_of_us = UNPROVED_US
+        self.applied_index = 0
+        self.tier = 0
         self.shard_end = b""
         """The end of the shard that was asked, as of the asking; empty means none."""
 

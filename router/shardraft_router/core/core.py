@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final
 
@@ -32,6 +32,7 @@ from shardraft_router.core.host_calls import HostAttempt, HostCalls, MapSource
 from shardraft_router.core.lanes import Lanes, to_routing_keys
 from shardraft_router.core.limits import Given, RouterLimits, check_key, check_keys, check_puts, check_value
 from shardraft_router.core.links import Link, Links, LinkState
+from shardraft_router.core.local_replica import LocalReplica, ReplicaOptions
 from shardraft_router.core.lock_queries import LockQuery
 from shardraft_router.core.locks import Locks
 from shardraft_router.core.pacing import Pacing
@@ -75,6 +76,7 @@ class RouterCore:
         self.additions = Additions(self, self.tasks, self._exchange)
         self.transactions = Transactions(self, self.tasks, self._exchange)
         self.locks = Locks(self, self.tasks, self.watches, self._sessions, self._exchange)
+        self._local_replicas: list[LocalReplica] = []
         self._lanes: Lanes | None = None
         self._unmapped: list[Call] = []
         """Calls with user keys, made before the map was known."""
@@ -231,6 +233,12 @@ class RouterCore:
     def submit_page(self, call: PageCall) -> None:
         """Read one page of a scan."""
         self._start(call)
+
+    def open_replica(self, options: ReplicaOptions, on_change: Callable[[], object]) -> LocalReplica:
+        """Start loading an in-memory replica."""
+        replica = LocalReplica(self, self.tasks, self._replicas, self._exchange, options, on_change)
+        self._local_replicas.append(replica)
+        return replica
 
     def ask_host(self, endpoint: str, question: Question, deadline_us: int, changes: bool = False) -> HostCall:
         """Ask the host at one endpoint itself; Unavailable when it cannot be reached."""
@@ -400,6 +408,10 @@ class RouterCore:
             self.tasks.run(now_us)
         if self.watches.watchers and self._lanes is not None:
             self.watches.poller.flush(self._lanes.shard_map, now_us)
+        if self._local_replicas:
+            self._local_replicas = [replica for replica in self._local_replicas if not replica.is_closed]
+            for replica in self._local_replicas:
+                replica.flush(now_us)
         self._exchange.flush_lanes(now_us)
         if self.tasks.ready:
             self._exchange.wake_at(now_us)
@@ -416,6 +428,8 @@ class RouterCore:
     def wants_flush(self) -> bool:
         """Whether something waits that the next flush may send."""
         if self.tasks.ready or self.watches.poller.has_unsent:
+            return True
+        if self._local_replicas and any(replica.wants_flush for replica in self._local_replicas):
             return True
         return bool(self._unmapped or self._host_calls.waiting or self._exchange.has_unsent)
 
@@ -436,6 +450,8 @@ class RouterCore:
         self.locks.close()
         self._expire(NEVER_US - 1)
         self.watches.close()
+        for replica in self._local_replicas:
+            replica.close()
         self.tasks.close()
 
     # --- inside

@@ -100,6 +100,7 @@ class Exchange:
         "random",
         "requests",
         "strays",
+        "subscriptions",
         "wake_us",
         "writes_retried",
     )  # fmt: skip
@@ -115,6 +116,8 @@ class Exchange:
         self.paces = {pacing: Pace(pacing, limits) for pacing in Pacing}
         self.strays: list[Stray] = []
         self.frontier = Frontier()
+        self.subscriptions = 0
+        """The last subscription number used. All pollers share the connections, and so the numbers."""
         self.cancelled = 0
         self.writes_retried = 0
         self.expiry_us = NEVER_US

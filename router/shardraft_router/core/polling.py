@@ -101,7 +101,6 @@ class Poller:
         self._ended: dict[str, list[int]] = {}
         """Subscriptions that the next poll to an endpoint ends."""
         self._shard_map: ShardMap | None = None
-        self._number = 0
         self._holds = 0
         self._review_us = 0
 
@@ -126,8 +125,9 @@ class Poller:
     def _form(self, watchers: Sequence[Watcher]) -> None:
         assert self._shard_map is not None, "watchers start once the map is known"
         for first in range(0, len(watchers), COHORT_WATCHERS_MAX):
-            self._number += 1
-            cohort = Cohort(self._number, watchers[first : first + COHORT_WATCHERS_MAX], self._shard_map)
+            self._exchange.subscriptions += 1
+            number = self._exchange.subscriptions
+            cohort = Cohort(number, watchers[first : first + COHORT_WATCHERS_MAX], self._shard_map)
             self._cohorts[cohort] = self._unsent[cohort] = None
 
     def _dissolve(self, cohort: Cohort) -> list[Watcher]:
@@ -212,8 +212,8 @@ class Poller:
             cohort.slot_bytes,
             tuple([ShardCursor(cursor.shard, cursor.key_range.end, cursor.after) for cursor in cursors]),
             exchange.limits.page_entries_max,
-            0 if is_to_be_merged else exchange.limits.watch_hold_ms,
-            PROOF_HOLDS * exchange.limits.watch_hold_ms,
+            0 if is_to_be_merged else self._hold_us // 1000,
+            PROOF_HOLDS * self._hold_us // 1000,
             tuple(self._ended.pop(link.endpoint, [])),
         )
         attempt = PollAttempt(self, request_id, cohort, cursors)
@@ -261,7 +261,7 @@ class Poller:
             cursor.is_current = page.status is ChangesStatus.CURRENT and page.is_proved
             if page.status <= ChangesStatus.BEHIND:
                 self._judge(cursor, page, link, now_us)
-                self._deliver(cohort, cursor, page)
+                self._received(attempt, cursor, page, link, now_us)
             elif page.status is ChangesStatus.TOO_OLD:
                 cursor.lacking.add(link.endpoint)
                 cursor.first, cursor.give_up_us = min(cursor.first, page.revision), now_us + self._hold_us
@@ -326,10 +326,12 @@ class Poller:
             source.link = None
             source.tried.add(link.endpoint)
 
-    def _deliver(self, cohort: Cohort, cursor: CohortCursor, page: ShardChanges) -> None:
+    def _received(
+        self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
+    ) -> None:
         if page.keys:
             self._exchange.frontier.saw(cursor.shard, page.applied_index)
-        for watcher in cohort.deliver(cursor, page):
+        for watcher in attempt.cohort.deliver(cursor, page):
             if watcher.backlog_bytes > self._exchange.limits.watch_backlog_bytes_max:
                 self.leave(watcher)
                 watcher.is_paused = True

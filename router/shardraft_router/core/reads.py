@@ -325,6 +325,7 @@ class ReadLane:
         if call.done:
             return
         call.found_keys, call.found_values = reply.keys, reply.values
+        call.applied_index, call.tier = reply.applied_index, reply.tier
         call.age_us = self._age_us(reply.age_us, attempt.sent_us, now_us)
         call.as_of_us = _as_of_us(call.age_us, now_us)
         call.found_revisions, call.found_ttls_ms, call.revision = reply.revisions, reply.ttls_ms, reply.revision

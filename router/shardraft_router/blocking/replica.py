@@ -1,0 +1,120 @@
+"""``Replica`` for blocking code."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, NoReturn, Self
+
+from shardraft.platform.clock import now_ns
+from shardraft_router import replica
+from shardraft_router.core.keys import Key, encode_key, encode_keys
+
+if TYPE_CHECKING:
+    from shardraft_router import Reading, ReadPolicy, Router
+    from shardraft_router.blocking.driver import BlockingDriver
+
+
+class Replica:
+    """``with router.open_replica("flags/") as flags``, for any thread. See ``shardraft_router.Replica``.
+
+    The router's background thread keeps it up to date. A forked process loads its own copy when it starts to read.
+    """
+
+    def __init__(
+        self,
+        inner: replica.Replica,
+        current: Callable[[], tuple[BlockingDriver, Router]],
+        rebind_policy: Callable[[ReadPolicy], object],
+    ) -> None:
+        self._inner = inner
+        self._current = current
+        self._rebind_policy = rebind_policy
+        self._opened_with: BlockingDriver | None = None
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a replica cannot be sent to another process: make it a module global, or open one there")
+
+    def open(self) -> Self:
+        """Load the keys and return this replica. ``with`` calls this, and ``close`` at its end."""
+        driver = self._driver()
+        self._inner._router = self._current()[1]
+        before, self._opened_with = self._inner._local, driver
+        try:
+            driver.run(self._inner.open)
+        except BaseException:
+            if self._inner._local is not before or before is None:  # A refused second call leaves it open.
+                self.close()
+            raise
+        return self
+
+    def close(self) -> None:
+        """Stop following the keys and free the memory. It may be called more than once."""
+        driver, self._opened_with, local = self._opened_with, None, self._inner._local
+        if driver is not None and local is not None:
+            self._inner._local = None
+
+            async def close_now() -> None:
+                local.close()
+
+            driver.finish(lambda: None if local.is_closed else driver.call_soon(local.close), close_now)
+
+    def __enter__(self) -> Self:
+        return self.open()
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _driver(self, policy: ReadPolicy | None = None) -> BlockingDriver:
+        """The router's current driver. After a fork that is a new one, and the replica is restarted on it."""
+        driver, router = self._current()
+        self._rebind_policy(policy or self._inner._policy)
+        if self._opened_with is not driver:
+            self._rebind_policy(self._inner._policy)
+            driver.call(self._restart, driver, router)
+        return driver
+
+    def _restart(self, driver: BlockingDriver, router: Router) -> None:
+        if self._opened_with not in (None, driver):
+            self._inner._start(router)
+            self._opened_with = driver
+
+    @property
+    def age_seconds(self) -> float | None:
+        """An upper bound on the age of all keys in memory; None if there is no proof, or the replica is not open."""
+        return self._driver().call(lambda: self._inner.age_seconds)
+
+    @property
+    def size_bytes(self) -> int:
+        """The estimated memory use that counts towards ``bytes_max``."""
+        return self._inner.size_bytes
+
+    def get(self, key: Key, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> bytes | None:
+        """The value of ``key``, or None if it is absent. ``policy`` defaults to that of the replica."""
+        if type(key) is not bytes:
+            key = encode_key(key)
+        local = self._inner._local
+        if policy is None and local is not None:
+            values = local.store.values  # Before the check, because another thread may close the replica after it.
+            if now_ns() < local.direct_until_ns:
+                value = values.get(key)
+                if value is not None or self._inner._covers(key):
+                    return value
+        return self.read(key, policy, timeout_seconds=timeout_seconds).value
+
+    def read(self, key: Key, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> Reading:
+        """The value of ``key`` with its revision and age. ``served_by`` is "local" if it came from memory."""
+        return self._driver(policy).run(self._inner.read, key, policy, timeout_seconds=timeout_seconds)
+
+    def get_many(
+        self, keys: Iterable[Key], policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
+    ) -> dict[bytes, bytes]:
+        """The values of those ``keys`` that exist. They come either all from memory or all from the cluster."""
+        wanted = encode_keys(keys)  # A generator may use the router, so it must not run inside the driver.
+        return self._driver(policy).run(self._inner.get_many, wanted, policy, timeout_seconds=timeout_seconds)
+
+    def get_all(self, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> dict[bytes, bytes]:
+        """All keys under the prefix with their values, as a new dictionary in no particular order."""
+        return self._driver(policy).run(self._inner.get_all, policy, timeout_seconds=timeout_seconds)

@@ -1,0 +1,83 @@
+"""The data of an in-memory replica: what readers see, and changes that are staged until they form a complete state."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.lineage import NUMBERS_GAP
+from shardraft.shards.shard_map import Shard
+from shardraft.types import NEVER_US, Index, Revision
+from shardraft_router.core.calls import UNPROVED_US
+
+KEY_OVERHEAD_BYTES: Final = 200
+"""The approximate memory that a key takes in addition to its own bytes and its value's."""
+_NO_TOKENS: Final = NEVER_US
+
+
+class ReplicaShard:
+    """One shard's part of a replica. Readers see exactly the shard's state at the log index ``index``."""
+
+    def __init__(self, shard: Shard, span: KeyRange) -> None:
+        self.shard = shard.shard
+        self.key_range = shard.key_range
+        self.span = span.overlap(shard.key_range)
+        self.is_loaded = False
+        self.revisions: dict[bytes, Revision] = {}
+        self.index: Index = 0
+        self.tier = 0
+        self.as_of_us = UNPROVED_US
+        """The published state has every write that was acknowledged before this time."""
+        self.token_index_min: Index = _NO_TOKENS
+        """A token with a lower index may predate a forced recovery, which only a host can tell."""
+        self.staged: dict[bytes, tuple[bytes | None, Revision]] = {}
+        self.staged_index: Index = 0
+        """The highest applied index of any host that supplied data. Nothing below it can be published."""
+        self.staged_as_of_us = UNPROVED_US
+        self.position: Revision | None = None
+        """The revision after which to poll for changes; None while the shard is being scanned."""
+
+
+class ReplicaStore:
+    """The values of all shards share one dictionary, so that most reads need not find their shard."""
+
+    def __init__(self) -> None:
+        self.values: dict[bytes, bytes] = {}
+        self.size_bytes = 0
+        self.staged_bytes = 0
+
+    def begin_load(self, shard: ReplicaShard) -> None:
+        """Stage the deletion of every key. The scan then stages those that still exist."""
+        self._discard_staged(shard)
+        shard.staged = dict.fromkeys(shard.revisions, (None, 0))
+        shard.staged_index, shard.staged_as_of_us = shard.index, shard.as_of_us
+        shard.token_index_min = _NO_TOKENS
+
+    def stage(self, shard: ReplicaShard, key: bytes, value: bytes | None, revision: Revision) -> None:
+        if key in shard.staged:
+            self.staged_bytes -= _size_of(key, shard.staged.pop(key)[0])
+        if value is not None or key in shard.revisions:
+            shard.staged[key] = (value, revision)
+            self.staged_bytes += _size_of(key, value)
+
+    def publish(self, shard: ReplicaShard) -> None:
+        values = self.values
+        for key, (value, revision) in shard.staged.items():
+            self.size_bytes += _size_of(key, value) - _size_of(key, values.get(key))
+            if value is None:
+                del values[key], shard.revisions[key]
+            else:
+                values[key], shard.revisions[key] = value, revision
+        self._discard_staged(shard)
+        shard.index, shard.as_of_us, shard.is_loaded = shard.staged_index, shard.staged_as_of_us, True
+        # Indexes jump above the gap at a recovery, so a shard below it has never had one.
+        shard.token_index_min = min(shard.token_index_min, 0 if shard.index < NUMBERS_GAP else shard.index)
+
+    def _discard_staged(self, shard: ReplicaShard) -> None:
+        for key, (value, _) in shard.staged.items():
+            self.staged_bytes -= _size_of(key, value)
+        shard.staged = {}
+
+
+def _size_of(key: bytes, value: bytes | None) -> int:
+    return 0 if value is None else KEY_OVERHEAD_BYTES + len(key) + len(value)
