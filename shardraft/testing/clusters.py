@@ -182,10 +182,12 @@ class BlockingCluster(_Processes):
 
     def _status(self) -> list[StatusReply]:
         with open_router(self.endpoints, timeout_seconds=ASK_SECONDS_MAX, certificates=self.certificates) as router:
+            router._find()[0].logs_outages = False
             return [answer for answer in router.status() if isinstance(answer, StatusReply)]
 
     def _shard_of(self, key: bytes) -> ShardId:
         with open_router(self.endpoints, certificates=self.certificates) as router:
+            router._find()[0].logs_outages = False
             return router.admin.shard_of(key)
 
 
