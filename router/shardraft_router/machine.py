@@ -52,6 +52,9 @@ class Machine(Generic[State]):
         self._writer: LogWriter | None = None
         self._closed = driver.signal()
 
+    def __repr__(self) -> str:
+        return f"<{self._local.keys.label} of {self._definition.cls.__name__}>"
+
     async def __aenter__(self) -> Self:
         if self._writer is not None or self._local.is_closed:
             raise RuntimeError("a Machine can be entered only once: call router.machine() again")

@@ -89,6 +89,15 @@ def test_an_outage_ends_bounded_queries_and_a_retry_applies_once(cluster):
     assert copy.do(Table.set, 1, 1, call_id="once") == 1
 
 
+def test_a_committed_command_that_is_not_applied_in_time_has_an_unknown_outcome(cluster):
+    stalled, other = Copy(cluster), Copy(cluster)
+    stalled.local._watcher.on_ready = lambda: None
+    other.do(Table.set, 1, 1)
+    with pytest.raises(DeadlineExceeded, match=r"^machine 'm': timed out") as raised:
+        stalled.do(Table.set, 2, 2, timeout_us=500_000)
+    assert (raised.value.applied, other.state().writes) == ("unknown", 2)
+
+
 @pytest.mark.parametrize("is_saved", [True, False])
 def test_a_stalled_caller_gets_its_result_from_a_snapshot(cluster, monkeypatch, is_saved):
     if not is_saved:

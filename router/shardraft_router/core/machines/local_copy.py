@@ -71,8 +71,8 @@ class LocalCopy:
 
     def failure(self, error: ShardraftError, applied: Applied = "no") -> ShardraftError:
         """A copy of ``error`` for one caller, which names the machine."""
-        own = copy(error)
-        own.args, own.applied, own.__cause__ = (f"{self.keys.label}: {error}",), applied, error.__cause__
+        own, label = copy(error), f"{self.keys.label}: "
+        own.args, own.applied, own.__cause__ = (label + str(error).removeprefix(label),), applied, error.__cause__
         return own
 
     def spawn(self, steps: Steps) -> None:
