@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, TypeAlias
 import attrs
 
 from shardraft.admin.view import ClusterView, ShardView
-from shardraft.requests.admin import CATCHING_UP, DIVERGED, REFUSED, StatusReply, named
+from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, StatusReply, named
 from shardraft.types import NO_HOST, HostId, ShardId
 
 Verdict: TypeAlias = Literal["healthy", "degraded", "unavailable"]
@@ -20,6 +20,7 @@ LEARNER_AGE_SECONDS_MAX: Final = 30
 _WORST_FIRST: Final = ("unavailable", "degraded", "warning")
 _REMEDIES: Final = {
     "cluster-unreachable": "check the endpoints and certificates, and that the hosts are running",
+    "addresses-unreachable": "check again from the cluster's own network; the other hosts cannot be judged from here",
     "no-quorum": "bring these hosts back; if their data is lost for good, run `shardraft recover`",
     "no-leader": "wait for the election; if none succeeds, check the network between the hosts, and their disks",
     "replicas-missing": "bring the host back, or replace it with `shardraft member replace`",
@@ -35,6 +36,8 @@ _REMEDIES: Final = {
     "too-few-voters": "add voters with `shardraft member add`, or accept the outage",
     "unknown-host": "look the id up with `shardraft status`",
     CATCHING_UP: "wait until it is ready before you stop another host",
+    "founding-conflict": 'decide which cluster to keep; see "Emptied volumes" in docs/operating.md',
+    DISK_STALLED: "check that machine's disk; if it does not recover, replace the host or learner",
     DIVERGED: "keep its data directory for diagnosis, and replace it with a new host or learner",
     REFUSED: "correct its id, addresses, version or certificate; if it was removed from the cluster, stop it",
 }
@@ -79,7 +82,11 @@ def health_of(view: ClusterView, can_stop: HostId | None = None) -> Health:
     stop = None if can_stop is None else check_stop(view, can_stop)
     if not view.hosts or not view.shards:
         return Health("unavailable", (_cluster_unreachable(view),), stop)
-    findings = [*_leaderless(view.shards), *_unreachable(view), *_replicas(view), *_stale_learners(view)]
+    if view.address_problem:
+        # The cluster may well be healthy, so do not report a lost quorum and advise a forced recovery.
+        findings = [_addresses_unreachable(view)]
+    else:
+        findings = [*_leaderless(view.shards), *_unreachable(view), *_replicas(view), *_stale_learners(view)]
     findings += [finding for reply in view.processes for finding in _of_process(reply)]
     findings += domain_warnings(view)
     findings.sort(key=lambda finding: _WORST_FIRST.index(finding.severity))
@@ -124,6 +131,10 @@ def _cluster_unreachable(view: ClusterView) -> Finding:
     return _finding("unavailable", "cluster-unreachable", "no voter is reachable" + (f" ({causes})" if causes else ""))
 
 
+def _addresses_unreachable(view: ClusterView) -> Finding:
+    return _finding("unavailable", "addresses-unreachable", view.address_problem)
+
+
 def _leaderless(shards: Iterable[ShardView]) -> Iterator[Finding]:
     leaderless = [shard for shard in shards if shard.leader == NO_HOST]
     electing = [shard.shard for shard in leaderless if shard.is_quorum(shard.voting - set(shard.missing))]
@@ -138,8 +149,9 @@ def _replicas(view: ClusterView) -> Iterator[Finding]:
     led = [shard for shard in view.shards if shard.leader != NO_HOST]
     # A leader keeps its role for an election timeout after its quorum is gone, and commits nothing while the
     # quorum depends on a replica that still needs a snapshot.
-    stalled = [shard for shard in led if not shard.is_quorum(shard.voting - {*shard.missing, *shard.stalled})]
-    for hosts, ids in _grouped(({*shard.missing, *shard.stalled}, shard) for shard in stalled):
+    hung = {reply.host for reply in view.hosts if reply.readiness.code == DISK_STALLED}
+    stalled = [({*shard.missing, *shard.stalled} | (hung & shard.voting), shard) for shard in led]
+    for hosts, ids in _grouped((hosts, shard) for hosts, shard in stalled if not shard.is_quorum(shard.voting - hosts)):
         reason = f"no quorum for {named('shard', ids)}: {named('host', hosts)} cannot acknowledge writes"
         yield _finding("unavailable", "no-quorum", reason, hosts, ids)
     for hosts, ids in _grouped(([host], shard) for shard in led for host in shard.missing):
@@ -151,9 +163,6 @@ def _replicas(view: ClusterView) -> Iterator[Finding]:
 
 
 def _unreachable(view: ClusterView) -> Iterator[Finding]:
-    if view.address_problem:
-        remedy = "check again from the cluster's own network before acting on any other finding"
-        yield Finding("unavailable", "addresses-unreachable", view.address_problem, remedy, (), ())
     voting = {host for shard in view.shards for host in shard.voting}
     for each in view.unreachable:
         if each.host != NO_HOST:
@@ -193,6 +202,9 @@ def _of_process(reply: StatusReply) -> Iterator[Finding]:
 def _obstacles(view: ClusterView, host: HostId) -> Iterator[Finding]:
     if not view.hosts or not view.shards:
         yield _cluster_unreachable(view)
+        return
+    if view.address_problem:
+        yield _addresses_unreachable(view)
         return
     shards = [shard for shard in view.shards if host in shard.voting]
     known = {each.host for each in view.processes} | {each.host for each in view.unreachable}

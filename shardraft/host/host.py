@@ -138,7 +138,9 @@ class Host:
         )
         self.polls = Polls(self.replicas, self.proofs, self.outbox, config.limits)
         self.surveys = self._make_surveys(store, now_us)
-        self.readiness = ReadinessCheck(config, self.voters, self.tree.learner, self.places.linked, self.proofs)
+        self.readiness = ReadinessCheck(
+            config, self.voters, self.tree.learner, self.places.linked, self.proofs, self.commits
+        )
         self.clients = self._open_door(now_us)
         self.lock_queues = LockQueues(self.voters, self.outbox, config.limits)
         self.clients.route(LockRequest, self.lock_queues.requested)

@@ -7,12 +7,16 @@ from typing import Final
 
 from shardraft.config import HostConfig
 from shardraft.errors import ShardraftError
+from shardraft.host.commits import Commits
 from shardraft.host.reads.proofs import Proofs
 from shardraft.host.voter import Voter
 from shardraft.learner.learner import Learner
 from shardraft.learner.ready import Following
-from shardraft.requests.admin import CATCHING_UP, DIVERGED, REFUSED, Readiness, named
+from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, Readiness, named
 from shardraft.types import NO_HOST, HostId, ShardId
+
+LOG_WRITE_US_MAX: Final = 3_000_000
+"""A log write that takes longer makes the process unready. Its leaders cannot tell, as it still answers heartbeats."""
 
 _READY: Final = Readiness(True)
 _CONFIRM_TIMEOUT_MS: Final = 1_000
@@ -28,12 +32,14 @@ class ReadinessCheck:
         learner: Learner | None,
         peers: set[HostId],
         proofs: Proofs,
+        commits: Commits,
     ) -> None:
         self._grace_us = config.limits.ready_grace_ms * 1000
         self._voters = voters
         self._learner = learner
         self._peers = peers
         self._proofs = proofs
+        self._commits = commits
         self._recovered = {shard: voter.raft.replica for shard, voter in voters.items()}
         self._blocks: dict[str, str] = {}
         self._confirming: set[ShardId] = set()
@@ -54,6 +60,10 @@ class ReadinessCheck:
         diverged = self._diverged()
         if diverged:
             return Readiness(False, DIVERGED, f"its data for {named('shard', diverged)} has diverged from the cluster")
+        begun_us = self._commits.oldest_begun_us
+        if begun_us is not None and now_us - begun_us > LOG_WRITE_US_MAX:
+            seconds = (now_us - begun_us) // 1_000_000
+            return Readiness(False, DISK_STALLED, f"a write to its disk has not finished after {seconds} s")
         if self.refusals and self._is_isolated():
             endpoint = min(self.refusals)
             return Readiness(False, REFUSED, f"it is rejected by {endpoint}: {self.refusals[endpoint]}")

@@ -204,6 +204,7 @@ UNKNOWN_LEVELS = LevelStatus()
 
 
 CATCHING_UP: Final = "catching-up"
+DISK_STALLED: Final = "disk-stalled"
 DIVERGED: Final = "diverged"
 REFUSED: Final = "refused"
 

@@ -67,6 +67,19 @@ def test_a_leader_whose_only_follower_needs_a_snapshot_has_no_quorum():
     assert judged(view_of(cluster(copying=True)[::2]))[:2] == ["unavailable", "no-quorum"]
 
 
+def test_a_leader_whose_only_follower_has_a_stalled_disk_has_no_quorum():
+    first, second, _ = cluster()
+    view = view_of([first, attrs.evolve(second, readiness=Readiness(False, "disk-stalled", "why"))])
+    assert judged(view)[:2] == ["unavailable", "no-quorum"]
+
+
+def test_behind_a_forwarded_port_no_quorum_is_blamed_and_no_recovery_advised():
+    view = view_of(cluster()[1:2], None, [Unreachable(1, "h:1", "refused"), Unreachable(3, "h:3", "refused")])
+    health = health_of(attrs.evolve(view, address_problem="only h:9 answers"), 2)
+    assert [each.code for each in health.findings] == ["addresses-unreachable"]
+    assert (health.verdict, health.can_stop.findings) == ("unavailable", health.findings)
+
+
 def test_an_emptied_host_counts_as_missing():
     emptied = process(3, shard(1, "follower", term=0, commit=0, applied=0))
     assert view_of([*cluster()[:2], emptied]).shards[0].missing == (3,)

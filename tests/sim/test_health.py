@@ -113,6 +113,21 @@ def test_a_diverged_voter_is_not_ready_and_counts_as_missing():
     assert {finding.code for finding in health(cluster).findings} == {"diverged", "replicas-missing"}
 
 
+def test_a_follower_whose_disk_hangs_does_not_count_although_it_barely_lags():
+    cluster = Cluster()
+    cluster.settle()
+    follower = cluster.leader() % 3 + 1
+    cluster.process(follower).disk.hang(log=True, state=True)
+    cluster.write(b"key", b"value")
+    cluster.run(seconds=2.5)
+    assert readiness(cluster, follower).ready
+    cluster.run(seconds=1)
+    assert [host for host in (1, 2, 3) if health(cluster, host).can_stop.safe] == [follower]
+    assert [finding.code for finding in health(cluster).findings] == ["disk-stalled"]
+    cluster.process(follower).disk.release()
+    cluster.run_until(lambda: health(cluster).verdict == "healthy")
+
+
 def test_a_refusal_counts_only_while_nobody_accepts_the_process():
     cluster = Cluster(hosts=1, learners=(1,))
     await_ready(cluster, 101)
