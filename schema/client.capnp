@@ -219,6 +219,7 @@ struct Request {
     # Wait for changes.
     survey @16 :Void;
     # What the planner needs to know of a voter host. `shard` is the lowest that the asker leads, or 0.
+    # A rejoining host sends 0xFFFFFFFF, and is answered even at feature level 0.
     tellMap @17 :Common.ShardMap;
     # Keep what is news in this map: hosts, committed configurations, marks. Answered like `place`.
     move @18 :MoveRequest;

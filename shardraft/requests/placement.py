@@ -22,6 +22,10 @@ class SurveyRequest(AdminRequest):
     shard: ShardId = 0
 
 
+REJOIN_SURVEY: Final = SurveyRequest(1, 0xFFFF_FFFF)
+"""The survey of an emptied host. It is answered even at feature level 0, which cannot rise until that host is back."""
+
+
 @attrs.frozen(slots=True)
 class TellMapRequest(AdminRequest):
     """Keep what is news in this map: hosts, committed configurations, marks. Answered once that is durable."""

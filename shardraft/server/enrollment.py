@@ -17,7 +17,7 @@ from shardraft.host.identity.rejoin import RejoinPlan, plan_rejoin, replacement_
 from shardraft.host.identity.upgrade import acquire_founding_id
 from shardraft.host.met_starts import Start
 from shardraft.requests import ClientRequest
-from shardraft.requests.placement import SurveyReply, SurveyRequest, map_of
+from shardraft.requests.placement import REJOIN_SURVEY, SurveyReply, map_of
 from shardraft.server.joining import converse_once
 from shardraft.server.links import PeerLinks, Surroundings
 from shardraft.server.stewardship import reply_in
@@ -207,7 +207,7 @@ class Enrollment:
     # Rejoining.
 
     async def _survey(self, shard_map: ShardMap) -> list[SurveyReply]:
-        frames = await self._ask_all(shard_map, [(place.host, SurveyRequest(1)) for place in shard_map.hosts])
+        frames = await self._ask_all(shard_map, [(place.host, REJOIN_SURVEY) for place in shard_map.hosts])
         return [reply for reply in map(reply_in, frames) if isinstance(reply, SurveyReply)]
 
     async def _rejoin(self) -> None:

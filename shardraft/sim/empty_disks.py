@@ -64,8 +64,10 @@ class EmptyDisks:
 
     def _found(self) -> bool:
         """Returns whether the cluster is complete; otherwise disks are emptied in the middle of the founding."""
-        hosts, kind = self._hosts, self._random.choice(("fresh", "fresh", "interrupted", "upgraded", "outdated"))
+        hosts, kind = self._hosts, self._random.choice(("fresh", "at level 0", "interrupted", "upgraded", "outdated"))
         self._note(f"the first cluster is {kind}")
+        if kind == "at level 0":
+            hosts.stay_at_level_0()
         if kind in ("upgraded", "outdated") and len(self._ids) > 1:
             hosts.outdated.update(self._ids)
             self._settle("no write was acknowledged", lambda: self._counts["entries_protected"] > 20)

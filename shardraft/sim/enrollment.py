@@ -23,7 +23,7 @@ from shardraft.host.met_starts import Start
 from shardraft.host.ports import Recovered
 from shardraft.host.turn import Turn
 from shardraft.requests import ClientReply
-from shardraft.requests.placement import SurveyReply, SurveyRequest
+from shardraft.requests.placement import REJOIN_SURVEY, SurveyReply
 from shardraft.shards.founding import PeerIdentity, may_match
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.sim.clock import Agenda, DriftingClock
@@ -66,6 +66,7 @@ class EnrollingHosts:
         self._random = random
         self._note = note
         self._requests = 0
+        self._level = FEATURE_LEVEL
         self._waiting: dict[int, Callable[[ClientReply], None]] = {}
         for place in shard_map.hosts:
             self.volumes[place.host] = volume = self._new_volume(place.host, shard_map)
@@ -78,7 +79,13 @@ class EnrollingHosts:
 
     def _new_volume(self, host: HostId, shard_map: ShardMap | None) -> Volume:
         nonce = self._random.getrandbits(60)
-        return Volume(SimStore(self._map.cluster_id, host, shard_map, first_nonce=nonce, level=FEATURE_LEVEL))
+        return Volume(SimStore(self._map.cluster_id, host, shard_map, first_nonce=nonce, level=self._level))
+
+    def stay_at_level_0(self) -> None:
+        """Like founders that were never all connected at once. The level cannot rise, as no notices are sent here."""
+        self._level = 0
+        for volume in self.volumes.values():
+            volume.store.level = 0
 
     def start(self, host: HostId) -> None:
         if not self.processes[host].is_up:
@@ -183,7 +190,7 @@ class EnrollingHosts:
             for peer, other in self.guards.items():
                 is_member = not other.is_pending and may_match(other.record.founding_id, guard.expected_founding_id())
                 if is_member and self._reaches(guard.host, peer):
-                    self.ask(peer, SurveyRequest(1), replies.append)
+                    self.ask(peer, REJOIN_SURVEY, replies.append)
         return replies
 
     def _rejoin(self, guard: IdentityGuard, surveys: list[SurveyReply]) -> None:

@@ -14,6 +14,10 @@ def test_an_intact_disk_keeps_its_entries():
     assert checked(1)["entries_protected"] > 0
 
 
+def test_a_host_rejoins_at_feature_level_0():
+    assert checked(28)["hosts_rejoined"] > 0
+
+
 @pytest.mark.seeds
 @pytest.mark.parametrize("hosts", [3, 5])
 def test_seeds_produce_second_foundings_and_rejoins(hosts):

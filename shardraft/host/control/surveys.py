@@ -21,7 +21,14 @@ from shardraft.host.snapshots.transfers import Copying
 from shardraft.host.voter import Voter, followers_of, live_followers
 from shardraft.placement.coordinator import Coordinator
 from shardraft.requests import ErrorReply
-from shardraft.requests.placement import Hearing, ReplicaReport, SurveyReply, SurveyRequest, TellMapRequest
+from shardraft.requests.placement import (
+    REJOIN_SURVEY,
+    Hearing,
+    ReplicaReport,
+    SurveyReply,
+    SurveyRequest,
+    TellMapRequest,
+)
 from shardraft.shards.shard_map import Partitioning
 from shardraft.types import NO_HOST, HostId, Index, ShardId
 
@@ -113,11 +120,11 @@ class Surveys:
 
     # As any host.
 
-    def _refuses(self, connection: int, request_id: int) -> bool:
+    def _refuses(self, connection: int, request_id: int, level: int = PLANNER_LEVEL) -> bool:
         error: ShardraftError
         if self._places.present is None:
             error = InvalidArgument("a learner has no part in planning")
-        elif self._levels.in_use < PLANNER_LEVEL:
+        elif self._levels.in_use < level:
             error = Conflict(f"the planner rests until feature level {PLANNER_LEVEL} is in use (see shardraft status)")
         else:
             return False
@@ -129,10 +136,11 @@ class Surveys:
             self._lifecycle.drop_leftovers(request.shard_map, now_us)
 
     def asked(self, connection: int, request: SurveyRequest, now_us: int) -> None:
-        if self._refuses(connection, request.request_id):
+        is_rejoin = request.shard == REJOIN_SURVEY.shard
+        if self._refuses(connection, request.request_id, 0 if is_rejoin else PLANNER_LEVEL):
             return
         led = self._lowest_led()
-        if request.shard and (not led or request.shard < led):
+        if request.shard and not is_rejoin and (not led or request.shard < led):
             self._visited_us = now_us
         self._places.expire_marks(now_us)
         shard_map, room = self._places.as_of(now_us), self._room.room

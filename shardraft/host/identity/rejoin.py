@@ -43,7 +43,7 @@ def plan_rejoin(guard: IdentityGuard, place: HostPlace, replies: Sequence[Survey
     if any(answer.is_connected for answer in witnesses):
         raise Unavailable(f"another process is connected as host {place.host}: stop it, or correct --id")
     if not witnesses or not replies:
-        raise Unavailable("no host reports its shards: check that the others run, with feature level 1 or later")
+        raise Unavailable("no host reports its shards: check that the other hosts are running version 0.2.0 or later")
     known, reports = map_of(replies), _by_shard(replies)
     shards: list[Shard] = []
     lost: list[LostReplica] = []
