@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics test-deploy check bench bench-deps bench-profile bench-machines bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
+.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics test-deploy check bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
 
 help:
 	@echo "make demo        the main job: a real cluster, an import, a kill -9 in the middle, every byte compared"
@@ -36,6 +36,7 @@ help:
 	@echo "make test-newest  what may differ between versions of Python, on the newest of this machine"
 	@echo "make bench-deps  the peers' clients and servers, as far as pip and apt-get have them"
 	@echo "make bench-tree  how soon writes show at learners, beside etcd and Redis; how soon the tree heals"
+	@echo "make bench-replica  reads of router.open_replica beside redis-py; needs redis-server"
 	@echo "make bench-machines  commands of router.machine beside puts and PySyncObj"
 	@echo "make large-tree  what 1,200 simulated learners cost a leader"
 	@echo "make bench-puts  puts per second on this machine"
@@ -151,6 +152,10 @@ bench-profile: $(VENV)/benching $(COMPILE)
 
 bench-tree: $(VENV)/benching $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.read_tree $(BENCH)
+
+bench-replica: $(VENV)/benching $(COMPILE)
+	$(BIN)/python -m pip install --quiet redis hiredis
+	$(AS_COMPILED) $(BIN)/python -m bench.local_replica $(BENCH)
 
 bench-machines: $(VENV)/benching $(COMPILE)
 	$(BIN)/python -m pip install --quiet pysyncobj

@@ -135,6 +135,8 @@ class SimClient:
         """What had not left at once: to where and on what, when it was sent on its own clock, and when it leaves."""
         self.crowd: Crowd | None = None
         """Who may call, where not all tasks may at a time."""
+        self.receives_from_us = 0
+        """Replies wait until this world time, as they do in the socket of a paused program."""
         self.given_up = 0
         """How often the core gave up a host that was connected."""
 
@@ -253,6 +255,9 @@ class SimClient:
         self.core.heard(endpoint, self.clock.now_us())
 
     def _received(self, endpoint: str, replies: Any) -> None:
+        if self._agenda.now_us < self.receives_from_us:
+            self._agenda.at(self.receives_from_us, self._received, endpoint, replies)
+            return
         now_us = self.clock.now_us()
         for reply in replies:
             self._on_input(self.node, reply)

@@ -93,7 +93,16 @@ class ReplicaWorkload:
             if draw < 0.02:  # Loads race with writes. Only one user reopens, so that the others live through faults.
                 self._close(self._users[0])
                 self._users[0].replica = self._users[0].open()
+        elif self._world.workload.running and draw < 0.156:
+            self._pause(user)
         self._world.agenda.after(self._random.randrange(self._random.choice((1_000, 20_000))), self._step)
+
+    def _pause(self, user: ReplicaUser) -> None:
+        """Delay its replies, and read right after they arrive, when they are at their oldest."""
+        agenda = self._world.agenda
+        if user.client.receives_from_us < agenda.now_us:
+            user.client.receives_from_us = agenda.now_us + self._random.randrange(1_200_000)
+            agenda.at(user.client.receives_from_us + 1, self._check, user)
 
     def _write(self, client: SimClient) -> None:
         random = self._random
@@ -106,7 +115,7 @@ class ReplicaWorkload:
         client.pump()
 
     def _check(self, user: ReplicaUser) -> None:
-        if user.replica.is_closed:
+        if user.replica.is_closed and user in self._users:
             raise SimulationFailure(f"a local replica stopped: {user.replica.error!r}")
         for shard in user.replica.shards.values():
             if shard.is_loaded:

@@ -1,0 +1,102 @@
+"""Reads from ``router.open_replica`` beside a redis-py ``get`` on loopback: ``python -m bench.local_replica``.
+
+Each figure is the median of several rounds of sequential reads of random keys, including the loop around them.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import statistics
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+from bench.harness.launching import LOOPBACK, find_program, free_ports
+from bench.systems.redis import Redis
+from shardraft.testing import cluster
+from shardraft_router import blocking, open_router
+
+PREFIX = b"flags/"
+VALUE = bytes(100)
+ROUNDS = 9
+LOCAL_READS = 200_000
+SLOW_READS = 2_000
+
+
+def sample(keys: int, reads: int) -> list[bytes]:
+    return [PREFIX + b"%d" % number for number in Random(1).choices(range(keys), k=reads)]
+
+
+def microseconds_per_read(read: Callable[[bytes], object], keys: list[bytes]) -> float:
+    rounds = []
+    for _ in range(ROUNDS):
+        began = time.perf_counter()
+        for key in keys:
+            read(key)
+        rounds.append(time.perf_counter() - began)
+    return statistics.median(rounds) / len(keys) * 1e6
+
+
+async def measure_async(endpoints: list[str], keys: list[bytes]) -> float:
+    rounds = []
+    async with open_router(endpoints, timeout_seconds=60) as router, router.open_replica(PREFIX) as replica:
+        for _ in range(ROUNDS):
+            began = time.perf_counter()
+            for key in keys:
+                await replica.get(key)
+            rounds.append(time.perf_counter() - began)
+    return statistics.median(rounds) / len(keys) * 1e6
+
+
+def measure_redis(items: dict[bytes, bytes]) -> float:
+    import redis
+
+    (port,) = free_ports(1)
+    command = [str(find_program("redis-server")), "--port", str(port), "--bind", LOOPBACK, "--save", ""]
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True) as server,
+    ):
+        try:
+            if not any("Ready to accept" in line for line in server.stdout or ()):
+                raise SystemExit("redis-server did not start")
+            client: Any = redis.Redis(LOOPBACK, port)
+            client.mset(items)
+            return microseconds_per_read(client.get, sample(len(items), SLOW_READS))
+        finally:
+            server.terminate()
+
+
+def compare(count: int) -> None:
+    items = {PREFIX + b"%d" % number: VALUE for number in range(count)}
+    keys, results = sample(count, LOCAL_READS), {"redis-py get": measure_redis(items)}
+    with cluster(hosts=3, shards=4) as hosts, blocking.open_router(hosts.endpoints, timeout_seconds=60) as router:
+        router.put_many(items)
+        began = time.perf_counter()
+        with router.open_replica(PREFIX) as replica:
+            print(f"{count:,} keys: opened in {time.perf_counter() - began:.2f} s, {replica.size_bytes / 1e6:.1f} MB")
+            assert replica.get_all() == items
+            results["replica get, blocking"] = microseconds_per_read(replica.get, keys)
+            results["replica read, blocking"] = microseconds_per_read(replica.read, keys[:SLOW_READS])
+        results["replica get, asyncio"] = asyncio.run(measure_async(hosts.endpoints, keys))
+    for name, microseconds in results.items():
+        print(f"  {name:24}{microseconds:8.2f} us {results['redis-py get'] / microseconds:6.0f}x")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--keys", type=int, nargs="+", default=[1_000, 100_000], help="replica sizes to measure")
+    counts = parser.parse_args().keys
+    if missing := Redis().missing():
+        raise SystemExit(missing)
+    print(f"{Redis().version()}. Redis returns the current value; the replica's may be up to one second old.")
+    for count in counts:
+        compare(count)
+
+
+if __name__ == "__main__":
+    main()
