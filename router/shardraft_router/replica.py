@@ -137,13 +137,11 @@ class Replica:
         """The value of ``key`` with its revision and age. ``served_by`` is "local" if it came from memory."""
         key = encode_key(key)
         local, freshness = await self._begin(policy, timeout_seconds)
-        shard = local.shard_for(key, freshness, now_us())
-        if shard is None:
+        reading = read_locally(local, key, freshness, now_us())
+        if reading is None:
             reading = await self._router.read(key, policy or self._policy, timeout_seconds=timeout_seconds)
             local.host_answered(key, freshness, reading.applied_index)
-            return reading
-        value, revision = local.store.values.get(key), shard.revisions.get(key)
-        return Reading(value, revision, shard.index, age_since(shard.as_of_us), SERVED_LOCALLY, shard.tier)
+        return reading
 
     async def get_many(
         self, keys: Iterable[Key], policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
@@ -186,6 +184,17 @@ class Replica:
         if local.is_closed:
             raise RuntimeError(f"{local.label} is closed")
         return local
+
+
+def read_locally(local: LocalReplica, key: bytes, freshness: Freshness, at_us: int) -> Reading | None:
+    """None if the data in memory cannot answer, or another thread was changing it."""
+    version = local.version
+    shard = local.shard_for(key, freshness, at_us)
+    if shard is None or version & 1 or local.is_closed:
+        return None
+    value, revision = local.store.values.get(key), shard.revisions.get(key)
+    reading = Reading(value, revision, shard.index, age_since(shard.as_of_us), SERVED_LOCALLY, shard.tier)
+    return reading if local.version == version else None
 
 
 def _age_to_maintain(age_seconds_max: float, policy: ReadPolicy) -> int:

@@ -85,15 +85,17 @@ def test_the_memory_limit_applies_while_opening_and_afterwards(router):
         assert replica.open().get("big/1") == bytes(795)
 
 
-def test_a_thread_never_sees_part_of_a_batch_that_spans_pages(router):
+@pytest.mark.parametrize("policy", [None, Stale()])
+def test_a_thread_never_sees_part_of_a_batch_that_spans_pages(router, policy):
+    router.delete_prefix("{batch}")
     keys = [b"{batch}%d" % number for number in range(3000)]
     interval = sys.getswitchinterval()
     with router.open_replica("{batch}", Stale()) as replica, ThreadPoolExecutor(1) as pool:
         sys.setswitchinterval(1e-4)
         try:
             writes = [pool.submit(router.batch, [Put(key, value) for key in keys]) for value in (b"1", b"2", b"3")]
-            while (first := replica.get(keys[0]) or b"") != b"3":
-                assert (replica.get(keys[-1]) or b"") >= first
+            while (first := replica.get(keys[0], policy) or b"") != b"3":
+                assert (replica.get(keys[-1], policy) or b"") >= first
                 assert not writes[-1].done() or writes[-1].result()
         finally:
             sys.setswitchinterval(interval)

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, NoReturn, Self
 from shardraft.platform.clock import now_ns
 from shardraft_router import replica
 from shardraft_router.core.keys import Key, encode_key, encode_keys
+from shardraft_router.dispatcher import now_us
+from shardraft_router.values import Causal, consistency_of
 
 if TYPE_CHECKING:
     from shardraft_router import Reading, ReadPolicy, Router
@@ -106,6 +108,13 @@ class Replica:
 
     def read(self, key: Key, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> Reading:
         """The value of ``key`` with its revision and age. ``served_by`` is "local" if it came from memory."""
+        local, now = self._inner._local, now_us()
+        policy = self._inner._policy if policy is None else policy
+        # Entering the driver costs far more than the read. A causal policy needs it, because it must follow a fork.
+        if local is not None and local.is_loaded and not local.is_starved(now) and not isinstance(policy, Causal):
+            reading = replica.read_locally(local, encode_key(key), consistency_of(policy), now)
+            if reading is not None:
+                return reading
         return self._driver(policy).run(self._inner.read, key, policy, timeout_seconds=timeout_seconds)
 
     def get_many(

@@ -90,6 +90,8 @@ class LocalReplica:
         self.load_error: ShardraftError | None = None
         """Why the last attempt to load failed. Loading is retried."""
         self.reloads = 0
+        self.version = 0
+        """Odd while the published state changes. A thread without the lock compares it before and after a read."""
         self.direct_until_ns = 0
         """Until this time, any thread may read one key from ``store.values`` under the default policy, without a lock.
 
@@ -119,6 +121,7 @@ class LocalReplica:
     def close(self, error: ShardraftError | None = None) -> None:
         if not self.is_closed:
             self.is_closed, self.is_loaded, self.error, self.direct_until_ns = True, False, error, 0
+            self.version += 2
             # Replaced rather than cleared, because another thread may be in the middle of a read.
             self.store, self.shards = ReplicaStore(), {}
             self._watcher.close()
@@ -222,7 +225,9 @@ class LocalReplica:
         if shard.staged:
             self.direct_until_ns = 0
             self._exchange.frontier.saw(shard.shard, shard.staged_index)  # Causal tokens must cover local reads.
+        self.version += 1
         self.store.publish(shard)
+        self.version += 1
         self._check_size()
         if not self.is_loaded and not self.is_closed and all(each.is_loaded for each in self.shards.values()):
             self.is_loaded = True
