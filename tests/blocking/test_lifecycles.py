@@ -146,6 +146,19 @@ def test_a_registration_is_renewed_and_restored_but_yields_to_another_writer(clu
     assert router.get("service") == b"successor"
 
 
+def test_a_registration_recognizes_its_own_write_after_a_lost_reply(router):
+    def lose_reply():
+        renewal._revision, renewal._may_have_written, renewal._sent_us = 0, True, 0
+        driver.core.locks.exchange.complete(renewal._sleep)
+
+    with router.register("unsure", b"me", ttl_seconds=LONG) as registration:
+        driver, renewal = driver_of(router), registration._find()[1]._renewal
+        first_us = renewal.until_us
+        driver.call_soon(lose_reply)
+        eventually(lambda: router.get("unsure") and renewal.until_us > first_us)
+    assert router.get("unsure") is None
+
+
 def test_an_outage_is_logged_once_and_so_is_its_end(cluster, router, caplog):
     caplog.set_level(logging.INFO, "shardraft_router")
     router.get("key")
