@@ -1,6 +1,6 @@
-"""Files as people have them, as records for ``shardraft import``, and records as files again (docs/files.md).
+"""Reads and writes the files of ``shardraft import`` and ``export`` (docs/files.md).
 
-``decoding`` makes text of bytes, ``formats`` tells from the text whether ``documents`` (JSON) or ``tables`` (CSV) reads
-it, and ``directories`` walks and writes trees. None of them talks to a cluster, and they never guess in silence: what
-can be read in two ways is refused with its line, and what is left out is counted and named.
+``decoding`` produces text, and ``formats`` passes it to ``documents`` (JSON), ``tables`` (CSV) or ``env_files``.
+``directories`` reads and writes trees. Ambiguous input is refused or imported with a warning, and whatever is skipped
+is counted and named.
 """

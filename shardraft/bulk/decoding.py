@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final, TextIO
 
-from shardraft.bulk.records import RECORD_CHARACTERS_MAX, UNDECODABLE, UnreadableSource
+from shardraft.bulk.records import RECORD_CHARACTERS_MAX, UNDECODABLE, Remarks, UnreadableSource
 
 DAMAGE: Final = (EOFError, zlib.error, gzip.BadGzipFile)
 """What reading a compressed file raises where it is broken or cut short."""
@@ -39,9 +39,15 @@ _ODD: Final = re.compile(
     "|[a-z][À-ÖØ-Þ]"
     f"|[{_LETTER}][^\\x00-\\x7f{_LETTER}\xa0\u2019\u2013\u2014][{_LETTER}]"  # A sign within a word.
     f"|[À-ÿ]{{4}}|(?<![{_LETTER}])(?![àèé]\\b)[À-ÖØ-öø-ÿ]+(?![{_LETTER}])"  # Words of another script.
+    r"|[A-Za-z][aeiou]\u2013[aeo][lrsz]?\b|[a-z]\u2014n\b"  # Mac ñ and ó read as dashes: España, León.
+    r"|[A-Za-z]{2}[bcdfgmnrtv]\u2019([ao]s?\b|[cgnz][aeiou])"  # Mac í reads as an apostrophe: García, Martínez.
+    r"|aáe|[Gg]roá(e|\b)|[HhWw]eiá"  # DOS ß reads as á: Straße, groß, weiß.
 )
 _ONLY_WESTERN: Final = re.compile(r"£ ?\d|[a-z]à\b|[a-z] à [A-Za-z]|ão\b|ções\b|ñ[aeiou]|[^\Waeiouy]è[cglmrsv]+e")
 """Spellings that would be no language at all in the code page of Central Europe."""
+_NON_ASCII_WORD: Final = re.compile(rb"[A-Za-z]{0,20}+[\x80-\xff][A-Za-z\x80-\xff]{0,20}")
+_CANDIDATES: Final = ("cp1252", "mac_roman", "cp850", "cp1250", "cp1257", "cp1251")
+_GUESSED: Final = "warning: guessed the encoding Windows-1252; pass --encoding if these samples look wrong"
 
 codecs.register_error("shardraft.mark", lambda error: (UNDECODABLE, getattr(error, "end", 0)))
 
@@ -62,7 +68,7 @@ class _Rewound(io.RawIOBase):
         return len(data)
 
 
-def open_text(file: io.BufferedIOBase, encoding: str | None) -> tuple[TextIO, str]:
+def open_text(file: io.BufferedIOBase, encoding: str | None, remarks: Remarks | None = None) -> tuple[TextIO, str]:
     """The text of ``file``, with ``UNDECODABLE`` for bytes that are none, and what it was taken for."""
     place = file.tell() if file.seekable() else None
     data, start, packing = _unpacked(file)
@@ -71,7 +77,7 @@ def open_text(file: io.BufferedIOBase, encoding: str | None) -> tuple[TextIO, st
     marked = next((name for mark, name in _MARKS if start.startswith(mark)), None)
     encoding = marked or encoding or _BY_ZEROS.get(tuple(index for index, byte in enumerate(start) if not byte))
     if encoding is None and place is not None:
-        if _is_western(iter(partial(data.readline, RECORD_CHARACTERS_MAX), b"")):
+        if _is_western(iter(partial(data.readline, RECORD_CHARACTERS_MAX), b""), remarks or Remarks()):
             encoding = "Windows-1252"
         file.seek(place)
         data, _, _ = _unpacked(file)
@@ -88,16 +94,33 @@ def _unpacked(file: io.BufferedIOBase) -> tuple[io.BufferedReader[_Rewound], byt
     return io.BufferedReader(_Rewound(start, file)), start, packing
 
 
-def _is_western(lines: Iterable[bytes]) -> bool:
-    """Whether the whole text is certainly Windows-1252, or reads the same in the code pages that it may be in."""
-    is_found = is_ambiguous = is_settled = False
+def _is_western(lines: Iterable[bytes], remarks: Remarks) -> bool:
+    """Whether the text is plausible as Windows-1252. That is never certain, so ``remarks`` gets samples to check."""
+    is_ambiguous = is_settled = False
+    samples: list[bytes] = []
+    sampled = bytes(range(128))
     for line in lines:
         if line.isascii():
             continue
-        text = line.decode("cp1252", "replace")
-        if "\ufffd" not in line.decode("utf-8", "replace") or _ODD.search(text):
+        if line.decode("utf-8", "ignore").encode() == line:
             return False
-        is_found = True
+        # One word for each distinct byte, so that a single wrong letter shows among many correct ones.
+        while new := line.translate(None, sampled):
+            at = line.index(new[0])
+            words = _NON_ASCII_WORD.findall(line, max(0, at - 20), at + 20)
+            samples.append(next(word for word in words if new[0] in word))
+            sampled += samples[-1]
+        text = line.decode("cp1252", "replace")
+        if _ODD.search(text):
+            break
         is_ambiguous |= text != line.decode("cp1250", "replace")
         is_settled |= _ONLY_WESTERN.search(text) is not None
-    return is_found and (is_settled or not is_ambiguous)
+    else:
+        if is_settled or not is_ambiguous:
+            for word in samples:
+                remarks.add(_GUESSED, word.decode("cp1252"), len(samples))
+            return bool(samples)
+    for name in _CANDIDATES:
+        sample = b" ".join(samples[-2:]).decode(name, "replace")
+        remarks.add("note: the file is not UTF-8; candidates for --encoding", f'{name} "{sample}"')
+    return False

@@ -55,7 +55,10 @@ def records_of_directory(directory: Path, paths: Iterable[Path]) -> Iterator[Rec
         key = os.fsencode(path.relative_to(directory).as_posix())
         try:
             size = path.stat().st_size
-            yield Record(key, path.read_bytes() if size <= FILE_BYTES_MAX else TooLarge(f"a file of {size} bytes"))
+            if size > FILE_BYTES_MAX:
+                yield Record(key, TooLarge(f"a file of {size} bytes exceeds the limit of {FILE_BYTES_MAX}"))
+            else:
+                yield Record(key, path.read_bytes())
         except OSError as error:
             yield Record(key, InvalidArgument(f"the file cannot be read: {error.strerror}"))
 

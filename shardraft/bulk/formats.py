@@ -9,12 +9,17 @@ from typing import Final, TextIO
 
 from shardraft.bulk import records
 from shardraft.bulk.decoding import DAMAGE, open_text
-from shardraft.bulk.documents import PIECE_CHARACTERS, records_of_document, records_of_lines
+from shardraft.bulk.documents import ETCD_HEADER, records_of_document, records_of_lines
+from shardraft.bulk.env_files import ASSIGNMENT, records_of_env
+from shardraft.bulk.json_values import PIECE_CHARACTERS
 from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSource
 from shardraft.bulk.tables import header_of, records_of_table
 
 TITLE_LINES_MAX: Final = 100
 """A file that has shown neither a header nor JSON after so many lines of text is refused."""
+LEADING_LINES_MAX: Final = 1000
+"""Lines kept in memory while the format is detected, including blank lines."""
+_ENV_NAME: Final = re.compile(r"\.env(\.(?!(csv|tsv|json|jsonl|ndjson)$)\w+)*$")
 _LINE_ENDS: Final = ("\n", "\r")
 _ARRAY: Final = re.compile(r'\s*\[\s*([\[\]{"]|$)')
 _OBJECT: Final = re.compile(r"""[\s\ufeff]*\{\s*(["'}]|$)""")
@@ -23,30 +28,42 @@ _OBJECT: Final = re.compile(r"""[\s\ufeff]*\{\s*(["'}]|$)""")
 def records_of_file(file: io.BufferedIOBase, reading: FileReading, name: str = "") -> Iterator[Record | BadRecord]:
     """Read as they are asked for. Raises ``UnreadableSource``, at the start or later."""
     try:
-        text, reading.encoding = open_text(file, reading.encoding)
+        text, reading.encoding = open_text(file, reading.encoding, reading.remarks)
         with text:
-            yield from _recognize(text, reading, name.lower().removesuffix(".gz").endswith(".json"))
+            yield from _recognize(text, reading, name.lower().removesuffix(".gz"))
     except (*DAMAGE, UnicodeError) as error:
         raise UnreadableSource(f"the file is damaged or cut short: {error}") from None
 
 
-def _recognize(text: TextIO, reading: FileReading, is_named_json: bool) -> Iterator[Record | BadRecord]:
+def _recognize(text: TextIO, reading: FileReading, name: str) -> Iterator[Record | BadRecord]:
+    if reading.format == "env":
+        return records_of_env(_lines([], text), reading)
     seen: list[str] = []
     titles: dict[int, str] = {}
-    while len(titles) < TITLE_LINES_MAX and (line := text.readline(PIECE_CHARACTERS)):
-        seen.append(line)
+    is_env: bool | None = None  # Decided by the first line that is not a comment, unless a table's header follows.
+    is_named_env = _ENV_NAME.search(name) is not None
+    while len(titles) < TITLE_LINES_MAX and (line := _read_ahead(seen, text)):
+        is_assignment = ASSIGNMENT.match(line) is not None and not re.fullmatch(r"(?i)sep=.\s*", line)
+        if is_env is None and line.strip()[:1] not in ("", "#"):
+            is_env = is_assignment
+        if is_env and is_named_env:
+            break
         is_object = _OBJECT.match(line) is not None
-        if is_object or _ARRAY.match(line):
+        if not is_env and (is_object or _ARRAY.match(line)):
             above = len(seen) - 1
-            if is_object and _has_one_a_line(seen, text, is_named_json):
+            is_document = not is_object or reading.format == "object" or ETCD_HEADER.match(line)
+            if not is_document and _has_one_a_line(seen, text, name.endswith(".json") or bool(reading.format)):
                 return records_of_lines(_lines(seen, text), reading)
             _leave_out(titles, reading)
             return records_of_document("\n" * above + "".join(seen[above:]), text, reading)
-        if (header := header_of(line, reading)) is not None:
+        if not is_assignment and (header := header_of(line, reading)) is not None:
             _leave_out(titles, reading)
             return records_of_table(header, len(seen), _lines([], text), reading)
         if line.strip():
             titles[len(seen)] = line.strip()
+    if reading.format is None and (is_env or is_named_env):
+        whole_lines = io.StringIO("".join(seen), newline="").readlines()  # A long line was read in pieces.
+        return records_of_env(_lines(whole_lines, text), reading)
     for number, title in titles.items():
         raise UnreadableSource(
             f"line {number}: not JSON, and no header with the columns key and value: {title[:60]!r}; add a header, or "
@@ -54,6 +71,14 @@ def _recognize(text: TextIO, reading: FileReading, is_named_json: bool) -> Itera
         )
     reading.taken_for = "an empty file"
     return iter(())
+
+
+def _read_ahead(seen: list[str], text: TextIO) -> str:
+    if len(seen) >= LEADING_LINES_MAX:
+        raise UnreadableSource(f"no format found within the limit of {LEADING_LINES_MAX} lines: remove the blank lines")
+    if line := text.readline(PIECE_CHARACTERS):
+        seen.append(line)
+    return line
 
 
 def _leave_out(titles: dict[int, str], reading: FileReading) -> None:
@@ -68,8 +93,7 @@ def _has_one_a_line(seen: list[str], text: TextIO, is_named_json: bool) -> bool:
     first = seen[-1].strip()
     if len(first) > records.RECORD_CHARACTERS_MAX:
         return True
-    while line := text.readline(PIECE_CHARACTERS):
-        seen.append(line)
+    while line := _read_ahead(seen, text):
         if line.strip():
             return first.endswith("}") or (line.lstrip().startswith("{") and not first.endswith(("[", ":")))
     return not is_named_json

@@ -15,11 +15,16 @@ from typing import Final, NamedTuple
 
 import attrs
 
+from shardraft.config import KEY_BYTES_STORED_MAX
 from shardraft.errors import ShardraftError
 from shardraft.reporting import shown
 
 RECORD_CHARACTERS_MAX: Final = 32 << 20
 """A longer line or JSON value is no record: it would not fit a batch, however it is written."""
+RECORD_PARTS_MAX: Final = 2_000_000
+"""Elements of one JSON value, or cells and lines of one row. Each becomes an object in memory."""
+_KEY_BYTES_REPORTED_MAX: Final = 1024
+"""A longer key is reported by its line number, so that the list of failures stays small."""
 NAMED_MAX: Final = 20
 """Of each kind of remark or failure so many are named on the terminal; all are counted."""
 UNDECODABLE: Final = "\udcff"
@@ -45,23 +50,31 @@ class UnreadableSource(Exception):
     """From here on it is not certain what the file says, so nothing more of it is read."""
 
 
+def too_long(line: int) -> UnreadableSource:
+    return UnreadableSource(f"line {line}: longer than the limit of {RECORD_CHARACTERS_MAX} characters")
+
+
 class Remarks:
     """What a person should know of an import or export although nothing failed: counted by kind, and named."""
 
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()
         self._names: dict[str, dict[bytes, None]] = {}
+        self._truncated: set[str] = set()
 
-    def add(self, kind: str, name: str | bytes) -> None:
+    def add(self, kind: str, name: str | bytes, named_max: int = NAMED_MAX) -> None:
         self._counts[kind] += 1
         names = self._names.setdefault(kind, {})
-        if len(names) <= NAMED_MAX:
-            names[(name if isinstance(name, bytes) else name.encode(errors="replace"))[:200]] = None
+        name = (name if isinstance(name, bytes) else name.encode(errors="replace"))[:KEY_BYTES_STORED_MAX]
+        if len(names) < named_max:
+            names[name] = None
+        elif name not in names:
+            self._truncated.add(kind)
 
     def lines(self) -> Iterator[str]:
         for kind, names in self._names.items():
-            listed = ", ".join(map(shown, list(names)[:NAMED_MAX]))
-            yield f"{kind} ({self._counts[kind]}): {listed}{', ...' if len(names) > NAMED_MAX else ''}"
+            listed = ", ".join(map(shown, names))
+            yield f"{kind} ({self._counts[kind]}): {listed}{', ...' if kind in self._truncated else ''}"
 
 
 def fields_of(key: bytes, value: bytes | None = None) -> dict[str, str]:
@@ -104,11 +117,25 @@ class FileReading:
     quoting: str | None = None
     taken_for: str = ""
     remarks: Remarks = attrs.field(factory=Remarks)
+    format: str | None = None
+    """``--format``: "records", "object" or "env"."""
+    values: str | None = None
+    """``--values``: "plain" or "base64"."""
+    origin: str = ""
+    """Set once the file is recognized as coming from etcd or Consul."""
+    has_plain_values: bool = False
+    """Whether a record had the field names of etcd or Consul, but was not base64."""
+
+    @property
+    def has_custom_fields(self) -> bool:
+        return self.roles.get("key") != "key" or self.roles.get("value") != "value"
 
 
 def record_of(fields: Mapping[str, str]) -> Record:
     """The record with these fields; raises ``ValueError`` with what is wrong with it."""
     key, value = _data(fields, "key"), _data(fields, "value")
+    if len(key) > _KEY_BYTES_REPORTED_MAX:
+        raise ValueError(f"a key of {len(key)} bytes exceeds the limit of {KEY_BYTES_STORED_MAX}")
     ttl = fields.get("ttl_seconds", "").strip()
     if ttl and not (re.fullmatch(r"\d+(\.\d+)?([eE][-+]?\d+)?", ttl) and float(ttl) > 0):
         raise ValueError(f"ttl_seconds must be a number above 0, such as 3600 or 1.5, not {ttl[:40]!r}")
@@ -118,13 +145,13 @@ def record_of(fields: Mapping[str, str]) -> Record:
 def _data(fields: Mapping[str, str], name: str) -> bytes:
     text, encoded = fields.get(name), fields.get(f"{name}_base64")
     if (text is None) == (encoded is None):
-        raise ValueError(f"a record has either {name} or {name}_base64")
+        raise ValueError(f"a record needs either {name} or {name}_base64")
     try:
         return base64.b64decode(encoded or "", validate=True) if text is None else text.encode()
     except ValueError:
         if UNDECODABLE in (text or ""):
             raise ValueError(
-                f"the {name} is in an encoding that cannot be told for certain: save the file as UTF-8, or say which, "
-                "as in --encoding cp1252"
+                f"the {name} cannot be decoded: save the file as UTF-8, or pass --encoding, such as cp1252 (Windows), "
+                "mac_roman (Mac) or cp850 (DOS)"
             ) from None
         raise ValueError(f"{name} is not {'text' if encoded is None else 'base64'}") from None

@@ -10,7 +10,8 @@ from typing import Any, Final
 import attrs
 
 from shardraft.bulk import records
-from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSource, plain_name, record_of
+from shardraft.bulk.encoded import decoded_record
+from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSource, plain_name
 
 DELIMITERS: Final = {",": "CSV", "\t": "TSV", ";": "CSV with semicolons", "|": "CSV with bars"}
 QUOTINGS: Final[dict[str, dict[str, Any]]] = {
@@ -60,9 +61,15 @@ def records_of_table(
     number = header_line + 1
 
     def remembered() -> Iterator[str]:
+        characters = parts = 0
         for line in lines:
-            if line is None:
-                raise UnreadableSource(f"line {number}: longer than {records.RECORD_CHARACTERS_MAX} characters")
+            if not written:
+                characters = parts = 0
+            if line is None or (characters := characters + len(line)) > records.RECORD_CHARACTERS_MAX:
+                raise records.too_long(number)
+            if (parts := parts + line.count(header.delimiter) + 1) > records.RECORD_PARTS_MAX:
+                limit = f"{records.RECORD_PARTS_MAX} delimiters and line breaks"
+                raise UnreadableSource(f"line {number}: the row exceeds the limit of {limit}")
             written.append(line)
             yield line
 
@@ -78,7 +85,7 @@ def records_of_table(
                 return
             if _is_data(cells, header, number, reading):
                 _check_quotes(cells, written, header)
-                yield record_of(_fields(cells, header, reading))
+                yield _record(cells, header, reading)
         except csv.Error:
             if len(written) > 1:  # The lines that follow may be rows, or the rest of this cell.
                 raise UnreadableSource(f"line {number}: a quote is not closed; see --quoting") from None
@@ -110,7 +117,7 @@ def _check_quotes(cells: list[str], written: list[str], header: TableHeader) -> 
             raise ValueError("its single quotes may belong to the text or not: say --quoting double or single")
 
 
-def _fields(cells: list[str], header: TableHeader, reading: FileReading) -> dict[str, str]:
+def _record(cells: list[str], header: TableHeader, reading: FileReading) -> Record:
     width = len(header.names)
     while not header.names[width - 1].strip():
         width -= 1
@@ -121,11 +128,12 @@ def _fields(cells: list[str], header: TableHeader, reading: FileReading) -> dict
     if {"key", "value"} & set(header.roles[len(cells) :]):
         raise ValueError(f"it has only {len(cells)} of the header's {width} columns")
     fields = {}
+    extras: dict[str, object] = {}
     for name, role, cell in zip(header.names, header.roles, cells, strict=False):
         if role is not None:
             fields[role] = cell
         elif cell:
-            reading.remarks.add("left out: cells of unknown columns", name or "(unnamed)")
+            extras[plain_name(name)] = cell
     for name in ("key", "value"):
         text, encoded = fields.get(name), fields.get(f"{name}_base64")
         if text is not None and encoded is not None and not (text and encoded):
@@ -138,4 +146,8 @@ def _fields(cells: list[str], header: TableHeader, reading: FileReading) -> dict
         raise ValueError(f"the point in {ttl} may mark thousands: write {ttl.replace('.', '')}, or {ttl}0")
     if fields.get("key") == "":
         raise ValueError("the key is empty")
-    return fields
+    record = decoded_record(fields, extras, reading)
+    for name in header.names if extras else ():
+        if plain_name(name) in extras:
+            reading.remarks.add("left out: cells of unknown columns", name or "(unnamed)")
+    return record

@@ -30,6 +30,8 @@ from shardraft.bulk.records import (
 )
 from shardraft.bulk.tables import QUOTINGS
 from shardraft.cli.common import bytes_of, print_done, standard_output, target_of, target_options, with_router
+from shardraft.cli.escaping import escape_if_terminal
+from shardraft.cli.output_files import replace_on_success
 from shardraft.cli.terminal import progress
 from shardraft.reporting import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, line_of, shown
 from shardraft.shards.keyspace import LOCKS
@@ -57,7 +59,9 @@ def text_encoding(name: str) -> str:
     try:
         "a".encode(name)
     except LookupError:
-        raise click.BadParameter(f"{name} is no encoding; some are utf-8, cp1252, cp1251 and shift_jis") from None
+        raise click.BadParameter(
+            f"{name} is not a known encoding; examples are utf-8, cp1252, cp1251 and shift_jis"
+        ) from None
     return name
 
 
@@ -73,10 +77,30 @@ def text_encoding(name: str) -> str:
     help="Let the keys expire, unless a record has a ttl_seconds of its own.",
 )
 @click.option("--key-field", default="key", show_default=True, metavar="NAME", help="The field or column of keys.")
-@click.option("--value-field", default="value", show_default=True, metavar="NAME", help="That of values.")
-@click.option("--ttl-field", default="ttl_seconds", show_default=True, metavar="NAME", help="That of seconds to live.")
-@click.option("--encoding", type=text_encoding, metavar="NAME", help="The file's encoding, where it cannot be told.")
-@click.option("--quoting", type=click.Choice(list(QUOTINGS)), help="How a table quotes, where it cannot be told.")
+@click.option(
+    "--value-field", default="value", show_default=True, metavar="NAME", help="The field or column of values."
+)
+@click.option(
+    "--ttl-field",
+    default="ttl_seconds",
+    show_default=True,
+    metavar="NAME",
+    help="The field or column of TTLs, in seconds.",
+)
+@click.option(
+    "--encoding", type=text_encoding, metavar="NAME", help="The file's encoding, such as cp1252 or mac_roman."
+)
+@click.option("--quoting", type=click.Choice(list(QUOTINGS)), help="How a table quotes its cells.")
+@click.option(
+    "--format",
+    type=click.Choice(["records", "object", "env"]),
+    help="How to read an ambiguous file: as records, as a JSON object whose members are the keys, or as .env.",
+)
+@click.option(
+    "--values",
+    type=click.Choice(["plain", "base64"]),
+    help="Whether the value field is base64. By default it is for etcd, Consul and records that say so.",
+)
 @click.option(
     "--failed",
     "failed_path",
@@ -88,20 +112,23 @@ def text_encoding(name: str) -> str:
 def import_command(
     source: str, prefix: str, excluded: tuple[str, ...], dry_run: bool, failed_path: Path | None, **options: Any
 ) -> int:
-    """Store a directory, JSON, CSV or TSV, many keys at a time.
+    """Import a directory, JSON, CSV, TSV, a .env file, an etcd dump or a Consul export.
 
-    Of a directory, every regular file is stored under its path in it. A file, or standard input,
-    holds records with a key and a value: JSON lines, a JSON array, pretty-printed JSON, or a table
-    with a header. It may be gzipped, and in UTF-8 or UTF-16. key_base64 and value_base64 stand for
-    what is not text. When a key occurs twice the later one stands.
+    Each regular file of a directory is stored under its relative path. A file, or standard input,
+    holds records with a key and a value; its format is detected, and it may be gzipped. Use the fields
+    key_base64 and value_base64 for binary data. If a key occurs twice, the last value wins.
 
     A record that cannot be stored does not stop the others; a cluster that cannot be reached does.
     Importing again is safe.
     """
     target = None if dry_run else target_of(options["endpoints"], options["timeout_seconds"])
     roles = field_roles(options["key_field"], options["value_field"], options["ttl_field"])
-    reading = FileReading(roles, options["encoding"], options["quoting"])
+    reading = FileReading(
+        roles, options["encoding"], options["quoting"], format=options["format"], values=options["values"]
+    )
     if failed_path is not None:
+        if source != "-" and failed_path.exists() and failed_path.samefile(source):
+            raise click.UsageError("--failed would overwrite the file to import: name another file")
         failed_path.write_bytes(b"")  # Where that cannot be written, nothing else is.
     started, interrupted = time.monotonic(), False
     with _records(source, excluded, reading) as (found, bytes_total):
@@ -123,7 +150,9 @@ def import_command(
         print(f"error: {_named(source)}: {task.stopped}", file=sys.stderr)
         return EXIT_USAGE
     _report_work(task, None if dry_run else time.monotonic() - started)
-    print_done(f"read {_named(source)} as {', '.join(filter(None, [reading.taken_for, reading.encoding]))}")
+    print_done(
+        f"read {_named(source)} as {', '.join(filter(None, [reading.origin or reading.taken_for, reading.encoding]))}"
+    )
     _report_remarks(reading.remarks)
     return _report_failures(task, "would be written" if dry_run else "written")
 
@@ -155,7 +184,8 @@ def _preview(key: bytes, value: bytes, ttl_seconds: float | None) -> None:
 
 def _write_failures(task: Import, path: Path) -> None:
     try:
-        path.write_bytes(b"".join(task.failure_lines()))
+        with path.open("wb") as file:
+            escape_if_terminal(file).write(b"".join(task.failure_lines()))
     except OSError as error:  # What became of the import is still to be told.
         print(f"error: the keys that failed are not in {path}: {line_of(error)}", file=sys.stderr)
 
@@ -210,10 +240,9 @@ def export_command(
 ) -> int:
     """Write all keys and values as JSON lines, or as a directory; "import" takes them back.
 
-    They come in the order in which the cluster keeps them, which is the same each time, and a key
-    that expires comes with the time that it has left. A FILE appears only once it is complete, and is
-    gzipped if it ends in .gz. Each page of the export is linearizable, the whole is no snapshot: keys
-    that change meanwhile are there once, as they were at some moment.
+    Keys come in the cluster's storage order, each with its remaining TTL. FILE is replaced only when
+    the export is complete, keeps its permissions, and is gzipped if it ends in .gz. Each page is
+    linearizable, but the export is not a snapshot: use "backup" for that.
 
     An empty directory, or a new one named with a slash at its end, gets a file for each key, without
     the --prefix.
@@ -253,10 +282,7 @@ def export_command(
 @contextmanager
 def _into_lines(file: str) -> Iterator[Sink]:
     with ExitStack() as stack:
-        if file == "-":
-            output = standard_output()
-        else:
-            output = stack.enter_context(stack.enter_context(_appearing(Path(file))).open("wb"))
+        output = standard_output() if file == "-" else stack.enter_context(replace_on_success(Path(file)))
         # Without a name or a time in it, equal exports are equal files.
         lines = stack.enter_context(gzip.GzipFile("", "wb", 6, output, mtime=0)) if file.endswith(".gz") else output
         yield lambda key, value, ttl_seconds: bool(lines.write(record_line(key, value, ttl_seconds)))
@@ -284,8 +310,8 @@ def _into_directory(path: Path, prefix: bytes, remarks: Remarks) -> Iterator[Sin
 
 @contextmanager
 def _appearing(path: Path) -> Iterator[Path]:
-    """Where to write what takes the name ``path`` when all went well, and else is gone."""
-    if path.exists() and not path.is_file():  # A directory, a pipe or a device is not ours to replace.
+    """Yields the directory to fill. A new one gets the name ``path`` only on success."""
+    if path.exists():
         yield path
         return
     partial = path.with_name(f".{path.name}.{os.getpid()}")
@@ -294,4 +320,3 @@ def _appearing(path: Path) -> Iterator[Path]:
         partial.replace(path)
     finally:
         shutil.rmtree(partial, ignore_errors=True)
-        partial.unlink(missing_ok=True)

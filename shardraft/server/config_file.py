@@ -6,6 +6,7 @@ import codecs
 import difflib
 import re
 import tomllib
+from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,6 +15,10 @@ import attrs
 from shardraft.config import CLIENT_FRAME_BYTES_MAX, KEY_BYTES_STORED_MAX, HostConfig
 from shardraft.errors import InvalidArgument
 
+CONFIG_BYTES_MAX: Final = 1 << 20
+CONFIG_DEPTH_MAX: Final = 32
+
+_TOO_DEEP: Final = f"the file exceeds the limit of {CONFIG_DEPTH_MAX} nesting levels"
 _DEFAULTS: Final = HostConfig()
 _NAMES: Final = {
     part.name: [field.name for field in attrs.fields(type(getattr(_DEFAULTS, part.name)))]
@@ -40,27 +45,43 @@ def read_config(path: Path) -> HostConfig:
     exist, a value that is no possible one.
     """
     try:
-        tables = tomllib.loads(_text_of(path))
+        text = _text_of(path)
+        _check_depth(text)
+        tables = tomllib.loads(text)
         for table, values in tables.items():
             _check_table(table, values)
         _make_room_for_values(tables.get("limits", {}))
         parts = {table: attrs.evolve(getattr(_DEFAULTS, table), **values) for table, values in tables.items()}
         return attrs.evolve(_DEFAULTS, **parts)
     except tomllib.TOMLDecodeError as error:
-        raise InvalidArgument(f"{path}: {_unit_in_line(_text_of(path), error) or error}") from error
+        raise InvalidArgument(f"{path}: {_unit_in_line(text, error) or error}") from error
+    except RecursionError:  # Multi-line strings can hide brackets from _check_depth.
+        raise InvalidArgument(f"{path}: {_TOO_DEEP}") from None
     except (OSError, ValueError) as error:
         raise InvalidArgument(f"{path}: {error}") from error
 
 
 def _text_of(path: Path) -> str:
     """As editors and shells save it: UTF-8 with or without a byte order mark, or UTF-16 with one."""
-    data = path.read_bytes()
+    with path.open("rb") as file:
+        data = file.read(CONFIG_BYTES_MAX + 1)
+    if len(data) > CONFIG_BYTES_MAX:
+        raise ValueError(f"the file exceeds the limit of {CONFIG_BYTES_MAX} bytes for a configuration")
     is_wide = len(data) > 2 and data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
         return data.decode("utf-16" if is_wide else "utf-8-sig")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ValueError(f"line {line} is no {error.encoding}: save the file as UTF-8") from None
+
+
+def _check_depth(text: str) -> None:
+    """The parser recurses on brackets, and needs quadratic memory for dotted keys."""
+    structure = re.sub(r"""#.*|"(?:[^"\\\n]|\\.)*+"?|'[^'\n]*'?""", "", text)
+    depths = accumulate(1 if bracket in "[{" else -1 for bracket in re.findall(r"[][{}]", structure))
+    dots = (key.count(".") for key in re.split(r"[\n,=]", structure))
+    if max(0, *depths, *dots) > CONFIG_DEPTH_MAX:
+        raise ValueError(_TOO_DEEP)
 
 
 def _check_table(table: str, values: Any) -> None:

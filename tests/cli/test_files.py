@@ -128,7 +128,7 @@ def test_a_record_has_a_limit_and_an_array_has_none(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(records, "RECORD_CHARACTERS_MAX", 100)
     long = {"key": "k", "value": "x" * 200_000}
     assert read((dumped(long) + dumped(OBJECTS[0])).encode()) == [
-        BadRecord(1, "longer than 100 characters"),
+        BadRecord(1, "longer than the limit of 100 characters"),
         Record(b"007", b"1.10"),
     ]
     with pytest.raises(UnreadableSource, match="longer than"):

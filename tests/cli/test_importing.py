@@ -184,7 +184,7 @@ async def test_a_file_that_is_gone_or_far_too_large_is_one_failed_record(
     assert router.values == {b"small": b"123"}
     assert task.failures == {
         b"gone": (NOT_WRITTEN, "the file cannot be read: No such file or directory"),
-        b"large": (NOT_WRITTEN, "a file of 4 bytes"),
+        b"large": (NOT_WRITTEN, "a file of 4 bytes exceeds the limit of 3"),
     }
     assert (task.stopped, task.exit_code) == (None, 2)
 

@@ -1,0 +1,85 @@
+"""Recognizes records whose ``value`` is base64: those from etcd or Consul, and those with a field that says so."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from shardraft.bulk.records import FileReading, Record, record_of
+
+ETCD: Final = "an etcd dump"
+CONSUL: Final = "a Consul export"
+LEASED_NAMED_MAX: Final = 10_000
+"""Far more than for other remarks, because each of these keys needs a decision from the operator."""
+
+_ETCD_FIELDS: Final = frozenset({"create_revision", "mod_revision", "version", "lease"})
+_CONSUL_FIELDS: Final = frozenset({"flags", "lockindex", "createindex", "modifyindex", "session"})
+_BASE64_FLAGS: Final = ("base64", "b64", "is_base64", "isbase64", "base64_encoded", "base64encoded", "isbase64encoded")
+_ENCODING_FIELDS: Final = ("encoding", "value_encoding", "valueencoding", "content_encoding", "contentencoding")
+MARKER_FIELDS: Final = frozenset({*_ETCD_FIELDS, *_CONSUL_FIELDS, *_BASE64_FLAGS, *_ENCODING_FIELDS})
+
+
+def decoded_record(fields: dict[str, str], extras: dict[str, object], reading: FileReading) -> Record:
+    """Build a record, decoding its value if ``--values`` or one of its other fields says that it is base64.
+
+    ``extras`` holds those other fields by their plain names. The ones used here are removed from it.
+    """
+    is_base64 = reading.values == "base64" if reading.values else bool(extras) and _take_base64_flag(extras)
+    if is_base64 and "value" in fields and "value_base64" not in fields:
+        fields["value_base64"] = re.sub(r"\s", "", fields.pop("value"))  # Many encoders wrap their lines.
+    return record_of(fields)
+
+
+def _take_base64_flag(extras: dict[str, object]) -> bool:
+    for name in _BASE64_FLAGS:
+        if name in extras:
+            flag = str(extras.pop(name)).strip().lower()
+            if flag not in ("true", "yes", "1", "false", "no", "0", "none", ""):
+                raise ValueError(f"{name} is neither true nor false: pass --values base64 or --values plain")
+            return flag in ("true", "yes", "1")
+    for name in _ENCODING_FIELDS:
+        if str(extras.get(name)).strip().lower() in ("base64", "b64"):
+            del extras[name]
+            return True
+    return False
+
+
+def foreign_record(fields: Mapping[str, str], extras: dict[str, object], reading: FileReading) -> Record | None:
+    """Decode a JSON record of etcd or Consul and remove its metadata from ``extras``. Returns None for any other."""
+    if reading.values == "plain" or "key" not in fields or "value_base64" in fields or reading.has_custom_fields:
+        return None
+    encoded = dict(fields)
+    value = encoded["value_base64"] = encoded.pop("value", "")  # Both omit an empty value or write null for it.
+    if extras.keys() >= {"create_revision", "mod_revision"}:
+        origin, metadata, lease = ETCD, _ETCD_FIELDS, "lease"
+        encoded["key_base64"] = encoded.pop("key")
+    elif str(extras.get("flags")).isdecimal() and (value or "value" in fields or "lockindex" in extras):
+        origin, metadata, lease = CONSUL, _CONSUL_FIELDS, "session"
+    else:
+        return None
+    try:
+        record = record_of(encoded)
+    except ValueError:
+        if reading.origin:
+            raise _mixed(origin) from None
+        reading.has_plain_values = True  # Already decoded, or another program's file with the same field names.
+        return None
+    if value:
+        if reading.has_plain_values and not reading.values:
+            raise _mixed(origin)
+        reading.origin = origin
+    elif origin == ETCD:
+        reading.remarks.add("note: keys without a value in the dump are stored with an empty one", record.key)
+    if extras.get(lease) not in (None, "", "0"):
+        warning = f"warning: keys that had a {lease} are imported without it; --exclude skips them"
+        reading.remarks.add(warning, record.key, LEASED_NAMED_MAX)
+    if origin == CONSUL and extras["flags"] != "0":
+        reading.remarks.add("left out: Consul flags", record.key)
+    for name in metadata:
+        extras.pop(name, None)
+    return record
+
+
+def _mixed(origin: str) -> ValueError:
+    return ValueError(f"this looks like {origin}, but only some records are base64: --values plain decodes none")

@@ -1,0 +1,67 @@
+"""Reads ``.env`` files: one ``NAME=value`` per line, where a quoted value may span lines."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from shardraft.bulk import records
+from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSource, record_of
+
+ASSIGNMENT: Final = re.compile(r"[ \t\ufeff]*+(?:export[ \t]+)?([\w./-]++)[ \t]*=")
+_UP_TO_QUOTE: Final = {'"': re.compile(r'((?:[^"\\]++|\\.)*+)"', re.DOTALL), "'": re.compile(r"([^']*+)'")}
+_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "$"}
+
+
+def records_of_env(lines: Iterable[str | None], reading: FileReading) -> Iterator[Record | BadRecord]:
+    """None in ``lines`` stands for a line that is too long."""
+    reading.taken_for = "a .env file"
+    numbered = enumerate(lines, start=1)
+    for number, line in numbered:
+        if line is None:
+            raise records.too_long(number)
+        if found := ASSIGNMENT.match(line):
+            try:
+                value = _value(found[1], line[found.end() :], number, numbered, reading)
+                yield record_of({"key": found[1], "value_base64" if reading.values == "base64" else "value": value})
+            except ValueError as error:
+                yield BadRecord(number, str(error))
+        elif line.strip(" \t\r\n\ufeff\x1a")[:1] not in ("", "#"):
+            yield BadRecord(number, "expected NAME=value")
+
+
+def _value(name: str, text: str, number: int, rest: Iterator[tuple[int, str | None]], reading: FileReading) -> str:
+    quote = text.lstrip()[:1]
+    if quote in _UP_TO_QUOTE:
+        value = _read_quoted(quote, text.lstrip()[1:], number, rest)
+    else:
+        value, *comment = re.split(r"[ \t]#", text, maxsplit=1)
+        value = value.strip(" \t\r\n")
+        if comment:
+            reading.remarks.add("left out: comments after unquoted values", name)
+    if quote != "'" and re.search(r"(?<!\\)\$[{A-Za-z_]", value):
+        reading.remarks.add("warning: references such as ${NAME} are stored as written, not expanded", name)
+    if quote == '"':
+        if re.match(r"[A-Za-z]:\\(?!\\)", value) and re.search(r"\\[nrt]", value):
+            raise ValueError(f"the backslashes in {name} could be escapes or part of a path: use single quotes")
+        value = re.sub(r"\\(.)", lambda found: _ESCAPES.get(found[1], found[0]), value)
+    return value
+
+
+def _read_quoted(quote: str, line: str, number: int, rest: Iterator[tuple[int, str | None]]) -> str:
+    value = io.StringIO()
+    while (found := _UP_TO_QUOTE[quote].match(line)) is None:
+        value.write(line.rstrip("\r\n") + "\n")
+        _, following = next(rest, (0, ""))
+        if following is None or value.tell() > records.RECORD_CHARACTERS_MAX:
+            raise records.too_long(number)
+        if not following:
+            raise UnreadableSource(f"line {number}: a quote is not closed")
+        line = following
+    if line[found.end() :].strip()[:1] not in ("", "#"):
+        if value.tell():  # This quote probably opens a later value, and the lines in between were assignments.
+            raise UnreadableSource(f"line {number}: a quote is not closed")
+        raise ValueError('text follows the closing quote: use double quotes, and write \\" inside them')
+    return value.getvalue() + found[1]

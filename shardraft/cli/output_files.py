@@ -1,0 +1,54 @@
+"""Replaces an output file atomically, while keeping its permissions and any symlink to it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import BinaryIO
+
+from shardraft.cli.escaping import escape_if_terminal
+
+
+@contextmanager
+def replace_on_success(path: Path) -> Iterator[BinaryIO]:
+    """Yields a file that replaces ``path`` if the block succeeds. Pipes and devices are written directly."""
+    try:
+        old = path.stat()
+    except FileNotFoundError:
+        old = None
+    # These name a descriptor. The shell may have opened its file for appending.
+    is_descriptor = str(path).startswith(("/dev/std", "/dev/fd/", "/proc/self/fd/"))
+    if old is not None and (is_descriptor or not stat.S_ISREG(old.st_mode)):
+        with path.open("ab" if is_descriptor else "wb") as stream:
+            yield escape_if_terminal(stream)
+        return
+    target = path.resolve()
+    partial = target.with_name(f".{target.name[:50]}.{os.urandom(6).hex()}")
+    mode = 0o666 if old is None else 0o600
+    try:
+        with open(partial, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+            if old is not None:
+                _copy_permissions(target, old, partial)
+            yield file
+        partial.replace(target)
+    except OSError as error:
+        if error.filename == str(partial):
+            error.filename = str(path)
+        raise
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def _copy_permissions(source: Path, old: os.stat_result, partial: Path) -> None:
+    if hasattr(os, "chown"):
+        with suppress(OSError):  # Changing the group requires membership, and changing the owner requires root.
+            os.chown(partial, -1, old.st_gid)
+            os.chown(partial, old.st_uid, -1)
+    shutil.copystat(source, partial)  # Includes access control lists on Linux.
+    os.utime(partial)
+    if partial.stat().st_gid != old.st_gid:  # The old group's access must not pass to a different group.
+        partial.chmod(stat.S_IMODE(old.st_mode) & ~stat.S_IRWXG)

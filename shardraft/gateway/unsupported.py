@@ -1,0 +1,47 @@
+"""Refuses headers and bodies that a route would otherwise ignore, since success would mislead the caller."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import Final
+
+from shardraft.errors import TooLarge
+from shardraft.gateway.exchange import HttpRequest, Problem
+
+_CONDITIONS: Final = "use a conditional PUT or DELETE on /v1/kv/{key}"
+_REMEDIES: Final = {
+    b"content-range": "send the whole value",
+    b"if-match": _CONDITIONS,
+    b"if-none-match": _CONDITIONS,
+    b"if-unmodified-since": "keys have no modification time, so use If-Match",
+    b"if-modified-since": "keys have no modification time, so use If-Match",
+    b"if-range": "use If-Match",
+    b"range": "a write applies to the whole value",
+    b"x-http-method-override": "send the request with that method",
+}
+_OPTIONAL_ON_READS: Final = (b"if-none-match", b"if-modified-since", b"if-range", b"range")
+"""These only save bandwidth. Caches add them, and HTTP defines 200 with the full content as a valid response."""
+
+
+def check_headers(request: HttpRequest, supported: Container[bytes]) -> None:
+    for name in request.headers:
+        if name not in _REMEDIES or name in supported:
+            continue
+        if request.method not in ("GET", "HEAD") or name not in _OPTIONAL_ON_READS:
+            detail = f"this route does not support {name.decode().title()}: {_REMEDIES[name]}"
+            raise Problem(400, "unsupported_header", detail)
+    if request.headers.get(b"transfer-encoding", b"chunked").strip().lower() != b"chunked":
+        raise Problem(415, "encoded_body", "the only supported Transfer-Encoding is chunked")
+
+
+def unexpected_body() -> Problem:
+    return Problem(415, "unexpected_body", "this route takes no body: put the parameters into the query")
+
+
+async def check_no_streamed_body(request: HttpRequest) -> None:
+    """A body of unknown length has to be read, because some clients send an empty one with every POST."""
+    if b"transfer-encoding" in request.headers or request.scope.get("http_version", "1.1") not in ("1.0", "1.1"):
+        try:
+            await request.body(0)
+        except TooLarge:
+            raise unexpected_body() from None
