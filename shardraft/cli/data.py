@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from shardraft.bulk.directories import FILE_BYTES_MAX
 from shardraft.bulk.records import fields_of, record_line
 from shardraft.cli.common import (
     bytes_of,
@@ -22,6 +23,8 @@ from shardraft.cli.common import (
     target_options,
     with_router,
 )
+from shardraft.cli.escaping import escape_if_terminal
+from shardraft.errors import TooLarge
 from shardraft.reporting import EXIT_REFUSED, shown
 
 if TYPE_CHECKING:
@@ -38,7 +41,7 @@ max_age_option = click.option(
     help="Read from a replica that proves to be at most so far behind; 0 is linearizable.",
 )
 at_least_option = click.option(
-    "--at-least", metavar="TOKEN", help="Read from a replica that has all that the token of put --token names."
+    "--at-least", metavar="TOKEN", help="Read from a replica that has applied the write that returned TOKEN."
 )
 token_option = click.option("--token", "as_token", is_flag=True, help="Print a token for --at-least of get and scan.")
 if_revision_option = click.option(
@@ -118,7 +121,8 @@ def _print_written(fields: dict[str, Any], text: str, token: str | None, *, as_j
 
 def _print_value(value: bytes, path: str | None, *, is_base64: bool) -> int:
     if path is not None and path != "-":
-        Path(path).write_bytes(value)
+        with Path(path).open("wb") as file:
+            escape_if_terminal(file).write(value)
         return 0
     if is_base64:
         value = base64.b64encode(value)
@@ -164,7 +168,9 @@ def put_command(
     if if_absent and if_revision is not None:
         raise click.UsageError("--if-absent and --if-revision exclude each other")
     wanted = bytes_of(key, is_base64=is_base64)
-    data = source.read() if value is None else bytes_of(value, is_base64=is_base64)
+    data = source.read(FILE_BYTES_MAX + 1) if value is None else bytes_of(value, is_base64=is_base64)
+    if len(data) > FILE_BYTES_MAX:
+        raise TooLarge(f"--file has over {FILE_BYTES_MAX} bytes; the limit is value_bytes_max, 1 MiB by default")
 
     async def write(router: Router) -> tuple[int, str | None]:
         revision = await router.put(

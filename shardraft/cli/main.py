@@ -12,6 +12,7 @@ from typing import Final, NoReturn
 import click
 
 from shardraft import __version__, build
+from shardraft.cli.escaping import escape_if_terminal
 from shardraft.cli.failures import discard_output, leaf_of
 from shardraft.errors import ShardraftError, StorageError
 from shardraft.platform.processes import NEEDS_WSL
@@ -32,7 +33,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "scan": ("data", "List keys and values."),
         "watch": ("watch", "Print changes as they happen."),
         "lock": ("lock", "Run a command while holding a lock."),
-        "import": ("import_export", "Store a directory tree, JSON, CSV or TSV."),
+        "import": ("import_export", "Import a directory, JSON, CSV, .env, etcd or Consul data."),
         "export": ("import_export", "Write all keys and values as JSON lines or a directory."),
         "status": ("status", "Show shards, leaders and learners."),
         "health": ("health", "Check the cluster, or whether a host can be stopped."),
@@ -155,6 +156,7 @@ def main() -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # What the terminal's encoding lacks is no reason to fail.
+    sys.stdout, sys.stderr = escape_if_terminal(sys.stdout), escape_if_terminal(sys.stderr)
     sys.exit(run())
 
 

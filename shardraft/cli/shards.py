@@ -82,11 +82,10 @@ def _shard_value(state: ClusterState, shard: ShardState, load: int) -> dict[str,
 
 
 def print_rows(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
-    from rich.console import Console
 
-    from shardraft.cli.terminal import print_table
+    from shardraft.cli.terminal import SafeConsole, print_table
 
-    print_table(Console(markup=False, emoji=False), columns, [list(map(str, row)) for row in rows])
+    print_table(SafeConsole(markup=False, emoji=False), columns, [list(map(str, row)) for row in rows])
 
 
 def format_size(size_bytes: int | None) -> str:

@@ -123,12 +123,11 @@ def _shard_cells(shard: ShardView) -> tuple[str, ...]:
 
 
 def _print_tables(view: ClusterView) -> None:
-    from rich.console import Console
     from rich.text import Text
 
-    from shardraft.cli.terminal import print_table
+    from shardraft.cli.terminal import SafeConsole, print_table
 
-    console = Console()
+    console = SafeConsole()
     leads = Counter(shard.leader for shard in view.shards)
     hosts = [(str(host.host), str(leads[host.host]), *_host_cells(host)) for host in view.hosts]
     print_table(console, ("host", "leads", "version", "build", "ready", "up", "free"), hosts)
@@ -171,13 +170,12 @@ def _tls_of(replies: Sequence[StatusReply]) -> list[dict[str, int]]:
 
 
 def _print_tls(hosts: Sequence[dict[str, int]]) -> None:
-    from rich.console import Console
 
-    from shardraft.cli.terminal import print_table
+    from shardraft.cli.terminal import SafeConsole, print_table
     from shardraft.tls.credentials import date_of
 
     rows = [(str(host["id"]), date_of(host["certificate_ends"]), str(host["plain_connections"])) for host in hosts]
-    print_table(Console(), ("host", "certificate ends", "plain connections"), rows)
+    print_table(SafeConsole(), ("host", "certificate ends", "plain connections"), rows)
     for host in hosts:
         if host["warning"]:
             print(f"warning: renew the certificate of host {host['id']}; its log says why", file=sys.stderr)

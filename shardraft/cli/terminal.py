@@ -5,15 +5,50 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
 from rich import box
-from rich.console import Console
+from rich.console import Console, ConsoleOptions, RenderableType
 from rich.measure import Measurement
+from rich.segment import Segment
 from rich.table import Table
+
+from shardraft.cli.escaping import EscapingStream, escape_controls
+
+if TYPE_CHECKING:
+    from rich.progress import Progress, ProgressColumn
 
 WIDTH_MAX: Final = 100_000
 """Wider than any table: what a pipe takes, and at which the width that a table needs is measured."""
+
+
+class SafeConsole(Console):
+    """Sends its own colours and cursor movements to the terminal, and escapes control characters in text."""
+
+    def __init__(self, *, stderr: bool = False, **options: Any) -> None:
+        stream: Any = sys.stderr if stderr else sys.stdout
+        self._escapes = isinstance(stream, EscapingStream)
+        super().__init__(file=stream.unescaped if self._escapes else None, stderr=stderr, **options)
+
+    def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterator[Segment]:
+        for segment in super().render(renderable, options):
+            is_text = self._escapes and not segment.control
+            yield Segment(escape_controls(segment.text), segment.style) if is_text else segment
+
+
+@contextmanager
+def _bar(*columns: ProgressColumn) -> Iterator[Progress]:
+    from rich.progress import Progress
+
+    is_shared = sys.stdout is not None and sys.stdout.isatty()
+    with Progress(*columns, console=SafeConsole(stderr=True), transient=True, redirect_stdout=is_shared) as bar:
+        # To print above the bar, rich installs its own streams, which interpret escape sequences.
+        before = sys.stdout, sys.stderr
+        sys.stdout, sys.stderr = EscapingStream(sys.stdout) if is_shared else sys.stdout, EscapingStream(sys.stderr)
+        try:
+            yield bar
+        finally:
+            sys.stdout, sys.stderr = before
 
 
 def print_table(console: Console, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
@@ -61,11 +96,10 @@ def progress(what: str, bytes_total: int | None) -> Iterator[Callable[[int], Non
     if not sys.stderr.isatty():
         yield lambda _bytes: None
         return
-    from rich.console import Console
-    from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeElapsedColumn, TransferSpeedColumn
+    from rich.progress import BarColumn, DownloadColumn, TextColumn, TimeElapsedColumn, TransferSpeedColumn
 
     columns = (TextColumn(what), BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeElapsedColumn())
-    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
+    with _bar(*columns) as bar:
         task = bar.add_task(what, total=bytes_total)
         yield lambda count: bar.advance(task, count)
 
@@ -79,11 +113,10 @@ def portion(what: str) -> Iterator[Callable[[float], None]]:
     if not sys.stderr.isatty():
         yield lambda _done: None
         return
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
+    from rich.progress import BarColumn, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
     columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeElapsedColumn())
-    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
+    with _bar(*columns) as bar:
         task = bar.add_task(what, total=1.0)
         yield lambda done: bar.update(task, completed=done)
 
@@ -97,10 +130,9 @@ def counting(what: str) -> Iterator[Callable[[int, str], None]]:
     if not sys.stderr.isatty():
         yield lambda _count, _more: None
         return
-    from rich.console import Console
-    from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
+    from rich.progress import SpinnerColumn, TextColumn, TimeElapsedColumn
 
     columns = (SpinnerColumn(), TextColumn("{task.description}"), TimeElapsedColumn())
-    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
+    with _bar(*columns) as bar:
         task = bar.add_task(what, total=None)
         yield lambda count, more: bar.update(task, description=f"{count} {what}, {more}")

@@ -143,5 +143,7 @@ def _screen(*, as_json: bool) -> Iterator[Callable[[ClusterView], None]]:
         from rich.live import Live
         from rich.text import Text
 
-        with Live(auto_refresh=False, redirect_stdout=False) as live:
+        from shardraft.cli.terminal import SafeConsole
+
+        with Live(console=SafeConsole(), redirect_stderr=False, auto_refresh=False, redirect_stdout=False) as live:
             yield lambda view: live.update(Text(f"{time.strftime('%X')}\n{_as_text(view)}"), refresh=True)

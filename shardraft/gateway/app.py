@@ -14,6 +14,7 @@ from shardraft.gateway.admission import DoorPolicy
 from shardraft.gateway.exchange import Backend, CallerLeft, HttpRequest, HttpResponse, Problem, Receive, Scope, Send
 from shardraft.gateway.limits import GatewayLimits, Usage
 from shardraft.gateway.routes import Access, HttpRoute, find_route
+from shardraft.gateway.unsupported import check_no_streamed_body
 from shardraft_router import open_router
 from shardraft_router.endpoints import Certificates, find_credentials
 from shardraft_router.shared_router import SharedRouter
@@ -132,6 +133,8 @@ class Gateway:
         began = time.monotonic()
         self.usage.enter(is_stream=route.is_stream)
         try:
+            if not route.takes_value:
+                await check_no_streamed_body(request)
             response = await (self._stream(request, route) if route.is_stream else route.handle(request))
             if response is not None:
                 request.hold(len(response.body))

@@ -9,7 +9,19 @@ import anyio
 from shardraft.errors import Conflict, Overloaded
 from shardraft.gateway.exchange import OCTETS, HttpRequest, HttpResponse, Problem, json_response, text_field
 from shardraft.gateway.locks import write_guarded
-from shardraft_router import UNCONDITIONAL, AtLeast, Bounded, Delete, Linearizable, Put, Reading, ReadPolicy, Stale
+from shardraft.gateway.unsupported import check_digests
+from shardraft_router import (
+    UNCONDITIONAL,
+    AtLeast,
+    Bounded,
+    Delete,
+    Keep,
+    Linearizable,
+    Put,
+    Reading,
+    ReadPolicy,
+    Stale,
+)
 
 _TURN_SECONDS_MAX: Final = 10.0
 
@@ -19,7 +31,7 @@ async def get_key(request: HttpRequest) -> HttpResponse:
     headers = _provenance(reading)
     if reading.value is None or reading.revision is None:
         raise Problem(404, "not_found", "there is no such key", headers)
-    if request.arguments.get("If-Match", reading.revision) != reading.revision:
+    if request.arguments.get("If-Match", "*") not in ("*", reading.revision):
         raise Conflict(found_revision=reading.revision)
     headers += _revision_headers(reading.revision)
     if (known := request.arguments.get("If-None-Match")) is not None:
@@ -34,7 +46,7 @@ async def list_keys(request: HttpRequest) -> HttpResponse:
     with anyio.move_on_after(request.timeout_seconds or _TURN_SECONDS_MAX) as waiting:
         await listings.acquire()
     if waiting.cancelled_caught:
-        raise Overloaded("this gateway was reading other pages of keys all the time")
+        raise Overloaded("timed out: too many concurrent list requests")
     try:
         page = await request.router.scan_page(
             prefix=request.key,
@@ -60,8 +72,13 @@ async def list_keys(request: HttpRequest) -> HttpResponse:
 async def put_key(request: HttpRequest) -> HttpResponse:
     key, condition, ttl = request.key, _condition(request), request.arguments.get("ttl")
     value = await request.body(await request.router.value_bytes_max(timeout_seconds=request.timeout_seconds))
+    check_digests(request, value)
+    exists = [_existence_check(key)] if _must_exist(request) else []
     if _is_guarded(request):
-        revision = await write_guarded(request, Put(key, value, if_revision=condition, ttl_seconds=ttl))
+        revision = await write_guarded(request, Put(key, value, if_revision=condition, ttl_seconds=ttl), *exists)
+    elif exists:
+        put = Put(key, value, if_revision=condition, ttl_seconds=ttl)
+        _, revision = await request.router.batch([*exists, put], timeout_seconds=request.timeout_seconds)
     else:
         revision = await request.router.put(
             key, value, if_revision=condition, ttl_seconds=ttl, timeout_seconds=request.timeout_seconds
@@ -71,10 +88,17 @@ async def put_key(request: HttpRequest) -> HttpResponse:
 
 async def delete_key(request: HttpRequest) -> HttpResponse:
     key, condition = request.key, _condition(request)
+    revision: int | None = None
     if _is_guarded(request):
-        revision = await write_guarded(request, Delete(key, if_revision=condition)) or None
+        try:  # A batch returns a revision even for deleting an absent key.
+            revision = await write_guarded(request, Delete(key, if_revision=condition), _existence_check(key))
+        except Conflict as conflict:
+            if conflict.found_revision or condition not in (UNCONDITIONAL, 0):
+                raise
     else:
         revision = await request.router.delete(key, if_revision=condition, timeout_seconds=request.timeout_seconds)
+    if revision is None and _must_exist(request):
+        raise Conflict(found_revision=0)
     return json_response({"deleted": revision is not None, "revision": revision}, [_token_header(request)])
 
 
@@ -83,7 +107,7 @@ async def keep_key(request: HttpRequest) -> HttpResponse:
     try:
         await request.router.keep(request.key, ttl, if_revision=condition, timeout_seconds=request.timeout_seconds)
     except Conflict as conflict:
-        if conflict.found_revision:
+        if conflict.found_revision or _must_exist(request):
             raise
         raise Problem(404, "not_found", "there is no such key; it may have expired") from None
     return json_response({"ttl_seconds": ttl})
@@ -114,6 +138,15 @@ def _is_guarded(request: HttpRequest) -> bool:
     return "lock" in request.arguments or "fencing" in request.arguments
 
 
+def _existence_check(key: bytes) -> Keep:
+    """Renewing an absent key fails the batch. The write that follows in the batch replaces this TTL."""
+    return Keep(key, ttl_seconds=1)
+
+
+def _must_exist(request: HttpRequest) -> bool:
+    return request.arguments.get("If-Match") == "*"
+
+
 def _token_header(request: HttpRequest) -> tuple[bytes, bytes]:
     return b"shardraft-token", request.router.causal().token_for(request.key).encode()
 
@@ -121,10 +154,10 @@ def _token_header(request: HttpRequest) -> tuple[bytes, bytes]:
 def _condition(request: HttpRequest) -> int:
     """The revision that the key must be at, 0 for absent, however it was said."""
     arguments = request.arguments
-    revisions: set[int] = {arguments[name] for name in ("if_revision", "If-Match") if name in arguments}
+    revisions: set[int] = {arguments[name] for name in ("if_revision", "If-Match") if arguments.get(name, "*") != "*"}
     if arguments.get("if_absent") or "If-None-Match" in arguments:
         revisions.add(0)
-    if len(revisions) > 1:
+    if len(revisions) > 1 or (0 in revisions and _must_exist(request)):
         raise Problem(412, "conflict", "the conditions contradict each other")
     return revisions.pop() if revisions else UNCONDITIONAL
 

@@ -62,7 +62,7 @@ async def get_lock(request: HttpRequest) -> HttpResponse:
     return json_response({**text_field("holder", line[0].name), "fencing": line[0].fencing, "waiting": len(line) - 1})
 
 
-async def write_guarded(request: HttpRequest, write: Put | Delete) -> int:
+async def write_guarded(request: HttpRequest, write: Put | Delete, *conditions: Keep) -> int:
     """Apply ``write`` only while the lock that the request names is held under its fencing number."""
     lock, fencing = request.arguments.get("lock"), request.arguments.get("fencing")
     if lock is None or fencing is None:
@@ -72,7 +72,7 @@ async def write_guarded(request: HttpRequest, write: Put | Delete) -> int:
         raise InvalidArgument("a lock guards only keys with its tag: the lock reports guards {reports}/last")
     try:
         guard = Keep(key, if_revision=fencing)
-        return (await request.router.batch([guard, write], timeout_seconds=request.timeout_seconds))[1]
+        return (await request.router.batch([guard, *conditions, write], timeout_seconds=request.timeout_seconds))[-1]
     except Conflict:
         await _key_of_holder(request, lock)  # Which of the two conditions it was.
         raise

@@ -141,7 +141,7 @@ ANSWERS: Final = {
     "Document": _answer("A description of this interface.", {"type": "object"}),
 }
 _PROBLEMS: Final = {
-    400: "The request is malformed.",
+    400: "The request is malformed, or has an unsupported header.",
     403: "The request comes from a foreign web page, or names a host that is not allowed.",
     404: "There is no such key.",
     408: "The request did not arrive in time.",

@@ -72,7 +72,11 @@ _FLAG: Final = Syntax("true or false", rb"(?i)true|false|1|0", lambda text: text
 _NAME: Final = Syntax("at least one byte", rb".+", bytes, {"type": "string", "minLength": 1})
 _OPAQUE: Final = _text("what an earlier answer gave", "[A-Za-z0-9_.=-]+", bytes.decode)
 _TTL: Final = _seconds(0.001, TTL_MS_MAX // 1000)
-_ETAG: Final = _text('one revision, as in "7"', '"[0-9]{1,18}"|[0-9]{1,18}', lambda text: int(text.strip(b'"')))
+_ETAG: Final = _text(
+    '* or one revision, as in "7"',
+    r'\*|"[0-9]{1,18}"|[0-9]{1,18}',
+    lambda text: "*" if text == b"*" else int(text.strip(b'"')),
+)
 
 KEY: Final = Parameter(
     "key",
@@ -93,6 +97,9 @@ CURSOR: Final = Parameter("cursor", _OPAQUE, "Go on after the page that had this
 KEYS_ONLY: Final = Parameter("keys_only", _FLAG, "Leave the values out.")
 TOKEN: Final = Parameter("token", _OPAQUE, "Resume after the event with this id.")
 LAST_EVENT: Final = Parameter("Last-Event-ID", _OPAQUE, "As `token`, and counts before it.", is_header=True)
+HEARTBEAT: Final = Parameter(
+    "heartbeat", _one_of("id", "event"), "What an idle watch sends: only an id (the default), or a `heartbeat` event."
+)
 TTL: Final = Parameter("ttl", _TTL, "Seconds until it expires.")
 NEW_TTL: Final = attrs.evolve(TTL, is_required=True)
 LOCK_TTL: Final = Parameter("ttl", _seconds(0.1, TTL_MS_MAX // 1000), "Seconds until the lock expires, 10 by default.")
@@ -105,7 +112,9 @@ FENCING: Final = Parameter("fencing", _whole(1, INTEGER_MAX), "The number under 
 OWN_FENCING: Final = attrs.evolve(FENCING, is_required=True)
 IF_REVISION: Final = Parameter("if_revision", _whole(0, INTEGER_MAX), "Only if the key is at this revision; 0: absent.")
 IF_ABSENT: Final = Parameter("if_absent", _FLAG, "Only if the key does not exist.")
-IF_MATCH: Final = Parameter("If-Match", _ETAG, "Only if the key is at this revision.", is_header=True)
+IF_MATCH: Final = Parameter(
+    "If-Match", _ETAG, "Only if the key is at this revision; `*`: if it exists.", is_header=True
+)
 IF_NONE_MATCH: Final = Parameter("If-None-Match", _one_of("*"), "Only if the key does not exist.", is_header=True)
 IF_CHANGED: Final = Parameter(
     "If-None-Match", _BYTES, "Answer 304, without the value, if the key is at one of these revisions.", is_header=True

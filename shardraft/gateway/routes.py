@@ -10,7 +10,7 @@ from typing import Final
 import attrs
 
 from shardraft.errors import InvalidArgument
-from shardraft.gateway import keys, locks, monitoring, watches
+from shardraft.gateway import keys, locks, monitoring, unsupported, watches
 from shardraft.gateway import parameters as p
 from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_response
 from shardraft.gateway.openapi import document_of
@@ -67,12 +67,12 @@ class HttpRoute:
         if self.access is Access.PROBE:
             return
         arguments = request.arguments = p.read_query(request.scope["query_string"], self._in_query)
+        unsupported.check_headers(request, self._in_headers)
         for name, parameter in self._in_headers.items():
             if name in request.headers:
                 arguments[parameter.name] = parameter.read(request.headers[name])
         if not self.takes_value and request.headers.get(b"content-length", b"0") != b"0":
-            # Parameters that were sent as a form or as JSON must not be ignored in silence.
-            raise Problem(415, "unexpected_body", "this takes no body: put the parameters into the query")
+            raise unsupported.unexpected_body()
         for parameter in self.parameters:
             if parameter.is_required and parameter.name not in arguments:
                 raise InvalidArgument(f"{parameter.name} is missing: {parameter.syntax.expected}")
@@ -110,9 +110,9 @@ ROUTES: Final = (
     HttpRoute("POST", "/v1/add/{key}", Access.WRITE, Touches.KEY, keys.add_to_counter,
               "Add to the number under a key", "Total", (p.KEY, p.BY, p.TTL, p.TIMEOUT)),
     HttpRoute("GET", "/v1/watch/{key}", Access.READ, Touches.KEY, watches.watch_key,
-              "Watch a key", "Events", (p.KEY, p.TOKEN, p.LAST_EVENT, p.TIMEOUT), is_stream=True),
+              "Watch a key", "Events", (p.KEY, p.TOKEN, p.LAST_EVENT, p.HEARTBEAT, p.TIMEOUT), is_stream=True),
     HttpRoute("GET", "/v1/watch", Access.READ, Touches.PREFIX, watches.watch_prefix,
-              "Watch a prefix", "Events", (p.PREFIX, p.TOKEN, p.LAST_EVENT, p.TIMEOUT), is_stream=True),
+              "Watch a prefix", "Events", (p.PREFIX, p.TOKEN, p.LAST_EVENT, p.HEARTBEAT, p.TIMEOUT), is_stream=True),
     HttpRoute("POST", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.acquire_lock,
               "Take a lock", "Lease", (p.LOCK_TTL, p.WAIT, p.HOLDER, p.TIMEOUT), is_stream=True),
     HttpRoute("PUT", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.renew_lock,

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
+import re
 from collections.abc import Container
 from typing import Final
 
@@ -30,8 +33,24 @@ def check_headers(request: HttpRequest, supported: Container[bytes]) -> None:
         if request.method not in ("GET", "HEAD") or name not in _OPTIONAL_ON_READS:
             detail = f"this route does not support {name.decode().title()}: {_REMEDIES[name]}"
             raise Problem(400, "unsupported_header", detail)
+    if request.method == "POST" and b"idempotency-key" in request.headers:
+        raise Problem(400, "unsupported_header", f"Idempotency-Key is not supported: {_CONDITIONS}")
     if request.headers.get(b"transfer-encoding", b"chunked").strip().lower() != b"chunked":
         raise Problem(415, "encoded_body", "the only supported Transfer-Encoding is chunked")
+
+
+def check_digests(request: HttpRequest, body: bytes) -> None:
+    for name in (b"content-md5", b"content-digest", b"repr-digest", b"digest"):
+        if name not in request.headers:
+            continue
+        text = ("md5=" if name == b"content-md5" else "") + request.headers[name].decode("latin-1")
+        digests = set(re.findall(r"(?i)\b(md5|sha-256|sha-512)=:?([\w+/=]*)", text))
+        if not digests:
+            raise Problem(400, "unsupported_header", f"{name.decode().title()} must use sha-256, sha-512 or md5")
+        for algorithm, expected in digests:
+            actual = hashlib.new(algorithm.lower().replace("-", ""), body, usedforsecurity=False).digest()
+            if base64.b64encode(actual).decode() != expected:
+                raise Problem(400, "digest_mismatch", f"the body does not match {name.decode().title()}")
 
 
 def unexpected_body() -> Problem:

@@ -57,12 +57,17 @@ class _EventStream:
         while not self._lags:
             change = await watch.next(self._limits.heartbeat_ms / 1000)
             if change is None:
-                await self._request.write(f"id: {watch.token}\n\n".encode())
+                await self._request.write(self._heartbeat(watch.token))
                 continue
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._close_when_lagging, watch)
                 await self._send(change, watch)
                 tasks.cancel_scope.cancel()
+
+    def _heartbeat(self, token: str | None) -> bytes:
+        if self._request.arguments.get("heartbeat") == "event":
+            return _event("heartbeat", token, {})
+        return f"id: {token}\n\n".encode()
 
     async def _close_when_lagging(self, watch: Watch) -> None:
         await anyio.sleep(self._limits.lag_ms_max / 1000)

@@ -12,11 +12,10 @@ import pytest
 import trio
 import trio.testing
 
-from shardraft.bulk import importing
+from shardraft.bulk import directories, importing
 from shardraft.bulk.directories import files_below, records_of_directory
 from shardraft.bulk.importing import BYTES_IN_FLIGHT_MAX, CHUNKS_IN_FLIGHT_MAX, NOT_WRITTEN, UNKNOWN, Import
 from shardraft.bulk.records import BadRecord, Record, Remarks
-from shardraft.cli.files import directories
 from shardraft.errors import (
     DeadlineExceeded,
     InvalidArgument,

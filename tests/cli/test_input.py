@@ -1,0 +1,148 @@
+"""Other programs' formats, ambiguous files, and the limits on input."""
+
+import base64
+import io
+import json
+
+import pytest
+
+from shardraft.bulk import records
+from shardraft.bulk.formats import LEADING_LINES_MAX, records_of_file
+from shardraft.bulk.json_values import JSON_DEPTH_MAX
+from shardraft.bulk.records import BadRecord, FileReading, UnreadableSource
+from shardraft.cli.main import run
+from shardraft.errors import InvalidArgument
+from shardraft.server.config_file import CONFIG_BYTES_MAX, read_config
+
+
+def load(data, name="", **options):
+    """Returns the imported pairs, and all errors and remarks as one string."""
+    reading, pairs, errors = FileReading(**options), {}, []
+    try:
+        for each in records_of_file(io.BytesIO(data.encode() if isinstance(data, str) else data), reading, name):
+            if isinstance(each, BadRecord):
+                errors.append(each.reason)
+            else:
+                pairs[each.key.decode()] = each.value.decode()
+    except UnreadableSource as error:
+        errors.append(str(error))
+    return pairs, "\n".join([*errors, *reading.remarks.lines()])
+
+
+@pytest.mark.parametrize(
+    ("word", "encoding"), [("García", "mac_roman"), ("España", "mac_roman"), ("León", "mac_roman"), ("Straße", "cp850")]
+)
+def test_mac_and_dos_text_is_refused_with_candidates(word, encoding):
+    pairs, said = load(f"key,value\nk,{word}".encode(encoding))
+    assert pairs == {}
+    assert f'{encoding} "{word}"' in said
+
+
+@pytest.mark.parametrize("word", ["Rîga", "Zürich", "Goiás", "don\u2019t", "l\u2019eau", "north\u2013south"])
+def test_a_guessed_encoding_comes_with_a_sample(word):
+    data = ("key,value\n" + "a,Köln\n" * 50 + f"k,{word}").encode("cp1252")
+    pairs, said = load(data)
+    assert (pairs["k"], word in said, "--encoding" in said) == (word, True, True)
+    assert load(data, encoding="cp1252") == (pairs, "")
+
+
+@pytest.mark.parametrize("members", ['"tags":[{"Key":"k","Value":"v"}]', '"key":"k","value":"v"'])
+def test_an_ambiguous_object_needs_a_format(members):
+    text = f'{{"name":"shop",{members}}}'
+    pairs, said = load(text, "a.json")
+    assert (pairs, "--format object" in said) == ({}, True)
+    assert load(text, format="object")[0].keys() == json.loads(text).keys()
+    assert load(text, format="records") == ({"k": "v"}, "left out: unknown fields (1): name")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"key":"a","value":"c2hvcA==","base64":true}',
+        '{"key":"a","value":"c2hvcA==","encoding":"base64"}',
+        '[{"key":"a","flags":0,"value":"c2hvcA=="}]',
+        '[{"LockIndex":0,"Key":"a","Flags":0,"Value":"c2hvcA==","CreateIndex":1,"ModifyIndex":1}]',
+        "key,value,base64\na,c2hvcA==,TRUE",
+    ],
+)
+def test_values_marked_as_base64_are_decoded(text):
+    assert load(text) == ({"a": "shop"}, "")
+    assert load(text, values="plain")[0] == {"a": "c2hvcA=="}
+
+
+def test_unmarked_values_are_decoded_only_on_request():
+    assert load("key,value\na,c2hvcA==", values="base64")[0] == {"a": "shop"}
+    pairs, said = load('[{"key":"a","flags":0,"value":"red"},{"key":"b","flags":0,"value":"blue"}]')
+    assert (pairs, "--values plain" in said) == ({"a": "red"}, True)
+
+
+@pytest.mark.parametrize("layout", [{}, {"indent": 2, "sort_keys": True}])
+def test_an_etcd_dump_is_streamed_and_leased_keys_are_named(layout, monkeypatch):
+    monkeypatch.setattr(records, "RECORD_CHARACTERS_MAX", 2000)
+    keys = [f"/{number}" for number in range(1000)]
+    common = {"create_revision": 2, "mod_revision": 2, "lease": 7}
+    rows = [{"key": base64.b64encode(key.encode()).decode(), **common} for key in keys]
+    rows[0] |= {"value": "c2hvcA==", "lease": 0}
+    header = {"header": {"revision": 5, "raft_term": 2}}
+    text = json.dumps({**header, "kvs": rows, "more": True, "count": 1001}, **layout)
+    pairs, said = load(text)
+    assert pairs == dict.fromkeys(keys, "") | {"/0": "shop"}
+    assert f"(999): {', '.join(keys[1:])}" in said
+    assert "--limit" in said
+    assert "truncated" in load(text[:-1])[1]
+    assert load(json.dumps(header, **layout)) == ({}, "")
+
+
+@pytest.mark.parametrize("name", ["", ".env.local"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_env_files(name, newline):
+    lines = ["# title", "export A = 1 # why", "B=", "C=a#b=c,key,value", r'D="a\n\"b\""', "E='", '{"x": 1}', "'"]
+    pairs, said = load(newline.join([*lines, "F=${A}", "G=" + "x" * 70_000, "stray", 'H="open', 'I="x"']), name)
+    assert pairs.pop("G") == "x" * 70_000
+    assert pairs == {"A": "1", "B": "", "C": "a#b=c,key,value", "D": 'a\n"b"', "E": '\n{"x": 1}\n', "F": "${A}"}
+    assert all(part in said for part in ("not expanded (1): F", "expected NAME=value", "line 12: a quote"))
+
+
+def nested(depth):
+    return '{"key":"a","value":' + "[" * (depth - 1) + "]" * (depth - 1) + "}"
+
+
+OVERSIZED = {
+    "5000 characters": "key,value\na," + ('"' + "x" * 100 + '\n",') * 100,
+    "5000 char": 'A="' + "x\n" * 3000,
+    "1000 delimiters": "key,value\na" + "," * 1001,
+    "1000 elements": json.dumps({"key": "a", "value": [1] * 1001}),
+    f"{JSON_DEPTH_MAX} nesting": nested(JSON_DEPTH_MAX + 1),
+    f"{LEADING_LINES_MAX} lines": "\n" * LEADING_LINES_MAX + "key,value",
+    "500": "key,value\n" + "k" * 2000 + ",v",
+}
+
+
+@pytest.mark.parametrize("limit", OVERSIZED)
+def test_oversized_input_names_the_limit(limit, monkeypatch):
+    monkeypatch.setattr(records, "RECORD_CHARACTERS_MAX", 5000)
+    monkeypatch.setattr(records, "RECORD_PARTS_MAX", 1000)
+    assert f"limit of {limit}" in load(OVERSIZED[limit])[1]
+
+
+def test_input_within_the_depth_limit_is_read():
+    assert "a" in load(nested(JSON_DEPTH_MAX))[0]
+    assert load(json.dumps({"key": "a", "value": "[" * 1000})) == ({"a": "[" * 1000}, "")
+
+
+@pytest.mark.parametrize("text", ["#" * (CONFIG_BYTES_MAX + 1), "a=" + "[" * 5000, "a." * 50_000 + "a=1"], ids=len)
+def test_oversized_toml_names_the_limit(text, tmp_path):
+    (tmp_path / "a.toml").write_text(text)
+    with pytest.raises(InvalidArgument, match="exceeds the limit of"):
+        read_config(tmp_path / "a.toml")
+
+
+def test_put_stops_reading_an_endless_file(cluster, capsys):
+    assert run(["put", "k", "--file", "/dev/zero", "--endpoint", cluster.endpoints[0]]) == 2
+    assert "value_bytes_max" in capsys.readouterr().err
+
+
+def test_the_failure_list_does_not_overwrite_the_source(tmp_path):
+    (source := tmp_path / ".env").write_text("A=1")
+    assert run(["import", str(source), "--dry-run", "--failed", str(source)]) == 2
+    assert source.read_text() == "A=1"

@@ -1,0 +1,60 @@
+"""Output to terminals, pipes and named files."""
+
+import io
+import json
+import os
+import subprocess
+import sys
+from contextlib import suppress
+
+import pytest
+
+from shardraft.cli.escaping import EscapingStream, escape_controls
+from shardraft.cli.main import run
+from shardraft.cli.output_files import replace_on_success
+from shardraft.cli.terminal import SafeConsole
+
+TEXT = "a\x1b]0;title\x07\x9b\rb"
+
+
+def on_terminal(command):
+    master, slave = os.openpty()
+    output = b""
+    with subprocess.Popen(command, stdout=slave, stderr=slave), open(master, "rb", 0) as screen, suppress(OSError):
+        os.close(slave)
+        while piece := screen.read(4096):
+            output += piece
+    return output
+
+
+def test_a_terminal_gets_escapes_and_a_pipe_gets_the_bytes(cluster):
+    program, target = [sys.executable, "-m", "shardraft"], ["--endpoint", cluster.endpoints[0]]
+    assert run(["put", "controls", TEXT, *target]) == 0
+    for arguments in (["get", "controls"], [TEXT]):
+        assert rb"a\x1b]0;title\x07\u009b\rb" in on_terminal([*program, *arguments, *target])
+    assert subprocess.check_output([*program, "get", "controls", "--file", "-", *target]) == TEXT.encode()
+    assert json.loads(escape_controls(json.dumps(TEXT, ensure_ascii=False))) == TEXT
+
+
+def test_a_console_keeps_its_own_styles(monkeypatch):
+    monkeypatch.setattr(sys, "stdout", EscapingStream(screen := io.StringIO()))
+    SafeConsole(force_terminal=True, color_system="standard").print("a\x1bc", style="bold", highlight=False)
+    assert screen.getvalue() == "\x1b[1ma\\x1bc\x1b[0m\n"
+
+
+@pytest.mark.parametrize("command", [["export", "--prefix", "linked"], ["get", "linked", "--file"]])
+def test_an_output_file_keeps_its_mode_and_symlink(command, cluster, tmp_path):
+    real, link, target = tmp_path / "real", tmp_path / "link", ["--endpoint", cluster.endpoints[0]]
+    real.touch()
+    real.chmod(0o640)
+    link.symlink_to("real")
+    assert run(["put", "linked", "secret", *target]) == run([*command, str(link), *target]) == 0
+    assert (link.is_symlink(), real.stat().st_mode & 0o777, "secret" in real.read_text()) == (True, 0o640, True)
+
+
+def test_a_failed_export_keeps_the_old_file(tmp_path):
+    (path := tmp_path / "out").write_text("old")
+    with suppress(KeyError), replace_on_success(path) as file:
+        file.write(b"new")
+        raise KeyError
+    assert [each.read_text() for each in tmp_path.iterdir()] == ["old"]

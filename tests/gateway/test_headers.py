@@ -1,0 +1,70 @@
+"""The gateway applies all of a request or refuses it."""
+
+import base64
+import hashlib
+
+import pytest
+
+from shardraft.gateway import Gateway, GatewayLimits
+from tests.eventually import eventually
+from tests.gateway.calling import served
+from tests.gateway.test_streams import next_event
+
+
+@pytest.mark.parametrize(
+    ("method", "route", "header", "value"),
+    [
+        ("PUT", "kv/untouched", "Content-Range", "bytes 6-9/10"),
+        ("PUT", "kv/untouched", "Content-Digest", "sha-256=:AAAA:"),
+        ("PUT", "kv/untouched", "Content-Digest", "crc32c=:AAAA:"),
+        ("DELETE", "kv/untouched", "If-Unmodified-Since", "Sat, 01 Jan 2000 00:00:00 GMT"),
+        ("POST", "add/untouched", "If-Match", '"9999"'),
+        ("POST", "add/untouched", "Idempotency-Key", "a"),
+        ("POST", "keep/untouched?ttl=0.001", "If-None-Match", "*"),
+        ("POST", "locks/untouched", "If-Match", "*"),
+    ],
+)
+def test_a_header_that_cannot_be_honoured_is_refused(call, method, route, header, value):
+    digest = base64.b64encode(hashlib.sha256(b"1").digest()).decode()
+    assert call("PUT", "/v1/kv/untouched", b"1", content_digest=f"sha-256=:{digest}:").status == 200
+    assert header in call(method, f"/v1/{route}", **{header: value}).problem(400)["detail"]
+    assert call("GET", "/v1/kv/untouched").body == b"1"
+
+
+def test_a_chunked_body_is_refused_unless_empty_or_a_value(call):
+    for route in ("add", "locks"):
+        assert call("POST", f"/v1/{route}/chunked", iter([b'{"by": 5}'])).problem(415)["code"] == "unexpected_body"
+        assert call("POST", f"/v1/{route}/chunked", iter([])).status == 200
+    assert call("GET", "/v1/kv/chunked").body == b"1"
+    assert call("PUT", "/v1/kv/chunked", iter([b"a", b"b"])).status == 200
+    assert call("GET", "/v1/kv/chunked").body == b"ab"
+
+
+def test_if_match_star_requires_an_existing_key(call):
+    fencing = call("POST", "/v1/locks/star?ttl=600").json["fencing"]
+    assert call("POST", "/v1/keep/{star}?ttl=9", if_match="*").status == 412
+    for path in ("/v1/kv/{star}", f"/v1/kv/{{star}}?lock=star&fencing={fencing}"):
+        for method in ("PUT", "DELETE"):
+            assert call(method, path, if_match="*").problem(412)["found_revision"] == 0
+        call("PUT", path, b"x" * 100_000)
+        written = call("PUT", path, b"new", if_match="*")
+        read = call("GET", "/v1/kv/{star}", if_match="*")
+        assert (read.body, read.headers["etag"]) == (b"new", written.headers["etag"])
+        assert call("DELETE", path, if_match="*").json["deleted"]
+        assert call("DELETE", path).json == {"deleted": False, "revision": None}
+
+
+def test_if_match_star_leaves_no_ttl_behind(call):
+    for key, size in (("small", 1), ("large", 100_000)):
+        call("PUT", f"/v1/kv/{{stays}}{key}?ttl=600", b"x" * size)
+        assert call("PUT", f"/v1/kv/{{stays}}{key}", b"new", if_match="*").status == 200
+    call("PUT", "/v1/kv/{stays}clock?ttl=1.1", b"")
+    eventually(lambda: call("GET", "/v1/kv/{stays}clock").status == 404)
+    assert [item.get("ttl_seconds") for item in call("GET", "/v1/kv?prefix={stays}").json["items"]] == [None, None]
+
+
+def test_heartbeats_can_be_named_events_with_data(cluster):
+    gateway = Gateway(cluster.endpoints, limits=GatewayLimits(heartbeat_ms=20))
+    with served(gateway) as call, call.open("GET", "/v1/watch/idle?heartbeat=event") as stream:
+        _, heartbeat = next_event(stream), next_event(stream)
+    assert (heartbeat["event"], heartbeat["data"], bool(heartbeat["id"])) == ("heartbeat", "{}", True)
