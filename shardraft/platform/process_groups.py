@@ -6,7 +6,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
@@ -55,38 +55,49 @@ def run_group(command: Sequence[str], environment: Mapping[str, str]) -> Iterato
 
     It is killed if the block raises or this process dies.
     """
+    group: ProcessGroup | None = None
+    early_signals: list[int] = []
     with ExitStack() as stack:
-        lifeline = None
+        announce = None
         if sys.platform != "win32":
-            watchdog = subprocess.Popen(
-                ["/bin/sh", "-c", _WATCHDOG],
-                bufsize=0,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                start_new_session=True,
-            )
-            lifeline = stack.enter_context(watchdog).stdin
-        process = subprocess.Popen(command, env=environment, start_new_session=True, close_fds=False)
+            # Both come first: the command already runs before ``Popen`` returns, and must never be left behind.
+            _forward_signals(lambda number: group.send(number) if group else early_signals.append(number), stack)
+            announce = stack.enter_context(_watchdog())
+        process = subprocess.Popen(
+            command,
+            env=environment,
+            start_new_session=True,
+            close_fds=False,
+            preexec_fn=announce,  # It takes no lock, so other threads do not matter.
+        )
         group = ProcessGroup(process)
         try:
-            if lifeline is not None:
-                lifeline.write(b"%d\n" % process.pid)
-                _forward_signals(group, stack)
+            for number in early_signals:
+                group.send(number)
             yield group
         except BaseException:
             group.kill()
             raise
+
+
+@contextmanager
+def _watchdog() -> Iterator[Callable[[], object]]:
+    """Yields the function that a group's leader calls, to be killed if this process dies inside the block."""
+    script, silent = ["/bin/sh", "-c", _WATCHDOG], subprocess.DEVNULL
+    with subprocess.Popen(script, stdin=subprocess.PIPE, stdout=silent, stderr=silent, start_new_session=True) as shell:
+        assert shell.stdin is not None
+        pipe = shell.stdin.fileno()
+        try:
+            yield lambda: os.write(pipe, b"%d\n" % os.getpid())
         finally:
-            if lifeline is not None:
-                with suppress(BrokenPipeError):  # A service manager may have stopped the watchdog.
-                    lifeline.write(b"\n")
+            with suppress(BrokenPipeError):  # A service manager may have stopped the watchdog.
+                os.write(pipe, b"\n\n")  # Two lines, in case no command started.
 
 
-def _forward_signals(group: ProcessGroup, stack: ExitStack) -> None:
-    for name in (*_FORWARDED, "SIGTSTP"):
+def _forward_signals(forward: Callable[[int], object], stack: ExitStack) -> None:
+    handlers = dict.fromkeys(_FORWARDED, lambda number, _: forward(number))
+    handlers["SIGTSTP"] = lambda *_: None  # Ctrl-Z would suspend only this process, and leave the command unsupervised.
+    for name, handler in handlers.items():
         number = getattr(signal, name)
-        # Ctrl-Z would suspend only this process, and leave the command running unsupervised.
-        is_ignored = name == "SIGTSTP" or signal.getsignal(number) == signal.SIG_IGN
-        previous = signal.signal(number, signal.SIG_IGN if is_ignored else lambda received, _: group.send(received))
-        stack.callback(signal.signal, number, previous)
+        if signal.getsignal(number) != signal.SIG_IGN:  # As under nohup.
+            stack.callback(signal.signal, number, signal.signal(number, handler))

@@ -1,5 +1,7 @@
 """``shardraft lock`` as a real process."""
 
+import os
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack, nullcontext
@@ -7,6 +9,7 @@ from contextlib import ExitStack, nullcontext
 import pytest
 
 from shardraft.cli.main import run
+from shardraft.platform.process_groups import run_group
 from tests.blocking.conftest import paused
 from tests.eventually import eventually
 
@@ -30,7 +33,7 @@ def start(cluster):
 
 def test_it_waits_forwards_signals_and_returns_the_exit_code(router, start):
     with router.lock("job", ttl_seconds=600):
-        process = start("job", "trap 'exit 7' TERM; sleep 600 & echo $SHARDRAFT_FENCING; wait", "--ttl=600")
+        process = start("job", "trap 'exit 7' TERM; (echo $SHARDRAFT_FENCING; exec sleep 600) & wait", "--ttl=600")
         (waiter,) = eventually(lambda: router.contenders("job")[1:])
         impatient = start("job", "echo ran", "--ttl=600")
         eventually(lambda: router.contenders("job")[2:])
@@ -50,6 +53,18 @@ def test_a_lost_lease_stops_the_command_and_its_children(cluster, router, start,
     with paused(cluster) if cause == "outage" else nullcontext():
         assert process.stdout.read() == "terminated\n"
     assert (process.wait(60), "the command was stopped" in process.stderr.read()) == (1, True)
+
+
+def test_a_signal_while_the_command_starts_is_forwarded(monkeypatch):
+    def interrupted(*arguments, **options):
+        process = popen(*arguments, **options)
+        signal.raise_signal(signal.SIGTERM)
+        return process
+
+    popen = subprocess.Popen
+    monkeypatch.setattr(subprocess, "Popen", interrupted)
+    with run_group(["sleep", "600"], os.environ) as group:
+        assert group.wait(60) == 128 + signal.SIGTERM
 
 
 def test_the_command_dies_with_its_supervisor(start):
