@@ -44,12 +44,18 @@ def open_router(
     return SharedRouter(drivers)
 
 
+def pin_founding(router: SharedRouter, endpoint: str, founding_id: bytes) -> None:
+    """Bind an unused router to the cluster of the host at ``endpoint``, instead of the first cluster that answers."""
+    router._drivers.pinned = endpoint, founding_id
+
+
 class LoopDrivers:
     """One driver for each event loop that uses a router."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.preferred: str | None = None
+        self.pinned: tuple[str, bytes] | None = None
         self.by_loop: dict[object, AsyncDriver] = {}
         self.blocks: dict[object, int] = {}
         """The number of open ``async with`` blocks in each loop."""
@@ -67,6 +73,8 @@ class LoopDrivers:
             driver = self.by_loop[loop] = AsyncDriver(self.settings)
             if self.preferred is not None:
                 driver.core.prefer(self.preferred)
+            if self.pinned is not None:
+                driver.core.check_founding(*self.pinned)
             driver.open()
         return driver
 

@@ -36,6 +36,7 @@ from shardraft_router.endpoints import find_credentials
 )
 @click.option("--log-format", type=click.Choice(["text", "json"]), default="text", show_default=True)
 @click.option("--socket", "inherited", type=int, hidden=True, help="Serve on this descriptor until the input ends.")
+@click.option("--founding-id", default="", hidden=True, help="The founding id of the --near process, in hex.")
 @target_options
 def gateway_command(
     http: Endpoint,
@@ -45,6 +46,7 @@ def gateway_command(
     tls: str | None,
     log_format: str,
     inherited: int | None,
+    founding_id: str,
     endpoints: tuple[str, ...],
     timeout_seconds: float,
 ) -> int:
@@ -71,6 +73,7 @@ def gateway_command(
     from shardraft.gateway import Gateway
     from shardraft.gateway.serving import GatewayServer
     from shardraft.server.telemetry import log_to_stderr
+    from shardraft_router.shared_router import pin_founding
 
     log_to_stderr("warning", log_format)
     gateway = Gateway(
@@ -80,6 +83,8 @@ def gateway_command(
         timeout_seconds=timeout_seconds,
         takes_plain=tls == "allow",
     )
+    if founding_id:
+        pin_founding(gateway.router, str(near), bytes.fromhex(founding_id))
     server = GatewayServer(gateway)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, server.handle_exit)  # uvicorn raises the signal again once it has stopped.

@@ -10,12 +10,17 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Final
 
 import trio
 
+from shardraft.errors import StorageError
 from shardraft.platform.processes import child_environment
 from shardraft.server.options import ServerOptions
+from shardraft.shards.founding import UPGRADED
+from shardraft.storage.identity import has_identity
+from shardraft.storage.identity_record import read_record
 from shardraft.types import Endpoint
 
 PORT_WAIT_SECONDS: Final = 5.0
@@ -53,10 +58,22 @@ def gateway_arguments(options: ServerOptions) -> list[str]:
     others = [*(place for host, place in options.peers if host != options.host), *options.join, *options.parents]
     arguments = ["--http", str(options.http), "--near", str(near), "--log-format", options.log_format]
     arguments += ["--endpoint", ",".join(map(str, [near, *others]))]
+    # The others may answer first, and may have founded another cluster on emptied volumes.
+    arguments += [f"--founding-id={_stored_founding_id(options.data_dir).hex()}"]
     if options.dialing is not None:
         arguments += ["--certificates", str(options.http_certificates)]
         arguments += ["--tls", "allow" if options.takes_plain else "require"]
     return arguments + [f"--http-allow-host={name}" for name in (options.place.host, *options.http_allowed_hosts)]
+
+
+def _stored_founding_id(data_dir: Path) -> bytes:
+    try:
+        record = read_record(data_dir)
+        if record is None:
+            return UPGRADED if has_identity(data_dir) else b""
+    except (OSError, StorageError):
+        return b""  # The host reports the error when it opens the directory.
+    return record.founding_id
 
 
 class GatewayProcess:

@@ -1,16 +1,22 @@
 """Real processes on emptied volumes. The rules themselves are tested in tests/host and tests/sim."""
 
 import shutil
+import socket
+import subprocess
+from contextlib import closing
+from http.client import HTTPConnection
 
 import pytest
 
 from shardraft.cli.main import run
 from shardraft.errors import InvalidArgument, ShardraftError
+from shardraft.server.gateway_process import GatewayProcess, gateway_arguments
+from shardraft.server.options import ServerOptions
 from shardraft.storage.backup_file import BackupFile
 from shardraft_router import AtLeast
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
-from tests.process.cluster import process_cluster
+from tests.process.cluster import free_endpoint, process_cluster
 
 
 def empty(cluster, *hosts):
@@ -21,6 +27,22 @@ def empty(cluster, *hosts):
 
 def readiness(cluster, host):
     return eventually(lambda: cluster.status(host)).readiness
+
+
+def get_from_gateway(cluster, host, key):
+    """The response of the gateway of a host that does not answer yet, so that its peers answer first."""
+    peers = tuple((peer, cluster.endpoints[peer]) for peer in cluster.hosts)
+    http, data_dir = free_endpoint(), cluster.processes[host].data_dir
+    options = ServerOptions(host=host, listen=cluster.endpoints[host], data_dir=data_dir, peers=peers, http=http)
+    with socket.create_server((http.host, http.port)) as listener:
+        command = GatewayProcess(listener, [*gateway_arguments(options), "--timeout=2"], print).command
+        with (
+            subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=[listener.fileno()]),
+            closing(HTTPConnection(str(http), timeout=60)) as connection,
+        ):
+            connection.request("GET", f"/v1/kv/{key}")
+            response = connection.getresponse()
+            return response.status, response.read().decode()
 
 
 def test_one_emptied_host_rejoins_and_two_do_not_erase_the_third(tmp_path):
@@ -48,6 +70,8 @@ def test_one_emptied_host_rejoins_and_two_do_not_erase_the_third(tmp_path):
             with pytest.raises(ShardraftError):
                 router.put(b"astray", b"1", timeout_seconds=1.5)
 
+        status, body = get_from_gateway(cluster, 3, "new")
+        assert (status, "different cluster" in body) == (503, True), body
         cluster.start(3)
         for host in (3, 101):
             cluster.processes[host].heard("founding-conflict", reason="different clusters")
