@@ -288,7 +288,9 @@ def _with_members(view: ShardView, membership: Membership, replicas: dict[HostId
 
     def staging_view(replica: ReplicaId) -> StagingView:
         follower = followers.get(replica)
-        lag_entries = max(0, leader.last_index - follower.match_index) if leader and follower else None
+        # A match index of 0 says nothing about the lag: after a restore, indexes start above 10**15.
+        match_index = follower.match_index if follower else 0
+        lag_entries = max(0, leader.last_index - match_index) if leader and match_index else None
         return StagingView(membership.host_of(replica), lag_entries, follower is not None and follower.copying)
 
     voting = set(map(membership.host_of, membership.voters + membership.voters_outgoing))

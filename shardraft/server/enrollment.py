@@ -222,11 +222,14 @@ class Enrollment:
             replies = await self._survey(attrs.evolve(shard_map, cluster_id=self._cluster_ids[guard.rejoin_through[0]]))
             if founding_id != guard.expected_founding_id():
                 continue  # The replies describe another cluster than the one to rejoin now.
+            surveyed = {each.host for each in shard_map.hosts}
             shard_map = map_of(replies) if replies else shard_map
             try:
                 self._on_rejoin(plan_rejoin(guard, place, replies))
                 await trio.sleep_forever()
             except Unavailable as error:
+                if any(each.host not in surveyed for each in shard_map.hosts):
+                    continue  # Ask the hosts that are not in the --peer list before reporting a lost majority.
                 reason = f"host {guard.host} was emptied and cannot rejoin yet: {error}"
                 if reason != self._rejoin_waits:
                     self._around.telemetry.warn("rejoin-waits", reason=reason)

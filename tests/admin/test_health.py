@@ -80,6 +80,11 @@ def test_behind_a_forwarded_port_no_quorum_is_blamed_and_no_recovery_advised():
     assert (health.verdict, health.can_stop.findings) == ("unavailable", health.findings)
 
 
+def test_the_lag_of_a_new_replica_is_unknown_until_it_answers():
+    view = view_of(cluster(attrs.evolve(THREE, voters=(1, 2), staging=(3,)), match_index=0))
+    assert view.shards[0].staging[0].lag_entries is None
+
+
 def test_an_emptied_host_counts_as_missing():
     emptied = process(3, shard(1, "follower", term=0, commit=0, applied=0))
     assert view_of([*cluster()[:2], emptied]).shards[0].missing == (3,)
