@@ -34,9 +34,10 @@ def now_us() -> int:
 class Process:
     """This process. A fork shares its parent's connections and must not use them."""
 
-    __slots__ = ("forks",)
+    __slots__ = ("calls", "forks")
 
     def __init__(self) -> None:
+        self.calls = 0
         self.forks = 0
         """How often a forebear of this process was forked since it loaded this module."""
 
@@ -46,6 +47,11 @@ class Process:
 
 _PROCESS: Final = Process()
 after_fork_in_child(_PROCESS.count_fork)
+
+
+def calls_started() -> int:
+    """A number that grows whenever any router of this process starts a call."""
+    return _PROCESS.calls
 
 
 class Dispatcher:
@@ -101,6 +107,7 @@ class Dispatcher:
             raise self.closed_error()
         if self.check_leases is not None:
             self.check_leases()
+        _PROCESS.calls += 1
         timeout_us = self._timeout_us if timeout_seconds is None else self.check_timeout(timeout_seconds)
         return now_us() + timeout_us
 

@@ -11,7 +11,7 @@ from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.core.limits import check_key, check_value, ttl_ms_of
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.transaction_runs import Pause, TransactionRun
-from shardraft_router.dispatcher import now_us
+from shardraft_router.dispatcher import calls_started, now_us
 from shardraft_router.waiting import Signal
 
 if TYPE_CHECKING:
@@ -31,6 +31,7 @@ class Transaction:
         self._run = run
         self._workspace = run.workspace
         self._is_over = False
+        self._calls_at_first_read: int | None = None
 
     def __repr__(self) -> str:
         counts = f"{len(self._workspace.reads)} keys read, {len(self._workspace.writes)} written"
@@ -47,6 +48,8 @@ class Transaction:
             self._check(key)
         if unread := [key for key in wanted if not workspace.has(key)]:
             await self._perform(self._run.read(workspace, unread))
+            if self._calls_at_first_read is None:
+                self._calls_at_first_read = calls_started()
         return {key: value for key in wanted if (value := workspace.value_of(key)) is not None}
 
     def put(self, key: Key, value: bytes, *, ttl_seconds: float | None = None) -> None:
@@ -72,7 +75,7 @@ class Transaction:
     async def _require(self, key: bytes, revision: int) -> bool:
         """Commit only if ``key`` is at ``revision``. False if it is not; only a retry spends a read to find out."""
         if self._run.attempts > 1:
-            await self.get(key)
+            await self._perform(self._run.read(self._workspace, [key]))
         self._workspace.note_read(key, b"", revision)
         return self._workspace.reads[key][1] == revision
 
@@ -101,10 +104,19 @@ class Transaction:
 
     async def _commit(self) -> bool:
         """False when the function must run again."""
-        if not self._workspace.reads and not self._workspace.writes:
+        if not self._workspace.writes and not self._needs_validation():
             return True
         await self._perform(self._run.commit())
         return self._run.committed
+
+    def _needs_validation(self) -> bool:
+        """A single read is consistent by itself, and validating it could fail forever on a key that changes often.
+
+        It needs validation only if it may guard reads outside the transaction. The function can make those through any
+        router, task or thread, so every later call of the process counts.
+        """
+        count = len(self._workspace.reads)
+        return count > 1 or (count == 1 and self._calls_at_first_read != calls_started())
 
     async def _has_read_stale(self) -> bool:
         self._workspace.writes.clear()
