@@ -8,10 +8,12 @@ import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import anyio
 import pytest
 
+from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import ScanRequest
 from shardraft.testing import BlockingCluster, cluster
 from shardraft_router import (
@@ -26,9 +28,11 @@ from shardraft_router import (
     Transaction,
     Unavailable,
     Watch,
+    blocking,
     driver,
     open_router,
 )
+from shardraft_router.core.reservations import marker_of
 
 pytestmark = pytest.mark.anyio
 
@@ -325,3 +329,38 @@ async def test_a_nested_transaction_does_not_wait_for_the_enclosing_one(router):
     await router.transact(outer)
     assert calls == ["outer", "inner", "outer", "inner", "outer"]
     assert await router.get(b"nested") == b"iio"
+
+
+async def test_a_transaction_that_reads_one_key_and_nothing_else_cannot_conflict(router):
+    async def read(transaction):
+        value = await transaction.get(b"hot")
+        assert value is None, "the function ran again"
+        # Through the core, so that it looks like the write of another process.
+        await router._driver.wait(router._core.write(PUT, b"hot", b"new", ANY_REVISION, deadline_us))
+
+    deadline_us = router._driver.begin(None)
+    await router.transact(read)
+    assert await router.get(b"hot") == b"new"
+
+
+async def test_a_guard_key_covers_reads_of_other_routers_and_threads(hosts, router):
+    async def audit(transaction):
+        guard = await transaction.get(b"shared guard")
+        if guard is None:
+            await router._driver.wait(router._core.write(PUT, b"shared guard", b"new", ANY_REVISION, deadline_us))
+        return guard, pool.submit(other.get, b"shared guard").result()
+
+    deadline_us = router._driver.begin(None)
+    with blocking.open_router(hosts.endpoints, timeout_seconds=60) as other, ThreadPoolExecutor(1) as pool:
+        assert await router.transact(audit) == (b"new", b"new")
+
+
+async def test_scans_and_watches_omit_reservations(router):
+    markers, keys = [marker_of(b"{r}%d" % number) for number in range(5)], [b".m{r}1", b".m{r}2"]
+    async with router.watch(prefix=b".") as watch:
+        await router.batch([Put(key, b"") for key in markers + keys])
+        assert (await anext(watch)).key == keys[0]
+    for options in ({}, {"limit": 2}, {"limit": 2, "ordered": False}):
+        assert [key async for key, _ in router.scan(prefix=b".", **options)] == keys
+    assert await router.delete_prefix(b".") == len(keys)
+    assert len(await router.get_many(markers)) == len(markers)

@@ -29,6 +29,7 @@ from shardraft.local.layout import LOOPBACK, SHARDRAFT, Layout, Place, free_port
 from shardraft.requests import StatusReply
 from shardraft.tls.authority import Authority
 from shardraft_router import blocking, open_router
+from shardraft_router.core.reservations import marker_of
 from shardraft_router.core.transaction_runs import STARVING_US
 from tests.eventually import eventually
 
@@ -248,7 +249,7 @@ def test_a_starving_read_only_transaction_works_with_a_restricted_certificate(ho
 
     def audit(transaction):
         transaction.get_many([b"{shop}/a", b"{shop}/b"])
-        reserved.extend(rival.scan(prefix=b".locks/{shop}"))
+        reserved.extend(rival.get_many([marker_of(b"{shop}/a")]))
         attempts.append(time.monotonic())
         # Lose until the router must have asked for a reservation.
         if not reserved and (role == "write" or len(attempts) < 4 or attempts[-2] < attempts[1] + STARVING_US / 1e6):

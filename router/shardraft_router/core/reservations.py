@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 from shardraft.kv.commands import ABSENT, DELETE, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency
-from shardraft.shards.keyspace import LOCKS
+from shardraft.shards.keyspace import LOCKS, RESERVATION_SUFFIX
 from shardraft.types import Revision
 from shardraft_router.core.calls import ReadCall, WriteCall
 
@@ -24,8 +24,6 @@ _REQUEST_US: Final = 1_000_000
 """The timeout of requests for markers, and how long a poll's result is trusted."""
 _SLICE_US: Final = 25_000
 """For this long a reservation passes on to the router's queued transactions, which spreads its cost."""
-_SUFFIX: Final = b"/reserved-" + b"0" * 32
-"""Ends like the key of a lock, so that exports skip it, but is too long to be taken for a contender."""
 
 
 class MarkerAccess(Protocol):
@@ -38,7 +36,7 @@ class MarkerAccess(Protocol):
 
 def marker_of(key: bytes) -> bytes:
     """The marker's key. It has the tag of ``key``, and a certificate whose prefix covers ``key`` covers it too."""
-    return LOCKS + (key if b"{" in key or b"}" in key else b"{" + key + b"}") + _SUFFIX
+    return LOCKS + (key if b"{" in key or b"}" in key else b"{" + key + b"}") + RESERVATION_SUFFIX
 
 
 class _Marker:
