@@ -118,3 +118,16 @@ def test_only_recently_written_keys_are_polled_for_reservations(cluster):
 def test_contention_among_faults(seed):
     report = simulate(SimulationOptions(seed=seed, seconds=6.0 if seed else 2.0, learners=(), contention=True))
     assert all(report.checked[kind] for kind in ("transfers", "audits", "additions", "batches", "prefix_deletions"))
+
+
+def test_a_router_asks_for_a_reservation_less_often_when_replies_are_slow(cluster):
+    finish(cluster, start(cluster.client(), [increment]))
+    cluster.write(marker_of(KEY), b"")
+    cluster.world.network.quality.delay_us = 25_000
+    oracle = cluster.world.invariants.oracle(1)
+    before = oracle.applied_index
+    waiting = start(cluster.client(), [partial(increment, work=lambda run: [simulated_work(cluster.client(), 9_000)])])
+    cluster.run(seconds=5)
+    assert 2 <= oracle.applied_index - before <= 15
+    cluster.wait(cluster.delete(marker_of(KEY)))
+    assert finish(cluster, waiting)

@@ -36,7 +36,10 @@ TURN_US_MAX: Final = 2_000_000
 STARVING_US: Final = 100_000
 """A transaction that has been losing to other routers for this long reserves the key."""
 _RESERVATION_BACK_OFF: Final = 7
-"""All routers that wait for a reservation back off as if after this many conflicts, so that none is favoured."""
+"""Routers that wait for a reservation back off as if after this many conflicts, however often they have lost."""
+_RESERVATION_ROUND_TRIPS: Final = 32
+"""They wait up to this many round trips, if that is longer. At a fixed rate, the requests of hundreds of routers would
+overload the leader and slow down the one transaction that can commit."""
 
 
 class TransactionCore(MarkerAccess, Protocol):
@@ -226,16 +229,25 @@ class TransactionRun:
         reservations = self._shared.reservations
         self._has_reserved = True
         while reservations.can_reserve(key):
-            call = reservations.request(key, self._turn_us, self._clock(), self.deadline_us)
+            sent_us = self._clock()
+            call = reservations.request(key, self._turn_us, sent_us, self.deadline_us)
             yield call
             if call.error is None:
                 reservations.granted(key, call.revision, self._turn_us, self._clock())
                 return
             if not isinstance(call.error, Conflict):
                 return  # A read-only certificate, for example. Retrying without a reservation may still succeed.
-            yield self._back_off(_RESERVATION_BACK_OFF)
+            yield self._reservation_back_off(self._clock() - sent_us)
             if reservations.holds_any([key], self._clock()):
                 return  # Another transaction of this router, which shares the turn, got it.
+
+    def _reservation_back_off(self, round_trip_us: int) -> Pause:
+        now_us = self._clock()
+        # Waits shrink as the deadline nears, so old transactions and distant routers still get their chances.
+        longest_us = min(_RESERVATION_ROUND_TRIPS * round_trip_us, (self.deadline_us - now_us) // 6)
+        if longest_us <= 1000 * self._shared.exchange.limits.back_off_ms_max:
+            return self._back_off(_RESERVATION_BACK_OFF)
+        return Pause(now_us + self._shared.exchange.random.randint(1, min(longest_us, TURN_US_MAX)))
 
     def _back_off(self, conflicts: int) -> Pause:
         until_us = self._clock() + self._shared.tasks.conflict_wait_us(conflicts)
