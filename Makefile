@@ -13,14 +13,17 @@ unexport PYTHONDONTWRITEBYTECODE
 
 help:
 	@echo "make demo        the main job: a real cluster, an import, a kill -9 in the middle, every byte compared"
-	@echo "make test        all tests but those of the next two"
+	@echo "make test        all tests except test-seeds, test-planted and those that need other programs"
+	@echo "make check       ruff and mypy --strict"
+	@echo "make wheel       a wheel with the core compiled, in dist"
+	@echo "make clean       remove .venv and everything else that was made"
+	@echo
 	@echo "make test-seeds  hundreds of simulated worlds, compiled; PLAIN=1: without a C compiler"
 	@echo "make test-planted  each known mistake is still found by its kept seed"
 	@echo "make test-mounts  hosts on small and on failing disks; as root, and what cannot be mounted is skipped"
 	@echo "make test-openapi  schemathesis and a validator against the HTTP gateway"
 	@echo "make test-metrics  promtool, which must be installed, against /metrics and the dashboard"
 	@echo "make test-deploy  validate examples/deploy, and run its command lines as an unprivileged user"
-	@echo "make check       ruff and mypy --strict"
 	@echo "make sim-soak    fresh seeds of the simulator on all cores, 30 minutes; MINUTES=N: so many"
 	@echo "make planted-bugs  known mistakes, each put into a copy of the code; the simulator must find every one"
 	@echo "make upgrade     a cluster of each earlier version goes to this program and back, host by host; ROUNDS=N: so often"
@@ -28,7 +31,6 @@ help:
 	@echo "                 it, bench-puts and sim-soak run compiled; PLAIN=1: as plain Python, without a C compiler"
 	@echo "make compiled    both packages with the core compiled, in build/compiled; what changed since the last time"
 	@echo "make test-compiled  what the compiled core must pass; a C compiler and five minutes"
-	@echo "make wheel       a wheel with the core compiled, in dist"
 	@echo "make client-wheel  a wheel with only the client, in dist"
 	@echo "make test-frameworks  the blocking client in Django, gunicorn, Celery and a notebook; embedded hosts"
 	@echo "make test-adapters  Django, Flask-Limiter, slowapi and py-key-value, with a leader killed under load"
@@ -41,7 +43,6 @@ help:
 	@echo "make large-tree  what 1,200 simulated learners cost a leader"
 	@echo "make bench-puts  puts per second on this machine"
 	@echo "make venv        .venv with shardraft and the tools for developing it"
-	@echo "make clean       remove .venv and everything else that was made"
 
 venv: $(VENV)/developing
 

@@ -79,7 +79,7 @@ SYNONYMS: Final = {
 
 COMMANDS: Final = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
-POSIX_MODULES: Final = ("dev", "serve", "gateway", "certificates", "backup", "recover", "snapshot")
+POSIX_MODULES: Final = ("dev", "serve", "gateway", "certificates", "backup", "restore", "recover", "shrink")
 """Command modules that run servers or write their files, and so cannot be imported on Windows."""
 
 

@@ -143,6 +143,7 @@ KNOWN = {
         "release-wakes-nobody",
         "session-freed-too-early",
     ),
+    "in-memory replicas": ("replica-age-from-a-polls-arrival", "replica-trusts-its-scan"),
     "transactions": ("single-read-not-validated", "reservation-ignored", "group-applied-in-part"),
     "clients": (
         "granted-place-not-kept",
