@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
 from shardraft import testing
 from shardraft_router import endpoints
+
+_STARTED = "_shardraft_cluster"
+"""The attribute of a test item that holds its cluster. ``Item.stash`` would break every run of pytest 6."""
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -33,15 +37,56 @@ def shardraft_cluster(
     Routers that were opened without endpoints, such as module globals, use it too until the test ends.
     ``@pytest.mark.shardraft(hosts=1)`` takes the arguments of ``shardraft.testing.cluster``.
     """
-    from shardraft_router.environment import switch_routers  # Every pytest run loads this plugin, so it imports little.
+    with ExitStack() as stack:
+        cluster = getattr(request.node, _STARTED, None) or stack.enter_context(_cluster_for(request))
+        # An earlier fixture may have changed the environment since the cluster started.
+        if any(os.environ.get(name) != value for name, value in _environment_of(cluster).items()):
+            stack.enter_context(_routers_using(cluster, monkeypatch))
+        yield cluster
 
+
+@pytest.fixture(autouse=True)
+def _shardraft_cluster_first(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Start the cluster before the test's other fixtures, which would otherwise clear or fill the real cluster."""
+    if not _uses_cluster_fixture(request):
+        yield
+        return
+    monkeypatch = request.getfixturevalue("monkeypatch")
+    with _cluster_for(request) as cluster, _routers_using(cluster, monkeypatch):
+        setattr(request.node, _STARTED, cluster)
+        yield
+        delattr(request.node, _STARTED)
+
+
+def _uses_cluster_fixture(request: pytest.FixtureRequest) -> bool:
+    if "shardraft_cluster" not in request.fixturenames:
+        return False
+    # A project may override the fixture with its own, and pytest has no public way to find that out.
+    definitions = request.node._fixtureinfo.name2fixturedefs.get("shardraft_cluster")
+    return bool(definitions and definitions[-1].func.__module__ == __name__)
+
+
+@contextmanager
+def _cluster_for(request: pytest.FixtureRequest) -> Iterator[testing.BlockingCluster]:
     marker = request.node.get_closest_marker("shardraft")
     with testing.cluster(**(marker.kwargs if marker else {})) as cluster:
-        previous = {name: os.environ.get(name, "") for name in ("SHARDRAFT_ENDPOINT", "SHARDRAFT_CERTIFICATES")}
-        monkeypatch.setenv("SHARDRAFT_ENDPOINT", cluster.endpoint)
-        monkeypatch.setenv("SHARDRAFT_CERTIFICATES", str(cluster.certificates or ""))
-        saved = switch_routers({})
         yield cluster
-        for name, value in previous.items():  # ``monkeypatch`` restores them only after this fixture.
-            monkeypatch.setenv(name, value)
-        switch_routers(saved)
+
+
+def _environment_of(cluster: testing.BlockingCluster) -> dict[str, str]:
+    return {"SHARDRAFT_ENDPOINT": cluster.endpoint, "SHARDRAFT_CERTIFICATES": str(cluster.certificates or "")}
+
+
+@contextmanager
+def _routers_using(cluster: testing.BlockingCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    from shardraft_router.environment import switch_routers  # Every pytest run loads this plugin, so it imports little.
+
+    environment = _environment_of(cluster)
+    previous = {name: os.environ.get(name, "") for name in environment}
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+    saved = switch_routers({})
+    yield
+    for name, value in previous.items():  # ``monkeypatch`` restores them only after this fixture.
+        monkeypatch.setenv(name, value)
+    switch_routers(saved)

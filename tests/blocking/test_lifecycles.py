@@ -190,8 +190,24 @@ def seen():
 def test_before():
     assert seen() == {b"real"}
 
+@pytest.fixture(autouse=True)
+def clean_up(request, monkeypatch):
+    if request.node.name == "test_with_fixture":
+        router.delete("order")
+        request.addfinalizer(lambda: router.delete("order"))
+        monkeypatch.delenv("SHARDRAFT_ENDPOINT", raising=False)
+
+class TestOverride:
+    @pytest.fixture
+    def shardraft_cluster(self):
+        pass
+
+    def test_own_fixture_moves_nothing(self, shardraft_cluster):
+        assert seen() == {b"real"}
+
 @pytest.mark.shardraft(hosts=1, shards=1)
 def test_with_fixture(shardraft_cluster):
+    assert os.environ["SHARDRAFT_ENDPOINT"] == shardraft_cluster.endpoint
     without_cluster.put("order", b"test")
     assert (seen(), explicit.get("order")) == ({b"test"}, b"real")
 
@@ -210,4 +226,4 @@ def test_the_fixture_moves_routers_from_the_environment_and_moves_them_back(clus
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     command = [sys.executable, "-m", "pytest", "-q", "-p", "shardraft.testing.fixtures"]
     ran = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert (ran.returncode, "3 passed" in ran.stdout) == (0, True), ran.stdout + ran.stderr
+    assert (ran.returncode, "4 passed" in ran.stdout) == (0, True), ran.stdout + ran.stderr
