@@ -213,6 +213,10 @@ def _is_trio_running() -> bool:
     return True
 
 
+class _NoEventLoopError(RuntimeError, AttributeError):
+    """A global router's properties raise this. ``unittest.mock`` and ``inspect`` tolerate only ``AttributeError``."""
+
+
 def current_loop() -> object:
     """An object that identifies the running event loop."""
     if _is_trio_running():
@@ -220,7 +224,7 @@ def current_loop() -> object:
     try:
         return asyncio.get_running_loop()
     except RuntimeError:
-        raise RuntimeError(
+        raise _NoEventLoopError(
             "this call needs a running event loop: make it in an async function, or use shardraft_router.blocking"
         ) from None
 

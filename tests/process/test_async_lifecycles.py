@@ -5,6 +5,7 @@ import contextlib
 import gc
 import runpy
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import anyio
 import pytest
@@ -171,6 +172,13 @@ def test_a_global_router_serves_more_loops_than_a_shard_has_sessions(cluster, ro
     assert len(router._drivers.by_loop) <= 3
     with pytest.raises(RuntimeError, match="needs a running event loop"):
         router.lock("outside")
+
+
+@pytest.mark.parametrize("make_mock", [mock.create_autospec, mock.AsyncMock])
+def test_a_global_router_can_be_mocked_outside_an_event_loop(router, make_mock):
+    fake = make_mock(spec=router)
+    fake.get.return_value = b"mocked"
+    assert asyncio.run(fake.get("key")) == b"mocked"
 
 
 async def http_get(app, path):
