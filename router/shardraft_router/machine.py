@@ -55,9 +55,10 @@ class Machine(Generic[State]):
     def __repr__(self) -> str:
         return f"<{self._local.keys.label} of {self._definition.cls.__name__}>"
 
-    async def __aenter__(self) -> Self:
+    async def open(self) -> Self:
+        """Load the state and return this machine. ``async with`` calls this, and ``aclose`` at its end."""
         if self._writer is not None or self._local.is_closed:
-            raise RuntimeError("a Machine can be entered only once: call router.machine() again")
+            raise RuntimeError("a Machine can be opened only once: call router.machine() again")
         self._driver.begin(None)
         self._writer = LogWriter(self._local, self._state_bytes_max)
         try:
@@ -67,6 +68,9 @@ class Machine(Generic[State]):
             await self.aclose()
             raise
         return self
+
+    async def __aenter__(self) -> Self:
+        return await self.open()
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
@@ -125,7 +129,7 @@ class Machine(Generic[State]):
         if self._local.is_closed:
             raise RuntimeError(f"{self._local.keys.label} is closed")
         if self._writer is None or not self._local.loads:
-            raise RuntimeError(f"{self._local.keys.label} is not open: use router.machine() in a with statement")
+            raise RuntimeError(f"{self._local.keys.label} is not open: use a with statement or call open()")
         return self._writer
 
     async def _run(self, steps: Steps) -> None:

@@ -10,6 +10,7 @@ from typing import Any, Final, Self
 
 import attrs
 
+from shardraft.embedding.attachment import HostFailed
 from shardraft.embedding.directory import Directory
 from shardraft.embedding.host import EmbeddedHost, StrPath, absolute
 from shardraft.tls.credentials import Credentials
@@ -63,6 +64,12 @@ class _OpenedWithHost(_Opened):
                 if not self.is_closed:
                     self._start_or_check()
         return super().current()
+
+    def current_for_local_reads(self) -> tuple[BlockingDriver, Router]:
+        try:
+            return self.current()
+        except HostFailed:
+            return super().current()
 
     def _start_or_check(self) -> None:
         if self.is_async:

@@ -58,7 +58,10 @@ class StoredOptions:
 
     def check(self, directory: Directory, wanted: Options, *, is_in_use: bool) -> None:
         """Raise ``InvalidArgument`` if the directory cannot be opened with ``wanted``."""
-        permanent = self.permanent if DataDirectory(directory.data).identity.exists() else {}
+        data = DataDirectory(directory.data)
+        permanent = self.permanent if data.identity.exists() else {}
+        if data.restored.exists():  # A restored host ignores the other options, so their stored values may be wrong.
+            permanent = {name: value for name, value in permanent.items() if name in ("kind", "id")}
         if difference := _difference(permanent, wanted, [name for name in permanent if name in wanted]):
             raise InvalidArgument(
                 f"{directory.path} was created with {difference}: use the original options or another directory"

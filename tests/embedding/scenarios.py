@@ -28,6 +28,7 @@ from tests.blocking.frameworks import running
 from tests.dev_cluster import SHARDRAFT
 from tests.embedding.processes import kill_host_and_supervisor, status, wait_for_new_host
 from tests.eventually import eventually, eventually_async
+from tests.machines.simulated import Table
 from tests.rules import ROOT
 
 SITE = """
@@ -149,6 +150,22 @@ def test_a_killed_supervisor_is_replaced(tmp_path):
     assert status(tmp_path).state == "stopped"
 
 
+def test_calls_of_a_machine_restart_a_killed_host_and_supervisor(tmp_path):
+    with open_local(tmp_path, timeout_seconds=60) as store, store.machine("table", Table) as table:
+
+        def write():
+            with suppress(ShardraftError):
+                return table.do(Table.set, 1, 1, call_id="once", timeout_seconds=1)
+
+        def read():
+            with suppress(ShardraftError):
+                return table.query(lambda state: state.writes, timeout_seconds=1)
+
+        for call in (write, read):
+            kill_host_and_supervisor(tmp_path)
+            assert eventually(call) == 1
+
+
 def test_a_voter_joins_and_a_learner_follows_with_tls():
     first, second, third = addresses(3)
     authority = Authority.create(Path("ca"), "test")
@@ -213,10 +230,11 @@ def test_a_cancelled_start_leaves_no_host(tmp_path, backend):
 
 
 def test_a_local_store_is_backed_up_and_restored():
-    with open_local("data") as store:
+    with open_local("data", shards=2) as store:
         store.put(b"key", b"value")
         backup = f"backup file --endpoint {store.host.endpoint} --certificates data/certificates/admin"
         for command in (backup, "restore file --id 1 --data-dir restored/host"):
             subprocess.run([*SHARDRAFT, *command.split()], check=True, timeout=120)
-        with open_local("restored") as restored:
+    for shards in (1, 2):  # Opening it once with the default must not lock out the original application.
+        with open_local("restored", shards=shards) as restored:
             assert restored.get(b"key") == b"value"

@@ -18,9 +18,10 @@ from shardraft.embedding.options import with_argument_names
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.local.layout import free_ports
 from shardraft.platform.processes import process_exists
-from shardraft_router.blocking import open_router
+from shardraft_router.blocking import Stale, open_router
 from tests.embedding.processes import status
 from tests.eventually import eventually
+from tests.machines.simulated import Table
 
 
 @pytest.fixture(scope="module")
@@ -98,7 +99,11 @@ def test_data_survives_a_killed_user_a_move_and_the_loss_of_its_port(tmp_path):
 
 
 def test_a_disk_failure_is_reported_and_not_restarted(tmp_path):
-    with open_local(tmp_path) as failing:
+    with (
+        open_local(tmp_path) as failing,
+        failing.machine("table", Table) as table,
+        failing.open_replica("flags/", Stale()) as flags,
+    ):
         os.kill(failing.host.pid, signal.SIGBUS)  # This is how the kernel reports a bad sector in a mapped file.
         eventually(lambda: status(tmp_path).state == "failed")
 
@@ -109,6 +114,11 @@ def test_a_disk_failure_is_reported_and_not_restarted(tmp_path):
 
         assert "check the disk, and restore a backup" in eventually(failure)
         assert failing.host.pid is None
+        assert (flags.get("flags/a"), flags.get_many(["flags/a"]), flags.get_all()) == (None, {}, {})
+        assert flags.age_seconds > 0
+        assert table.query(lambda state: state.writes, Stale()) == 0
+        with pytest.raises(HostFailed):
+            table.do(Table.set, 1, 1, timeout_seconds=0.1)
     assert (tmp_path / "host.log").read_text().count(" starting ") == 1
 
 

@@ -103,6 +103,19 @@ def test_mistakes_get_clear_errors_and_leave_the_machine_usable(router):
         table.query(vars, Stale())
 
 
+def test_a_machine_opens_without_a_with_statement(router):
+    table = router.machine("global", Table).open()
+    with pytest.raises(RuntimeError, match="only once"):
+        table.open()
+    assert table.do(Table.set, 1, 1) == 1
+    table.close()
+
+
+def test_using_the_router_in_a_query_names_the_cause(router):
+    with router.machine("nested", Table) as table, pytest.raises(RuntimeError, match="command or query"):
+        table.query(lambda _: router.get("key"))
+
+
 def test_an_exception_from_a_signal_handler_does_not_become_a_result(router):
     with router.machine("signalled", Awkward) as table:
         with handling(raise_time_limit), pytest.raises(TimeLimit):

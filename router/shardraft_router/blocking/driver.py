@@ -125,7 +125,10 @@ class BlockingDriver(Driver):
     def call(self, function: Callable[..., Result], /, *arguments: Any, **named: Any) -> Result:
         """Run a plain function of the router."""
         if self._holder == threading.get_ident() and self.pid == os.getpid():
-            raise RuntimeError("the router was used in the middle of its own work, probably by a __del__ method")
+            raise RuntimeError(
+                "the router was used during one of its own calls: do not use it in a machine's command or query, "
+                "or in a __del__ method"
+            )
         try:
             self._enter()
             return function(*arguments, **named)

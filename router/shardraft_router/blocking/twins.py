@@ -101,6 +101,10 @@ class _Opened:
                 weakref.finalize(self, _close_if_unused, driver)
             return self._current
 
+    def current_for_local_reads(self) -> tuple[BlockingDriver, original.Router]:
+        """Like ``current``, for reads from memory, which must keep working after an embedded host has failed."""
+        return self.current()
+
     def close(self) -> None:
         self.notice_fork()
         with self._lock:
@@ -455,6 +459,7 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         timeout_seconds: float | None = None,
     ) -> Result:
         """Apply a ``@command`` method in every copy, and return its result or raise its exception."""
+        self._opened.current()  # This is where a local store notices a killed or failed host.
         driver, machine = self._find()
         return driver.run(lambda: machine.do(command, *arguments, call_id=call_id, timeout_seconds=timeout_seconds))
 
@@ -466,6 +471,7 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         timeout_seconds: float | None = None,
     ) -> Result:
         """Return a copy of ``function(state)``, on a state as fresh as ``policy`` requires. It must not modify it."""
+        self._opened.current_for_local_reads()
         driver, machine = self._find()
         policy = _drawn(policy)
         return driver.run(lambda: machine.query(function, policy, timeout_seconds=timeout_seconds))
@@ -476,17 +482,21 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         if driver.pid == os.getpid():
             driver.run(machine.aclose)
 
-    def __enter__(self) -> Self:
+    def open(self) -> Self:
+        """Load the state and return this machine. ``with`` calls this, and ``close`` at its end."""
         driver, machine = self._find()
-        _enter(driver, machine.__aenter__, self.close)
+        _enter(driver, machine.open, self.close)
         return self
+
+    def __enter__(self) -> Self:
+        return self.open()
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
 
 def _replica_twin(opened: _Opened, find: Callable[[], tuple[BlockingDriver, original.Replica]]) -> Replica:
-    return Replica(find()[1], opened.current, _drawn)
+    return Replica(find()[1], opened.current_for_local_reads, _drawn)
 
 
 class BlockingAdmin(_Twin[original.Admin]):
