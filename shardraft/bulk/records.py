@@ -27,7 +27,7 @@ _KEY_BYTES_REPORTED_MAX: Final = 1024
 """A longer key is reported by its line number, so that the list of failures stays small."""
 NAMED_MAX: Final = 20
 """Of each kind of remark or failure so many are named on the terminal; all are counted."""
-UNDECODABLE: Final = "\udcff"
+UNDECODABLE: Final = chr(0xDCFF)  # mypy 2.2 cannot cache a surrogate literal.
 """Stands in the text of a file for bytes that its encoding does not have."""
 
 
