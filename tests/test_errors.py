@@ -19,6 +19,7 @@ MODULES = ["shardraft.errors", *(module.name for module in rules.product() if mo
 CLASSES = [
     kind
     for name in MODULES
+    if ".adapters." not in name  # Adapters need their extras.
     for kind in vars(import_module(name)).values()
     if inspect.isclass(kind) and issubclass(kind, Exception) and kind.__module__ == name
 ]
