@@ -23,11 +23,18 @@ from compiling.metadata import source_version
 from shardraft.local.layout import port_is_free
 from shardraft.testing import cluster
 from tests.eventually import eventually
-from tests.platform.imitation import CONDA, MACOS
+from tests.platform.imitation import CONDA, MACOS, WINDOWS
 from tests.rules import ROOT
 from tests.test_docs import FENCED, PAGES, README
 
 PYTHON = os.environ.get("INSTALL_PYTHON") or sys.executable
+
+PRINT_HEALTH = """
+from shardraft_router.blocking import open_router
+
+with open_router() as router:
+    print(router.admin.health().verdict)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -94,6 +101,14 @@ class NewUser:
         assert {(host["version"], host["build"]) for host in hosts} == {(source_version(self.checkout), build)}
         return Path(home, "shardraft/dev/logs/host-1.log").read_text()
 
+    def use_the_blocking_client_without_linux_calls(self, endpoint: str) -> None:
+        """Features are imported on first use, so only using them reveals a missing module or dependency."""
+        self.environment["SHARDRAFT_ENDPOINT"] = endpoint
+        for page in ("blocking.md", "buckets.md", "machines.md", "replicas.md"):
+            program = next(text for _, text in FENCED.findall(PAGES[page]) if "shardraft_router.blocking" in text)
+            self.run(WINDOWS + program.replace("127.0.0.1:7400", endpoint), "python")
+        eventually(lambda: self.run(WINDOWS + PRINT_HEALTH, "python") == "healthy\n", within_seconds=60)
+
     def use_the_pytest_plugin(self) -> None:
         (self.folder / "test_example.py").write_text(FENCED.findall(PAGES["testing.md"])[0][1])
         assert "2 passed" in self.run("pip install --quiet pytest; pytest --strict-markers -W error test_example.py")
@@ -145,10 +160,9 @@ def test_the_client_alone(user: NewUser, tmp_path: Path) -> None:
     program = next(text for language, text in FENCED.findall(README) if language == "python" and "open_router" in text)
     program = program.replace("trio", "asyncio")
     with cluster() as running:
-        user.environment["SHARDRAFT_ENDPOINT"] = running.endpoint
         program = program.replace("run(main)", "run(main())").replace("127.0.0.1:7400", running.endpoint)
         assert user.run(program, "python").startswith("b'hello'")
-        user.run(FENCED.findall(PAGES["blocking.md"])[0][1], "python")
+        user.use_the_blocking_client_without_linux_calls(running.endpoint)
         user.run(f"pip install --quiet '{make_wheel(ROOT, tmp_path)}[trio]'")
         assert user.run(program.replace("asyncio", "trio").replace("(main())", "(main)"), "python").startswith(
             "b'hello'"
