@@ -232,9 +232,9 @@ def test_the_steward_and_a_recovery_speak_tls() -> None:
         def has_stepped() -> bool:
             return any("planner-step " in cluster.log_of(number) for number in cluster.pids)
 
-        # Also the preferred leader, to which the shard may return without a step of the planner.
-        for number in sorted({1, cluster.leader()}):
-            assert run(["away", str(number), "--for", "10m", *target]) == 0
+        # The shard returns to its preferred leader without a step of the planner, and only one host may be away.
+        eventually(lambda: cluster.leader() == 1, within_seconds=120)
+        assert run(["away", "1", "--for", "10m", *target]) == 0
         eventually(has_stepped, within_seconds=120)
         lost = sorted({1, 2, 3} - {cluster.leader()})
         for number in lost:
