@@ -122,7 +122,8 @@ def test_an_error_arrives_as_the_same_class_with_the_same_numbers(error: Shardra
 
 
 def test_every_error_class_has_a_sample() -> None:
-    on_the_wire = {cls for cls in ShardraftError.__subclasses__() if cls.__name__ not in ("PartialWrite", "LeaseLost")}
+    raised_by_clients = ("PartialWrite", "LeaseLost", "Diverged", "Outdated")
+    on_the_wire = {cls for cls in ShardraftError.__subclasses__() if cls.__name__ not in raised_by_clients}
     assert {type(error) for error in samples.ERRORS} == on_the_wire
 
 
