@@ -17,7 +17,7 @@ MADE: Final[Any] = object()
 """The default of a field that is made anew for each value; ``__init__`` then takes ``None`` for it."""
 
 
-def describe(kind: Any, source: str, namespace: dict[str, Any]) -> None:
+def describe(kind: Any, source: str, namespace: dict[str, Any], is_frozen: bool) -> None:
     """Register the fields of a native class with attrs, copy and pickle.
 
     ``source`` is a generated list of members. It is evaluated here because compiling such lists to C is slow.
@@ -31,6 +31,19 @@ def describe(kind: Any, source: str, namespace: dict[str, Any]) -> None:
     kind.__attrs_attrs__ = described.__attrs_attrs__
     kind.__match_args__ = described.__match_args__  # type: ignore[misc]
     kind.__reduce__ = _reduce
+    if is_frozen:
+        _freeze(kind, {name for name, _, _, init, _ in members if init})
+
+
+def _freeze(kind: Any, names: set[str]) -> None:
+    """mypyc 2.2 does not enforce ``Final`` at run time. Compiled code sets fields directly, and bypasses this."""
+
+    def set_once(value: object, name: str, new: object) -> None:
+        if name in names and hasattr(value, name):
+            raise attrs.exceptions.FrozenInstanceError
+        object.__setattr__(value, name, new)
+
+    kind.__setattr__ = set_once
 
 
 def represent(value: object, name: str, fields: str) -> str:

@@ -2,7 +2,7 @@
 
 mypyc leaves a class as an ordinary Python class when a decorator it does not know may change it, and
 ``attrs.frozen`` is one. So the same constructor, equality, hash and words are written out. Fields of
-frozen classes become ``Final``, which native classes refuse to set as attrs' do.
+frozen classes become ``Final``, and ``described`` refuses to set them, as attrs does.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Value:
 
     def description(self) -> str:
         members = f"[{', '.join(field.member() for field in self.all_fields)}]"
-        return f"_describe({self.name}, {members!r}, globals())"
+        return f"_describe({self.name}, {members!r}, globals(), {self.is_frozen})"
 
     def _init(self) -> list[str]:
         taken = [field for field in self.all_fields if field.init]

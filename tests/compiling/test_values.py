@@ -92,6 +92,14 @@ def test_values_are_equal_when_their_fields_are(made: Any) -> None:
         hash(made.Open())
 
 
+def test_only_frozen_values_refuse_changes(made: Any) -> None:
+    with pytest.raises(attrs.exceptions.FrozenInstanceError):
+        made.Longer(1).term = 2
+    mutable = made.Same(1)
+    mutable.number = 2
+    assert mutable.number == 2
+
+
 def test_values_say_what_they_are(made: Any) -> None:
     assert repr(made.Message(1, (2,))) == "Message(term=1, entries=(2,))"
     assert repr(made.Longer(1)) == "Longer(term=1, entries=(), by_name=1)"

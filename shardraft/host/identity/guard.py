@@ -302,7 +302,6 @@ class IdentityGuard:
         vote = next_vote(self.host, before, votes, majority, FRESH + self._random.randbytes(FOUNDING_ID_BYTES - 1))
         agreeing = supporters(vote, votes)
         if vote.accepted and len(agreeing) + 1 >= majority:
-            # Not inline: mypyc would free ``vote`` at the end of the comprehension, while its proposal is borrowed.
             founders = {peer: answers[peer].directory.id for peer in agreeing}
             self._become_member(vote.proposal, founders)
             return
