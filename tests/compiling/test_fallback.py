@@ -33,6 +33,7 @@ def project(tmp_path, monkeypatch):
     for name in ("SHARDRAFT_PLAIN", "SHARDRAFT_REQUIRE_COMPILED", "SHARDRAFT_BUILD_CACHE"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.chdir(root)
+    monkeypatch.setattr(sys, "path", [*sys.path])  # The build hook adds this copy, which would hide the real packages.
     return root
 
 
