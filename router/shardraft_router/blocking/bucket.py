@@ -6,16 +6,14 @@ which is the program's code, never holds up other threads, and a bucket survives
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from functools import wraps
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, cast
 
 from shardraft_router import bucket as original
-from shardraft_router.bucket_values import BucketChange, BucketEncoding, BucketItem, BucketPage, BucketReading, Value
-from shardraft_router.conditions import UNCONDITIONAL, HasRevision
+from shardraft_router.bucket_values import BucketChange, BucketEncoding, BucketItem, Value
 from shardraft_router.transaction import Result
-from shardraft_router.values import LINEARIZABLE, ReadPolicy
 
 if TYPE_CHECKING:
     from shardraft_router.blocking.twins import BlockingRouter, BlockingScan, BlockingTransaction, BlockingWatch
@@ -28,6 +26,7 @@ class _AwaitableRouter:
 
     def __init__(self, router: BlockingRouter) -> None:
         self._router = router
+        self.scan, self.watch, self.follow = router.scan, router.watch, router.follow  # These are not awaited.
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -50,7 +49,7 @@ def _run(coroutine: Coroutine[Any, Any, Result]) -> Result:
 def _blocking(
     method: Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[Any, Arguments], Result]:
-    """The twin of a method whose signature does not mention the value type, which a decorator would lose."""
+    """The twin of an asynchronous method."""
 
     @wraps(method)
     def twin(self: Bucket[Any], /, *arguments: Any, **named: Any) -> Result:
@@ -59,153 +58,16 @@ def _blocking(
     return twin
 
 
-class Bucket(Generic[Value]):
-    """The keys under one prefix, with decoded values. See ``shardraft_router.Bucket``."""
+def _streaming(
+    kind: Callable[[Any, Any], Result], method: Callable[Concatenate[Any, Arguments], Any]
+) -> Callable[Concatenate[Any, Arguments], Result]:
+    """The twin of a method that returns a scan or a watch."""
 
-    def __init__(self, router: BlockingRouter, encoding: BucketEncoding[Value]) -> None:
-        self._router = router
-        self._encoding = encoding
-        self._inner = original.Bucket(cast(Any, _AwaitableRouter(router)), encoding)
+    @wraps(method)
+    def twin(self: Bucket[Any], /, *arguments: Any, **named: Any) -> Result:
+        return kind(method(self._inner, *arguments, **named)._raw, self._encoding)
 
-    def __repr__(self) -> str:
-        return f"<Bucket {self._encoding.prefix!r} of {self._router!r}>"
-
-    delete = _blocking(original.Bucket.delete)
-    keep = _blocking(original.Bucket.keep)
-    add = _blocking(original.Bucket.add)
-    delete_prefix = _blocking(original.Bucket.delete_prefix)
-
-    def raw_key(self, key: str) -> bytes:
-        """The router's key for ``key``."""
-        return self._encoding.raw_key(key)
-
-    def get(self, key: str, *, timeout_seconds: float | None = None) -> Value | None:
-        """The value of ``key``, or None if it is absent."""
-        return _run(self._inner.get(key, timeout_seconds=timeout_seconds))
-
-    def read(
-        self, key: str, policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: float | None = None
-    ) -> BucketReading[Value]:
-        """The value of ``key`` with its revision and remaining TTL."""
-        return _run(self._inner.read(key, policy, timeout_seconds=timeout_seconds))
-
-    def get_many(
-        self, keys: Iterable[str], policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: float | None = None
-    ) -> dict[str, Value]:
-        """The values of those ``keys`` that exist."""
-        return _run(self._inner.get_many(keys, policy, timeout_seconds=timeout_seconds))
-
-    def put(
-        self,
-        key: str,
-        value: Value,
-        *,
-        if_unchanged: HasRevision = UNCONDITIONAL,
-        if_revision: int | None = UNCONDITIONAL,
-        if_absent: bool = False,
-        ttl_seconds: float | None = None,
-        timeout_seconds: float | None = None,
-    ) -> int:
-        """Write ``value`` and return the key's new revision."""
-        return _run(
-            self._inner.put(
-                key,
-                value,
-                if_unchanged=if_unchanged,
-                if_revision=if_revision,
-                if_absent=if_absent,
-                ttl_seconds=ttl_seconds,
-                timeout_seconds=timeout_seconds,
-            )
-        )
-
-    def put_many(
-        self, items: Mapping[str, Value], *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
-    ) -> dict[str, int]:
-        """Write every item, not atomically, and return their revisions."""
-        return _run(self._inner.put_many(items, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds))
-
-    def scan(
-        self,
-        *,
-        prefix: str = "",
-        start: str | None = None,
-        end: str | None = None,
-        limit: int | None = None,
-        ordered: bool = True,
-        policy: ReadPolicy = LINEARIZABLE,
-        timeout_seconds: float | None = None,
-    ) -> BucketScan[Value]:
-        """Iterate over ``(key, value)`` pairs."""
-        keys = self._encoding.selection(prefix, start, end)
-        raw = self._router.scan(**keys, limit=limit, ordered=ordered, policy=policy, timeout_seconds=timeout_seconds)
-        return BucketScan(raw, self._encoding)
-
-    def scan_page(
-        self,
-        *,
-        prefix: str = "",
-        start: str | None = None,
-        end: str | None = None,
-        limit: int = 1000,
-        cursor: str | bytes | None = None,
-        policy: ReadPolicy = LINEARIZABLE,
-        timeout_seconds: float | None = None,
-    ) -> BucketPage[Value]:
-        """One page of an ordered scan. Its ``cursor`` gets the next."""
-        page = self._inner.scan_page(
-            prefix=prefix,
-            start=start,
-            end=end,
-            limit=limit,
-            cursor=cursor,
-            policy=policy,
-            timeout_seconds=timeout_seconds,
-        )
-        return _run(page)
-
-    def watch(
-        self,
-        *,
-        key: str | None = None,
-        prefix: str = "",
-        start: str | None = None,
-        end: str | None = None,
-        token: str | bytes | None = None,
-        timeout_seconds: float | None = None,
-        outage_seconds_max: float | None = 60,
-    ) -> BucketWatch[Value]:
-        """The changes from the moment the watch is entered, or from ``token``."""
-        keys = self._encoding.selection(prefix, start, end, key)
-        raw = self._router.watch(
-            **keys, token=token, timeout_seconds=timeout_seconds, outage_seconds_max=outage_seconds_max
-        )
-        return BucketWatch(raw, self._encoding)
-
-    def follow(
-        self,
-        *,
-        key: str | None = None,
-        prefix: str = "",
-        start: str | None = None,
-        end: str | None = None,
-        timeout_seconds: float | None = None,
-        outage_seconds_max: float | None = 60,
-    ) -> BucketWatch[Value]:
-        """The current keys, as changes, and then every later change."""
-        keys = self._encoding.selection(prefix, start, end, key)
-        raw = self._router.follow(**keys, timeout_seconds=timeout_seconds, outage_seconds_max=outage_seconds_max)
-        return BucketWatch(raw, self._encoding)
-
-    def transact(
-        self, function: Callable[[BucketTransaction[Value]], Result], *, timeout_seconds: float | None = None
-    ) -> Result:
-        """Run ``function`` as a transaction. Its keys must share a ``{tag}``, which may be in the bucket's prefix."""
-        if iscoroutinefunction(function):
-            raise TypeError("a blocking bucket runs a plain function: write def, not async def")
-        return self._router.transact(
-            lambda raw: function(BucketTransaction(raw, self._encoding)), timeout_seconds=timeout_seconds
-        )
+    return twin
 
 
 class BucketTransaction(Generic[Value]):
@@ -306,3 +168,43 @@ class BucketWatch(Iterator[BucketChange[Value]]):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+class Bucket(Generic[Value]):
+    """The keys under one prefix, with decoded values. See ``shardraft_router.Bucket``."""
+
+    def __init__(self, router: BlockingRouter, encoding: BucketEncoding[Value]) -> None:
+        self._router = router
+        self._encoding = encoding
+        self._inner = original.Bucket(cast(Any, _AwaitableRouter(router)), encoding)
+
+    def __repr__(self) -> str:
+        return f"<Bucket {self._encoding.prefix!r} of {self._router!r}>"
+
+    get = _blocking(original.Bucket[Value].get)
+    read = _blocking(original.Bucket[Value].read)
+    get_many = _blocking(original.Bucket[Value].get_many)
+    put = _blocking(original.Bucket[Value].put)
+    put_many = _blocking(original.Bucket[Value].put_many)
+    scan_page = _blocking(original.Bucket[Value].scan_page)
+    scan = _streaming(BucketScan[Value], original.Bucket.scan)
+    watch = _streaming(BucketWatch[Value], original.Bucket.watch)
+    follow = _streaming(BucketWatch[Value], original.Bucket.follow)
+    delete = _blocking(original.Bucket.delete)
+    keep = _blocking(original.Bucket.keep)
+    add = _blocking(original.Bucket.add)
+    delete_prefix = _blocking(original.Bucket.delete_prefix)
+
+    def raw_key(self, key: str) -> bytes:
+        """The router's key for ``key``."""
+        return self._encoding.raw_key(key)
+
+    def transact(
+        self, function: Callable[[BucketTransaction[Value]], Result], *, timeout_seconds: float | None = None
+    ) -> Result:
+        """Run ``function`` as a transaction. Its keys must share a ``{tag}``, which may be in the bucket's prefix."""
+        if iscoroutinefunction(function):
+            raise TypeError("a blocking bucket runs a plain function: write def, not async def")
+        return self._router.transact(
+            lambda raw: function(BucketTransaction(raw, self._encoding)), timeout_seconds=timeout_seconds
+        )
