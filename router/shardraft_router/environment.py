@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Final, Protocol
 
 import attrs
@@ -30,6 +29,8 @@ class Resettable(Protocol):
 
 _ROUTERS: Final[weakref.WeakKeyDictionary[Resettable, Certificates]] = weakref.WeakKeyDictionary()
 """The routers that were opened without endpoints, with their ``certificates`` argument."""
+_BLOCKED: Final[dict[str, frozenset[str]]] = {}
+"""Endpoints that those routers must not connect to at present, by the reason for it."""
 
 
 def initial_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
@@ -37,13 +38,15 @@ def initial_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
     try:
         return find_endpoints(given)
     except InvalidArgument:
-        if given is None and lookup.is_collecting_tests:
+        if given is None and (lookup.is_collecting_tests or _BLOCKED):
             return ()
         raise
 
 
 def with_endpoints(settings: Settings) -> Settings:
-    """Settings to connect with. Raises ``InvalidArgument`` if the router still has no cluster."""
+    """Settings to connect with. Raises ``InvalidArgument`` if the router has no cluster, or a blocked one."""
+    if reason := blocked_reason(settings):
+        raise InvalidArgument(reason)
     return settings if settings.endpoints else attrs.evolve(settings, endpoints=find_endpoints(None))
 
 
@@ -54,12 +57,46 @@ def track(router: Resettable, certificates: Certificates) -> None:
 
 def switch_routers(saved: Mapping[Resettable, Settings]) -> dict[Resettable, Settings]:
     """Reset every tracked router to its ``saved`` settings, or else from the environment; returns the old settings."""
-    endpoints: tuple[str, ...] = ()
-    with suppress(InvalidArgument):  # The router's next call reports this.
-        endpoints = find_endpoints(None)
+    endpoints = _environment_endpoints()
     previous = {}
     for router, certificates in list(_ROUTERS.items()):
         settings = previous[router] = router.settings
         credentials = find_credentials() if certificates is None else settings.credentials
         router.reset(saved.get(router) or attrs.evolve(settings, endpoints=endpoints, credentials=credentials))
     return previous
+
+
+def _environment_endpoints() -> tuple[str, ...]:
+    try:
+        return find_endpoints(None)
+    except InvalidArgument:  # A router's next call reports this.
+        return ()
+
+
+def endpoints_in_use() -> frozenset[str]:
+    """The endpoints that the environment names now, or named when a tracked router was opened."""
+    return frozenset(_environment_endpoints()).union(*(router.settings.endpoints for router in list(_ROUTERS)))
+
+
+def block(endpoints: frozenset[str], reason: str) -> None:
+    """Until ``unblock``, calls of tracked routers that use ``endpoints`` raise ``InvalidArgument(reason)``."""
+    if reason in _BLOCKED:
+        return
+    _BLOCKED[reason] = endpoints
+    for router in list(_ROUTERS):
+        if endpoints.intersection(router.settings.endpoints):
+            router.reset(router.settings)  # Routers check only when they connect, to keep calls fast.
+
+
+def unblock(reason: str) -> None:
+    _BLOCKED.pop(reason, None)
+
+
+def blocked_reason(settings: Settings) -> str | None:
+    """Why the router that has these settings must not connect now, or None if it may."""
+    if _BLOCKED and any(router.settings is settings for router in list(_ROUTERS)):
+        endpoints = settings.endpoints or _environment_endpoints()
+        for reason, blocked in list(_BLOCKED.items()):
+            if not endpoints or blocked.intersection(endpoints):
+                return reason
+    return None

@@ -140,8 +140,10 @@ class SharedRouter(Router):
 
     async def __aenter__(self) -> Router:
         drivers, loop = self._drivers, current_loop()
-        router = _BoundRouter(drivers)
-        drivers.bound.add(router)
+        router: Router = self
+        if not environment.blocked_reason(drivers.settings):  # A session fixture may open a router for later tests.
+            router = _BoundRouter(drivers)
+            drivers.bound.add(router)
         drivers.blocks[loop] = drivers.blocks.get(loop, 0) + 1
         return router
 

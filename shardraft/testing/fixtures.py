@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from typing import Any
 
 import pytest
 
@@ -20,8 +21,19 @@ def pytest_load_initial_conftests() -> None:
     endpoints.is_collecting_tests = True
 
 
-def pytest_collection_finish() -> None:
+def pytest_collection_finish(session: pytest.Session) -> None:
     endpoints.is_collecting_tests = False
+    wider = {
+        definition
+        for item in filter(_uses_cluster_fixture, session.items)
+        for definitions in _fixtures_of(item).values()
+        for definition in definitions
+        if definition.scope != "function"
+    }
+    if wider:
+        from shardraft.testing.wider_fixtures import WiderFixtureGuard  # It imports the whole client.
+
+        session.config.pluginmanager.register(WiderFixtureGuard(wider))
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -48,7 +60,7 @@ def shardraft_cluster(
 @pytest.fixture(autouse=True)
 def _shardraft_cluster_first(request: pytest.FixtureRequest) -> Iterator[None]:
     """Start the cluster before the test's other fixtures, which would otherwise clear or fill the real cluster."""
-    if not _uses_cluster_fixture(request):
+    if not _uses_cluster_fixture(request.node):
         yield
         return
     monkeypatch = request.getfixturevalue("monkeypatch")
@@ -58,11 +70,15 @@ def _shardraft_cluster_first(request: pytest.FixtureRequest) -> Iterator[None]:
         delattr(request.node, _STARTED)
 
 
-def _uses_cluster_fixture(request: pytest.FixtureRequest) -> bool:
-    if "shardraft_cluster" not in request.fixturenames:
-        return False
-    # A project may override the fixture with its own, and pytest has no public way to find that out.
-    definitions = request.node._fixtureinfo.name2fixturedefs.get("shardraft_cluster")
+def _fixtures_of(item: pytest.Item) -> Mapping[str, Sequence[Any]]:
+    """The definitions of a test's fixtures by name, for which pytest has no public interface."""
+    info = getattr(item, "_fixtureinfo", None)
+    return {} if info is None else info.name2fixturedefs
+
+
+def _uses_cluster_fixture(item: pytest.Item) -> bool:
+    definitions = _fixtures_of(item).get("shardraft_cluster")
+    # A project may override the fixture with its own.
     return bool(definitions and definitions[-1].func.__module__ == __name__)
 
 

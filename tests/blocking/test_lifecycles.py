@@ -187,7 +187,29 @@ without_cluster = blocking.open_router()
 def seen():
     return {router.read("order", policy).value, runner.run(async_router.get("order")), runner.run(entered.get("order"))}
 
-def test_before():
+def try_to_delete():
+    for delete in (router.delete, lambda key: runner.run(entered.delete(key))):
+        with pytest.raises(blocking.InvalidArgument, match="scoped fixture .* runs outside shardraft_cluster"):
+            delete("order")
+    assert explicit.get("order") == b"real"
+
+@pytest.fixture(scope="session", autouse=True)
+def add_session_finalizer(request):
+    try_to_delete()
+    yield request.addfinalizer
+    try_to_delete()
+    runner.close()
+
+@pytest.fixture(scope="module")
+def module_router():
+    try_to_delete()
+    return runner.run(shardraft_router.open_router().__aenter__())
+
+@pytest.fixture(scope="module")
+def only_for_the_real_cluster():
+    assert seen() == {b"real"}
+
+def test_before(only_for_the_real_cluster):
     assert seen() == {b"real"}
 
 @pytest.fixture(autouse=True)
@@ -206,7 +228,9 @@ class TestOverride:
         assert seen() == {b"real"}
 
 @pytest.mark.shardraft(hosts=1, shards=1)
-def test_with_fixture(shardraft_cluster):
+def test_with_fixture(shardraft_cluster, module_router, add_session_finalizer):
+    add_session_finalizer(try_to_delete)
+    assert runner.run(module_router.get("order")) is None
     assert os.environ["SHARDRAFT_ENDPOINT"] == shardraft_cluster.endpoint
     without_cluster.put("order", b"test")
     assert (seen(), explicit.get("order")) == ({b"test"}, b"real")
@@ -215,7 +239,6 @@ def test_after():
     assert seen() == {b"real"}
     with pytest.raises(blocking.InvalidArgument, match="which cluster"):
         without_cluster.get("order")
-    runner.close()
 """
 
 

@@ -1,0 +1,52 @@
+"""Keeps class-, module- and session-scoped fixtures away from the developer's own cluster.
+
+They run before the cluster of ``shardraft_cluster`` starts and after it stops, when routers point to the real one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Set
+from typing import Any
+
+import pytest
+
+from shardraft_router import environment
+
+
+class WiderFixtureGuard:
+    """A pytest plugin that blocks the environment's cluster during the setup and teardown of ``definitions``."""
+
+    def __init__(self, definitions: Set[object]) -> None:
+        self._definitions = definitions
+        self._endpoints = environment.endpoints_in_use()
+        self._teardown_guards: dict[object, Callable[[], None]] = {}
+
+    @pytest.hookimpl(hookwrapper=True)
+    def pytest_fixture_setup(self, fixturedef: Any, request: pytest.FixtureRequest) -> Iterator[None]:
+        if fixturedef not in self._definitions:
+            yield
+            return
+        reason = (
+            f"the {fixturedef.scope}-scoped fixture {fixturedef.argname!r} runs outside shardraft_cluster, which "
+            "exists only during a test: make the fixture function-scoped, or pass endpoints to open_router()"
+        )
+
+        def block() -> None:
+            environment.block(self._endpoints, reason)
+
+        def finish() -> None:
+            self._teardown_guards.pop(fixturedef, None)
+            environment.unblock(reason)
+
+        request.addfinalizer(finish)  # Finalizers run in reverse order.
+        block()
+        yield
+        environment.unblock(reason)
+        request.addfinalizer(block)
+        self._teardown_guards[fixturedef] = lambda: request.addfinalizer(block)
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_teardown(self) -> None:
+        # A factory fixture may have added finalizers during the test, and the block must begin before those too.
+        for guard in self._teardown_guards.values():
+            guard()
