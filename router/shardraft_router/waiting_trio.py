@@ -21,6 +21,8 @@ from trio.lowlevel import (
     wait_writable,
 )
 
+from shardraft_router.block_ownership import block_stays_in_task
+from shardraft_router.driver import LeaseScope
 from shardraft_router.event_loops import Channel, SocketChannel
 from shardraft_router.lease_scopes import TrioLeaseScope
 from shardraft_router.wait_slots import WaitSlots
@@ -88,8 +90,8 @@ class TrioWaiting:
         self.wake = slots.wake
         self._token = trio.lowlevel.current_trio_token()
 
-    def lease_scope(self) -> TrioLeaseScope:
-        return TrioLeaseScope()
+    def lease_scope(self) -> LeaseScope:
+        return TrioLeaseScope() if block_stays_in_task() else LeaseScope()
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         self._token.run_sync_soon(callback)

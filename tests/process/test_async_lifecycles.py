@@ -118,6 +118,76 @@ async def test_a_block_is_left_in_another_task_or_loop_or_by_the_collector(route
     await until_in_line(router, b"moved", 0)
 
 
+@contextlib.asynccontextmanager
+async def wrapped(lock):
+    async with contextlib.AsyncExitStack() as stack:
+        yield await stack.enter_async_context(lock)
+
+
+plain_and_wrapped = pytest.mark.parametrize("wrap", [lambda lock: lock, wrapped], ids=["plain", "wrapped"])
+
+
+@both_loops
+@plain_and_wrapped
+@pytest.mark.anyio
+async def test_a_generator_that_yields_in_its_block_may_change_tasks(router, wrap):
+    async def rows():
+        async with wrap(router.lock("rows", ttl_seconds=LONG)):
+            try:
+                raise KeyError
+            except KeyError:  # Newer Pythons move handlers to the end of the bytecode.
+                yield
+
+    async def start():
+        await anext(generator)
+
+    generator = rows()
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(start)
+    await until_in_line(router, b"rows", 1)
+    await anext(generator, None)
+    await until_in_line(router, b"rows", 0)
+
+
+@both_loops
+@plain_and_wrapped
+@pytest.mark.anyio
+async def test_a_block_without_a_yield_is_interrupted_even_in_a_generator(router, wrap):
+    async def coroutine():
+        async with wrap(router.lock("ordinary", ttl_seconds=LONG)) as lease:
+            await lose_quietly(router, lease)
+            await anyio.sleep_forever()
+
+    async def generator():
+        async with contextlib.nullcontext():
+            async with wrap(router.lock("ordinary", ttl_seconds=LONG)) as lease:
+                await lose_quietly(router, lease)
+                await anyio.sleep_forever()
+            yield
+
+    for run in (coroutine, generator().__anext__):
+        with anyio.fail_after(60), pytest.raises(LeaseLost):
+            await run()
+
+
+@pytest.fixture
+async def doomed_lease(router):
+    with pytest.raises(LeaseLost):
+        async with router.lock("fixture", ttl_seconds=LONG) as lease:
+            yield lease
+
+
+@pytest.mark.parametrize("anyio_backend", ["trio"])
+@pytest.mark.anyio
+async def test_a_lease_lost_in_a_fixture_does_not_cancel_the_test_runner(router, doomed_lease):
+    await lose_quietly(router, doomed_lease)
+    await anyio.lowlevel.checkpoint()
+    with pytest.raises(LeaseLost):
+        await router.get("absent")
+
+
+@both_loops
+@pytest.mark.filterwarnings("ignore:Async generator .* was garbage collected:ResourceWarning")
 @pytest.mark.anyio
 async def test_a_generator_in_a_reference_cycle_releases_its_lock(router):
     async def rows(_owner):

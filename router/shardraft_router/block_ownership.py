@@ -1,0 +1,64 @@
+"""Finds out whether the ``async with`` block that is being entered stays in its task.
+
+Trio can only interrupt a block through a cancel scope, and a generator must not yield inside one (PEP 789): the scope
+would cancel whatever the consumer does next, and corrupt the task if another one closes the generator. Python does not
+tell a context manager where it is used, so this looks at the calling frames.
+"""
+
+from __future__ import annotations
+
+import dis
+import sys
+from functools import lru_cache
+from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE
+from types import CodeType, FrameType
+from typing import Final
+
+_ENTERING: Final = ("__aenter__", "enter_async_context")
+"""Functions that enter a block on behalf of their caller."""
+_AFTER_AENTER: Final = 1
+"""The argument of GET_AWAITABLE in the head of ``async with``."""
+_AFTER_YIELD: Final = 1
+"""The low two bits of the argument of RESUME after a ``yield``, as opposed to an ``await``."""
+
+
+def block_stays_in_task() -> bool:
+    """Call this, directly or through plain functions, from ``__aenter__``."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code.co_name not in _ENTERING:
+        frame = frame.f_back
+    while frame is not None:
+        code, caller = frame.f_code, frame.f_back
+        if code.co_flags & CO_ASYNC_GENERATOR:
+            if not _may_yield_in_block(code, frame.f_lasti):
+                return True
+            # With ``asynccontextmanager``, the block continues in the caller, so the caller decides.
+            if caller is None or caller.f_code.co_name not in _ENTERING:
+                return False
+        elif code.co_name not in _ENTERING and code.co_flags & CO_COROUTINE:
+            return True
+        frame = caller
+    return False  # The task ends as soon as it has entered the block.
+
+
+@lru_cache(maxsize=256)
+def _may_yield_in_block(code: CodeType, offset: int) -> bool:
+    """Whether the block that ``code`` is entering at ``offset`` contains a ``yield``, or has no visible end."""
+    bytecode = dis.Bytecode(code)
+    instructions = list(bytecode)
+    awaits = [each for each in instructions if each.opname == "GET_AWAITABLE" and each.offset <= offset]
+    if not awaits or awaits[-1].arg != _AFTER_AENTER:
+        return True  # An exit stack, or an explicit call of ``__aenter__``.
+
+    def handlers_around(position: int) -> list[int]:
+        for entry in bytecode.exception_entries:  # type: ignore[attr-defined]
+            if entry.start <= position < entry.end:
+                return [entry.target, *handlers_around(entry.target)]
+        return []
+
+    # The block is all the code whose exceptions reach the handler that calls ``__aexit__``.
+    send = next(each for each in instructions if each.opname == "SEND" and each.offset > awaits[-1].offset)
+    first = next(each for each in instructions if each.offset >= send.argval and each.opname != "END_SEND")
+    exit_handler = handlers_around(first.offset)[0]
+    yields = [each for each in instructions if each.opname == "RESUME" and (each.arg or 0) & 3 == _AFTER_YIELD]
+    return any(exit_handler in handlers_around(each.offset) for each in yields)
