@@ -29,6 +29,11 @@ def readiness(cluster, host):
     return eventually(lambda: cluster.status(host)).readiness
 
 
+def wait_for_conflict(cluster, host):
+    cluster.processes[host].heard("founding-conflict", reason="different clusters")
+    eventually(lambda: readiness(cluster, host).code == "founding-conflict")
+
+
 def get_from_gateway(cluster, host, key):
     """The response of the gateway of a host that does not answer yet, so that its peers answer first."""
     peers = tuple((peer, cluster.endpoints[peer]) for peer in cluster.hosts)
@@ -72,10 +77,11 @@ def test_one_emptied_host_rejoins_and_two_do_not_erase_the_third(tmp_path):
 
         status, body = get_from_gateway(cluster, 3, "new")
         assert (status, "different cluster" in body) == (503, True), body
+        # The learner is unready only while no host of its own cluster runs, so check it before host 3 returns.
+        wait_for_conflict(cluster, 101)
         cluster.start(3)
-        for host in (3, 101):
-            cluster.processes[host].heard("founding-conflict", reason="different clusters")
-            eventually(lambda host=host: readiness(cluster, host).code == "founding-conflict")
+        wait_for_conflict(cluster, 3)
+        eventually(lambda: (status := cluster.status(101)) and status.parent == 3 and status.readiness.ready)
         with open_router(third) as router, pytest.raises(InvalidArgument, match="backup is from another cluster"):
             router.admin.recover([1, 2], backup=foreign)
         assert run(["recover", "--lost", "1,2", "--endpoint", third]) == 0
