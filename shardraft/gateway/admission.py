@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from shardraft.errors import InvalidArgument, PermissionDenied
@@ -54,12 +55,9 @@ class DoorPolicy:
             self._names.add(re.sub(r"\.?(:\d+)?$", "", given.lower()).encode("idna"))
 
     def check(self, request: HttpRequest, route: HttpRoute) -> None:
-        if self.credentials is not None and route.path not in _WITHOUT_CERTIFICATE:
-            try:
-                self._check_role(request, route)
-            except PermissionDenied as error:
-                self.refusals.record(request.scope.get("client"), str(error))
-                raise
+        self._authorize(request, route, ())
+        if route.touches is Touches.BODY:
+            request.authorize = partial(self._authorize, request, route)
         if route.access is Access.PROBE:
             return
         headers = request.headers
@@ -71,9 +69,19 @@ class DoorPolicy:
             raise PermissionDenied("requests from the web pages of other sites are refused")
         # A form can only GET and POST, and "curl -X PUT -d" calls whatever it sends a form.
         if request.method == "POST" and headers.get(b"content-type", b"").lower().startswith(_FORMS):
+            if route.touches is Touches.BODY:
+                raise Problem(415, "form", "forms are refused: send the body with Content-Type: application/json")
             raise Problem(415, "form", "forms are refused: put the parameters into the query, and send no body")
 
-    def _check_role(self, request: HttpRequest, route: HttpRoute) -> None:
+    def _authorize(self, request: HttpRequest, route: HttpRoute, body_keys: Sequence[bytes]) -> None:
+        if self.credentials is not None and route.path not in _WITHOUT_CERTIFICATE:
+            try:
+                self._check_role(request, route, body_keys)
+            except PermissionDenied as error:
+                self.refusals.record(request.scope.get("client"), str(error))
+                raise
+
+    def _check_role(self, request: HttpRequest, route: HttpRoute, body_keys: Sequence[bytes]) -> None:
         session: TlsSession | None = request.scope.get(TLS_SESSION)
         if session is None:
             if self._takes_plain:
@@ -82,7 +90,9 @@ class DoorPolicy:
         if session.peer is None:
             raise PermissionDenied("this needs a client's certificate: curl --cert tls.crt --key tls.key")
         keys = [only(request.arguments["lock"])] if "lock" in request.arguments else []
-        if route.touches is not Touches.NOTHING:
+        if route.touches is Touches.BODY:
+            keys += map(only, body_keys)
+        elif route.touches is not Touches.NOTHING:
             keys.append(prefix_range(request.key) if route.touches is Touches.PREFIX else only(request.key))
         session.principal.check(_RIGHTS[route.access], keys)
 

@@ -82,6 +82,7 @@ class Problem(Exception):
         members: dict[str, object] = {"applied": error.applied}
         if isinstance(error, Conflict):
             members["found_revision"] = error.found_revision
+            members |= {} if error.key is None else text_field("key", error.key)
         elif isinstance(error, TooStale):
             members["age_seconds"] = error.age_seconds
         seconds = math.ceil(error.retry_after_ms / 1000) if isinstance(error, Overloaded) else 1
@@ -124,6 +125,8 @@ class HttpRequest:
             self.headers[name] = self.headers[name] + b", " + value if name in self.headers else value
         self.key = b""
         self.arguments: dict[str, Any] = {}
+        self.authorize: Callable[[Sequence[bytes]], None]
+        """Raises ``PermissionDenied`` unless the caller may use these keys. Set only for ``Touches.BODY``."""
         self.is_answering = False
         self._receive = receive
         self._send = send
@@ -146,7 +149,7 @@ class HttpRequest:
         if re.fullmatch(rb"\d{1,20}", announced) and int(announced) > bytes_max:
             raise TooLarge(f"a body of {int(announced)} bytes is above the limit of {bytes_max}")
         if self.headers.get(b"content-encoding", b"identity").lower() != b"identity":
-            raise Problem(415, "encoded_body", "a value is stored as it is sent: leave out Content-Encoding")
+            raise Problem(415, "encoded_body", "compressed bodies are not supported: leave out Content-Encoding")
         limits = self.backend.limits
         end = time.monotonic() + limits.body_ms_max / 1000
         body = bytearray()

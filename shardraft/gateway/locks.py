@@ -6,6 +6,7 @@ They are the locks of ``Router.lock``. A holder is known by its fencing number, 
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from typing import Final
 
 from shardraft.errors import Conflict, InvalidArgument, LockHeld
@@ -63,16 +64,22 @@ async def get_lock(request: HttpRequest) -> HttpResponse:
 
 
 async def write_guarded(request: HttpRequest, write: Put | Delete, *conditions: Keep) -> int:
-    """Apply ``write`` only while the lock that the request names is held under its fencing number."""
+    return (await apply_batch(request, [*conditions, write]))[-1]
+
+
+async def apply_batch(request: HttpRequest, writes: Sequence[Put | Delete | Keep]) -> tuple[int, ...]:
+    """Apply ``writes`` atomically. If the request names a lock, it must be held under the given fencing number."""
     lock, fencing = request.arguments.get("lock"), request.arguments.get("fencing")
+    if lock is None and fencing is None:
+        return await request.router.batch(writes, timeout_seconds=request.timeout_seconds)
     if lock is None or fencing is None:
         raise InvalidArgument("lock and fencing go together")
     key = await _key_of_holder(request, lock)
-    if slot_of(key, _SLOTS_MAX) != slot_of(write.key, _SLOTS_MAX):
+    if any(slot_of(key, _SLOTS_MAX) != slot_of(write.key, _SLOTS_MAX) for write in writes):
         raise InvalidArgument("a lock guards only keys with its tag: the lock reports guards {reports}/last")
     try:
         guard = Keep(key, if_revision=fencing)
-        return (await request.router.batch([guard, *conditions, write], timeout_seconds=request.timeout_seconds))[-1]
+        return (await request.router.batch([guard, *writes], timeout_seconds=request.timeout_seconds))[1:]
     except Conflict:
         await _key_of_holder(request, lock)  # Which of the two conditions it was.
         raise

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from shardraft import __version__
+from shardraft.gateway.batches import batch_schema
 from shardraft.gateway.exchange import EVENTS, JSON, OCTETS, PROBLEM
 
 if TYPE_CHECKING:
@@ -46,8 +47,11 @@ SCHEMAS: Final[dict[str, Json]] = {
     "Problem": _object(
         {"title": _TEXT, "status": _INTEGER, "code": _TEXT, "detail": _TEXT, "applied": {"enum": ["no", "unknown"]}},
         found_revision=_INTEGER,
+        key=_TEXT,
+        key_base64=_TEXT,
         age_seconds=_or_null(_NUMBER),
     ),
+    "Batch": batch_schema(),
     "Written": _object({"revision": _INTEGER}),
     "Deleted": _object({"deleted": _BOOLEAN, "revision": _or_null(_INTEGER)}),
     "Item": _object(
@@ -125,6 +129,9 @@ ANSWERS: Final = {
     "Written": _answer("A majority has it on disk.", _named("Written"), *_REVISION, "Shardraft-Token"),
     "Deleted": _answer("The key is gone; `deleted` says whether it was there.", _named("Deleted"), "Shardraft-Token"),
     "Page": _answer("Keys in order; `cursor` is null on the last page.", _named("Page"), "Shardraft-Age"),
+    "Revisions": _answer(
+        "The batch was applied; one revision per operation.", _object({"revisions": _list(_INTEGER)}), "Shardraft-Token"
+    ),
     "Kept": _answer("The key lives so long from now.", _object({"ttl_seconds": _NUMBER})),
     "Total": _answer(
         "The number right after the addition.", _object({"value": {"type": "integer"}}), "Shardraft-Token"
@@ -148,7 +155,7 @@ _PROBLEMS: Final = {
     409: "Somebody else holds the lock, or the lease is lost.",
     410: "The changes after this token are no longer kept.",
     412: "The condition does not hold.",
-    413: "The value is too large.",
+    413: "The value or batch is too large.",
     415: "The body is a form, is encoded, or is not expected.",
     431: "The request line and headers are too large.",
     501: "Some hosts run a program that cannot do this.",
@@ -198,6 +205,8 @@ def _operation(route: HttpRoute) -> Json:
         "parameters": parameters,
         "responses": responses,
     }
+    if route.answer == "Revisions":
+        return operation | {"requestBody": {"required": True, "content": {JSON: {"schema": _named("Batch")}}}}
     return operation | ({"requestBody": {"content": {OCTETS: {"schema": _BINARY}}}} if route.takes_value else {})
 
 
@@ -208,7 +217,7 @@ def _refusals(route: HttpRoute) -> list[int]:
         404: "{" in route.path,
         409: bool(names & {"wait", "fencing"}),
         410: "token" in names,
-        412: "If-Match" in names,
+        412: bool(names & {"If-Match", "lock"}),
         413: is_write,
         415: is_write,
         501: bool(names),

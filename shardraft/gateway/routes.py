@@ -10,7 +10,7 @@ from typing import Final
 import attrs
 
 from shardraft.errors import InvalidArgument
-from shardraft.gateway import keys, locks, monitoring, unsupported, watches
+from shardraft.gateway import batches, keys, locks, monitoring, unsupported, watches
 from shardraft.gateway import parameters as p
 from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_response
 from shardraft.gateway.openapi import document_of
@@ -33,6 +33,8 @@ class Touches(Enum):
     KEY = "key"
     PREFIX = "prefix"
     LOCK = "lock"
+    BODY = "body"
+    """The body names the keys, so the handler must pass them to ``HttpRequest.authorize``."""
 
 
 @attrs.frozen(slots=False)
@@ -78,7 +80,7 @@ class HttpRoute:
                 raise InvalidArgument(f"{parameter.name} is missing: {parameter.syntax.expected}")
         if self.touches is Touches.PREFIX:
             request.key = arguments.get("prefix", b"")
-        elif self.touches is not Touches.NOTHING:
+        elif self.touches in (Touches.KEY, Touches.LOCK):
             request.key = arguments.get("key") or p.unquote(tail)
             if not request.key:
                 raise InvalidArgument(f"the path names no {self.touches.value}: {self.path}")
@@ -109,6 +111,8 @@ ROUTES: Final = (
               "Give a key a new time to live", "Kept", (p.KEY, p.NEW_TTL, p.IF_REVISION, p.IF_MATCH, p.TIMEOUT)),
     HttpRoute("POST", "/v1/add/{key}", Access.WRITE, Touches.KEY, keys.add_to_counter,
               "Add to the number under a key", "Total", (p.KEY, p.BY, p.TTL, p.TIMEOUT)),
+    HttpRoute("POST", "/v1/batch", Access.WRITE, Touches.BODY, batches.write_batch,
+              "Apply conditional writes atomically", "Revisions", (p.LOCK, p.FENCING, p.TIMEOUT), takes_value=True),
     HttpRoute("GET", "/v1/watch/{key}", Access.READ, Touches.KEY, watches.watch_key,
               "Watch a key", "Events", (p.KEY, p.TOKEN, p.LAST_EVENT, p.HEARTBEAT, p.TIMEOUT), is_stream=True),
     HttpRoute("GET", "/v1/watch", Access.READ, Touches.PREFIX, watches.watch_prefix,

@@ -82,7 +82,7 @@ class TappedHost:
         if folder:
             context.load_cert_chain(folder / "tls.crt", folder / "tls.key")
         with closing(http.client.HTTPSConnection(LOOPBACK, self.http, context=context, timeout=60)) as line:
-            line.request(method, path, body)
+            line.request(method, path, body, {"Content-Type": "application/json"} if body else {})
             with line.getresponse() as answer:
                 return answer.status, b"" if "watch" in path else answer.read()
 
@@ -159,6 +159,13 @@ def test_every_route_by_every_role(host: TappedHost, role: str) -> None:
             assert status != 400, body
             assert (status != 403) == (may or route.path in ("/healthz", "/readyz")), (route.method, path, body)
     assert host.https(folder or None, "PUT", "/v1/kv/shop/%7Bbank%7D?lock=bank&fencing=1")[0] == 403
+
+
+def test_every_key_of_an_http_batch_must_be_allowed(host: TappedHost) -> None:
+    writer = host.ca.issue("batcher", "write", prefix=b"shop/")
+    body = b'{"operations": [{"op": "delete", "key": "shop/{a}"}, {"op": "check", "key": "%s{a}b", "if_absent": true}]}'
+    assert host.https(writer, "POST", "/v1/batch", body % b"shop/")[0] == 200
+    assert host.https(writer, "POST", "/v1/batch", body % b"bank/")[0] == 403
 
 
 def test_the_gateway_carries_large_values_and_refuses_plain_text(host: TappedHost) -> None:
