@@ -26,7 +26,8 @@ struct Batch {
   # session is opened (set until one batch of it was acknowledged by this shard), 2 atomic (all
   # operations apply or none), 4 `conditions` is used, 8 `positions` is used, 16 (alone, and without
   # operations) the session is closed, 32 groups (feature level 2, not with flag 2: bit 0x80 of a kind marks
-  # the last operation of a group, and each group is all or nothing); others are 0.
+  # the last operation of a group, and each group is all or nothing), 64 across shards (feature level 2, only
+  # with flag 2: the keys may be in any shards, and the batch goes to the shard of the lowest); others are 0.
   # Kinds: 1 put, 2 delete, 3 put with expiry, 4 keep,
   # 5 add. Flag 16 and kinds 3 and 4 need feature level 1. Kind 5 needs level 2 and cannot be atomic.
   keys @1 :List(Data);
@@ -55,6 +56,9 @@ enum Consistency {
   # At most `ageUsMax` old, or refused as tooStale. Any replica answers.
   atLeast @3;
   # Not before `indexMin`, or refused as notYet. Any replica answers.
+  snapshot @4;
+  # Keys of any shards at one moment. The leader of the lowest key's shard answers with all values, or with
+  # tooLarge. Not for scans. Needs feature level 2.
 }
 
 struct ReadRequest {
@@ -244,7 +248,7 @@ struct WriteReply {
   # One u64 per outcome 4 or 8, in order. For a conflict: the revision that the key had, 0 when it was
   # absent. For an add: the new total, in two's complement.
   revisions @3 :Data;
-  # Empty, but for a retry of regrouped operations, which first applied at different times: then one
+  # Empty, but for a batch across shards and for a retry of regrouped operations: then one
   # u64 per operation, its revision (0: not applied), and firstRevision is the first of them.
   index @4 :UInt64;
   # A replica that has applied this index has applied the batch; 0 from a host that does not say.

@@ -40,6 +40,8 @@ KINDS: Final = bytes((PUT, DELETE, PUT_EXPIRING, KEEP, ADD))
 """The kinds of operations, one byte each in ``Batch.kinds``. Numbers are never reused."""
 GROUPS_LEVEL: Final = 2
 """The feature level that ``Batch.groups`` needs."""
+TRANSACTIONS_LEVEL: Final = 2
+"""The feature level that ``Batch.cross_shard`` and snapshot reads need."""
 
 TTL_BYTES: Final = 8
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000
@@ -107,6 +109,9 @@ class Batch:
     ``groups`` is empty unless several atomic batches share this one. It then holds the size of each, in order, and
     ``atomic`` is false. Each group applies entirely or not at all, and sees the groups before it.
 
+    ``cross_shard`` marks an atomic batch whose keys may be in any shards. It is sent to the shard of its lowest key,
+    which coordinates the transaction.
+
     A batch without operations *closes* its session: the shard forgets it.
     """
 
@@ -122,6 +127,7 @@ class Batch:
     conditions: Sequence[int] = ()
     positions: Sequence[int] = ()
     groups: Sequence[int] = ()
+    cross_shard: bool = False
 
 
 def group_ranges(groups: Sequence[int]) -> list[range]:
@@ -136,7 +142,7 @@ class BatchResult:
     Operation ``i`` of the batch has revision ``first_revision + i``, whatever its outcome: a batch of
     n takes n consecutive ones. ``found_revisions`` has one number per CONFLICT or ADDED outcome, in order:
     the revision the key had (0: absent), or the new total (``kv.counters.encode_total``).
-    ``revisions`` is empty but for a retry of *regrouped* operations,
+    ``revisions`` is empty but for a transaction across shards and for a retry of *regrouped* operations,
     which first applied at different times: then it has one number per operation (0: not applied),
     and ``first_revision`` is the first of them.
     """
@@ -160,6 +166,8 @@ class Refusal(IntEnum):
     """The shard holds ``sessions_max`` sessions, all in use of late; certainly not applied."""
     WINDOW_FULL = 3
     """The sequence is ``session_window_max`` or more above the oldest unanswered one; certainly not applied."""
+    KEY_HELD = 4
+    """A transaction holds one of the keys. This entry applied nothing, and the leader proposes the batch again."""
 
 
 ApplyResult: TypeAlias = BatchResult | Refusal
@@ -206,11 +214,20 @@ class BatchCodec(Protocol):
 
 LEVEL_NOT_IN_USE: Final = "expiry, keep and locks need feature level 1, which is not in use yet: see `shardraft level`"
 """Routers know this refusal by its text, and send the plain writes of the batch by themselves."""
+TRANSACTIONS_NOT_IN_USE: Final = (
+    "a transaction across shards needs feature level 2, which is not in use yet: finish the upgrade (see "
+    "`shardraft level`), or give the keys a common {tag}"
+)
+KEY_HELD: Final = "a key is held by an unfinished transaction"
+"""Routers recognize this ``Overloaded`` by its text, and send the other keys of the request separately."""
+OUTCOME_LOST: Final = "the outcome of the transaction was lost when one of its shards was recovered"
 
 
 def level_of(batch: Batch) -> int:
     """The feature level that must be in use before ``batch`` may be appended."""
     kinds = batch.kinds
+    if batch.cross_shard:
+        return TRANSACTIONS_LEVEL
     if batch.groups:
         return GROUPS_LEVEL
     if ADD in kinds:
@@ -257,6 +274,8 @@ def _check_shape(batch: Batch, limits: Limits) -> None:
         raise InvalidArgument(f"{count} operations have {len(batch.positions)} positions")
     if batch.groups and (batch.atomic or min(batch.groups) < 1 or sum(batch.groups) != count):
         raise InvalidArgument("the groups of a batch must cover all its operations, without the atomic flag")
+    if batch.cross_shard and not (batch.atomic and count):
+        raise InvalidArgument("a batch across shards must be atomic and have at least one operation")
     if (batch.atomic or batch.groups) and ADD in batch.kinds:
         raise InvalidArgument("an atomic batch cannot contain an add: use a transaction")
 

@@ -24,6 +24,8 @@ class Consistency(IntEnum):
     """At most ``age_us_max`` old when the request arrives, and not before ``index_min``."""
     AT_LEAST = 3
     """Not before ``index_min``."""
+    SNAPSHOT = 4
+    """Keys of any shards at one moment, read by a transaction that the shard of the lowest key coordinates."""
 
 
 @attrs.frozen(slots=True)

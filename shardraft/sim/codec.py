@@ -18,6 +18,7 @@ _HEADER: Final = struct.Struct("<16sQQQBIII")
 _OPENS_SESSION: Final = 1
 _ATOMIC: Final = 2
 _GROUPS: Final = 4
+_CROSS_SHARD: Final = 8
 
 
 class PlainCodec:
@@ -32,7 +33,7 @@ class PlainCodec:
             batch.sequence,
             batch.answered_below,
             batch.epoch,
-            flags,
+            flags + _CROSS_SHARD * batch.cross_shard,
             count,
             len(batch.conditions),
             len(batch.positions),
@@ -60,7 +61,7 @@ def _decode(payload: bytes) -> Batch:
     """Every host decodes every batch; equal bytes are an equal value, and nobody can change it."""
     fields = _HEADER.unpack_from(payload)
     session, sequence, answered_below, epoch, flags, count, conditions_count, positions_count = fields
-    if conditions_count not in (0, count) or positions_count not in (0, count) or flags & ~7:
+    if conditions_count not in (0, count) or positions_count not in (0, count) or flags & ~15:
         raise ValueError("columns of different lengths")
     at = _HEADER.size
     kinds = payload[at : at + count]
@@ -81,8 +82,9 @@ def _decode(payload: bytes) -> Batch:
     positions = columns[2 * count + conditions_count :]
     opens, atomic = bool(flags & _OPENS_SESSION), bool(flags & _ATOMIC)
     return Batch(
-        session, sequence, answered_below, opens, atomic, epoch, kinds, keys, values, conditions, positions, groups
-    )
+        session, sequence, answered_below, opens, atomic, epoch, kinds, keys, values, conditions, positions, groups,
+        bool(flags & _CROSS_SHARD),
+    )  # fmt: skip
 
 
 @lru_cache(maxsize=256)

@@ -30,7 +30,8 @@ _CONDITIONS: Final = 4
 _POSITIONS: Final = 8
 _CLOSES_SESSION: Final = 16
 _GROUPS: Final = 32
-_FLAGS: Final = _OPENS_SESSION | _ATOMIC | _CONDITIONS | _POSITIONS | _GROUPS
+_CROSS_SHARD: Final = 64
+_FLAGS: Final = _OPENS_SESSION | _ATOMIC | _CONDITIONS | _POSITIONS | _GROUPS | _CROSS_SHARD
 _ENDS_GROUP: Final = 0x80
 """Marks the kind of a group's last operation. A column for groups would make every other batch longer."""
 _LAYOUT: Final = layout_of(load("client").Batch)
@@ -53,6 +54,8 @@ class CapnpBatchCodec:
         if batch.positions:
             flags |= _POSITIONS
             message.put_data("positions", pack_positions(batch.positions))
+        if batch.cross_shard:
+            flags |= _CROSS_SHARD
         kinds = batch.kinds
         if batch.groups:
             flags |= _GROUPS
@@ -114,6 +117,7 @@ def _read(columns: tuple[Any, ...]) -> Batch:
         unpack_numbers(conditions) if flags & _CONDITIONS else (),
         unpack_positions(positions) if flags & _POSITIONS else (),
         groups,
+        flags & _CROSS_SHARD != 0,
     )
 
 
