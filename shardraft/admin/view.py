@@ -152,6 +152,7 @@ class ClusterView:
     unreachable: tuple[Unreachable, ...] = ()
     address_problem: str = ""
     """Set if the observer reaches the endpoint it was given, but no address that the cluster advertises."""
+    shard_map: ShardMap | None = None
 
     def unreachable_as_value(self) -> list[dict[str, str]]:
         """The unreachable processes as JSON."""
@@ -187,7 +188,8 @@ def view_of(
         if reply.tier > 0
     )
     edges = tuple(_edges(ordered, _commits(shards)))
-    return ClusterView(hosts, shards, learners, _level_view(hosts), edges, tuple(ordered), tuple(unreachable))
+    level = _level_view(hosts)
+    return ClusterView(hosts, shards, learners, level, edges, tuple(ordered), tuple(unreachable), shard_map=shard_map)
 
 
 def _level_view(hosts: Sequence[StatusReply]) -> LevelView:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Final
 
 import anyio
@@ -41,13 +43,23 @@ async def get_key(request: HttpRequest) -> HttpResponse:
     return HttpResponse(200, OCTETS, reading.value, headers)
 
 
-async def list_keys(request: HttpRequest) -> HttpResponse:
-    arguments, listings = request.arguments, request.backend.listings
+@asynccontextmanager
+async def listing_slot(request: HttpRequest) -> AsyncIterator[None]:
+    """Limits how many pages of keys are in memory at once. Raises ``Overloaded``."""
+    listings = request.backend.listings
     with anyio.move_on_after(request.timeout_seconds or _TURN_SECONDS_MAX) as waiting:
         await listings.acquire()
     if waiting.cancelled_caught:
         raise Overloaded("timed out: too many concurrent list requests")
     try:
+        yield
+    finally:
+        listings.release()
+
+
+async def list_keys(request: HttpRequest) -> HttpResponse:
+    arguments = request.arguments
+    async with listing_slot(request):
         page = await request.router.scan_page(
             prefix=request.key,
             limit=arguments.get("limit", 1000),
@@ -55,8 +67,6 @@ async def list_keys(request: HttpRequest) -> HttpResponse:
             policy=_policy(request),
             timeout_seconds=request.timeout_seconds,
         )
-    finally:
-        listings.release()
     items = [
         {
             **text_field("key", item.key),
