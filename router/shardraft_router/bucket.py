@@ -196,7 +196,7 @@ class Bucket(Generic[Value]):
     async def transact(
         self, function: Callable[[BucketTransaction[Value]], Awaitable[Result]], *, timeout_seconds: float | None = None
     ) -> Result:
-        """Run ``function`` as a transaction. Its keys must share a ``{tag}``, which may be in the bucket's prefix."""
+        """Run ``function`` as a transaction. See ``Router.transact``."""
         return await self._router.transact(
             lambda raw: function(BucketTransaction(raw, self._encoding)), timeout_seconds=timeout_seconds
         )

@@ -15,7 +15,6 @@ from shardraft.errors import InvalidArgument, LeaseLost, ShardraftError
 from shardraft.types import NEVER_US
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision
 from shardraft_router.core.keys import Key
-from shardraft_router.core.lanes import NOT_ONE_SHARD, NOT_ONE_SLOT
 from shardraft_router.core.limits import ttl_ms_of
 from shardraft_router.core.locks import Claim
 from shardraft_router.dispatcher import now_us
@@ -122,7 +121,7 @@ class Lease:
         ttl_seconds: float | None = None,
         timeout_seconds: float | None = None,
     ) -> int:
-        """As ``Router.put``, but never applied once somebody else has the lock. ``key`` needs the lock's ``{tag}``."""
+        """As ``Router.put``, but never applied once somebody else has the lock."""
         write = Put(
             key, value, if_unchanged=if_unchanged, if_revision=if_revision, if_absent=if_absent, ttl_seconds=ttl_seconds
         )
@@ -131,10 +130,7 @@ class Lease:
     async def batch(
         self, writes: Sequence[Put | Delete | Keep], *, timeout_seconds: float | None = None
     ) -> tuple[int, ...]:
-        """As ``Router.batch``, but never applied once somebody else has the lock: that raises ``LeaseLost``.
-
-        Raises ``InvalidArgument`` unless all keys have the lock's ``{tag}``.
-        """
+        """As ``Router.batch``, but never applied once somebody else has the lock: that raises ``LeaseLost``."""
         self.check()
         operations = [operation_of(write) for write in writes]
         claim, dispatcher = self._acquired(), self._driver.dispatcher
@@ -144,8 +140,6 @@ class Lease:
         if call.conflict_at == 0:
             claim.key_is_gone()
             self.check()
-        if isinstance(call.error, InvalidArgument) and not call.sent:
-            raise self._wrong_tag()
         if call.error is not None:
             raise call.error
         return call.revisions[1:]
@@ -153,10 +147,7 @@ class Lease:
     async def transact(
         self, function: Callable[[Transaction], Awaitable[Result]], *, timeout_seconds: float | None = None
     ) -> Result:
-        """As ``Router.transact``, but never committed once somebody else has the lock: that raises ``LeaseLost``.
-
-        All keys need the lock's ``{tag}``.
-        """
+        """As ``Router.transact``, but never committed once somebody else has the lock: that raises ``LeaseLost``."""
         self.check()
         claim = self._acquired()
 
@@ -166,16 +157,7 @@ class Lease:
             self.check()
             return await function(transaction)
 
-        try:
-            return await transact(self._driver, guarded, timeout_seconds)
-        except InvalidArgument as error:
-            if str(error) in (NOT_ONE_SLOT, NOT_ONE_SHARD):
-                raise self._wrong_tag() from None
-            raise
-
-    def _wrong_tag(self) -> InvalidArgument:
-        tag = self._lock[self._lock.index(b"{") : self._lock.index(b"}") + 1]
-        return InvalidArgument(f"a lease guards only keys with the tag of its lock, such as {tag + b'/state'!r}")
+        return await transact(self._driver, guarded, timeout_seconds)
 
     def _acquired(self) -> Claim:
         if self._claim is None or not self._claim.is_acquired:

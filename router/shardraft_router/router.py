@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, overload
 
@@ -38,7 +37,6 @@ from shardraft_router.values import (
     Keep,
     Put,
     ReadPolicy,
-    UntaggedBatchWarning,
     consistency_of,
     operation_of,
 )
@@ -73,7 +71,6 @@ class Router:
         self._dispatcher = driver.dispatcher
         self._core = driver.core
         self._knows_limits = False
-        self._has_warned = False
 
     def __repr__(self) -> str:
         return f"<Router for {self._driver}>"
@@ -286,9 +283,8 @@ class Router:
     ) -> tuple[int, ...]:
         """Apply all ``writes`` or none, in order; the revision of each (of a ``Keep``, the one it names).
 
-        All keys must lie in one shard (give them one ``{tag}``), else ``InvalidArgument``, nothing sent. Raises
-        ``Conflict`` when a condition does not hold, ``TooLarge`` for more than 4,096 writes or 4 MiB. Warns once
-        (``UntaggedBatchWarning``) when keys share a shard only by luck.
+        The keys may be in any shards; a common ``{tag}`` keeps them in one, which is faster. Raises ``Conflict`` when a
+        condition does not hold, and ``TooLarge`` for more than 4,096 writes or 4 MiB.
         """
         operations = [operation_of(write) for write in writes]
         dispatcher = self._dispatcher
@@ -296,14 +292,6 @@ class Router:
         await self._learn_limits([value for _, _, value, _ in operations], deadline_us)
         call = self._core.write_atomic(operations, deadline_us)
         await dispatcher.wait(call)
-        if call.by_luck and not self._has_warned:
-            self._has_warned = True
-            warnings.warn(
-                "the keys of this batch lie in one shard only by luck; other keys, or these after a split, are "
-                "refused: give them one {tag}",
-                UntaggedBatchWarning,
-                stacklevel=self._driver.stack_level,
-            )
         if call.error is not None:
             raise call.error
         return call.revisions
@@ -377,8 +365,8 @@ class Router:
         """Run ``await function(transaction)`` and commit its writes if nothing that it read has changed; its result.
 
         On a conflict the function runs again, until the timeout, so it should have no other effects. If it raises,
-        nothing is written. All its keys must share a ``{tag}``, else ``InvalidArgument``. Conflicting transactions of
-        one router take turns; one that is nested in another bypasses that queue.
+        nothing is written. Its keys may be in any shards. Conflicting transactions take turns; one that is nested in
+        another bypasses the queue.
         """
         return await transact(self._driver, function, timeout_seconds)
 

@@ -69,7 +69,7 @@ class Keep(_Write):
 
 
 class UntaggedBatchWarning(UserWarning):
-    """The keys of a batch share a shard only by luck."""
+    """Never raised, because a batch may span shards. It exists for programs that filter it."""
 
 
 @attrs.frozen(slots=True)

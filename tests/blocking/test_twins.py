@@ -12,7 +12,7 @@ import pytest
 import shardraft_router
 from shardraft.testing import BlockingCluster
 from shardraft_router import blocking
-from shardraft_router.blocking import Bounded, LeaseLost, LockHeld, Put, Router, Transaction, UntaggedBatchWarning
+from shardraft_router.blocking import Bounded, LeaseLost, LockHeld, Router, Transaction
 from tests.blocking.conftest import paused
 from tests.blocking.test_router import TimeLimit, driver_of, handling, raise_time_limit, run_program
 from tests.eventually import eventually
@@ -53,13 +53,6 @@ def test_policies_and_expiry(router: Router) -> None:
     assert 0 < item.ttl_seconds <= 600
     router.keep(b"{p}key", ttl_seconds=0.01)
     eventually(lambda: router.get(b"{p}key") is None)
-
-
-def test_a_warning_names_the_programs_line(router: Router) -> None:
-    keys = [key for number in range(20) if router.admin.shard_of(key := b"w%d" % number) == 1]
-    with pytest.warns(UntaggedBatchWarning) as warned:
-        router.batch([Put(key, b"") for key in keys])
-    assert warned[0].filename == __file__
 
 
 def test_threads_count_by_adding_by_transactions_and_under_a_lock(router: Router) -> None:

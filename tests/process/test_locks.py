@@ -98,14 +98,13 @@ async def test_a_batch_depends_on_a_key_that_it_does_not_write(router: Router, t
     assert (await router.get(tag + b"a"), (await router.read(tag)).revision) == (b"1", revision)
 
 
-async def test_luck_is_warned_of_once_and_refused_under_a_lease(router: Router) -> None:
+async def test_batches_and_leases_need_no_tags(router: Router, recwarn) -> None:
     assert len({slot_of(key, 1024) for key in (b"a", b"b", b"luck")}) == 3
-    with pytest.warns(UntaggedBatchWarning) as warned:
-        _ = [await router.batch([Put(b"a", b""), Put(b"b", b"")]) for _ in range(2)]
-    assert [each.filename for each in warned if each.category is UntaggedBatchWarning] == [__file__]
+    await router.batch([Put(b"a", b""), Put(b"b", b"")])
     async with router.lock(b"luck", ttl_seconds=LONG) as lease:
-        with pytest.raises(InvalidArgument, match="tag of its lock"):
-            await lease.put(b"a", b"")
+        await lease.put(b"a", b"guarded")
+    assert await router.get(b"a") == b"guarded"
+    assert not [each for each in recwarn if each.category is UntaggedBatchWarning]
 
 
 async def test_waiters_take_turns_in_the_order_of_their_arrival(router: Router, tag: bytes) -> None:

@@ -236,9 +236,6 @@ async def test_an_error_counts_only_if_the_function_saw_one_state(router: Router
 
 
 async def test_what_a_transaction_cannot_do(router: Router) -> None:
-    async def untagged(transaction: Transaction) -> None:
-        transaction.put(b"one", await transaction.get(b"two") or b"")
-
     async def scan(transaction: Transaction) -> None:
         transaction.scan(prefix=b"a")
 
@@ -246,8 +243,6 @@ async def test_what_a_transaction_cannot_do(router: Router) -> None:
         transaction.put(b"lost", await transaction.get(b"lost") or b"")
         await router.put(b"lost", b"rival")
 
-    with pytest.raises(InvalidArgument, match="share a"):
-        await router.transact(untagged)
     with pytest.raises(InvalidArgument, match="guard key"):
         await router.transact(scan)
     with pytest.raises(DeadlineExceeded):

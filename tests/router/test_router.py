@@ -148,9 +148,6 @@ async def test_a_batch_is_all_or_nothing(router: Router) -> None:
     with pytest.raises(Conflict):
         await router.batch([Put(b"{t}a", b"changed"), Delete(b"{t}b", if_revision=99)])
     assert await router.get(b"{t}a") == b"1"
-    with pytest.raises(InvalidArgument, match="one shard") as refused:
-        await router.batch([Put(b"%d" % number, b"v") for number in range(20)])
-    assert refused.value.applied == "no"
     with pytest.raises(TypeError, match="Put and Delete"):
         await router.batch([(b"key", b"value")])  # type: ignore[list-item]
 

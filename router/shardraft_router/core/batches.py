@@ -172,7 +172,8 @@ class FrozenBatch:
     def encode(self, codec: BatchCodec, epoch: int) -> None:
         """Fix the payload for the shard map's version ``epoch``."""
         kinds, keys, values, conditions = _columns(self.calls)
-        atomic = isinstance(self.calls[0], AtomicCall)
+        first = self.calls[0]
+        atomic = isinstance(first, AtomicCall)
         groups: Sequence[int] = ()
         if atomic and (len(self.calls) > 1 or self.positions):
             atomic, groups = False, [len(positions) for _, positions in atomic_members(self)]
@@ -198,6 +199,7 @@ class FrozenBatch:
                 conditions or (),
                 self.positions,
                 groups,
+                isinstance(first, AtomicCall) and first.cross_shard,
             )
         )
 
@@ -251,13 +253,13 @@ def freeze(session: Session, calls: BatchCalls, lane: BatchOwner) -> FrozenBatch
 def regroup(batch: FrozenBatch, shard_map: ShardMap) -> dict[ShardId, FrozenBatch]:
     """The pieces of ``batch`` by the shard that owns them under ``shard_map``; done calls are left out.
 
-    Operations keep their identity by naming their positions. The keys of each atomic call must lie in one shard.
+    Operations keep their identity by naming their positions. An atomic call goes to the shard of its lowest key.
     """
     if isinstance(batch.calls[0], AtomicCall):
         owned: dict[ShardId, list[AtomicMember]] = {}
         for member in atomic_members(batch):
             if not member[0].done:
-                owned.setdefault(shard_map.shard_of(member[0].keys[0]).shard, []).append(member)
+                owned.setdefault(shard_map.shard_of(min(member[0].keys)).shard, []).append(member)
         return {shard: atomic_piece(batch, each) for shard, each in owned.items()}
     members: dict[ShardId, tuple[list[WriteCall], list[int]]] = {}
     batch.calls = singles(batch.calls)

@@ -99,9 +99,9 @@ class PutsCall(Call):
 
 
 class AtomicCall(Call):
-    """A caller's batch: all or nothing, on one shard. ``revisions`` has one number per operation once done."""
+    """A caller's batch: all or nothing. ``revisions`` has one number per operation once done."""
 
-    __slots__ = ("by_luck", "conditions", "conflict_at", "keys", "kinds", "revisions", "strict", "values")
+    __slots__ = ("conditions", "conflict_at", "cross_shard", "keys", "kinds", "revisions", "values")
 
     def __init__(
         self,
@@ -119,9 +119,7 @@ class AtomicCall(Call):
         self.revisions: tuple[int, ...] = ()
         self.conflict_at = -1
         """Which operation's condition did not hold."""
-        self.by_luck = False
-        """Its keys lie in several slots that happen to be of one shard, which is refused if it is ``strict``."""
-        self.strict = False
+        self.cross_shard = False
 
 
 class ReadCall(Call):

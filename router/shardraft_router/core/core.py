@@ -150,13 +150,8 @@ class RouterCore:
         self._start(group)
         return group
 
-    def write_atomic(
-        self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int, strict: bool = False
-    ) -> AtomicCall:
-        """All or nothing: (kind, key, value, condition) each, at least one, all in one shard, else InvalidArgument.
-
-        ``strict``: with hash partitioning they must lie in one slot.
-        """
+    def write_atomic(self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int) -> AtomicCall:
+        """All or nothing: (kind, key, value, condition) each, at least one, in any shards."""
         limits = self.limits
         for kind, key, value, _ in writes:
             check_key(key, limits)
@@ -170,7 +165,6 @@ class RouterCore:
             raise TooLarge(f"a batch of {size} bytes is above the limit of {limits.batch_bytes_max}")
         kinds, keys, values, conditions = zip(*writes, strict=True)
         call = AtomicCall(bytes(kinds), keys, values, conditions, deadline_us)
-        call.strict = strict
         self._start(call)
         return call
 
@@ -198,6 +192,12 @@ class RouterCore:
         group = ReadGroup(keys, consistency, deadline_us)
         self._start(group)
         return group
+
+    def read_snapshot(self, keys: Sequence[bytes], deadline_us: int) -> ReadCall:
+        """Read keys of any shards, at least one, as of one moment. Writers of those keys wait meanwhile."""
+        call = ReadCall(keys, Consistency.SNAPSHOT, deadline_us)
+        self._start(call)
+        return call
 
     def token(self, demand: Demand, keys: Sequence[Given] | None) -> str:
         """A token for what ``demand`` asks for by now; with ``keys``, only of their shards."""
@@ -272,7 +272,9 @@ class RouterCore:
     def close_sessions(self, now_us: int) -> list[HostCall]:
         """Ask each shard's leader, once, to free this router's session there; call it before ``close``."""
         calls: list[HostCall] = []
-        for lane in self._lanes.writes.values() if self._lanes is not None else ():
+        if self._lanes is None:
+            return calls
+        for lane in [*self._lanes.writes.values(), *self._lanes.transactions.values()]:
             link = self._links.of(lane.route.leader)
             if link is not None and link.up and (question := lane.close_session()) is not None:
                 calls.append(self.ask_host(link.endpoint, question, now_us + 1000 * self.limits.close_ms_max))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from shardraft.errors import InvalidArgument
 from shardraft.kv.commands import ANY_REVISION, PUT_EXPIRING, with_ttl
@@ -21,6 +21,7 @@ from shardraft_router.core.calls import (
     WriteCall,
     WriteGroup,
 )
+from shardraft_router.core.cross_shard import SnapshotLane, TransactionLane
 from shardraft_router.core.exchange import Exchange, Stray
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.links import Links
@@ -30,8 +31,7 @@ from shardraft_router.core.replicas import Replicas
 from shardraft_router.core.route import LeaderTarget, ShardRoute
 from shardraft_router.core.writes import WriteLane
 
-NOT_ONE_SHARD = "the keys of a batch must lie in one shard: give them one {tag}"
-NOT_ONE_SLOT = "keys that change together must share a {tag}, as {user7}/name and {user7}/email do"
+_KEYS_MOVED = "the keys of this batch moved to different shards while it was in flight"
 
 
 class Lanes:
@@ -47,6 +47,8 @@ class Lanes:
         self.writes: dict[ShardId, WriteLane] = {}
         self.reads: dict[ShardId, ReadLane] = {}
         self.stale_reads: dict[ShardId, ReadLane] = {}
+        self.transactions: dict[ShardId, TransactionLane] = {}
+        self._snapshots: dict[ShardId, SnapshotLane] = {}
         self._demanding: dict[tuple[ShardId, int | None, Index, bytes, int, bool], ReadLane] = {}
         self._kept = 0
         self.shard_map = shard_map
@@ -56,6 +58,8 @@ class Lanes:
         yield from self.writes.values()
         yield from self.reads.values()
         yield from self.stale_reads.values()
+        yield from self.transactions.values()
+        yield from self._snapshots.values()
         yield from self._demanding.values()
 
     def follow_map(self, shard_map: ShardMap) -> None:
@@ -67,6 +71,10 @@ class Lanes:
         for shard in [shard for shard in self.writes if shard_map.shard_by_id(shard) is None]:
             for gone in (self.writes.pop(shard), self.reads.pop(shard), self.stale_reads.pop(shard)):
                 gone.closed = True
+            if shard in self.transactions:
+                self.transactions.pop(shard).closed = True
+            if shard in self._snapshots:
+                self._snapshots.pop(shard).closed = True
         for key in [key for key in self._demanding if key[0] not in self.writes]:
             self._demanding.pop(key).closed = True
         paces = self._exchange.paces
@@ -125,18 +133,21 @@ class Lanes:
     def drop_idle(self) -> None:
         """Let go of the lanes of bounds and tokens that are not in use, once there are many."""
         if len(self._demanding) > self._kept + self._exchange.limits.idle_lanes_max:
-            self._demanding = {key: lane for key, lane in self._demanding.items() if lane.has_unsent or lane.under_way}
+            self._demanding = {key: lane for key, lane in self._demanding.items() if not lane.is_idle}
             self._kept = len(self._demanding)
 
     def _route_batch(self, batch: FrozenBatch) -> None:
+        cross_shard = False
         for call in batch.calls:
-            if isinstance(call, AtomicCall) and len({self.shard_map.shard_of(key).shard for key in call.keys}) > 1:
+            if isinstance(call, AtomicCall) and call.cross_shard:
+                cross_shard = True
+            elif isinstance(call, AtomicCall) and len(self._shards_of(call.keys)) > 1:
                 certainty: Certainty = "unknown" if batch.maybe_applied else "no"
-                self._exchange.fail(call, InvalidArgument(NOT_ONE_SHARD, applied=certainty))
+                self._exchange.fail(call, InvalidArgument(_KEYS_MOVED, applied=certainty))
         pieces = regroup(batch, self.shard_map)
         batch.session.divide(batch.sequence, len(pieces))
         for shard, piece in pieces.items():
-            self.writes[shard].accept(piece)
+            (self._transaction_lane(shard) if cross_shard else self.writes[shard]).accept(piece)
 
     def _route_puts(self, call: PutsCall) -> None:
         owners = {self.shard_map.shard_of(key).shard for key in call.keys}
@@ -146,19 +157,38 @@ class Lanes:
         for single in singles((call,)):
             self.route(single)
 
+    def _shards_of(self, keys: Sequence[bytes]) -> list[ShardId]:
+        """The shards of some routing keys in key order, so the coordinator comes first."""
+        return list(dict.fromkeys([self.shard_map.shard_of(key).shard for key in sorted(keys)]))
+
     def _route_atomic(self, call: AtomicCall) -> None:
-        owners = {self.shard_map.shard_of(key).shard for key in call.keys}
-        slot_bytes = self.shard_map.partitioning.slot_bytes
-        spans_slots = len({key[:slot_bytes] for key in call.keys}) > 1
-        if spans_slots and call.strict:
-            self._exchange.fail(call, InvalidArgument(NOT_ONE_SLOT))
-        elif len(owners) == 1:
-            call.by_luck = spans_slots
-            self.writes[owners.pop()].submit(call)
-        else:
-            self._exchange.fail(call, InvalidArgument(NOT_ONE_SHARD))
+        shards = self._shards_of(call.keys)
+        call.cross_shard = len(shards) > 1
+        (self._transaction_lane(shards[0]) if call.cross_shard else self.writes[shards[0]]).submit(call)
+
+    def _transaction_lane(self, shard: ShardId) -> TransactionLane:
+        if shard not in self.transactions:
+            route, slot_bytes = self.writes[shard].route, self.shard_map.partitioning.slot_bytes
+            lane = TransactionLane(route, self._sessions, self._exchange, slot_bytes, self._note_seen)
+            self.transactions[shard], route.lanes = lane, (*route.lanes, lane)
+        return self.transactions[shard]
+
+    def _snapshot_lane(self, shard: ShardId) -> SnapshotLane:
+        if shard not in self._snapshots:
+            route = self.writes[shard].route
+            lane = SnapshotLane(route, self._exchange, self._note_seen)
+            self._snapshots[shard], route.lanes = lane, (*route.lanes, lane)
+        return self._snapshots[shard]
+
+    def _note_seen(self, keys: Sequence[bytes], now_us: int) -> None:
+        """A reply has only the coordinator's index, so the next causal read of another shard must be linearizable."""
+        for shard in self._shards_of(keys)[1:]:
+            self._exchange.frontier.wrote(shard, 0, now_us)
 
     def _route_read(self, call: ReadCall) -> None:
+        if call.consistency is Consistency.SNAPSHOT:
+            self._snapshot_lane(self.shard_map.shard_of(min(call.keys)).shard).submit(call)
+            return
         answered = len(call.values)
         by_owner: dict[ShardId, list[int]] = {}
         for number in range(answered, len(call.keys)):

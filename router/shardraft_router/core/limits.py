@@ -33,6 +33,8 @@ class RouterLimits:
     """Keys and values of a coalesced batch (one operation may be larger); what is beyond goes in the next."""
     batches_in_flight_max: int = 6
     """Batches per shard sent and not settled; at it, what arrives waits and makes the next batch larger."""
+    transactions_in_flight_max: int = 32
+    """Batches across shards in flight per coordinating shard, and as many snapshot reads; further ones wait."""
     paced_operations_min: int = 16
     """With so many operations of a kind under way, further ones wait for their replies (see ``pacing``)."""
     paced_ms_min: int = 10

@@ -47,9 +47,7 @@ class LockCore(Protocol):
 
     def write_lane(self, routing_key: bytes) -> WriteLane: ...
 
-    def write_atomic(
-        self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int, strict: bool = False
-    ) -> AtomicCall: ...
+    def write_atomic(self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int) -> AtomicCall: ...
 
     def read(self, key: Given, consistency: Freshness, deadline_us: int) -> ReadCall: ...
 
@@ -288,7 +286,7 @@ class Claim:
     def write(self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int) -> AtomicCall:
         """All or nothing, and nothing once the lock is gone: then the first operation is the one in conflict."""
         guard = (KEEP, self.key, b"", self.fencing)
-        return self._locks.core.write_atomic([guard, *writes], deadline_us, True)
+        return self._locks.core.write_atomic([guard, *writes], deadline_us)
 
     def loss(self, why: str = "it was not renewed in time") -> LeaseLost:
         return LeaseLost(f"the lease of the lock {self.lock.decode(errors='backslashreplace')} is lost: {why}")

@@ -16,7 +16,8 @@ from shardraft.errors import (
     WrongShard,
 )
 from shardraft.requests import ClientReply, Consistency, ErrorReply, ReadReply, ReadRequest, ScanReply, ScanRequest
-from shardraft.types import NEVER_US, Index
+from shardraft.types import Index
+from shardraft_router.core.blocked_calls import PROBES_MAX, BlockedCalls, is_key_held
 from shardraft_router.core.calls import UNPROVED_US, PageCall, ReadCall, ReadGroup
 from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded, may_concern_one, refusal
 from shardraft_router.core.founding import digests_differ
@@ -134,6 +135,7 @@ class ReadLane:
     """Queues of unsent reads and pages, and what is under way. A read has no identity: a refused one queues again."""
 
     __slots__ = (
+        "_blocked",
         "_cause",
         "_exchange",
         "_pages_under_way",
@@ -162,6 +164,7 @@ class ReadLane:
         self.closed = False
         self._target = target
         self._exchange = exchange
+        self._blocked = BlockedCalls(exchange)
         self._cause: ShardraftError | None = None
         """The last refusal, for the error of a call whose deadline passes."""
 
@@ -183,7 +186,13 @@ class ReadLane:
     def has_unsent(self) -> bool:
         return bool(self.pending or self.pages)
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self.has_unsent or self.under_way or self._blocked.waiting)
+
     def flush(self, now_us: int) -> None:
+        if self._blocked.waiting:
+            self._retry_blocked(now_us)
         while self._may_send_wave() or self._may_send_page():
             # While the leader is being searched one request is the probe.
             if self.under_way and self._target.searching:
@@ -195,6 +204,18 @@ class ReadLane:
                 self._send_wave(self._take_pending(self._calls_max(link, now_us)), link, now_us)
             else:
                 self._send_page(link, now_us)
+
+    def _retry_blocked(self, now_us: int) -> None:
+        due = [call for call in self._blocked.take_due(now_us) if isinstance(call, ReadCall | PageCall)]
+        link = self._target.link(now_us) if 0 < len(due) <= PROBES_MAX else None
+        if link is None:
+            self._put_back(due)
+            return
+        for call in due:
+            if isinstance(call, ReadCall):
+                self._send_wave([call], link, now_us)
+            else:
+                self.pages.append(call)
 
     def _calls_max(self, link: Link, now_us: int) -> int:
         return self._exchange.limits.read_keys_max
@@ -361,10 +382,19 @@ class ReadLane:
                     self._exchange.fail(call, refusal(error, maybe_applied=False))
         elif isinstance(error, WrongShard):
             self._exchange.strays += live
+        elif self._is_blocked(error) and not self.closed:
+            self._target.reached(link)
+            if isinstance(attempt, ReadWave) and len(live) > 1:
+                self._halve(attempt, link, now_us)
+            elif live:
+                self._blocked.add(live[0], error, now_us)
         else:
             self._target.refused(link, error, now_us)
             self._put_back(live)
         self._exchange.queue(self)
+
+    def _is_blocked(self, error: ShardraftError) -> bool:
+        return is_key_held(error)
 
     def _is_final(self, error: ShardraftError) -> bool:
         return isinstance(error, FINAL_ERRORS)
@@ -414,7 +444,7 @@ class ReadLane:
 
         ``why`` is what keeps anything from being sent, if something does.
         """
-        earliest = NEVER_US
+        earliest = self._blocked.expire(now_us, self.route.shard.shard)
         for call in [*self.pending, *self.pages, *self._calls_under_way()]:
             if call.done:
                 continue
@@ -437,12 +467,14 @@ class ReadLane:
 
     def sweep(self) -> None:
         """Forget what nobody waits for any more."""
+        self._blocked.sweep()
         self.pending = [call for call in self.pending if not call.done]
         self.pages = [call for call in self.pages if not call.done]
 
     def drain(self) -> list[ReadCall | PageCall]:
         """The map changed: everything that is not under way, to be routed anew."""
         left: list[ReadCall | PageCall] = [*self.pending, *self.pages]
+        left += [call for call in self._blocked.take_all() if isinstance(call, ReadCall | PageCall)]
         self.pending, self.pages = [], []
         return left
 

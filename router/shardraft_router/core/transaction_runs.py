@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, TooLarge
+from shardraft.errors import Conflict, DeadlineExceeded, TooLarge
 from shardraft.kv.commands import ABSENT
 from shardraft.requests import Consistency
 from shardraft.shards.shard_map import ShardMap
@@ -25,7 +25,6 @@ from shardraft.types import NEVER_US
 from shardraft_router.core.calls import AtomicCall, Call, ReadGroup
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.key_queues import KeyQueues, KeyTicket
-from shardraft_router.core.lanes import NOT_ONE_SHARD, NOT_ONE_SLOT
 from shardraft_router.core.reservations import MarkerAccess, Reservations
 from shardraft_router.core.tasks import CoreTasks, Steps
 from shardraft_router.core.transactions import Operation, Workspace
@@ -50,7 +49,7 @@ class TransactionCore(MarkerAccess, Protocol):
 
     def read_many(self, keys: Sequence[bytes], consistency: Consistency, deadline_us: int) -> ReadGroup: ...
 
-    def write_atomic(self, writes: Sequence[Operation], deadline_us: int, strict: bool = False) -> AtomicCall: ...
+    def write_atomic(self, writes: Sequence[Operation], deadline_us: int) -> AtomicCall: ...
 
 
 class Pause(Call):
@@ -143,7 +142,7 @@ class TransactionRun:
         elif self._is_nested or not workspace.reads or self._may_commit():
             operations = workspace.operations()
             shared.reservations.note_written(workspace.writes)
-            call = shared.core.write_atomic(operations, self.deadline_us, True)
+            call = shared.core.write_atomic(operations, self.deadline_us)
             yield call
             if isinstance(call.error, Conflict):
                 self._lost_key = operations[call.conflict_at][1]
@@ -183,11 +182,6 @@ class TransactionRun:
         assert shard_map is not None
         if len(keys) > keys_max:
             raise TooLarge(f"a transaction of {len(keys)} keys is above the limit of {keys_max}")
-        located = [shard_map.locate(key) for key in keys]
-        if len({routing[: shard_map.partitioning.slot_bytes] for _, routing in located}) > 1:
-            raise InvalidArgument(NOT_ONE_SLOT)
-        if len({shard.shard for shard, _ in located}) > 1:
-            raise InvalidArgument(NOT_ONE_SHARD)
 
     def prepare_retry(self) -> Steps:
         """Wait until another attempt is worthwhile. Raises ``DeadlineExceeded``."""

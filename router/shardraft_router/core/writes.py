@@ -31,11 +31,13 @@ from shardraft_router.core.batches import (
     singles,
     take_atomic_calls,
 )
+from shardraft_router.core.blocked_calls import PROBES_MAX, BlockedCalls, is_key_held
 from shardraft_router.core.calls import AtomicCall, PutsCall, Question, WriteCall
 from shardraft_router.core.counters import SumWrite
 from shardraft_router.core.exchange import (
     FINAL_ERRORS,
     Exchange,
+    Stray,
     check_result,
     complete_all,
     expire_batch,
@@ -59,7 +61,9 @@ class WriteLane:
     """Queue of unsent ``pending`` calls, batches ``waiting`` to be sent again, and the number of ``unsettled`` ones."""
 
     __slots__ = (
+        "_blocked",
         "_exchange",
+        "_in_flight_max",
         "_may_group",
         "_sessions",
         "_slot_bytes",
@@ -86,6 +90,8 @@ class WriteLane:
         self._sessions = sessions
         self._may_group = False
         self._exchange = exchange
+        self._in_flight_max = exchange.limits.batches_in_flight_max
+        self._blocked = BlockedCalls(exchange)
         self.session: Session = sessions.fresh()
         self.pending: list[Writing] = []
         self.urgent: list[Writing] = []
@@ -134,6 +140,8 @@ class WriteLane:
         return bool(self.pending or self.waiting or self.urgent)
 
     def flush(self, now_us: int) -> None:
+        if self._blocked.waiting:
+            self._retry_blocked(now_us)
         if not self.has_unsent:
             return
         link = self._target.link(now_us)
@@ -145,6 +153,22 @@ class WriteLane:
             if batch is None:
                 return
             self._send(batch, link, now_us)
+
+    def _retry_blocked(self, now_us: int) -> None:
+        due = self._blocked.take_due(now_us)
+        for item in due:
+            if isinstance(item, FrozenBatch):
+                self.waiting.append(item)
+                continue
+            assert isinstance(item, WriteCall | PutsCall | AtomicCall)
+            if len(due) > PROBES_MAX or self._is_window_full():
+                self.pending.append(item)
+            elif (probe := self._freeze([item])) is not None:
+                probe.cause = self._blocked.cause_of(item)
+                self.waiting.append(probe)
+
+    def _is_window_full(self) -> bool:
+        return self.session.next_sequence - self.session.answered_below >= self._exchange.limits.session_window_max
 
     def _may_send(self) -> bool:
         # While the leader is being searched one batch is the probe, lest all of them travel from host to host.
@@ -161,11 +185,10 @@ class WriteLane:
                     batch.encode(self._exchange.codec, self.route.epoch)
                 return batch
             self._settle(batch)
-        limits = self._exchange.limits
-        if len(self.unsettled) >= limits.batches_in_flight_max:
-            return None
-        session = self.session
-        if session.next_sequence - session.answered_below >= limits.session_window_max:
+        in_flight = len(self.unsettled)
+        if self._blocked.waiting:
+            in_flight -= sum([batch in self._blocked.waiting for batch in self.unsettled.values()])
+        if in_flight >= self._in_flight_max or self._is_window_full():
             return None
         return self._freeze(self.pending)
 
@@ -189,7 +212,7 @@ class WriteLane:
             if isinstance(call, AtomicCall):
                 if calls:
                     break
-                if self._may_group:
+                if self._may_group and not call.cross_shard:
                     return take_atomic_calls(pending, limits)
                 del pending[: place + 1]
                 return (call,)
@@ -280,6 +303,9 @@ class WriteLane:
             self._settle(batch)
         elif isinstance(error, WrongShard):
             self._leave(batch)
+        elif self._is_blocked(error) and not self.closed:
+            self._target.reached(link)
+            self._set_aside(batch, error, now_us)
         else:
             waits_for_level = str(error) == LEVEL_NOT_IN_USE
             if waits_for_level:
@@ -289,6 +315,22 @@ class WriteLane:
                 self._divide(batch, part_by_level(batch))
             else:
                 self._again(batch)
+
+    def _is_blocked(self, error: ShardraftError) -> bool:
+        return is_key_held(error)
+
+    def _set_aside(self, batch: FrozenBatch, error: ShardraftError, now_us: int) -> None:
+        """Find the calls that a transaction blocks, and let all others go on."""
+        if batch.paced > 1 or not batch.is_live:
+            self._divide(batch, halve(batch))
+        elif batch.maybe_applied:
+            self._blocked.add(batch, error, now_us)  # It must keep its sequence, or it could apply twice.
+            self._exchange.queue(self)
+        else:
+            # Every attempt was refused, so it can give up its sequence, which would otherwise stall the window.
+            self._settle(batch)
+            batch.calls[0].sent = False
+            self._blocked.add(batch.calls[0], error, now_us)
 
     def _divide(self, batch: FrozenBatch, pieces: list[FrozenBatch]) -> None:
         """Go on in ``pieces``: the refusal of some operations must not fail the others, or hold them up."""
@@ -426,6 +468,7 @@ class WriteLane:
         """
         shard = self.route.shard.shard
         earliest = expire_calls([*self.urgent, *self.pending], now_us, shard, why, self._exchange)
+        earliest = min(earliest, self._blocked.expire(now_us, shard))
         for batch in list(self.unsettled.values()):
             batch.cause = why or batch.cause
             earliest = min(earliest, expire_batch(batch, now_us, shard, self._exchange))
@@ -436,16 +479,18 @@ class WriteLane:
         """Forget what nobody waits for any more, and what is not under way."""
         self.pending = [call for call in self.pending if not call.done]
         self.urgent = [call for call in self.urgent if not call.done]
+        self._blocked.sweep()
         dead = [batch for batch in self.waiting if not batch.is_live]
         for batch in dead:
             self.waiting.remove(batch)
             self._settle(batch)
 
-    def drain(self) -> list[Writing | FrozenBatch]:
+    def drain(self) -> list[Stray]:
         """The map changed: everything that is not under way, to be routed anew."""
-        left = [*self.waiting, *self.urgent, *self.pending]
-        for batch in self.waiting:
-            del self.unsettled[id(batch)]
+        left: list[Stray] = [*self.waiting, *self._blocked.take_all(), *self.urgent, *self.pending]
+        for item in left:
+            if isinstance(item, FrozenBatch):
+                del self.unsettled[id(item)]
         self.waiting, self.urgent, self.pending = [], [], []
         return left
 

@@ -1,0 +1,82 @@
+"""Calls that a transaction blocks. They wait outside their lane's queue, so that they do not delay other keys."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.errors import Overloaded, ShardraftError
+from shardraft.kv.commands import KEY_HELD
+from shardraft.types import NEVER_US, ShardId
+from shardraft_router.core.batches import FrozenBatch
+from shardraft_router.core.exchange import Exchange, Stray, expire_calls
+
+RETRY_US: Final = 50_000
+PROBES_MAX: Final = 4
+"""Blocked calls that a lane retries at a time. Retrying all of them would flood the host while a key stays held."""
+
+
+def is_key_held(error: ShardraftError | None) -> bool:
+    return isinstance(error, Overloaded) and KEY_HELD in str(error)
+
+
+def _is_done(item: Stray) -> bool:
+    return not item.is_live if isinstance(item, FrozenBatch) else item.done
+
+
+def _has_succeeded(item: Stray) -> bool:
+    call = item.calls[0] if isinstance(item, FrozenBatch) else item
+    return call.done and call.error is None
+
+
+class BlockedCalls:
+    """The blocked calls of one lane, each with its last refusal. They take turns as probes until one succeeds."""
+
+    def __init__(self, exchange: Exchange) -> None:
+        self._exchange = exchange
+        self.waiting: dict[Stray, ShardraftError] = {}
+        self._probes: dict[Stray, ShardraftError] = {}
+        self._retry_us = 0
+
+    def add(self, item: Stray, cause: ShardraftError, now_us: int) -> None:
+        if not self.waiting:
+            self._retry_us = now_us + RETRY_US
+        self._probes.pop(item, None)
+        self.waiting[item] = cause
+        self._exchange.wake_at(self._retry_us)
+
+    def take_due(self, now_us: int) -> list[Stray]:
+        """What to send again now. Up to ``PROBES_MAX`` items should get a request each; more may be coalesced."""
+        if any(_has_succeeded(probe) for probe in self._probes):
+            return self.take_all()
+        due: list[Stray] = []
+        if now_us >= self._retry_us:
+            self._retry_us = now_us + RETRY_US
+            self.sweep()
+            due = list(self.waiting)[: PROBES_MAX - len(self._probes)]
+            for item in due:
+                self._probes[item] = self.waiting.pop(item)
+        self._exchange.wake_at(self._retry_us)
+        return due
+
+    def take_all(self) -> list[Stray]:
+        items = list(self.waiting)
+        self.waiting, self._probes = {}, {}
+        return items
+
+    def cause_of(self, probe: Stray) -> ShardraftError | None:
+        return self._probes.get(probe)
+
+    def expire(self, now_us: int, shard: ShardId) -> int:
+        """Fail the calls whose deadline has passed; returns the next deadline. Batches expire with their lane."""
+        earliest = NEVER_US
+        for item, cause in self.waiting.items():
+            if not isinstance(item, FrozenBatch):
+                earliest = min(earliest, expire_calls([item], now_us, shard, cause, self._exchange))
+        return earliest
+
+    def sweep(self) -> None:
+        """Forget finished calls. Batches stay, because their lane must still settle them."""
+        self._probes = {item: cause for item, cause in self._probes.items() if not _is_done(item)}
+        self.waiting = {
+            item: cause for item, cause in self.waiting.items() if isinstance(item, FrozenBatch) or not item.done
+        }
