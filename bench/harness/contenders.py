@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import resource
 import time
 from collections import deque
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Protocol, runtime_checkable
 
 import anyio
 
 from bench.harness.load import Load
 from bench.harness.process import Usage
-from bench.harness.rows import CONTENDING_ROUTERS, Row
+from bench.harness.rows import Row
 from bench.harness.stage import Stage
 from bench.harness.workers import Tenure, count_wrong
 from shardraft_router import Router, Transaction, open_router
@@ -29,50 +31,63 @@ async def run_contenders(stage: Stage, row: Row) -> tuple[Load, Usage, int, int]
     assert isinstance(stage.servers, _Hosts)
     tag = b"{%s}" % row.key.encode()
     results: list[object] = []
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # Each router connects to every host.
     async with AsyncExitStack() as stack:
         routers = [
             await stack.enter_async_context(open_router(stage.servers.endpoints, timeout_seconds=_CALL_SECONDS_MAX))
-            for _ in range(CONTENDING_ROUTERS)
+            for _ in range(row.routers)
         ]
+        accounts = [tag + b"from", tag + b"to"]
+        if row.mix == "cross-shard":
+            accounts[1] = await _key_in_other_shard(routers[0], tag)
         for router in routers:
-            await router.get(tag)  # Connects, and finds the leader.
+            await router.get_many(accounts)  # Connects, and finds the leaders.
+        operation = {"lock": partial(_lock, tag), "counter": partial(_count, tag)}.get(
+            row.mix, partial(_transfer, *accounts)
+        )
         # A task takes back the slot that it returned, so each router keeps its share of the contenders.
         slots = deque(routers[number % len(routers)] for number in range(row.in_flight))
 
         async def contend() -> int:
             router = slots.pop()
-            results.append(await _OPERATIONS[row.mix](router, tag))
+            results.append(await operation(router))
             slots.append(router)
             return 1
 
         load, usage = await stage.measure(row, contend)
     wrong = count_wrong(row.mix, results)
-    if row.mix == "transfer":
-        balances = await stage.client.get_many([tag + b"from", tag + b"to"])
+    if row.mix in ("transfer", "cross-shard"):
+        balances = await stage.client.get_many(accounts)
         wrong += balances != [b"%d" % -len(results), b"%d" % len(results)]
     return load, usage, len(results), wrong
 
 
-async def _lock(router: Router, tag: bytes) -> Tenure:
+async def _key_in_other_shard(router: Router, tag: bytes) -> bytes:
+    for number in range(1_000):
+        key = b"{%d}%s" % (number, tag)
+        if await router.admin.shard_of(key) != await router.admin.shard_of(tag):
+            return key
+    raise RuntimeError("this row needs a cluster with several shards")
+
+
+async def _lock(tag: bytes, router: Router) -> Tenure:
     async with router.lock(tag) as lease:
         entered_ns = time.monotonic_ns()
         await anyio.lowlevel.checkpoint()  # Gives a second holder the chance to overlap.
         return entered_ns, time.monotonic_ns(), lease.fencing
 
 
-async def _count(router: Router, tag: bytes) -> int:
+async def _count(tag: bytes, router: Router) -> int:
     return await router.add(tag)
 
 
-async def _transfer(router: Router, tag: bytes) -> int:
+async def _transfer(source: bytes, target: bytes, router: Router) -> int:
     async def move_one(transaction: Transaction) -> int:
-        found = await transaction.get_many([tag + b"from", tag + b"to"])
-        balance = int(found.get(tag + b"to", 0)) + 1
-        transaction.put(tag + b"from", b"%d" % (int(found.get(tag + b"from", 0)) - 1))
-        transaction.put(tag + b"to", b"%d" % balance)
+        found = await transaction.get_many([source, target])
+        balance = int(found.get(target, 0)) + 1
+        transaction.put(source, b"%d" % (int(found.get(source, 0)) - 1))
+        transaction.put(target, b"%d" % balance)
         return balance
 
     return await router.transact(move_one)
-
-
-_OPERATIONS = {"lock": _lock, "counter": _count, "transfer": _transfer}

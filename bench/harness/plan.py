@@ -172,7 +172,7 @@ def _mixes(scale: Scale) -> list[Wish]:
 
 def _workers(scale: Scale) -> list[Wish]:
     one = Row(key="", kind=Kind.WORKERS, seconds=min(scale.seconds, CONTENTION_SECONDS_MAX), warm_up_seconds=0.3)
-    mixes = ("put", "get", "counter", "lock")
+    mixes = ("put", "get", "counter", "lock", "bank", "hot-bank")
     rows = [attrs.evolve(one, key=f"workers-{mix}", mix=mix, in_flight=WORKERS) for mix in mixes]
     rows.append(attrs.evolve(one, key="workers-free-lock", mix="lock"))
     rows.append(attrs.evolve(one, key="workers-first-keys", mix="first-keys", records=scale.records // 2))
@@ -181,10 +181,11 @@ def _workers(scale: Scale) -> list[Wish]:
 
 def _contenders(scale: Scale) -> list[Wish]:
     seconds = min(scale.seconds, CONTENTION_SECONDS_MAX)
+    one = Row(key="", kind=Kind.CONTENDERS, seconds=seconds)
     rows = [
-        Row(key=f"contenders-{mix}-{count}", kind=Kind.CONTENDERS, mix=mix, in_flight=count, seconds=seconds)
-        for mix in ("lock", "counter", "transfer")
-        for count in (10, 1_000)
+        attrs.evolve(one, key=f"contenders-{mix}-{name}", mix=mix, in_flight=tasks, routers=routers)
+        for mix in ("lock", "counter", "transfer", "cross-shard")
+        for name, tasks, routers in (("10", 10, 10), ("1000", 1_000, 10), ("1000-routers", 1_000, 1_000))
     ]
     return [("shardraft", Cluster(), rows)]
 

@@ -38,6 +38,9 @@ CONTENTION_MIXES = {
     "counter": "one shared counter",
     "lock": "one lock, acquired and released",
     "transfer": "transfers between two accounts",
+    "cross-shard": "transfers between two accounts in different shards",
+    "bank": "transfers among 1,000 accounts",
+    "hot-bank": "transfers among 3 accounts",
     "first-keys": "the first 10 keys of a large prefix",
 }
 
@@ -73,6 +76,7 @@ class Row:
 
     key: str
     kind: Kind
+    routers: int = CONTENDING_ROUTERS
     in_flight: int = 1
     batch: int = 1
     seconds: float = 0.0
@@ -110,7 +114,7 @@ class Row:
             Kind.YCSB: f"YCSB {self.mix} ({YCSB_MIXES.get(self.mix, '')}; zipfian), {many}",
             Kind.FAILOVER: f"kill -9 of the leader under 100 puts/s, {self.times} times",
             Kind.WORKERS: f"{work}, {self.in_flight} blocking process{'es' if self.in_flight > 1 else ''}",
-            Kind.CONTENDERS: f"{work}, {self.in_flight:,} tasks on {CONTENDING_ROUTERS} routers",
+            Kind.CONTENDERS: f"{work}, {self.in_flight:,} tasks on {self.routers:,} routers",
             Kind.IDLE: "idle",
             Kind.MEMORY: f"memory after {self.records:,} keys",
             Kind.SIMULATION: f"simulator events, default faults and every invariant, {self.times} seeds",

@@ -139,10 +139,13 @@ TARGETS = (
     Target("workers-counter", "p99 / a put's", p99, 3.0, False, ("workers-put", OWN)),
     _against("workers-lock", "etcd", 1.5, "rate / etcd's"),
     _against("workers-free-lock", "etcd", 1.3, "rate / etcd's"),
+    _against("workers-bank", "etcd", 1.0, "rate / etcd's"),
+    _against("workers-hot-bank", "etcd", 1.0, "rate / etcd's"),
     Target("workers-first-keys", "p50 in ms", p50, 30.0, False),
     *(
-        _against(f"contenders-{mix}-1000", OWN, 0.5, "rate / that of 10 tasks", f"contenders-{mix}-10")
-        for mix in ("lock", "counter", "transfer")
+        _against(f"contenders-{mix}-{many}", OWN, 0.5, "rate / that of 10 tasks", f"contenders-{mix}-10")
+        for mix in ("lock", "counter", "transfer", "cross-shard")
+        for many in ("1000", "1000-routers")
     ),
     Target("simulator-events", "events/s on one core", rate, 20_000, True, system="simulator"),
     Target("simulator-idle", "simulated s per s on one core", rate, 200, True, system="simulator"),

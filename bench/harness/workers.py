@@ -5,10 +5,12 @@ from __future__ import annotations
 import multiprocessing
 import time
 from array import array
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import pairwise
 from multiprocessing.connection import Connection
+from random import Random
 from typing import Any, Protocol, runtime_checkable
 
 import anyio
@@ -24,6 +26,7 @@ from bench.harness.stage import Stage
 FIRST_KEYS = 10
 PREFIX = b"list/"
 _KEYS_PER_WORKER = 40
+_ACCOUNTS = {"bank": 1_000, "hot-bank": 3}
 
 Tenure = tuple[int, int, int]
 """When a holder entered and left a lock, in nanoseconds of the machine's monotonic clock, and its fencing number."""
@@ -38,6 +41,9 @@ class BlockingClient(Protocol):
 
     def increment(self, key: bytes, /) -> int:
         """Add 1 and return the new value."""
+
+    def transfer(self, source: bytes, target: bytes, /) -> None:
+        """Read both balances (0 if absent) and move 1 atomically, retrying after conflicts."""
 
     def lock(self, name: bytes, /) -> Tenure:
         """Acquire and release."""
@@ -80,17 +86,25 @@ async def run_workers(stage: Stage, row: Row) -> tuple[Load, Usage, int, int]:
     if row.mix == "put":
         latest = dict(results)
         results = [value == await stage.client.get(key) for key, value in latest.items()]
+    elif row.mix in _ACCOUNTS:
+        balances = Counter(target for _, target in results)
+        balances.subtract(source for source, _ in results)
+        results = [int(await stage.client.get(key) or 0) == balances[key] for key in _accounts(row)]
     elif row.mix == "first-keys":
         expected = sorted(listed)[:FIRST_KEYS]
         results = [keys == expected for keys in results]
     return Load(len(latencies), usage.seconds, latencies), usage, len(results), count_wrong(row.mix, results)
 
 
+def _accounts(row: Row) -> list[bytes]:
+    return [b"%s/%d" % (row.mix.encode(), number) for number in range(_ACCOUNTS.get(row.mix, 0))]
+
+
 def count_wrong(mix: str, results: list[Any]) -> int:
     """Tenures must not overlap or go back, a counter must return each number once, and other results must be true."""
     if mix == "lock":
         return sum(earlier[1] > later[0] or earlier[2] > later[2] for earlier, later in pairwise(sorted(results)))
-    if mix in ("counter", "transfer"):
+    if mix in ("counter", "transfer", "cross-shard"):
         return len(set(range(1, len(results) + 1)) - set(results))
     return results.count(False)
 
@@ -150,7 +164,7 @@ def _call_of(client: BlockingClient, row: Row, worker: int) -> Callable[[int], o
     keys = [b"key-%04d-%07d" % (worker, number) for number in range(_KEYS_PER_WORKER)]
     for key in keys if row.mix in ("put", "get") else keys[:1]:
         client.put(key, value_of(key))
-    shared = row.key.encode()
+    shared, accounts, random = row.key.encode(), _accounts(row), Random(worker)
 
     def put(number: int) -> tuple[bytes, bytes]:
         item = keys[number % len(keys)], value_of(key_of(number))
@@ -161,9 +175,16 @@ def _call_of(client: BlockingClient, row: Row, worker: int) -> Callable[[int], o
         key = keys[number % len(keys)]
         return client.get(key) == value_of(key)
 
+    def transfer(_: int) -> tuple[bytes, bytes]:
+        source, target = random.sample(accounts, 2)
+        client.transfer(source, target)
+        return source, target
+
     calls: dict[str, Callable[[int], object]] = {
         "put": put,
         "get": get,
+        "bank": transfer,
+        "hot-bank": transfer,
         "counter": lambda _: client.increment(shared),
         "lock": lambda _: client.lock(shared),
         "first-keys": lambda _: client.first_keys(PREFIX, FIRST_KEYS),

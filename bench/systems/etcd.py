@@ -182,6 +182,16 @@ class EtcdWorker:
             if messages.read_succeeded(self._txn(messages.put_if_request(key, b"%d" % number, revision))):
                 return number
 
+    def transfer(self, source: bytes, target: bytes) -> None:
+        read = messages.txn_request([messages.get_request(source), messages.get_request(target)], puts=False)
+        while True:
+            (debit, debit_revision), (credit, credit_revision) = messages.read_txn_versioned(self._txn(read))
+            # Concatenating protobuf messages merges them: this is one Txn with two compares and two puts.
+            commit = messages.put_if_request(source, b"%d" % (int(debit or 0) - 1), debit_revision)
+            commit += messages.put_if_request(target, b"%d" % (int(credit or 0) + 1), credit_revision)
+            if messages.read_succeeded(self._txn(commit)):
+                return
+
     def lock(self, name: bytes) -> Tenure:
         key, revision = messages.read_lock(self._lock(messages.lock_request(name, self._lease)))
         tenure = time.monotonic_ns(), time.monotonic_ns(), revision

@@ -137,9 +137,17 @@ def read_lock(message: bytes) -> tuple[bytes, int]:
 
 
 def read_txn_entries(message: bytes) -> list[list[tuple[bytes, bytes]]]:
+    return [read_entries(response) for response in _range_responses(message)]
+
+
+def read_txn_versioned(message: bytes) -> list[tuple[bytes | None, int]]:
+    return [read_versioned(response) for response in _range_responses(message)]
+
+
+def _range_responses(message: bytes) -> list[bytes]:
     """TxnResponse: responses = 3, each a ResponseOp whose response_range is 1."""
     responses = [dict(_fields(_bytes(content))) for tag, content in _fields(message) if tag == 3]
-    return [read_entries(_bytes(response.get(1, b""))) for response in responses]
+    return [_bytes(response.get(1, b"")) for response in responses]
 
 
 def _bytes(content: bytes | int) -> bytes:

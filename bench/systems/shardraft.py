@@ -140,6 +140,14 @@ class ShardraftWorker:
         self._router = router = blocking.open_router(endpoints, timeout_seconds=CALL_SECONDS_MAX)
         self.put, self.get, self.increment = router.put, router.get, router.add
 
+    def transfer(self, source: bytes, target: bytes) -> None:
+        def move_one(transaction: blocking.Transaction) -> None:
+            found = transaction.get_many([source, target])
+            transaction.put(source, b"%d" % (int(found.get(source, 0)) - 1))
+            transaction.put(target, b"%d" % (int(found.get(target, 0)) + 1))
+
+        self._router.transact(move_one)
+
     def lock(self, name: bytes) -> Tenure:
         with self._router.lock(name) as lease:
             return time.monotonic_ns(), time.monotonic_ns(), lease.fencing
