@@ -5,6 +5,7 @@ from __future__ import annotations
 import resource
 import time
 from collections import deque
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Protocol, runtime_checkable
@@ -43,9 +44,11 @@ async def run_contenders(stage: Stage, row: Row) -> tuple[Load, Usage, int, int]
             accounts[1] = await _key_in_other_shard(routers[0], tag)
         for router in routers:
             await router.get_many(accounts)  # Connects, and finds the leaders.
-        operation = {"lock": partial(_lock, tag), "counter": partial(_count, tag)}.get(
-            row.mix, partial(_transfer, *accounts)
-        )
+        operation: Callable[[Router], Awaitable[object]] = partial(_transfer, accounts[0], accounts[1])
+        if row.mix == "lock":
+            operation = partial(_lock, tag)
+        elif row.mix == "counter":
+            operation = partial(_count, tag)
         # A task takes back the slot that it returned, so each router keeps its share of the contenders.
         slots = deque(routers[number % len(routers)] for number in range(row.in_flight))
 

@@ -116,7 +116,6 @@ class SharedRouter(Router):
 
     def __init__(self, drivers: LoopDrivers) -> None:
         self._drivers = drivers
-        self._has_warned = False
 
     def __repr__(self) -> str:
         return f"<Router for {','.join(self._drivers.settings.endpoints) or 'no cluster yet'}>"

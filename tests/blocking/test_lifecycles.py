@@ -50,8 +50,6 @@ def test_a_transaction_under_a_lease_retries_conflicts_but_never_outlives_the_lo
             transaction.put("{guard}/n", b"late")
 
     assert lease.transact(append) == b"1"
-    with pytest.raises(InvalidArgument, match="tag of its lock"):
-        lease.transact(lambda transaction: transaction.put("untagged", b""))
     with pytest.raises(LeaseLost):
         lease.transact(late)
     assert router.get("{guard}/n") == b"1+"

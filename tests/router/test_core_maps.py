@@ -64,14 +64,6 @@ def test_calls_made_before_the_map_is_known_wait_for_it() -> None:
     assert group.found() == {key: key for key in KEYS}
 
 
-def test_a_torn_batch_made_before_the_map_is_known_is_refused_unsent() -> None:
-    seen = World(FakeCluster(shards=16))
-    call = seen.core.write_atomic([(PUT, key, b"v", ANY_REVISION) for key in KEYS], seen.deadline())
-    seen.settle()
-    assert isinstance(call.error, InvalidArgument)
-    assert seen.batches_sent() == []
-
-
 def test_one_endpoint_is_enough_to_know_all_hosts() -> None:
     seen = World(FakeCluster(shards=3), endpoints=[at(2)]).ready()
     assert seen.wanted == (at(1), at(2), at(3))

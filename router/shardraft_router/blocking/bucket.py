@@ -202,7 +202,7 @@ class Bucket(Generic[Value]):
     def transact(
         self, function: Callable[[BucketTransaction[Value]], Result], *, timeout_seconds: float | None = None
     ) -> Result:
-        """Run ``function`` as a transaction. Its keys must share a ``{tag}``, which may be in the bucket's prefix."""
+        """Run ``function`` as a transaction. See ``Router.transact``."""
         if iscoroutinefunction(function):
             raise TypeError("a blocking bucket runs a plain function: write def, not async def")
         return self._router.transact(
