@@ -334,6 +334,10 @@ class Dev:
         if self.gateway is not None:
             say(f"  {curl}{self.gateway.endpoint}/v1/kv/hello")
         say("  shardraft status")
+        if self.gateway is not None and self.admin:
+            say(f"Status page: https://{self.gateway.endpoint}/ui/ (needs a client certificate: docs/status-page.md)")
+        elif self.gateway is not None:
+            say(f"Status page: http://{self.gateway.endpoint}/ui/")
         say("Ctrl-C stops the cluster and keeps its data.")
 
     def write_ready_file(self) -> None:

@@ -63,6 +63,8 @@ class DoorPolicy:
         headers = request.headers
         host = headers.get(b"host", b"").lower()
         self._check_host(host)
+        if route.path in ("/ui", "/ui/") and headers.get(b"sec-fetch-dest") == b"document":
+            return  # A link to the status page: the site that has the link cannot read the response.
         origin = headers.get(b"origin")
         is_own = origin is None or origin.lower() in (b"http://" + host, b"https://" + host)
         if not is_own or headers.get(b"sec-fetch-site", b"none") not in (b"none", b"same-origin"):
@@ -95,6 +97,7 @@ class DoorPolicy:
         elif route.touches is not Touches.NOTHING:
             keys.append(prefix_range(request.key) if route.touches is Touches.PREFIX else only(request.key))
         session.principal.check(_RIGHTS[route.access], keys)
+        request.caller = session.principal
 
     def _check_host(self, host: bytes) -> None:
         found = _HOST.fullmatch(host)

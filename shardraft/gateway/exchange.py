@@ -16,6 +16,8 @@ import attrs
 
 from shardraft.errors import Conflict, ErrorCode, Overloaded, ShardraftError, TooLarge, TooStale
 from shardraft.gateway.limits import PIECE_BYTES, GatewayLimits, Usage
+from shardraft.gateway.ui.survey import SharedSurvey
+from shardraft.tls.roles import Principal
 from shardraft_router import Router
 
 Scope: TypeAlias = MutableMapping[str, Any]
@@ -109,6 +111,7 @@ class Backend:
     limits: GatewayLimits
     usage: Usage
     listings: anyio.Semaphore
+    survey: SharedSurvey = attrs.Factory(lambda self: SharedSurvey(self.router), takes_self=True)
 
 
 class HttpRequest:
@@ -127,6 +130,8 @@ class HttpRequest:
         self.arguments: dict[str, Any] = {}
         self.authorize: Callable[[Sequence[bytes]], None]
         """Raises ``PermissionDenied`` unless the caller may use these keys. Set only for ``Touches.BODY``."""
+        self.caller: Principal | None = None
+        """Set at admission if the caller has a certificate."""
         self.is_answering = False
         self._receive = receive
         self._send = send

@@ -14,6 +14,7 @@ from shardraft.gateway import batches, keys, locks, monitoring, unsupported, wat
 from shardraft.gateway import parameters as p
 from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_response
 from shardraft.gateway.openapi import document_of
+from shardraft.gateway.ui import handlers as ui
 
 
 class Access(Enum):
@@ -142,11 +143,20 @@ ROUTES: Final = (
     HttpRoute("GET", "/", Access.READ, Touches.NOTHING, index,
               "The list of routes", "Document"),
 )
+# The status page is no interface for programs, so the OpenAPI document omits it.
+UI_ROUTES: Final = (
+    HttpRoute("GET", "/ui", Access.READ, Touches.NOTHING, ui.redirect, "Redirect to the status page", "Text"),
+    HttpRoute("GET", "/ui/", Access.READ, Touches.NOTHING, ui.page, "The status page", "Text"),
+    HttpRoute("GET", "/ui/static/{file}", Access.READ, Touches.NOTHING, ui.static_file, "Its files", "Text"),
+    HttpRoute("GET", "/ui/api/cluster", Access.READ, Touches.NOTHING, ui.cluster, "Its overview", "Document"),
+    HttpRoute("GET", "/ui/api/locks", Access.READ, Touches.PREFIX, ui.locks, "Its locks", "Document", (p.PREFIX,)),
+)
 # fmt: on
 
 _BY_STEM: Final = {
-    route.path.partition("{")[0].encode(): {each.method: each for each in ROUTES if each.path == route.path}
-    for route in ROUTES
+    route.path.partition("{")[0].encode(): {each.method: each for each in table if each.path == route.path}
+    for table in (ROUTES, UI_ROUTES)
+    for route in table
 }
 
 

@@ -178,6 +178,8 @@ def test_a_compiled_wheel_is_for_this_platform_and_works(tmp_path: Path) -> None
     site = tmp_path / "site"
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(site)
+    static = "shardraft/gateway/ui/static"
+    assert set(os.listdir(site / static)) == set(os.listdir(ROOT / static))
     assert _installed(site, "--version").endswith(", compiled\n")
     assert "seed 1" in _installed(site, "sim", "--seed", "1", "--seconds", "2")
 

@@ -24,7 +24,7 @@ import pytest
 from shardraft import testing
 from shardraft.cli.main import run
 from shardraft.errors import PermissionDenied, Unavailable
-from shardraft.gateway.routes import ROUTES
+from shardraft.gateway.routes import ROUTES, UI_ROUTES
 from shardraft.local.layout import LOOPBACK, SHARDRAFT, Layout, Place, free_ports
 from shardraft.requests import StatusReply
 from shardraft.tls.authority import Authority
@@ -166,6 +166,18 @@ def test_every_key_of_an_http_batch_must_be_allowed(host: TappedHost) -> None:
     body = b'{"operations": [{"op": "delete", "key": "shop/{a}"}, {"op": "check", "key": "%s{a}b", "if_absent": true}]}'
     assert host.https(writer, "POST", "/v1/batch", body % b"shop/")[0] == 200
     assert host.https(writer, "POST", "/v1/batch", body % b"bank/")[0] == 403
+
+
+def test_roles_and_prefixes_apply_to_the_status_page(host: TappedHost) -> None:
+    reader = host.ca.issue("viewer", "read", prefix=b"shop/")
+    for folder in (None, host.ca.issue("no-reader", "learner", host=8)):
+        assert {host.https(folder, "GET", route.path.format(file="main.js"))[0] for route in UI_ROUTES} == {403}
+    for prefix, status in (("shop/", 200), ("bank/", 403), ("", 403)):
+        assert host.https(reader, "GET", f"/ui/api/locks?prefix={prefix}")[0] == status
+    data = json.loads(host.https(reader, "GET", "/ui/api/cluster")[1])
+    assert data["viewer"] == {"cluster": "prod", "role": "read", "prefix": "shop/"}
+    assert data["placement"] == {"error": "your certificate needs the admin role"}
+    eventually(lambda: b"the gateway's certificate needs" in host.https(host.admin, "GET", "/ui/api/cluster")[1])
 
 
 def test_the_gateway_carries_large_values_and_refuses_plain_text(host: TappedHost) -> None:

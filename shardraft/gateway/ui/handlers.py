@@ -1,0 +1,63 @@
+"""The routes below ``/ui``. The key browser needs none: it uses ``/v1/kv`` and ``/v1/watch``."""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib.resources import files
+from typing import Final
+
+from shardraft.errors import Unavailable
+from shardraft.gateway.exchange import TEXT, HttpRequest, HttpResponse, Problem, json_response, text_field
+from shardraft.gateway.keys import listing_slot
+from shardraft.gateway.ui.lock_list import list_locks
+from shardraft.requests.kinds import Right
+from shardraft.tls.roles import RIGHTS
+
+_MEDIA_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
+# With Trusted Types and no policy, the browser itself refuses to parse any string as markup.
+_POLICY: Final = (
+    b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
+    b"form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
+)
+_HEADERS: Final = ((b"content-security-policy", _POLICY), (b"referrer-policy", b"same-origin"))
+
+
+@cache
+def _static_files() -> dict[str, HttpResponse]:
+    """Read once, so that no request names a path on disk, and an upgrade in place cannot mix two versions."""
+    return {
+        file.name: HttpResponse(200, f"{media_type}; charset=utf-8", file.read_bytes(), _HEADERS)
+        for file in (files("shardraft.gateway.ui") / "static").iterdir()
+        if (media_type := _MEDIA_TYPES.get(file.name.rpartition(".")[2]))
+    }
+
+
+async def redirect(request: HttpRequest) -> HttpResponse:
+    """The location is relative, because a proxy may serve the gateway under a path that it does not know."""
+    return HttpResponse(307, TEXT, b"the status page is at ui/\n", [(b"location", b"ui/")])
+
+
+async def page(request: HttpRequest) -> HttpResponse:
+    return _static_files()["index.html"]
+
+
+async def static_file(request: HttpRequest) -> HttpResponse:
+    response = _static_files().get(request.scope["path"].rpartition("/ui/static/")[2])
+    if response is None:
+        raise Problem(404, "not_found", "the status page has no such file; reload the page")
+    return response
+
+
+async def cluster(request: HttpRequest) -> HttpResponse:
+    caller = request.caller
+    document = await request.backend.survey.document(with_placement=not caller or Right.PLAN in RIGHTS[caller.role])
+    viewer = caller and {"cluster": caller.cluster, "role": caller.role, **text_field("prefix", caller.prefix)}
+    return json_response(document | {"viewer": viewer})
+
+
+async def locks(request: HttpRequest) -> HttpResponse:
+    shard_map = (await request.backend.survey.view()).shard_map
+    if shard_map is None:
+        raise Unavailable("cannot list locks: no host is reachable")
+    async with listing_slot(request):
+        return json_response(await list_locks(request.router, shard_map.partitioning, request.key))

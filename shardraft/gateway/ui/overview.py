@@ -1,0 +1,89 @@
+"""The page's JSON. It only rearranges what the cluster view, the health verdict and the planner have computed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import attrs
+
+from shardraft.admin.health import health_of
+from shardraft.admin.view import ClusterView, ShardView, change_of
+from shardraft.gateway.ui.rates import Rates
+from shardraft.placement.planner import Action, describe, plan
+from shardraft.placement.state import ClusterState
+from shardraft.types import NO_HOST, HostId
+
+
+def overview_of(view: ClusterView, rates: Rates) -> dict[str, Any]:
+    """What every reader may see. None stands for unknown."""
+    return {
+        "health": health_of(view).as_value(),
+        "hosts": _hosts(view),
+        "shards": [_shard(shard, rates) for shard in view.shards],
+        "learners": _learners(view),
+        "edges": [attrs.asdict(edge, recurse=False) | {"shards": len(edge.shards)} for edge in view.edges],
+    }
+
+
+def placement_of(state: ClusterState) -> dict[str, Any]:
+    """What only administrators may see, as with ``shardraft shards`` and ``shardraft plan``."""
+    answering = {host for host, each in state.hosts.items() if each.answers}
+    return {
+        "is_on": not state.is_off,
+        "coordinator": state.steward or None,
+        "steps": [{"is_waiting": step.action is Action.WAIT, "text": describe(step)} for step in plan(state)],
+        "sizes": {shard.shard: shard.size_bytes for shard in state.shards if answering & set(shard.voters)},
+        "draining": [host for host, each in state.hosts.items() if each.drain],
+        "in_maintenance": [host for host, each in state.hosts.items() if each.away_ms],
+    }
+
+
+def _hosts(view: ClusterView) -> list[dict[str, Any]]:
+    endpoints = {each.host: each.endpoint for each in view.shard_map.hosts} if view.shard_map else {}
+    ids = {*endpoints, *(reply.host for reply in view.hosts), *(host for shard in view.shards for host in shard.hosts)}
+    hosts = {host: {"id": host, "endpoint": endpoints.get(host), "is_reachable": False} for host in sorted(ids)}
+    details = {
+        reply.host: {
+            "is_reachable": True,
+            "is_ready": reply.readiness.ready,
+            "domain": reply.domain,
+            "version": reply.version,
+            "uptime_seconds": reply.uptime_ms // 1000,
+            "free_bytes": reply.room.free_bytes,
+        }
+        for reply in view.hosts
+    }
+    return [fields | details.get(host, {}) for host, fields in hosts.items()]
+
+
+def _shard(shard: ShardView, rates: Rates) -> dict[str, Any]:
+    return {
+        "id": shard.shard,
+        "leader": shard.leader or None,
+        "replicas": {host: _replica_state(shard, host) for host in sorted(shard.hosts)},
+        "lags": shard.follower_lags,
+        "writes": rates.writes.get(shard.shard),
+        "change": change_of(shard),
+    }
+
+
+def _replica_state(shard: ShardView, host: HostId) -> str:
+    if host == shard.leader:
+        return "leader"
+    if host not in shard.voting:
+        return "joining"
+    if host in shard.missing:
+        return "missing"
+    if shard.leader == NO_HOST:
+        return "unknown"
+    return "follower" if host in shard.in_sync else "behind"
+
+
+def _learners(view: ClusterView) -> list[dict[str, Any]]:
+    tiers: dict[HostId, int | None] = {each.host: None for each in view.unreachable if each.is_learner}
+    tiers |= {edge.child: edge.tier for edge in view.edges}
+    answered = {each.host: {"lag_entries": each.lag_entries, "age_seconds": each.age_seconds} for each in view.learners}
+    return [
+        {"id": host, "tier": tiers[host], "is_reachable": host in answered, **answered.get(host, {})}
+        for host in sorted(tiers)
+    ]

@@ -1,0 +1,83 @@
+// Requests to the gateway. All URLs are relative, so that the page works under any path.
+
+import { html, notice } from "./dom.js";
+import { capitalize, duration } from "./format.js";
+
+const REQUEST_SECONDS_MAX = 60;
+const RETRY_SECONDS = 2;
+
+/** Revisions have 64 bits. One that does not fit a JavaScript number is kept as text. */
+export const parse = (text) =>
+  JSON.parse(text, (_, value, context) =>
+    Number.isInteger(value) && !Number.isSafeInteger(value) ? context?.source ?? value : value);
+
+export async function getJson(url) {
+  let response, text;
+  try {
+    response = await fetch(url, { signal: AbortSignal.timeout(REQUEST_SECONDS_MAX * 1000) });
+    text = await response.text();
+  } catch {
+    throw new Error("the gateway is unreachable");
+  }
+  if (response.ok) return parse(text);
+  const isProblem = response.headers.get("content-type") === "application/problem+json";
+  const message = isProblem ? parse(text).detail : `the request failed with HTTP status ${response.status}`;
+  throw Object.assign(new Error(message), { status: response.status });
+}
+
+/** Calls `load` repeatedly, one call at a time. It keeps the last good result, and knows how old that is. */
+export class Poller {
+  data = null;
+  error = null;
+  #options;
+  #loadedAt;
+  #timer = null;
+  #isStopped = false;
+
+  /** `pauseSeconds` and `staleSeconds` are functions of the last result. */
+  constructor(options) {
+    this.#options = options;
+    this.#poll();
+  }
+
+  async #poll() {
+    this.#timer = null;
+    try {
+      this.data = await this.#options.load();
+      this.error = null;
+      this.#loadedAt = Date.now(); // Unlike performance.now(), this advances while a laptop sleeps.
+    } catch (error) {
+      this.error = error;
+    }
+    if (this.#isStopped) return;
+    const seconds = this.error ? RETRY_SECONDS : this.#options.pauseSeconds(this.data);
+    this.#timer = setTimeout(() => this.#poll(), seconds * 1000);
+    this.#options.onUpdate();
+  }
+
+  refresh() {
+    if (this.#timer === null || this.#isStopped) return;
+    clearTimeout(this.#timer);
+    this.#poll();
+  }
+
+  stop() {
+    this.#isStopped = true;
+    clearTimeout(this.#timer);
+  }
+
+  get ageSeconds() {
+    return Math.max(0, Date.now() - this.#loadedAt) / 1000 + (this.data.age_seconds ?? 0);
+  }
+
+  get isStale() {
+    return Boolean(this.error || (this.data && this.ageSeconds > this.#options.staleSeconds(this.data)));
+  }
+
+  /** Says why the data has stopped updating and how old it is; null while it is current. */
+  get warning() {
+    if (!this.isStale) return null;
+    const headline = this.data ? `Last updated ${duration(this.ageSeconds)} ago. ` : "No data. ";
+    return notice(html("strong", {}, headline), capitalize(this.error?.message ?? "waiting for the gateway"), ".");
+  }
+}

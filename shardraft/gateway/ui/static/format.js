@@ -1,0 +1,51 @@
+// Numbers and bytes as text. A missing number is always "unknown", never zero.
+
+import { html } from "./dom.js";
+
+const exact = new Intl.NumberFormat("en");
+const short = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+const orUnknown = (format) => (value) => (value == null ? "unknown" : format(value));
+
+export const count = orUnknown(exact.format);
+export const compact = orUnknown((value) => short.format(value.toFixed(value < 10 ? 1 : 0)));
+export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
+export const size = orUnknown((bytes) => {
+  const rounded = Number(bytes.toPrecision(3));
+  const power = Math.min(4, Math.floor(Math.log10(rounded || 1) / 3));
+  return `${count(rounded / 1000 ** power)} ${["B", "kB", "MB", "GB", "TB"][power]}`;
+});
+
+/** Rounds up, because ages are upper bounds. */
+export const duration = orUnknown((seconds) => {
+  if (seconds < 1) return `${Math.ceil(seconds * 1000)} ms`;
+  if (seconds < 120) return `${Math.ceil(seconds)} s`;
+  if (seconds < 7200) return `${Math.ceil(seconds / 60)} min`;
+  return seconds < 172800 ? `${Math.ceil(seconds / 3600)} h` : `${Math.ceil(seconds / 86400)} days`;
+});
+
+export const sum = (values) => (values.some((value) => value == null) ? null : values.reduce((a, b) => a + b, 0));
+export const worst = (values) => (values.some((value) => value == null) ? null : Math.max(...values));
+
+/** A message from the gateway, with its `commands` set as code. */
+export const sentence = (text) =>
+  capitalize(text).split("`").map((part, index) => (index % 2 ? html("code", {}, part) : part));
+
+const WHITESPACE = { "\n": "\\n", "\r": "\\r", "\t": "\\t" };
+const hex = (character) => character.codePointAt(0).toString(16).padStart(2, "0");
+
+/** The bytes that the API sends as `name` or `name_base64`. Invisible and direction-changing characters are escaped. */
+export function bytesAsText(item, name, lengthMax = Infinity, { multiline = false } = {}) {
+  const text = item[name] ?? atob(item[`${name}_base64`]);
+  const start = text.slice(0, lengthMax);
+  const escape = (each) => (multiline && each in WHITESPACE ? each : WHITESPACE[each] ?? `\\u{${hex(each)}}`);
+  const shown = name in item
+    ? start.replace(/[\p{Cc}\p{Cf}]/gu, escape)
+    : start.replace(/[^ -~]/g, (byte) => `\\x${hex(byte)}`);
+  return text.length > lengthMax ? `${shown}…` : shown;
+}
+
+/** The same bytes, percent-encoded for a query. */
+export const bytesAsQuery = (item, name) =>
+  name in item ? encodeURIComponent(item[name]) : atob(item[`${name}_base64`]).replace(/./gs, (b) => `%${hex(b)}`);

@@ -1,0 +1,99 @@
+"""One survey of the cluster for all open pages.
+
+There is no background task: the first request that finds the result too old refreshes it, and the others wait for that.
+So nothing runs while no page is open.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+import anyio
+
+from shardraft.admin.view import ClusterView, view_of
+from shardraft.errors import PermissionDenied, ShardraftError
+from shardraft.gateway.ui.overview import overview_of, placement_of
+from shardraft.gateway.ui.rates import Rates, rates_between
+from shardraft.placement.state import state_of
+from shardraft_router import Router
+
+INTERVAL_SECONDS_MIN: Final = 2.0
+REPLICAS_PER_SECOND_MAX: Final = 10_000
+"""Large clusters are surveyed less often, so that decoding their reports leaves the gateway time for its API."""
+HISTORY_SECONDS_MAX: Final = 300
+GAP_SECONDS_MAX: Final = 75
+"""A longer pause is a gap in the charts. Browsers wake a background tab about once a minute."""
+DENIED_RETRY_SECONDS: Final = 300
+"""Hosts log each denied request, so a gateway without the admin role rarely asks again."""
+_TIMEOUT_MARGIN_SECONDS: Final = 3.0
+
+
+class SharedSurvey:
+    """The latest view of the cluster, and the history of its throughput."""
+
+    def __init__(self, router: Router, clock: Callable[[], float] = time.monotonic) -> None:
+        self._router = router
+        self._clock = clock
+        self._lock = anyio.Lock()
+        self._view = view_of([])
+        self._overview: dict[str, Any] = {}
+        self._placement: dict[str, Any] = {}
+        self._history: deque[tuple[float, dict[str, object]]] = deque()
+        self._finished_at = self._denied_at = float("-inf")
+        self._interval_seconds = INTERVAL_SECONDS_MIN
+
+    async def view(self) -> ClusterView:
+        """The latest view, refreshed first if it is due."""
+        async with self._lock:
+            if self._clock() - self._finished_at >= self._interval_seconds:
+                await self._refresh()
+        return self._view
+
+    async def document(self, *, with_placement: bool) -> dict[str, Any]:
+        """All that the overview shows. Times are ages, because the browser's clock may differ from ours."""
+        await self.view()
+        return {
+            **self._overview,
+            "placement": self._placement if with_placement else {"error": "your certificate needs the admin role"},
+            "history": [{"age_seconds": round(self._finished_at - at, 2), **point} for at, point in self._history],
+            "age_seconds": self._clock() - self._finished_at,
+            "interval_seconds": self._interval_seconds,
+            "timeout_seconds": self._timeout_seconds,
+        }
+
+    @property
+    def _timeout_seconds(self) -> float:
+        return self._interval_seconds + _TIMEOUT_MARGIN_SECONDS
+
+    async def _refresh(self) -> None:
+        is_consecutive = self._clock() - self._finished_at <= self._interval_seconds + GAP_SECONDS_MAX
+        try:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self._refresh_placement)
+                view = await self._router.admin.view(prove_ages=True, timeout_seconds=self._timeout_seconds)
+        except ExceptionGroup as group:
+            raise group.exceptions[0] from None  # The gateway turns only plain errors into responses.
+        rates = rates_between(self._view, view) if is_consecutive else Rates()
+        self._view, self._overview = view, overview_of(view, rates)
+        replicas = sum(len(shard.hosts) + len(self._overview["learners"]) for shard in view.shards)
+        self._interval_seconds = max(INTERVAL_SECONDS_MIN, replicas / REPLICAS_PER_SECOND_MAX)
+        self._finished_at = self._clock()
+        self._history.append((self._finished_at, rates.totals(view)))
+        while self._finished_at - self._history[0][0] > HISTORY_SECONDS_MAX:
+            self._history.popleft()
+
+    async def _refresh_placement(self) -> None:
+        if self._clock() - self._denied_at < DENIED_RETRY_SECONDS:
+            return
+        try:
+            reports = await self._router.admin.survey(timeout_seconds=self._timeout_seconds)
+        except PermissionDenied:
+            self._denied_at = self._clock()
+            self._placement = {"error": "the gateway's certificate needs the admin role"}
+        except ShardraftError as error:
+            self._placement = {"error": str(error)}
+        else:
+            self._placement = placement_of(state_of(reports))

@@ -1,0 +1,269 @@
+"""The status page in headless Chromium: ``make test-ui``. Screenshots are saved in build/screenshots."""
+
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager
+
+import pytest
+import trio
+import uvicorn
+from axe_playwright_python.sync_playwright import Axe
+from fastapi import FastAPI
+from playwright.sync_api import expect, sync_playwright
+
+from shardraft import testing
+from shardraft.gateway import Gateway
+from shardraft.gateway.ui.survey import SharedSurvey
+from shardraft.tls.authority import Authority
+from shardraft_router import blocking
+from tests.dev_cluster import dev_cluster
+from tests.eventually import eventually
+from tests.gateway.calling import served
+from tests.gateway.reports import ReportedCluster
+from tests.rules import ROOT
+
+FLAGS = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update"]
+VIEWPORT = {"width": 1360, "height": 900}
+MARKUP = "<img src=x onerror=alert(1)>\"'&amp;<script>alert(2)</script>"
+expect.set_options(timeout=60_000)
+
+
+@pytest.fixture(scope="module")
+def browser():
+    path = os.environ.get("CHROMIUM") or shutil.which("chromium")
+    assert path, "Chromium was not found: install it, or set CHROMIUM to its path"
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=path, args=FLAGS)
+
+
+@contextmanager
+def page_of(browser, base, **options):
+    """A tab that fails the test on a script error, a policy violation or a request outside ``base``."""
+    problems = []
+    with browser.new_context(base_url=base, viewport=VIEWPORT, **options) as context:
+        page = context.new_page()
+        page.on("pageerror", lambda error: problems.append(error.stack))
+        page.on("dialog", lambda dialog: problems.append(dialog.message))
+        page.on("console", lambda line: "Failed to load resource" in line.text or problems.append(line.text))
+        page.on("request", lambda request: request.url.startswith(base) or problems.append(request.url))
+        try:
+            yield page
+        finally:
+            assert not problems
+
+
+def audit(page, name):
+    """Runs axe and takes a screenshot in both themes."""
+    for theme in ("dark", "light"):
+        page.emulate_media(color_scheme=theme)
+        expect(page.locator("html")).to_have_attribute("data-theme", theme)
+        page.screenshot(path=ROOT / f"build/screenshots/{name}-{theme}.png", full_page=True, caret="initial")
+        results = Axe().run(page, options={"resultTypes": ["violations"], "preload": False})
+        assert not results.violations_count, results.generate_report()
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+def tab_to(page, target):
+    expect(target).to_be_visible()
+    for _ in range(100):
+        page.keyboard.press("Tab")
+        if target.evaluate("element => element === document.activeElement"):
+            return
+    pytest.fail(f"the keyboard does not reach {target}")
+
+
+def test_the_page_follows_failures(browser, tmp_path):
+    with (
+        dev_cluster(tmp_path, "--no-restart") as cluster,
+        page_of(browser, f"http://{cluster.places['http']}/") as page,
+    ):
+        pids = {each["id"]: each["pid"] for each in cluster.places["hosts"] + cluster.places["learners"]}
+        assert cluster.shardraft("put", "survivor", "1").returncode == 0
+        page.goto(re.search(r"http://\S+/ui/", cluster.output.read_text())[0])
+        verdict, edge = page.locator(".verdict h2"), page.locator('.edge.healthy[data-child="201"]').first
+        expect(verdict).to_have_text("Healthy")
+        expect(page.locator("#grid .leader")).to_have_count(8)
+        expect(page.locator(".chart.writes")).to_contain_text("keys/s")
+        expect(edge).to_have_text(re.compile(r"lag 0 · age ≤ \d+ m?s"))
+        audit(page, "healthy")
+
+        parent = int(edge.get_attribute("data-parent"))
+        os.kill(pids[parent], signal.SIGKILL)
+        expect(page.locator(f'.edge.healthy[data-child="201"]:not([data-parent="{parent}"])').first).to_be_visible()
+        expect(page.locator(f'.node.healthy[data-node="{parent}"]')).to_have_count(0)
+
+        os.kill(pids[3], signal.SIGKILL)
+        expect(page.locator('[data-host="3"] .missing')).to_have_count(8)
+        expect(page.locator("#grid .leader")).to_have_count(8)
+        expect(verdict).to_have_text("Degraded")
+        expect(page.locator(".findings")).to_contain_text(re.compile("Host 3 is unreachable.*Start it"))
+        expect(page.locator("#planner .feed")).to_contain_text("ost 3")
+        audit(page, "degraded")
+
+        os.kill(pids[2], signal.SIGKILL)
+        expect(verdict).to_have_text("Unavailable")
+        expect(page.locator("#grid .leader")).to_have_count(0)
+        expect(page.locator(".chart.writes p")).to_have_text("unknown")
+        expect(page.locator("#tree")).to_contain_text("lag unknown")
+        audit(page, "unavailable")
+        page.get_by_role("link", name="Keys").click()
+        expect(page.locator("#key-notice")).to_contain_text("unknown age")
+        expect(page.locator("#key-list")).to_contain_text("survivor")
+        page.go_back()
+
+        cluster.stop()
+        expect(verdict).to_have_text("Unknown")
+        expect(page.locator("#connection")).to_contain_text(re.compile(r"Last updated \d+ s ago"))
+        audit(page, "stale")
+
+
+@contextmanager
+def mounted(gateway):
+    app = FastAPI(lifespan=lambda _: lifespan(gateway))
+    app.mount("/tools/store", gateway)
+    server = uvicorn.Server(uvicorn.Config(app, log_level="error", ws="none"))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=server.run, args=([listener],))
+        thread.start()
+        try:
+            yield f"http://127.0.0.1:{listener.getsockname()[1]}/tools/store/"
+        finally:
+            server.should_exit = True
+            thread.join()
+
+
+@asynccontextmanager
+async def lifespan(gateway):
+    async with gateway:
+        yield
+
+
+def test_keys_and_locks_by_keyboard_under_a_sub_path(browser, cluster):
+    gateway = Gateway(cluster.endpoints)
+    with blocking.open_router(cluster.endpoints) as router, mounted(gateway) as base, page_of(browser, base) as page:
+        router.put_many({b"many/%02d" % n: b"" for n in range(60)} | {b"a&b/\xff": b"\0\xfe", "a&b/\u202ex": b"1\n2"})
+        revision = router.put(f"a&b/{MARKUP}", MARKUP.encode(), ttl_seconds=36_000)
+        page.goto("ui")
+        tab_to(page, page.get_by_role("link", name="Keys"))
+        page.keyboard.press("Enter")
+        rows = page.locator("#key-list tbody tr")
+        expect(rows).to_have_count(50)
+        page.locator("#keys-next").press("Enter")
+        expect(rows).to_have_count(13)
+        tab_to(page, page.get_by_label("Key prefix"))
+        page.keyboard.type("a&b/\n")
+        expect(rows).to_have_count(3)
+        expect(rows.first.locator("td")).to_have_text([f"a&b/{MARKUP}", MARKUP, str(revision), "10 h"])
+        expect(rows).to_contain_text([r"a&b/\u{202e}x1\n2", r"a&b/\xff\x00\xfe"])
+
+        expect(page.locator("#changes")).to_contain_text("Watching")
+        key = page.get_by_role("button", name=MARKUP)
+        tab_to(page, key)
+        router.put("a&b/<b>new</b>", MARKUP.encode())
+        router.delete(b"a&b/\xff")
+        expect(page.locator("#changes li")).to_have_count(2)
+        expect(page.locator("#changes")).to_contain_text(MARKUP)
+        expect(rows.first).to_contain_text("<b>new</b>")
+        expect(key).to_be_focused()
+        audit(page, "keys")
+        page.keyboard.press("Enter")
+        expect(page.locator("dialog pre")).to_have_text(MARKUP)
+        audit(page, "value")
+        with page.expect_download() as download:
+            page.get_by_role("link", name="Download").press("Enter")
+        assert download.value.path().read_text() == MARKUP
+        page.keyboard.press("Escape")
+        router.put_many({b"a&b/bulk/%d" % n: b"" for n in range(10_000)})
+        expect(page.locator("#changes")).to_contain_text("too many changes")
+        page.get_by_role("button", name="Resume").press("Enter")
+        expect(page.locator("#changes li").first).to_contain_text("Gap")
+
+        with router.lock(MARKUP, name=b"<b>worker</b>") as lease:
+            page.get_by_role("link", name="Locks").press("Enter")
+            expect(page.locator("#lock-list td")).to_contain_text([MARKUP, "<b>worker</b>", str(lease.fencing)])
+            expect(page.locator("main :is(img, script, b)")).to_have_count(0)
+            audit(page, "locks")
+        expect(page.locator("#lock-list")).to_have_text("No locks found.")
+        eventually(lambda: gateway.usage.streams == 0)
+        page.get_by_role("button", name="Dark theme").press("Space")
+        page.reload()
+        expect(page.locator("html")).to_have_attribute("data-theme", "dark")
+
+
+def test_a_cluster_that_never_answered(browser):
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        gateway = Gateway(f"127.0.0.1:{unused.getsockname()[1]}")
+        with served(gateway) as call, page_of(browser, f"http://127.0.0.1:{call.port}/") as page:
+            page.goto("ui/")
+            expect(page.locator(".verdict h2")).to_have_text("Unavailable")
+            expect(page.locator(".totals dd")).to_have_text(["unknown"] * 4)
+            audit(page, "unreachable")
+
+
+def document_of(cluster):
+    async def survey_for_a_minute():
+        survey = SharedSurvey(cluster, lambda: cluster.seconds)
+        for _ in range(2):
+            await survey.view()
+            cluster.seconds += 30
+        return await survey.document(with_placement=True) | {"interval_seconds": 2}
+
+    with ThreadPoolExecutor() as pool:  # Playwright's event loop owns this thread.
+        return pool.submit(trio.run, survey_for_a_minute).result()
+
+
+def test_1000_shards_and_200_learners(browser, call):
+    cluster = ReportedCluster(hosts=12, shards=1000, learners=200)
+    cluster.down, cluster.lagging = {7}, {333}
+    documents = [document_of(cluster)]
+    with page_of(browser, f"http://127.0.0.1:{call.port}/") as page:
+        page.route("**/api/cluster", lambda route: route.fulfill(json=documents[-1]))
+        page.goto("ui/")
+        expect(page.locator(".tiles .tile")).to_have_count(1000)
+        expect(page.locator('.edge[data-child="333"]')).to_have_text("lag 48K · age ≤ 95 s")
+        assert page.evaluate("document.body.scrollHeight") < 2.5 * VIEWPORT["height"]
+        audit(page, "large")
+        page.get_by_label("Go to shard").fill("777")
+        expect(page.locator("#grid .found")).to_have_text("#777")
+        learners = page.locator(".node.learner").count()
+        tab_to(page, page.locator(".node.group").first)
+        page.keyboard.press("Enter")
+        expect(page.locator(".node.learner")).to_have_count(learners + 24)
+        page.locator("summary").press("Enter")
+        expect(page.locator("#edges tbody tr")).to_have_count(200)
+
+        documents.append(document_of(ReportedCluster(shards=5, learners=2)))
+        expect(page.locator("#grid .leader")).to_have_count(5)
+        page.set_viewport_size({"width": 390, "height": 800})
+        audit(page, "phone")
+
+
+@pytest.mark.parametrize("role", ["read", "admin"])
+def test_a_tls_cluster(browser, role):
+    with testing.cluster(hosts=1, shards=2, tls=True) as cluster:
+        with blocking.open_router(cluster.endpoints, certificates=cluster.certificates) as router:
+            router.put_many({b"shop/a": b"1", b"bank/a": b"2"})
+        authority = Authority(cluster.data_dir / "certificates")
+        viewer = authority.issue("viewer", role, prefix=b"shop/")
+        export = "openssl pkcs12 -export -in tls.crt -inkey tls.key -out viewer.p12 -passout pass:secret"
+        subprocess.run(export.split(), cwd=viewer, check=True)
+        with served(
+            Gateway(cluster.endpoints, certificates=authority.issue("web", "admin", serves=["127.0.0.1"]))
+        ) as call:
+            origin = f"https://127.0.0.1:{call.port}"
+            certificate = {"origin": origin, "pfxPath": viewer / "viewer.p12", "passphrase": "secret"}
+            with page_of(browser, origin, client_certificates=[certificate], ignore_https_errors=True) as page:
+                page.goto("/ui/")
+                expect(page.locator("#planner")).to_contain_text("coordinates" if role == "admin" else "admin role")
+                page.get_by_role("link", name="Keys").click()
+                expect(page.locator("#key-list button")).to_have_text(["shop/a"])
+                page.goto("/ui/#/keys?prefix=bank/")
+                expect(page.locator("#key-notice")).to_contain_text("outside its prefix")
+                expect(page.locator("#key-list button")).to_have_count(0)

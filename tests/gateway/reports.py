@@ -1,0 +1,98 @@
+"""Constructed host reports, for clusters that are too large to start. The real view, verdict and planner read them."""
+
+import math
+from collections import Counter
+
+import anyio.lowlevel
+
+from shardraft.admin.view import Unreachable, view_of
+from shardraft.config import PlannerConfig
+from shardraft.requests.admin import FollowerStatus, Readiness, RoomStatus, ShardStatus, StatusReply
+from shardraft.requests.placement import Hearing, ReplicaReport, SurveyReply
+from shardraft.shards.keyspace import Partitioning, split_evenly
+from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
+from shardraft.types import Membership
+
+INDEX = 100_000
+
+
+class ReportedCluster:
+    """Stands in for a router's ``admin``. Tests advance ``seconds``, and put ids into ``down`` and ``lagging``."""
+
+    def __init__(self, hosts=3, shards=4, learners=0):
+        self.admin = self
+        self.hosts, self.shards, self.learners = hosts, shards, learners
+        self.seconds = 1000
+        self.down, self.lagging = set(), set()
+        self.survey_error = None
+        self.calls = Counter()
+
+    async def view(self, **_):
+        self.calls["view"] += 1
+        await anyio.lowlevel.checkpoint()
+        shard_map = self._map()
+        replies = [
+            self._reply(host, 0, 0, [self._voter(host, shard) for shard in shards])
+            for host, shards in self._running(shard_map)
+        ]
+        replies += map(self._learner, range(self.learners))
+        down = [Unreachable(host, f"host-{host}.test:7400", "connection refused") for host in self.down]
+        return view_of(replies, shard_map, down)
+
+    async def survey(self, **_):
+        self.calls["survey"] += 1
+        if self.survey_error:
+            raise self.survey_error
+        shard_map, config = self._map(), PlannerConfig()
+        heard = tuple(Hearing(host, config.dead_after_ms + 1) for host in self.down)
+        common = (2 * 10**12, 10**12, 0, shard_map, config)
+        return [
+            SurveyReply(0, host, 10**6, f"rack-{host}", *common, [self._report(host, s) for s in shards], heard, ())
+            for host, shards in self._running(shard_map)
+        ]
+
+    def _map(self):
+        hosts = tuple(HostPlace(host, f"host-{host}.test:7400") for host in range(1, self.hosts + 1))
+        shards = tuple(
+            Shard(n + 1, keys, Membership.of({i + 1: (n + n // 7 + i) % self.hosts + 1 for i in range(3)}))
+            for n, keys in enumerate(split_evenly(self.shards, 1024))
+        )
+        return ShardMap(bytes(16), 1, Partitioning.HASH, 1024, hosts, shards)
+
+    def _running(self, shard_map):
+        hosts = [each.host for each in shard_map.hosts if each.host not in self.down]
+        return [(host, [shard for shard in shard_map.shards if shard.membership.replica_on(host)]) for host in hosts]
+
+    def _leader(self, shard):
+        running = [member.host for member in shard.membership.members if member.host not in self.down]
+        return running[0] if len(running) >= 2 else 0
+
+    def _voter(self, host, shard):
+        leader, membership = self._leader(shard), shard.membership
+        followers = [FollowerStatus(each.replica, INDEX, 0, False) for each in membership.members if each.host != host]
+        identity = (shard.shard, "leader" if host == leader else "follower", 1, leader, membership.replica_on(host))
+        revision = self.seconds * writes_per_second(shard.shard)
+        return ShardStatus(*identity, INDEX, INDEX, INDEX, 1, INDEX, 0, revision, 0, membership, 0, tuple(followers))
+
+    def _report(self, host, shard):
+        identity = (shard.shard, shard.membership.replica_on(host), 1, host == self._leader(shard))
+        return ReplicaReport(*identity, False, shard.membership, 0, INDEX, 0, 10**6 * (400 + shard.shard * 37 % 300))
+
+    def _learner(self, n):
+        host, tier, parent = (101 + n, 1, 1 + n % 3) if n < 8 else (201 + n, 2, 101 + n % 8)
+        applied, age_us = (INDEX - 48, 95_000_000) if host in self.lagging else (INDEX, 3000 * tier + n * 90)
+        fields = ("learner", 1, 0, 0, applied, applied, applied, 1, applied, 0, 0, 0)
+        shards = [ShardStatus(shard + 1, *fields, age_us=age_us) for shard in range(self.shards)]
+        return self._reply(host, tier, parent, shards)
+
+    def _reply(self, host, tier, parent, shards):
+        rates = {"read_requests_total": 100, "log_sync_us_sum": 60_000, "log_sync_us_count": 50}
+        rates |= {"requests_overloaded_total": 0, "requests_timed_out_total": 0}
+        counters = tuple((name, rate * self.seconds) for name, rate in rates.items())
+        fields = {"counters": counters, "readiness": Readiness(True), "room": RoomStatus(10**12)}
+        return StatusReply(0, host, "0.2.0", tier, parent, self.seconds * 1000, tuple(shards), (), **fields)
+
+
+def writes_per_second(shard):
+    """Most shards are quiet and a few are hot."""
+    return 3 + round(400 * abs(math.sin(shard**2)) ** 60)

@@ -1,0 +1,152 @@
+"""The status page without a browser: its routes, the shared survey and the list of locks. See also browser.py."""
+
+import re
+
+import anyio
+import pytest
+
+from shardraft import testing
+from shardraft.errors import PermissionDenied, Unavailable
+from shardraft.gateway import Gateway
+from shardraft.gateway.ui import lock_list
+from shardraft.gateway.ui.survey import DENIED_RETRY_SECONDS, GAP_SECONDS_MAX, HISTORY_SECONDS_MAX, SharedSurvey
+from shardraft_router import blocking
+from tests.eventually import eventually
+from tests.gateway.calling import served
+from tests.gateway.reports import ReportedCluster, writes_per_second
+from tests.rules import ROOT
+
+
+def test_every_file_is_served_with_a_strict_policy_and_names_no_outside_address(call):
+    assert call("GET", "/ui").headers["location"] == "ui/"
+    for file in (ROOT / "shardraft/gateway/ui/static").iterdir():
+        answer = call("GET", "/ui/" if file.name == "index.html" else f"/ui/static/{file.name}")
+        assert answer.body == file.read_bytes()
+        policy = answer.headers["content-security-policy"]
+        assert "default-src 'none'" in policy
+        assert "unsafe" not in policy
+        assert set(re.findall(rb'\w+://[^"]+', answer.body)) <= {b"http://www.w3.org/2000/svg"}
+    for name in ("", "absent.js", "../survey.py", "..%2Fsurvey.py", "%FF"):
+        call("GET", f"/ui/static/{name}").problem(404)
+    call("PUT", "/ui/").problem(405)
+
+
+def test_another_site_may_link_to_the_page_but_not_read_or_frame_it(call):
+    link = {"sec_fetch_site": "cross-site", "sec_fetch_dest": "document"}
+    assert [call("GET", path, **link).status for path in ("/ui", "/ui/")] == [307, 200]
+    for path in ("/ui/api/cluster", "/ui/api/locks", "/v1/kv"):
+        call("GET", path, **link).problem(403)
+    call("GET", "/ui/", **link | {"sec_fetch_dest": "iframe"}).problem(403)
+    call("GET", "/ui/", **link, host="other.example").problem(403)
+
+
+def test_the_overview_of_a_real_cluster(call):
+    def is_complete():
+        data = call("GET", "/ui/api/cluster").json
+        edges = [(edge["parent"], edge["child"]) for edge in data["edges"] if edge["age_seconds"] is not None]
+        return edges == [(1, 101), (101, 201)] and data["placement"].get("sizes", {}).keys() == {"1", "2"}
+
+    eventually(is_complete)
+
+
+def check_lock_list(call, endpoints, monkeypatch):
+    def listed(prefix):
+        data = call("GET", f"/ui/api/locks?prefix={prefix}").json
+        return [(lock["name"], lock["holder"], lock["waiting"]) for lock in data["locks"]], data["is_complete"]
+
+    with blocking.open_router(endpoints, timeout_seconds=60) as router:
+        options = {"name": b"first", "ttl_seconds": 600}
+        with router.lock(b"ui/a", **options) as lease, router.lock(b"ui/{b}", **options):
+            waiter = lease.key[:-32] + b"0" * 32  # Its key sorts before the holder's.
+            router.put(waiter, b"second")
+            both = [("ui/a", "first", 1), ("ui/{b}", "first", 0)]
+            assert listed("ui/") == (both, True)
+            assert set(both) <= set(listed("")[0])
+            assert listed("%7Bui/") == ([], True)
+            monkeypatch.setattr(lock_list, "LOCKS_MAX", 1)
+            assert listed("ui/") == (both[:1], False)
+            monkeypatch.setattr(lock_list, "SCANNED_KEYS_MAX", 1)
+            assert listed("ui/a") == ([], False)
+            router.delete(waiter)
+
+
+def test_locks_are_listed_with_their_holders(call, cluster, monkeypatch):
+    check_lock_list(call, cluster.endpoints, monkeypatch)
+
+
+def test_locks_are_listed_with_range_partitioning(monkeypatch):
+    with testing.cluster(hosts=1, shards=2, partitioning="range") as own, served(Gateway(own.endpoints)) as call:
+        check_lock_list(call, own.endpoints, monkeypatch)
+
+
+class Surveyed(ReportedCluster):
+    def __init__(self, **size):
+        super().__init__(**size)
+        self.now = 0
+        self.shared = SharedSurvey(self, lambda: self.now)
+
+    async def after(self, seconds):
+        self.now += seconds
+        self.seconds += seconds
+        return await self.shared.document(with_placement=True)
+
+
+@pytest.mark.anyio
+async def test_pages_share_one_survey_and_none_runs_without_them():
+    cluster, tasks_before = Surveyed(), len(anyio.get_running_tasks())
+    assert not cluster.calls
+    async with anyio.create_task_group() as tasks:
+        for _ in range(50):
+            tasks.start_soon(cluster.after, 0)
+    assert (await cluster.after(1))["age_seconds"] == 1
+    assert "sizes" not in (await cluster.shared.document(with_placement=False))["placement"]
+    assert cluster.calls == {"view": 1, "survey": 1}
+    assert len(anyio.get_running_tasks()) <= tasks_before
+    await cluster.after(1)
+    assert cluster.calls == {"view": 2, "survey": 2}
+
+
+@pytest.mark.trio
+async def test_rates_are_unknown_until_measured_and_follow_the_number_of_shards():
+    cluster, expected = Surveyed(), [writes_per_second(shard) for shard in range(1, 6)]
+    assert (await cluster.after(0))["history"][-1]["writes"] is None
+    point = (await cluster.after(2))["history"][-1]
+    assert (point["writes"], point["reads"], point["sync_ms"], point["partial"]) == (sum(expected[:4]), 300, 1.2, [])
+    cluster.shards = 5
+    data = await cluster.after(2)
+    assert [shard["writes"] for shard in data["shards"]] == [*expected[:4], None]
+    assert data["history"][-1]["partial"] == ["writes"]
+    cluster.shards = 2
+    assert [shard["writes"] for shard in (await cluster.after(2))["shards"]] == expected[:2]
+    cluster.seconds = 0  # All hosts restart.
+    assert (await cluster.after(2))["history"][-1]["reads"] is None
+    assert (await cluster.after(2 * GAP_SECONDS_MAX))["history"][-1]["reads"] is None
+    assert len((await cluster.after(HISTORY_SECONDS_MAX + 1))["history"]) == 1
+
+
+@pytest.mark.trio
+async def test_what_a_lost_quorum_hides_is_unknown():
+    cluster = Surveyed(learners=1)
+    await cluster.after(0)
+    cluster.down, cluster.survey_error = {2, 3}, Unavailable("no answer")
+    data = await cluster.after(2)
+    assert data["health"]["verdict"] == "unavailable"
+    assert data["shards"][0]["replicas"] == {1: "unknown", 2: "missing", 3: "missing"}
+    assert data["shards"][0]["writes"] is data["edges"][0]["lag_entries"] is data["history"][-1]["writes"] is None
+    assert "reads" in data["history"][-1]["partial"]
+    assert data["placement"].keys() == {"error"}
+
+
+@pytest.mark.trio
+async def test_a_gateway_without_the_admin_role_rarely_asks_again():
+    cluster = Surveyed()
+    cluster.survey_error = PermissionDenied("may not plan")
+    await cluster.after(0)
+    cluster.survey_error = None
+    assert "gateway's certificate" in (await cluster.after(2))["placement"]["error"]
+    assert (await cluster.after(DENIED_RETRY_SECONDS))["placement"]["is_on"]
+
+
+@pytest.mark.trio
+async def test_a_large_cluster_is_surveyed_less_often():
+    assert (await Surveyed(shards=300, learners=97).after(0))["interval_seconds"] == 3
