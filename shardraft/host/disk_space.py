@@ -62,6 +62,10 @@ class RoomWatch:
         """Whether this host should lead only what nobody else can."""
         return self._disk_is_low or self._state_is_full
 
+    def spare_bytes(self) -> int:
+        """Free disk space above the reserve; positive until it has been measured."""
+        return 1 if self.room is None else self.room.disk_bytes - self._limits.disk_free_bytes_min
+
     def measured(self, room: Room, now_us: int) -> None:
         """So much room there is now."""
         limits = self._limits

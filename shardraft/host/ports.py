@@ -155,6 +155,13 @@ class Store(LogReader, Protocol):
         """
         ...
 
+    def pin_copies(self, shards: dict[int, ShardId]) -> None:
+        """Make a later ``spool_copy`` of these copy ids read the state that is flushed now. Writes nothing.
+
+        Disk space is not reused until each of them has been spooled or dropped.
+        """
+        ...
+
     def spool_copy(self, shard: ShardId, copy_id: int, level: int = 0) -> tuple[Index, Term, int]:
         """Make a snapshot of the flushed state in one read transaction; its index, term and number of chunks.
 

@@ -246,11 +246,20 @@ class DiskSpaceNote:
     reason: str
 
 
+@attrs.frozen(slots=True)
+class OutdatedBackup:
+    """A client of an older version fetched a snapshot of a shard that takes part in transactions."""
+
+    shard: ShardId
+    advice: str = "this backup may contain partial transactions: upgrade the program that makes backups"
+
+
 HostNote: TypeAlias = (
     RaftNote
     | LearnerNote
     | CopyNote
     | CopyImpossible
+    | OutdatedBackup
     | ReplicaStopped
     | ReplicaJoined
     | ReplicaLeft

@@ -14,7 +14,7 @@ from typing import Final
 import attrs
 
 from shardraft.errors import ErrorCode
-from shardraft.host.turn import CopyImpossible, DiskSpaceNote, HostNote, ReplicaStopped
+from shardraft.host.turn import CopyImpossible, DiskSpaceNote, HostNote, OutdatedBackup, ReplicaStopped
 from shardraft.learner.ready import WHOLE_LINK, LearnerNote
 from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
 from shardraft.transport.notes import ConnectFailed, ConnectionRefused, HandlerFailed, TransportNote
@@ -163,7 +163,7 @@ class Telemetry:
         """Write down what the host said in one turn."""
         for note in notes:
             event = _event_name(type(note).__name__)
-            if isinstance(note, Refused):
+            if isinstance(note, Refused | OutdatedBackup):
                 self._warn_provoked(event, _fields_of(note))
                 continue
             level = self._level_of(note)

@@ -162,6 +162,7 @@ class SimStore:
         self._held: dict[ShardId, KeptLog] | None = None
         """What the disk holds of the logs, where a start believed the kernel."""
         self._spooled: dict[int, list[bytes]] = {}
+        self._pinned: dict[int, tuple[MachineState, list[bytes]]] = {}
         self._staged: dict[ShardId, StagedCopy] = {}
         if shard_map is not None:
             self.save_shard_map(shard_map)
@@ -172,6 +173,7 @@ class SimStore:
         The machine may end as well, and what was never on the disk with it.
         """
         self._spooled.clear()
+        self._pinned.clear()
         self._staged.clear()
         if self._held is not None:
             self.logs, self._held = self._held, None
@@ -397,18 +399,26 @@ class SimStore:
 
     # Copies.
 
+    def pin_copies(self, shards: dict[int, ShardId]) -> None:
+        """Fix the contents of snapshots that are spooled later."""
+        for copy_id, shard in shards.items():
+            self._pinned[copy_id] = self._snapshot(shard)
+
+    def _snapshot(self, shard: ShardId) -> tuple[MachineState, list[bytes]]:
+        kept = self.states[shard]
+        if self.flipped is not None:
+            self.get_many(shard, tuple(kept.items), INTEGER_MAX)
+        return kept.state, encode_copy(kept.state, kept.items, kept.expiries, self._chunk_bytes)
+
     def spool_copy(self, shard: ShardId, copy_id: int, level: int = 0) -> tuple[Index, Term, int]:
         """Make a snapshot of the flushed state; its index, term and number of chunks.
 
         Its form is the same at every feature ``level``: here all programs are one.
         """
-        kept = self.states[shard]
-        if self.flipped is not None:
-            self.get_many(shard, tuple(kept.items), INTEGER_MAX)
-        chunks = encode_copy(kept.state, kept.items, kept.expiries, self._chunk_bytes)
+        state, chunks = self._pinned.pop(copy_id) if copy_id in self._pinned else self._snapshot(shard)
         self._take_room(sum(map(len, chunks)))
         self._spooled[copy_id] = chunks
-        return kept.state.last_applied, kept.state.last_applied_term, len(self._spooled[copy_id])
+        return state.last_applied, state.last_applied_term, len(chunks)
 
     def _take_room(self, size_bytes: int) -> None:
         """Refuse what does not fit beside the other copies."""
@@ -430,6 +440,7 @@ class SimStore:
     def drop_copy(self, copy_id: int) -> None:
         """Forget a spooled snapshot."""
         self._spooled.pop(copy_id, None)
+        self._pinned.pop(copy_id, None)
 
     def stage_chunk(self, shard: ShardId, number: int, data: bytes) -> None:
         """Keep one received chunk; number 0 starts anew, any other follows the last."""

@@ -6,6 +6,7 @@ They keep to the room that the log and the state leave them, and ask for it befo
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import chain, repeat
 from pathlib import Path
 from typing import Final
@@ -41,7 +42,7 @@ _ENVELOPE_BYTES_MAX: Final = 64 << 10
 
 
 class OutgoingCopies:
-    """Snapshots by copy id. ``spool`` and ``drop`` may run on any one thread, ``read`` on the loop.
+    """Snapshots by copy id. ``spool`` and ``drop`` may run on any one thread, ``pin`` and ``read`` on the loop.
 
     A machine state that does not fit into a message of ``frame_bytes_max`` can be copied from feature level 1 on.
     """
@@ -61,6 +62,29 @@ class OutgoingCopies:
         self._chunk_bytes = chunk_bytes
         self._chunk_bytes_max = frame_bytes_max - _ENVELOPE_BYTES_MAX
         self._copies: dict[int, ChunkFile] = {}
+        self._pinned: dict[int, tuple[Transaction, set[int]]] = {}
+        """A read transaction, and the copy ids that still share it."""
+
+    def pin(self, copy_ids: list[int]) -> None:
+        """Open the read transaction from which these copies will be spooled."""
+        if copy_ids:
+            self._pinned.update(dict.fromkeys(copy_ids, (self._state.reading(KEYS), set(copy_ids))))
+
+    def _unpin(self, copy_id: int) -> None:
+        if copy_id in self._pinned:
+            transaction, users = self._pinned.pop(copy_id)
+            users.remove(copy_id)
+            if not users:
+                transaction.abort()
+
+    @contextmanager
+    def _reading(self, copy_id: int) -> Iterator[Transaction]:
+        if copy_id not in self._pinned:
+            self.pin([copy_id])
+        try:
+            yield self._pinned[copy_id][0]
+        finally:
+            self._unpin(copy_id)
 
     def spool(self, shard: ShardId, copy_id: int, level: int = 0) -> tuple[Index, Term, int]:
         """Write the flushed state of a shard to a file, from one read transaction; its index, term and chunks.
@@ -71,16 +95,16 @@ class OutgoingCopies:
         assert copy_id not in self._copies, "a copy id is used once"
         file = ChunkFile(self._directory / f"outgoing-{copy_id}")
         try:
-            spooled = self._spool_into(file, shard, level)
+            spooled = self._spool_into(file, shard, copy_id, level)
         except BaseException:
             file.remove()
             raise
         self._copies[copy_id] = file
         return spooled
 
-    def _spool_into(self, file: ChunkFile, shard: ShardId, level: int) -> tuple[Index, Term, int]:
+    def _spool_into(self, file: ChunkFile, shard: ShardId, copy_id: int, level: int) -> tuple[Index, Term, int]:
         keys = digest = 0
-        with self._state.reading(KEYS) as transaction:
+        with self._reading(copy_id) as transaction:
             found = self._state.read_machine(transaction, shard)
             if found is None:
                 raise CopyFailed(f"{self._state.path} holds no shard {shard}, so it cannot be copied")
@@ -139,12 +163,13 @@ class OutgoingCopies:
         return chunk
 
     def drop(self, copy_id: int) -> None:
+        self._unpin(copy_id)
         file = self._copies.pop(copy_id, None)
         if file is not None:
             file.remove()
 
     def close(self) -> None:
-        for copy_id in list(self._copies):
+        for copy_id in [*self._copies, *self._pinned]:
             self.drop(copy_id)
 
 

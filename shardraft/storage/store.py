@@ -302,6 +302,9 @@ class DiskStore:
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         return self._state.due(shard, until_ms, rows_max, after)
 
+    def pin_copies(self, shards: dict[int, ShardId]) -> None:
+        self._outgoing.pin(list(shards))
+
     def spool_copy(self, shard: ShardId, copy_id: int, level: int = 0) -> tuple[Index, Term, int]:
         return self._outgoing.spool(shard, copy_id, level)
 

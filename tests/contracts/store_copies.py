@@ -112,6 +112,18 @@ class StoreCopiesContract(StoreStories):
         assert target.get(1, b"000") == Stored(1, b"0" * 150)
         assert target.get(1, b"later") is None
 
+    def test_a_pinned_copy_ignores_later_flushes(self, filled: Store, target: Store) -> None:
+        pinned = scanned(filled, 1)
+        filled.pin_copies(dict.fromkeys((1, 2, 3, 4), 1))
+        for index in range(41, 46):
+            flush(filled, state_at(1, index, 3), {b"000": Stored(index, b"later")}, number=index - 38)
+        filled.drop_copy(1)
+        assert (filled.spool_copy(1, 2)[0], filled.spool_copy(1, 5)[0]) == (40, 45)
+        for number in range(filled.spool_copy(1, 3)[2]):
+            target.stage_chunk(1, number, filled.read_chunk(3, number))
+        target.install_copy(1, 40, 3)
+        assert scanned(target, 1) == pinned
+
     def test_a_copy_has_many_chunks_of_about_the_size_that_was_asked_for(self, filled: Store) -> None:
         _, _, chunks = filled.spool_copy(1, 1)
         sizes = [len(filled.read_chunk(1, number)) for number in range(chunks)]
