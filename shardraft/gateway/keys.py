@@ -11,6 +11,7 @@ import anyio
 from shardraft.errors import Conflict, Overloaded
 from shardraft.gateway.exchange import OCTETS, HttpRequest, HttpResponse, Problem, json_response, text_field
 from shardraft.gateway.locks import write_guarded
+from shardraft.gateway.ranges import value_response
 from shardraft.gateway.unsupported import check_digests
 from shardraft_router import (
     UNCONDITIONAL,
@@ -40,7 +41,7 @@ async def get_key(request: HttpRequest) -> HttpResponse:
         tags = {tag.strip().removeprefix(b"W/").strip(b'"') for tag in known.split(b",")}
         if tags & {b"*", b"%d" % reading.revision}:
             return HttpResponse(304, OCTETS, b"", headers)
-    return HttpResponse(200, OCTETS, reading.value, headers)
+    return value_response(request, reading.value, reading.revision, headers)
 
 
 @asynccontextmanager

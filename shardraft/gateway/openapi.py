@@ -157,6 +157,7 @@ _PROBLEMS: Final = {
     412: "The condition does not hold.",
     413: "The value or batch is too large.",
     415: "The body is a form, is encoded, or is not expected.",
+    416: "The range selects no part of the value.",
     431: "The request line and headers are too large.",
     501: "Some hosts run a program that cannot do this.",
     503: "Nothing was done; try again.",
@@ -196,6 +197,7 @@ def _operation(route: HttpRoute) -> Json:
     ]
     responses = {"200": {"$ref": f"#/components/responses/{route.answer}"}}
     if route.answer == "Value":
+        responses["206"] = ANSWERS["Value"] | {"description": "The part of the value that `Range` selects."}
         responses["304"] = {"description": "The key is still at that revision."}
     responses |= {str(status): {"$ref": f"#/components/responses/Problem{status}"} for status in _refusals(route)}
     operation = {
@@ -220,6 +222,7 @@ def _refusals(route: HttpRoute) -> list[int]:
         412: bool(names & {"If-Match", "lock"}),
         413: is_write,
         415: is_write,
+        416: "Range" in names,
         501: bool(names),
         504: is_write,
     }

@@ -119,6 +119,13 @@ IF_NONE_MATCH: Final = Parameter("If-None-Match", _one_of("*"), "Only if the key
 IF_CHANGED: Final = Parameter(
     "If-None-Match", _BYTES, "Answer 304, without the value, if the key is at one of these revisions.", is_header=True
 )
+_BYTE_RANGE: Final = _text(
+    "a single range, such as bytes=0-99, bytes=100- or bytes=-100",
+    "bytes=([0-9]{1,20}-[0-9]{0,20}|-[0-9]{1,20})",
+    lambda text: text.removeprefix(b"bytes=").split(b"-"),
+)
+RANGE: Final = Parameter("Range", _BYTE_RANGE, "Return only this part of the value, with 206.", is_header=True)
+IF_RANGE: Final = Parameter("If-Range", _BYTES, "Return the whole value unless its ETag is this.", is_header=True)
 
 
 def shown(text: bytes) -> str:

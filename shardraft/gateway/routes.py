@@ -101,7 +101,7 @@ _CONDITIONS: Final = (p.IF_REVISION, p.IF_ABSENT, p.IF_MATCH, p.IF_NONE_MATCH, p
 # fmt: off
 ROUTES: Final = (
     HttpRoute("GET", "/v1/kv/{key}", Access.READ, Touches.KEY, keys.get_key,
-              "Read a key", "Value", (p.KEY, *_FRESHNESS, p.IF_MATCH, p.IF_CHANGED)),
+              "Read a key", "Value", (p.KEY, *_FRESHNESS, p.IF_MATCH, p.IF_CHANGED, p.RANGE, p.IF_RANGE)),
     HttpRoute("PUT", "/v1/kv/{key}", Access.WRITE, Touches.KEY, keys.put_key,
               "Store the body under a key", "Written", (p.KEY, p.TTL, *_CONDITIONS), takes_value=True),
     HttpRoute("DELETE", "/v1/kv/{key}", Access.WRITE, Touches.KEY, keys.delete_key,

@@ -5,7 +5,8 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
-from collections.abc import Container
+from collections.abc import Container, Mapping
+from email.utils import parsedate
 from typing import Final
 
 from shardraft.errors import TooLarge
@@ -17,26 +18,39 @@ _REMEDIES: Final = {
     b"if-match": _CONDITIONS,
     b"if-none-match": _CONDITIONS,
     b"if-unmodified-since": "keys have no modification time, so use If-Match",
-    b"if-modified-since": "keys have no modification time, so use If-Match",
+    b"if-modified-since": "keys have no modification time, so use If-None-Match with the ETag",
     b"if-range": "use If-Match",
-    b"range": "a write applies to the whole value",
+    b"range": "only GET /v1/kv/{key} takes a range",
     b"x-http-method-override": "send the request with that method",
 }
-_OPTIONAL_ON_READS: Final = (b"if-none-match", b"if-modified-since", b"if-range", b"range")
-"""These only save bandwidth. Caches add them, and HTTP defines 200 with the full content as a valid response."""
+_BEFORE_ALL_DATA_YEAR: Final = 2020
+"""No cluster is this old, so all data has been modified since any date before this year."""
 
 
 def check_headers(request: HttpRequest, supported: Container[bytes]) -> None:
     for name in request.headers:
         if name not in _REMEDIES or name in supported:
             continue
-        if request.method not in ("GET", "HEAD") or name not in _OPTIONAL_ON_READS:
+        if request.method not in ("GET", "HEAD") or not _selects_full_response(name, request.headers):
             detail = f"this route does not support {name.decode().title()}: {_REMEDIES[name]}"
             raise Problem(400, "unsupported_header", detail)
     if request.method == "POST" and b"idempotency-key" in request.headers:
         raise Problem(400, "unsupported_header", f"Idempotency-Key is not supported: {_CONDITIONS}")
     if request.headers.get(b"transfer-encoding", b"chunked").strip().lower() != b"chunked":
         raise Problem(415, "encoded_body", "the only supported Transfer-Encoding is chunked")
+
+
+def _selects_full_response(name: bytes, headers: Mapping[bytes, bytes]) -> bool:
+    """Whether the header, evaluated on a read, asks for no change to the response. Browsers and caches send such."""
+    value = headers[name]
+    if name == b"if-modified-since":
+        # If-None-Match takes precedence in HTTP. Scripts send 0 or an ancient date to bypass caches.
+        date = parsedate(value.decode("latin-1"))
+        return b"if-none-match" in headers or value == b"0" or (date is not None and date[0] < _BEFORE_ALL_DATA_YEAR)
+    # The remaining cases are on routes without an ETag, where no validator matches.
+    if name == b"range":
+        return value == b"bytes=0-" or b"if-range" in headers
+    return name == b"if-range" or (name == b"if-none-match" and value != b"*")
 
 
 def check_digests(request: HttpRequest, body: bytes) -> None:

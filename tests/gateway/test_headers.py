@@ -22,6 +22,11 @@ from tests.gateway.test_streams import next_event
         ("POST", "add/untouched", "Idempotency-Key", "a"),
         ("POST", "keep/untouched?ttl=0.001", "If-None-Match", "*"),
         ("POST", "locks/untouched", "If-Match", "*"),
+        ("GET", "kv/untouched", "If-Modified-Since", "Fri, 01 Jan 2100 00:00:00 GMT"),
+        ("GET", "kv/untouched", "If-Modified-Since", "yesterday"),
+        ("GET", "kv/untouched", "Range", "bytes=0-1,4-5"),
+        ("GET", "kv?prefix=untouched", "Range", "bytes=5-"),
+        ("GET", "kv?prefix=untouched", "If-None-Match", "*"),
     ],
 )
 def test_a_header_that_cannot_be_honoured_is_refused(call, method, route, header, value):
@@ -68,3 +73,28 @@ def test_heartbeats_can_be_named_events_with_data(cluster):
     with served(gateway) as call, call.open("GET", "/v1/watch/idle?heartbeat=event") as stream:
         _, heartbeat = next_event(stream), next_event(stream)
     assert (heartbeat["event"], heartbeat["data"], bool(heartbeat["id"])) == ("heartbeat", "{}", True)
+
+
+def test_a_range_returns_that_part_of_the_value(call):
+    etag = call("PUT", "/v1/kv/digits", b"0123456789").headers["etag"]
+    for wanted, body in {"2-4": b"234", "7-": b"789", "-2": b"89", "8-99": b"89", "-99": b"0123456789"}.items():
+        part = call("GET", "/v1/kv/digits", range=f"bytes={wanted}", if_range=etag)
+        assert (part.status, part.body) == (206, body)
+        assert part.headers["content-range"] == f"bytes {body[0]:c}-{body[-1]:c}/10"
+    for wanted in ("10-", "5-2", "-0"):
+        refused = call("GET", "/v1/kv/digits", range=f"bytes={wanted}")
+        assert (refused.status, refused.headers["content-range"]) == (416, "bytes */10")
+    call("PUT", "/v1/kv/digits", b"changed")
+    assert call("GET", "/v1/kv/digits", range="bytes=2-", if_range=etag).body == b"changed"
+    call("PUT", "/v1/kv/digits", b"")
+    assert call("GET", "/v1/kv/digits", range="bytes=0-").status == 200
+
+
+def test_the_headers_of_browsers_and_caches_are_accepted(call):
+    etag, date = call("PUT", "/v1/kv/cached", b"1").headers["etag"], "Fri, 01 Jan 2100 00:00:00 GMT"
+    assert call("GET", "/v1/kv/cached", if_none_match=etag, if_modified_since=date).status == 304
+    assert call("GET", "/v1/kv?prefix=cached", range="bytes=0-").status == 200
+    for path in ("/v1/kv/cached", "/v1/kv?prefix=cached"):
+        assert call("GET", path, if_none_match='"0"', if_modified_since=date).status == 200
+        assert call("GET", path, if_modified_since="Thu, 01 Jan 1970 00:00:00 GMT").status == 200
+        assert call("GET", path, range="bytes=5-", if_range=date).status == 200
