@@ -120,6 +120,27 @@ struct LockRequest {
   # Answer after this many milliseconds in any case.
 }
 
+struct ReserveRequest {
+  # Queues a transaction at the leader behind others that use the same keys. Advisory, and never stored.
+
+  ticket @0 :UInt64;
+  # Names the reservation within the connection. The same keys renew it; no keys release it.
+  readKeys @1 :List(Data);
+  # Routing keys that the transaction only reads. Readers share a reservation.
+  writtenKeys @2 :List(Data);
+  # Routing keys that it writes.
+  ageMs @3 :UInt32;
+  # How long ago the transaction began. The oldest goes first.
+  holdMs @4 :UInt32;
+  # Leave the queue and answer after this many milliseconds.
+  durationMs @5 :UInt32;
+  # How long the reservation lasts once granted; the host caps it at 2,000.
+  onlyIfContended @6 :Bool;
+  # Reserve nothing if no conflicting transaction is queued.
+  blocksWrites @7 :Bool;
+  # While granted, refuse writes to the keys, except conditional atomic batches of this connection.
+}
+
 struct ChangesRequest {
   # A long poll for the changes of some keys in several shards, at any replica.
 
@@ -232,6 +253,8 @@ struct Request {
     # What backup and recovery ask.
     lock @20 :LockRequest;
     # Wait in the queue of a lock.
+    reserve @21 :ReserveRequest;
+    # Wait behind conflicting transactions.
   }
 }
 
@@ -269,6 +292,8 @@ struct ReadReply {
   # One u64 per key answered: its revision; 0 means that the key is absent.
   # With `wantsTtls`, one more u64 per key follows: its remaining TTL in milliseconds, 0 for none. Older hosts omit
   # these. They share this field so that replies without them keep the layout that clients decode quickly.
+  contended @5 :Bool;
+  # Transactions are queued for one of the keys; see `ReserveRequest`.
 }
 
 struct ScanReply {
@@ -294,6 +319,15 @@ struct ScanReply {
   # The shard's revision at this page; 2^64-1 from a host that knows neither this nor `withinStart` and `withinEnd`.
   ttlsMs @9 :Data;
   # One u64 per key: the milliseconds that it has left, 0 if it does not expire. Empty when none does.
+}
+
+struct ReserveReply {
+  # The end of a wait for a reservation.
+
+  granted @0 :Bool;
+  # The keys are reserved. Otherwise the ticket has left the queue.
+  contended @1 :Bool;
+  # Other transactions were ahead.
 }
 
 struct LockReply {
@@ -722,5 +756,7 @@ struct Reply {
     # To what backup and recovery ask.
     lock @16 :LockReply;
     # To a lock request.
+    reserve @17 :ReserveReply;
+    # To a reserve request.
   }
 }

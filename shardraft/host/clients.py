@@ -20,6 +20,7 @@ from shardraft.host.readiness import ReadinessCheck
 from shardraft.host.reads.polls import Polls
 from shardraft.host.reads.proofs import Proofs, lineage_refusal
 from shardraft.host.replica import Replica
+from shardraft.host.reservations import Reservations
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter, followers_of
 from shardraft.kv.commands import LEVEL_NOT_IN_USE
@@ -33,6 +34,7 @@ from shardraft.requests import (
     MapRequest,
     PlaceRequest,
     ReadRequest,
+    ReserveRequest,
     ScanRequest,
     ShardStatus,
     SnapshotRequest,
@@ -103,6 +105,7 @@ class Clients:
         room: RoomWatch,
         surveys: Surveys,
         readiness: ReadinessCheck,
+        reservations: Reservations,
         touch: Callable[[Voter], None],
         value_bytes_max: int,
         now_us: int,
@@ -122,6 +125,7 @@ class Clients:
         self._room = room
         self._surveys = surveys
         self._readiness = readiness
+        self._reservations = reservations
         self._touch = touch
         self._started_us = now_us
         self._dispatch: dict[type, Callable[..., None]] = {
@@ -129,6 +133,7 @@ class Clients:
             ReadRequest: self._read,
             ScanRequest: self._read,
             ChangesRequest: polls.requested,
+            ReserveRequest: reservations.requested,
             MapRequest: self._map,
             StatusRequest: self._status,
             TransferRequest: administration.transfer,
@@ -160,6 +165,9 @@ class Clients:
             if error is not None:
                 self._pending.refuse(connection, request, error)
                 return
+        if self._reservations.blocking and (error := self._reservations.write_refusal(connection, request)) is not None:
+            self._pending.refuse(connection, request, error)
+            return
         pending = self._pending.admit(connection, request, now_us)
         if pending is not None:
             voter.write(pending, request, now_us, self._levels.in_use, self._level_refusal)
@@ -203,6 +211,8 @@ class Clients:
             self._proofs.read(replica, pending, request, now_us)
             return
         assert isinstance(replica, Voter), "a linearizable read at a learner was refused"
+        if self._reservations.queues and isinstance(request, ReadRequest):
+            pending.contended = self._reservations.is_contended(request.keys)
         replica.read(pending)
         self._touch(replica)
 

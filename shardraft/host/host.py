@@ -41,6 +41,7 @@ from shardraft.host.reads.lock_queues import LockQueues
 from shardraft.host.reads.polls import Polls
 from shardraft.host.reads.proofs import Proofs
 from shardraft.host.replica import AnswerableReads, Replica
+from shardraft.host.reservations import Reservations
 from shardraft.host.rounds import Rounds
 from shardraft.host.snapshots.outbound import OutboundCopies
 from shardraft.host.snapshots.transfers import Copying
@@ -102,6 +103,7 @@ class Host:
         self._maker = ReplicaMaker(
             self.host, config, store, codec, random, self.rounds, self.pending, self.outbox, self.commits
         )
+        self.reservations = Reservations(self.voters, self.outbox, codec, config.limits)
         known_map = recovered.shard_map
         self.tree = self._make_tree(known_map, endpoint, parents if is_learner else None, feature_level)
         self.replicas: dict[ShardId, Replica] = {}
@@ -205,6 +207,7 @@ class Host:
             self.room,
             self.surveys,
             self.readiness,
+            self.reservations,
             self.touch,
             self.config.limits.value_bytes_max,
             now_us,
@@ -344,6 +347,7 @@ class Host:
         self.reads.connection_closed(event.connection)
         self.proofs.connection_closed(event.connection)
         self.polls.connection_closed(event.connection)
+        self.reservations.connection_closed(event.connection, event.now_us)
 
     def _shard_map_kept(self, event: events.ShardMapKept) -> None:
         """A learner heard which shards there are: follow those that are not followed yet, from nothing."""
@@ -431,6 +435,7 @@ class Host:
             self.proofs.deadline_us,
             self.polls.deadline_us,
             self.lock_queues.deadline_us,
+            self.reservations.deadline_us,
         )
 
     def begin_turn(self, now_us: int) -> Turn:
@@ -453,6 +458,7 @@ class Host:
         self.reads.turn()
         self.polls.turn(now_us)
         self.lock_queues.turn(now_us)
+        self.reservations.turn(now_us)
         self.administration.turn(now_us)
         if self.backups.fetches:
             self.backups.turn(now_us)

@@ -40,13 +40,14 @@ class Pending:
     it is applied, and the decoded batch is kept so that nobody decodes it twice.
     """
 
-    __slots__ = ("age_us", "answered", "batch", "connection", "request", "serial", "term")
+    __slots__ = ("age_us", "answered", "batch", "connection", "contended", "request", "serial", "term")
 
     def __init__(self, serial: int, connection: int, request: WaitingRequest) -> None:
         self.serial = serial
         self.connection = connection
         self.request: WaitingRequest = request
         self.answered = False
+        self.contended = False
         self.batch: Batch | None = None
         self.term: Term = 0
         self.age_us: int | None = 0

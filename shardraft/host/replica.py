@@ -192,7 +192,14 @@ class Replica:
         if request.wants_ttls:
             ttls_ms = tuple([0 if stored is None else self.time_left_ms(stored) for stored in found[: len(values)]])
         reply = ReadReply(
-            request.request_id, machine.last_applied, pending.age_us, self.tier(), values, revisions, ttls_ms
+            request.request_id,
+            machine.last_applied,
+            pending.age_us,
+            self.tier(),
+            values,
+            revisions,
+            ttls_ms,
+            pending.contended,
         )
         self._pending.answer(pending, reply)
         return self._limits.page_bytes_max - room + _READ_KEY_BYTES * len(values)

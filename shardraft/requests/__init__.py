@@ -51,6 +51,7 @@ from shardraft.requests.data import (
     WriteRequest,
 )
 from shardraft.requests.locks import LockReply, LockRequest
+from shardraft.requests.reservations import ReserveReply, ReserveRequest
 
 __all__ = [
     "ChangeMembersReply",
@@ -79,6 +80,8 @@ __all__ = [
     "ReadRequest",
     "Readiness",
     "Refused",
+    "ReserveReply",
+    "ReserveRequest",
     "RoomStatus",
     "ScanReply",
     "ScanRequest",
@@ -97,5 +100,9 @@ __all__ = [
     "WriteRequest",
 ]
 
-ClientRequest: TypeAlias = WriteRequest | ReadRequest | ScanRequest | ChangesRequest | LockRequest | AdminRequest
-ClientReply: TypeAlias = WriteReply | ReadReply | ScanReply | ChangesReply | LockReply | ErrorReply | AdminReply
+ClientRequest: TypeAlias = (
+    WriteRequest | ReadRequest | ScanRequest | ChangesRequest | LockRequest | ReserveRequest | AdminRequest
+)
+ClientReply: TypeAlias = (
+    WriteReply | ReadReply | ScanReply | ChangesReply | LockReply | ReserveReply | ErrorReply | AdminReply
+)

@@ -138,6 +138,8 @@ class ReadReply:
     revisions: Sequence[Revision]
     ttls_ms: Sequence[int] = ()
     """Each key's remaining TTL, 0 for none. Empty without ``wants_ttls``, and from hosts that do not know it."""
+    contended: bool = False
+    """Transactions are queued for one of the keys, so a transaction should queue too before it commits."""
 
 
 @attrs.frozen(slots=True)

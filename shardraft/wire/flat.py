@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import attrs
 
+from shardraft.octets.plain import ITEMS_MAX
 from shardraft.wire.schema import load
 
 _FIXED_WORDS: Final = 24
@@ -16,7 +17,7 @@ class FlatCodec:
 
     An attribute maps to the field with the same name in camel case, in the root struct or else in the member's struct.
     A member that is not a struct holds the one remaining attribute, or none if it is Void. Fields may be numbers,
-    booleans, text, bytes, or lists of numbers.
+    booleans, text, bytes, or lists of numbers or bytes.
     """
 
     def __init__(self, root: str, name: str, value_class: Any) -> None:
@@ -40,7 +41,7 @@ class FlatCodec:
     def encode(self, value: Any) -> bytes:
         """One framed message of a single segment."""
         items: list[Any] = [getattr(value, each[0]) for each in self._fields]
-        words = sum([2 if isinstance(item, (int, float)) else 2 + len(item) for item in items])
+        words = sum([_words_max(item) for item in items])
         message = self._root.new_message(_FIXED_WORDS + words)
         body = message.init(self._name) if self._member_type == "struct" else message
         if self._member_type == "void":
@@ -56,6 +57,8 @@ class FlatCodec:
         items: list[Any] = []
         for _, field, is_in_body, is_list in self._fields:
             item = getattr(body if is_in_body else message, field)
+            if is_list and len(item) > ITEMS_MAX:
+                raise ValueError("too many items")
             items.append(tuple(item) if is_list else item)
         return self._class(*items)
 
@@ -72,6 +75,14 @@ class FlatCodecs:
         if name not in self._built:
             self._built[name] = FlatCodec(self._root, name, self.classes[name])
         return self._built[name]
+
+
+def _words_max(item: Any) -> int:
+    if isinstance(item, (int, float)):
+        return 2
+    if isinstance(item, bytes):
+        return 2 + len(item) // 8
+    return 2 + (len(item) if isinstance(item, str) else sum([_words_max(each) for each in item]))
 
 
 def _type_of(field: Any) -> str:

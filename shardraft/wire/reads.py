@@ -37,6 +37,8 @@ _READ: Final = 2
 """The union's number of a read, in requests and in replies alike."""
 _WANTS_TTLS: Final = 1 << 16
 """This flag shares a word with the consistency."""
+_CONTENDED: Final = 1 << 16
+"""This flag shares a word with the tier."""
 _CONSISTENCIES: Final = {int(consistency): consistency for consistency in Consistency}
 
 
@@ -106,7 +108,7 @@ def encode_read_reply(reply: ReadReply) -> bytes:
         _REPLY_READ,
         reply.applied_index,
         0 if reply.age_us is None else reply.age_us ^ INTEGER_MAX,
-        reply.tier,
+        reply.tier | (_CONTENDED if reply.contended else 0),
         5,
         count << 3 | OF_POINTERS,
         words << 2 | 1,
@@ -126,7 +128,7 @@ def decode_read_reply(message: bytes) -> ReadReply | None:
         return None
     count = kind >> 3
     numbers = count if column >> 6 == count else 2 * count
-    if len(message) != 8 + 8 * words or tier > 0xFFFF or column != numbers << 6 | IN_BYTES:
+    if len(message) != 8 + 8 * words or tier >= 2 * _CONTENDED or column != numbers << 6 | IN_BYTES:
         return None
     values: list[Any] = []
     end = _unpack_list(message, _REPLY_WORDS, kind, values)
@@ -138,7 +140,8 @@ def decode_read_reply(message: bytes) -> ReadReply | None:
         ttls_ms = struct.unpack_from(f"<{count}Q", message, 8 + 8 * (end + count))
     if 0 in revisions:
         values = [value if revision else None for value, revision in zip(values, revisions, strict=True)]
-    return ReadReply(request_id, applied, None if age == 0 else age ^ INTEGER_MAX, tier, values, revisions, ttls_ms)
+    age_us = None if age == 0 else age ^ INTEGER_MAX
+    return ReadReply(request_id, applied, age_us, tier & 0xFFFF, values, revisions, ttls_ms, tier >= _CONTENDED)
 
 
 def _unpack_list(message: bytes, start: int, kind: int, items: list[Any]) -> int:

@@ -131,7 +131,9 @@ def _decode_read(request_id: int, read: Any) -> ClientReply:
         raise ValueError("columns of different lengths")
     if 0 in revisions:
         values = [value if revision else None for value, revision in zip(values, revisions, strict=True)]
-    return ReadReply(request_id, read.appliedIndex, _age(read.ageUs), read.tier, values, revisions, ttls_ms)
+    return ReadReply(
+        request_id, read.appliedIndex, _age(read.ageUs), read.tier, values, revisions, ttls_ms, read.contended
+    )
 
 
 def _encode_scan(reply: ScanReply) -> bytes:

@@ -32,6 +32,7 @@ TABLE: list[tuple[Any, str]] = [
     (r.ReadRequest(1, NOWHERE, 1, 100, r.Consistency.STALE, [b"..k"]), READERS),
     (r.ScanRequest(1, NOWHERE, 1, 100, r.Consistency.STALE, b"", b"", 1), READERS),
     (r.ChangesRequest(1, 1, [b"k"], 2, (), 1, 0, 0), READERS),
+    (r.ReserveRequest(1, NOWHERE, 1, (b"..k",)), "write admin"),
     (r.LockRequest(1, NOWHERE, 0, b"..k", b"", 0, False), READERS),
     (r.WriteRequest(1, NOWHERE, 1, 100, samples.CODEC.encode_batch(samples.BATCH)), "write admin"),
     (placement.SurveyRequest(1), "host admin"),

@@ -124,6 +124,7 @@ from shardraft.requests.placement import (
     SurveyRequest,
     TellMapRequest,
 )
+from shardraft.requests.reservations import ReserveReply, ReserveRequest
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.shard_map import HostPlace, Partitioning, Shard, ShardMap
@@ -253,6 +254,7 @@ LINK_MESSAGES: Final[tuple[LinkMessage, ...]] = (
 REQUESTS: Final[dict[str, ClientRequest]] = {
     "write": WriteRequest(1, 7, 5, 9_000, CODEC.encode_batch(BATCH)),
     "read": ReadRequest(2, 7, 5, 9_000, Consistency.STALE, [b"\x00\x01a", b""]),
+    "reserve": ReserveRequest(4, 7, 3, (b"\0\1a",), (b"\0\1b", b"c" * 480), 20, 1000, 100, True, True),
     "lock": LockRequest(4, 7, 1000, b"\0\1.locks/{a}/", b"c" * 32, 42, True),
     "changes": ChangesRequest(4, 2, [b"a", b"b", b"x"], 2, (ShardCursor(7, b"\1\0", 40),), 100, 1000, 3000, (1,)),
     "scan_within": ScanRequest(3, 7, 1, 50, Consistency.STALE, b"", b"", 9, within=KeyRange(b"a", b"b")),
@@ -273,6 +275,8 @@ REQUESTS: Final[dict[str, ClientRequest]] = {
 REPLIES: Final[dict[str, ClientReply]] = {
     "write": WriteReply(1, BatchResult(40, b"\x01\x04\x06", (39,), (40, 0, 42))),
     "read": ReadReply(2, 13, 250, 2, [b"one", None, b""], (40, 0, 41)),
+    "reserve": ReserveReply(4, True, True),
+    "read_contended": ReadReply(4, 9, 0, 0, [b"v"], (3,), (), True),
     "lock": LockReply(4, 44, 42, b"a" * 32, 40, b"worker", b"b" * 32, 41),
     "changes": ChangesReply(
         4,

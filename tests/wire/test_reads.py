@@ -73,7 +73,7 @@ def read_reply(frame: bytes) -> ClientReply | None:
         revisions, values = unpack_numbers(read.revisions), data_list(read.values)
         found = [value if revision else None for value, revision in zip(values, revisions, strict=True)]
         age_us = None if read.ageUs == INTEGER_MAX else read.ageUs
-        return ReadReply(message.requestId, read.appliedIndex, age_us, read.tier, found, revisions)
+        return ReadReply(message.requestId, read.appliedIndex, age_us, read.tier, found, revisions, (), read.contended)
     except MALFORMED:
         return None
 

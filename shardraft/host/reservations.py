@@ -1,0 +1,230 @@
+"""A leader's queues of transactions that compete for keys (docs/protocol.md, "Transactions").
+
+Reservations only save wasted attempts: every commit still checks its conditions. So they are neither stored nor
+replicated, and may be dropped at any time.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Sequence
+from heapq import heappop, heappush
+from typing import Final, TypeAlias
+
+from shardraft.config import Limits
+from shardraft.errors import NotLeader, Overloaded, ShardraftError, TooLarge
+from shardraft.host.outbox import Outbox
+from shardraft.host.voter import Voter
+from shardraft.kv.commands import KEEP, KEY_HELD, BatchCodec
+from shardraft.requests import ErrorReply, WriteRequest
+from shardraft.requests.reservations import RESERVATION_MS_MAX, ReserveReply, ReserveRequest
+from shardraft.shards.keyspace import SLOT_BYTES
+from shardraft.types import NEVER_US, ShardId
+
+QUEUED_KEYS_MAX: Final = 100_000
+"""Keys of all tickets on a host. Further requests are refused, and their transactions retry with a random delay."""
+
+_Rank: TypeAlias = tuple[int, int]
+"""When the transaction began, or ``_GRANTED``, and the ticket's serial number. The lowest rank goes first."""
+_GRANTED: Final = -NEVER_US
+
+
+class _Ticket:
+    def __init__(self, serial: int, connection: int, request: ReserveRequest, now_us: int) -> None:
+        self.serial = serial
+        self.connection = connection
+        self.request = request
+        self.rank: _Rank = (now_us - 1000 * request.age_ms, serial)
+        self.writes = dict.fromkeys(request.read_keys, False) | dict.fromkeys(request.written_keys, True)
+        """For each key, whether the transaction writes it."""
+        self.deadline_us = 0
+
+    @property
+    def is_granted(self) -> bool:
+        return self.rank[0] == _GRANTED
+
+
+class _KeyQueue:
+    """The tickets of one key, sorted by rank. All queues agree on the order, so tickets cannot deadlock."""
+
+    def __init__(self) -> None:
+        self.readers: list[_Rank] = []
+        self.writers: list[_Rank] = []
+
+    def admits(self, rank: _Rank, writes: bool) -> bool:
+        if self.writers and self.writers[0] < rank:
+            return False
+        return not (writes and self.readers and self.readers[0] < rank)
+
+    def front(self, with_readers: bool) -> list[_Rank]:
+        """The first writer, and optionally the readers ahead of it."""
+        if not with_readers:
+            return self.writers[:1]
+        end = bisect_left(self.readers, self.writers[0]) if self.writers else len(self.readers)
+        return self.readers[:end] + self.writers[:1]
+
+
+class Reservations:
+    """Answers ``ReserveRequest``. A handover visits only the front of each queue, whatever its length."""
+
+    def __init__(self, voters: dict[ShardId, Voter], outbox: Outbox, codec: BatchCodec, limits: Limits) -> None:
+        self._voters = voters
+        self._outbox = outbox
+        self._codec = codec
+        self._limits = limits
+        self.queues: dict[bytes, _KeyQueue] = {}
+        self.blocking: dict[int, _Ticket] = {}
+        """The granted tickets that block writes, by serial number."""
+        self._tickets: dict[int, _Ticket] = {}
+        self._by_shard: dict[ShardId, dict[tuple[int, int], _Ticket]] = {}
+        """By connection and the client's ticket number."""
+        self._deadlines: list[tuple[int, int]] = []
+        self._serial = 0
+        self._key_count = 0
+
+    @property
+    def deadline_us(self) -> int:
+        """When ``turn`` must be called even if nothing happens."""
+        return self._deadlines[0][0] if self._deadlines else NEVER_US
+
+    def is_contended(self, keys: Sequence[bytes]) -> bool:
+        return any(key in self.queues for key in keys)
+
+    def write_refusal(self, connection: int, request: WriteRequest) -> ShardraftError | None:
+        """The error for a write to a key whose reservation blocks writes, unless it may be the holder's commit."""
+        try:
+            batch = self._codec.decode_batch(request.payload)
+        except ShardraftError:
+            return None  # The voter reports it.
+        may_be_commit = bool(batch.conditions) and (batch.atomic or bool(batch.groups))
+        for kind, key in zip(batch.kinds, batch.keys, strict=False):
+            if kind == KEEP or key not in self.queues:
+                continue
+            for _, serial in self.queues[key].front(True):
+                holder = self.blocking.get(serial)
+                if holder is not None and not (may_be_commit and holder.connection == connection):
+                    return Overloaded(f"{KEY_HELD}, which reserved it after repeated conflicts", shard=request.shard)
+        return None
+
+    def requested(self, connection: int, request: ReserveRequest, now_us: int) -> None:
+        self._outbox.counters.read_requests += 1
+        self._serial += 1
+        ticket = _Ticket(self._serial, connection, request, now_us)
+        former = self._by_shard.get(request.shard, {}).get((connection, request.ticket))
+        if former is not None:
+            if former.is_granted and former.writes == ticket.writes:
+                former.request = request
+                self._grant(former, False, now_us)
+                return
+            self._end([former], now_us)
+        error = self._refusal(ticket)
+        is_free = self._may_grant(ticket)
+        if error is not None:
+            self._outbox.reply(connection, ErrorReply(request.request_id, error))
+        elif not ticket.writes or (is_free and request.only_if_contended and not self._has_rivals(ticket)):
+            self._outbox.reply(connection, ReserveReply(request.request_id, False, False))
+        else:
+            self._add(ticket)
+            if is_free:
+                self._grant(ticket, False, now_us)
+            else:
+                self._set_deadline(ticket, now_us + 1000 * min(request.hold_ms, self._limits.deadline_ms_max))
+
+    def connection_closed(self, connection: int, now_us: int) -> None:
+        self._end([ticket for ticket in self._tickets.values() if ticket.connection == connection], now_us)
+
+    def turn(self, now_us: int) -> None:
+        """End the tickets whose time is over, and those of shards that this host no longer leads."""
+        if not self._deadlines:
+            return
+        for shard in [shard for shard in self._by_shard if not self._leads(shard)]:
+            self._end(list(self._by_shard[shard].values()), now_us)
+        while self._deadlines:
+            deadline_us, serial = self._deadlines[0]
+            ticket = self._tickets.get(serial)
+            if ticket is None or ticket.deadline_us != deadline_us:
+                heappop(self._deadlines)
+            elif deadline_us <= now_us:
+                self._end([ticket], now_us)
+            else:
+                return
+
+    def _leads(self, shard: ShardId) -> bool:
+        voter = self._voters.get(shard)
+        return voter is not None and voter.serving and voter.raft.leading is not None
+
+    def _refusal(self, ticket: _Ticket) -> ShardraftError | None:
+        shard, limits, request = ticket.request.shard, self._limits, ticket.request
+        if not self._leads(shard):
+            return NotLeader("only the shard's leader reserves keys", shard=shard)
+        is_too_long = any(len(key) > limits.key_bytes_max + SLOT_BYTES for key in ticket.writes)
+        if is_too_long or len(request.read_keys) + len(request.written_keys) > limits.batch_operations_max:
+            return TooLarge("a reservation has more keys, or longer ones, than a batch may have", shard=shard)
+        if self._key_count + len(ticket.writes) > QUEUED_KEYS_MAX:
+            return Overloaded(f"transactions are queued for {QUEUED_KEYS_MAX} keys on this host", shard=shard)
+        return None
+
+    def _may_grant(self, ticket: _Ticket) -> bool:
+        return self._is_first(ticket, ticket.rank)
+
+    def _has_rivals(self, ticket: _Ticket) -> bool:
+        return not self._is_first(ticket, (NEVER_US, 0))
+
+    def _is_first(self, ticket: _Ticket, rank: _Rank) -> bool:
+        for key, writes in ticket.writes.items():
+            if key in self.queues and not self.queues[key].admits(rank, writes):
+                return False
+        return True
+
+    def _grant(self, ticket: _Ticket, has_waited: bool, now_us: int) -> None:
+        request = ticket.request
+        self._remove(ticket)
+        ticket.rank = (_GRANTED, ticket.serial)
+        self._add(ticket)
+        if request.blocks_writes:
+            self.blocking[ticket.serial] = ticket
+        self._set_deadline(ticket, now_us + 1000 * min(request.duration_ms, RESERVATION_MS_MAX))
+        self._outbox.reply(ticket.connection, ReserveReply(request.request_id, True, has_waited))
+
+    def _set_deadline(self, ticket: _Ticket, deadline_us: int) -> None:
+        ticket.deadline_us = deadline_us
+        heappush(self._deadlines, (deadline_us, ticket.serial))
+
+    def _end(self, tickets: list[_Ticket], now_us: int) -> None:
+        """Remove tickets, granted or waiting, and grant those that they held up."""
+        freed: dict[bytes, bool] = {}
+        for ticket in tickets:
+            self._remove(ticket)
+            if not ticket.is_granted:
+                self._outbox.reply(ticket.connection, ReserveReply(ticket.request.request_id, False, True))
+            for key, writes in ticket.writes.items():
+                freed[key] = writes or freed.get(key, False)
+        ranks = {rank for key in freed if key in self.queues for rank in self.queues[key].front(freed[key])}
+        for _, serial in sorted(ranks):
+            candidate = self._tickets[serial]
+            if not candidate.is_granted and self._may_grant(candidate):
+                self._grant(candidate, True, now_us)
+
+    def _add(self, ticket: _Ticket) -> None:
+        self._tickets[ticket.serial] = ticket
+        self._by_shard.setdefault(ticket.request.shard, {})[ticket.connection, ticket.request.ticket] = ticket
+        self._key_count += len(ticket.writes)
+        for key, writes in ticket.writes.items():
+            if key not in self.queues:
+                self.queues[key] = _KeyQueue()
+            insort(self.queues[key].writers if writes else self.queues[key].readers, ticket.rank)
+
+    def _remove(self, ticket: _Ticket) -> None:
+        shard = ticket.request.shard
+        del self._tickets[ticket.serial]
+        del self._by_shard[shard][ticket.connection, ticket.request.ticket]
+        if not self._by_shard[shard]:
+            del self._by_shard[shard]
+        self.blocking.pop(ticket.serial, None)
+        self._key_count -= len(ticket.writes)
+        for key, writes in ticket.writes.items():
+            queue = self.queues[key]
+            ranks = queue.writers if writes else queue.readers
+            del ranks[bisect_left(ranks, ticket.rank)]
+            if not queue.writers and not queue.readers:
+                del self.queues[key]

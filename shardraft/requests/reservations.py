@@ -1,0 +1,46 @@
+"""The request with which conflicting transactions queue at a shard's leader (docs/protocol.md, "Transactions")."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from shardraft.requests.kinds import RequestKind, Right
+from shardraft.types import ShardId
+
+RESERVATION_MS_MAX: Final = 2_000
+"""The longest that one grant lasts, and so the longest that a stalled client delays others."""
+
+
+@attrs.frozen(slots=True)
+class ReserveRequest:
+    """Waits up to ``hold_ms`` to reserve routing keys for ``duration_ms``. Readers of a key share its reservation.
+
+    ``ticket`` names the reservation within its connection. A further request with the same keys renews it, and one
+    without keys releases it. The transaction with the highest ``age_ms`` goes first. With ``only_if_contended``, keys
+    that are free are not reserved. With ``blocks_writes``, the leader refuses other writes to the keys meanwhile.
+    """
+
+    request_id: int
+    shard: ShardId
+    ticket: int
+    read_keys: tuple[bytes, ...] = ()
+    written_keys: tuple[bytes, ...] = ()
+    age_ms: int = 0
+    hold_ms: int = 0
+    duration_ms: int = 0
+    only_if_contended: bool = False
+    blocks_writes: bool = False
+
+
+@attrs.frozen(slots=True)
+class ReserveReply:
+    """``contended``: other transactions were ahead. Unless ``granted``, the ticket has left the queue."""
+
+    request_id: int
+    granted: bool
+    contended: bool
+
+
+KINDS: Final[list[RequestKind]] = [RequestKind("reserve", ReserveRequest, ReserveReply, Right.WRITE)]
