@@ -26,7 +26,8 @@ _ENCLOSING: Final[ContextVar[Transaction | None]] = ContextVar("shardraft_transa
 class Transaction:
     """One attempt of ``Router.transact``. Reads see its own writes; nothing is written until the function returns."""
 
-    def __init__(self, driver: Driver, run: TransactionRun) -> None:
+    def __init__(self, driver: Driver, run: TransactionRun, signal: Signal) -> None:
+        self._signal = signal
         self._driver = driver
         self._run = run
         self._workspace = run.workspace
@@ -47,7 +48,8 @@ class Transaction:
         for key in wanted:
             self._check(key)
         if unread := [key for key in wanted if not workspace.has(key)]:
-            await self._perform(self._run.read(workspace, unread))
+            if missing := workspace.read_from_snapshot(unread):
+                await self._perform(self._run.read(workspace, missing))
             if self._calls_at_first_read is None:
                 self._calls_at_first_read = calls_started()
         return {key: value for key in wanted if (value := workspace.value_of(key)) is not None}
@@ -90,8 +92,7 @@ class Transaction:
             raise DeadlineExceeded("the deadline passed before the transaction could commit; it was not applied")
         if not driver.dispatcher.begin(left_seconds):
             await driver.take_turn(left_seconds)
-        for call in steps:
-            await driver.wait(call)
+        await _wait_for(steps, driver, self._signal)
 
     async def _call(self, function: Callable[[Transaction], Awaitable[Result]]) -> Result:
         enclosing = _ENCLOSING.get()
@@ -104,19 +105,18 @@ class Transaction:
 
     async def _commit(self) -> bool:
         """False when the function must run again."""
-        if not self._workspace.writes and not self._needs_validation():
-            return True
-        await self._perform(self._run.commit())
+        guards = self._may_guard_other_reads()
+        if not self._workspace.writes and len(self._workspace.reads) <= 1 and not guards:
+            return True  # A single read is consistent by itself.
+        await self._perform(self._run.commit(guards))
         return self._run.committed
 
-    def _needs_validation(self) -> bool:
-        """A single read is consistent by itself, and validating it could fail forever on a key that changes often.
+    def _may_guard_other_reads(self) -> bool:
+        """Whether the function may have read outside the transaction, relying on its keys to stay unchanged.
 
-        It needs validation only if it may guard reads outside the transaction. The function can make those through any
-        router, task or thread, so every later call of the process counts.
+        It can do so through any router, task or thread, so every later call of the process counts.
         """
-        count = len(self._workspace.reads)
-        return count > 1 or (count == 1 and self._calls_at_first_read != calls_started())
+        return bool(self._workspace.reads) and self._calls_at_first_read != calls_started()
 
     async def _has_read_stale(self) -> bool:
         self._workspace.writes.clear()
@@ -138,7 +138,7 @@ async def transact(
     try:
         while True:
             run.begin()
-            transaction = Transaction(driver, run)
+            transaction = Transaction(driver, run, signal)
             try:
                 result = await transaction._call(function)
             except Exception:  # If the function saw inconsistent values, its error means nothing.
@@ -147,20 +147,20 @@ async def transact(
             else:
                 if await transaction._commit():
                     return result
-            await _prepare_retry(driver, run, signal)
+            await _wait_for(run.prepare_retry(), driver, signal)
+            driver.dispatcher.flush_soon()  # The driver must learn when the turn ends, even if nothing is sent.
     finally:
         run.leave_queues()
-        if driver.core.wants_flush and not driver.dispatcher.closed:
-            driver.dispatcher.flush_soon()  # A reservation may have been released.
+        if driver.core.transactions.exchange.requests and not driver.dispatcher.closed:
+            driver.dispatcher.flush_soon()  # A reservation was released.
 
 
-async def _prepare_retry(driver: Driver, run: TransactionRun, signal: Signal) -> None:
-    for call in run.prepare_retry():
+async def _wait_for(steps: Steps, driver: Driver, signal: Signal) -> None:
+    for call in steps:
         if isinstance(call, Pause):
             driver.dispatcher.flush_soon()
             await driver.wait_until(signal, call.deadline_us)
+            if driver.dispatcher.closed:
+                raise Unavailable("the Router was closed while the transaction was waiting to retry", applied="no")
         else:
             await driver.wait(call)
-        if driver.dispatcher.closed:
-            raise Unavailable("the Router was closed while the transaction was waiting to retry", applied="no")
-    driver.dispatcher.flush_soon()  # The driver must learn when the turn ends, even if the function sends nothing.

@@ -23,8 +23,6 @@ SLOTS_MAX: Final = 1 << (8 * SLOT_BYTES)
 """More slots than this do not fit the two bytes of a routing key."""
 LOCKS: Final = b".locks/"
 """What the keys of locks begin with; with range partitioning it follows the lock's name."""
-RESERVATION_SUFFIX: Final = b"/reserved-" + b"0" * 32
-"""Ends like the key of a lock, so that exports skip it, but is too long to be taken for a contender."""
 
 
 class Partitioning(IntEnum):
@@ -85,14 +83,6 @@ def routing_key(key: bytes, partitioning: Partitioning, slots: int) -> bytes:
     if partitioning is Partitioning.RANGE:
         return key
     return slot_of(key, slots).to_bytes(SLOT_BYTES, "big") + key
-
-
-def is_reservation(key: bytes) -> bool:
-    """Whether a user key or routing key is a transaction's reservation.
-
-    Scans and watches omit these: a program that lists all keys does not expect any that it never asked for.
-    """
-    return key.endswith(RESERVATION_SUFFIX) and LOCKS in key[: SLOT_BYTES + len(LOCKS)]
 
 
 def user_key(routing: bytes, partitioning: Partitioning) -> bytes:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import attrs
 
 from shardraft.errors import Compacted
-from shardraft.shards.keyspace import KeyRange, is_reservation, prefix_range, user_key
+from shardraft.shards.keyspace import KeyRange, prefix_range, user_key
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import vary_router
@@ -57,7 +57,7 @@ class CommittedChanges:
             taken = self._taken.get(shard.shard, 0)
             for routing_key, revision, value in changes[taken:]:
                 key = user_key(routing_key, shard_map.partitioning)
-                if (key, revision) not in self.values and not is_reservation(key):
+                if (key, revision) not in self.values:
                     self.values[key, revision] = value
                     insort(self.revisions.setdefault(key, []), revision)
             self._taken[shard.shard] = len(changes)

@@ -32,7 +32,6 @@ from shardraft_router import (
     driver,
     open_router,
 )
-from shardraft_router.core.reservations import marker_of
 
 pytestmark = pytest.mark.anyio
 
@@ -348,14 +347,3 @@ async def test_a_guard_key_covers_reads_of_other_routers_and_threads(hosts, rout
     deadline_us = router._driver.begin(None)
     with blocking.open_router(hosts.endpoints, timeout_seconds=60) as other, ThreadPoolExecutor(1) as pool:
         assert await router.transact(audit) == (b"new", b"new")
-
-
-async def test_scans_and_watches_omit_reservations(router):
-    markers, keys = [marker_of(b"{r}%d" % number) for number in range(5)], [b".m{r}1", b".m{r}2"]
-    async with router.watch(prefix=b".") as watch:
-        await router.batch([Put(key, b"") for key in markers + keys])
-        assert (await anext(watch)).key == keys[0]
-    for options in ({}, {"limit": 2}, {"limit": 2, "ordered": False}):
-        assert [key async for key, _ in router.scan(prefix=b".", **options)] == keys
-    assert await router.delete_prefix(b".") == len(keys)
-    assert len(await router.get_many(markers)) == len(markers)

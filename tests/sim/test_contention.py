@@ -9,7 +9,6 @@ from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.sim.transactions import SimTransaction, simulated_work
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.reservations import RECENT_KEYS_MAX, marker_of
 from shardraft_router.core.transaction_runs import TURN_US_MAX, TURN_US_MIN
 
 KEY = b"{a}/count"
@@ -101,33 +100,10 @@ def test_a_slow_router_does_not_wait_for_a_busy_one_to_finish(cluster):
     assert finish(cluster, start(other, [partial(increment, work=lambda run: [simulated_work(other, 30_000)])]))
     assert sum(each.run.committed for each in crowd) < 400
     cluster.run(seconds=0.02)
-    assert cluster.read(marker_of(KEY)) is None
-
-
-def test_only_recently_written_keys_are_polled_for_reservations(cluster):
-    core = cluster.client().core
-    reservations = core.transactions.reservations
-    reservations.note_written([b"%d" % number for number in range(RECENT_KEYS_MAX)] + [b"long" * 120])
-    reservations.poll([b"0", b"long" * 120], cluster.client().clock.now_us())
-    assert not core.wants_flush
-    reservations.poll([b"1"], cluster.client().clock.now_us())
-    assert core.wants_flush
+    assert not cluster.host(1).reservations.queues
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.seeds) for seed in range(1, 6))])
 def test_contention_among_faults(seed):
     report = simulate(SimulationOptions(seed=seed, seconds=6.0 if seed else 2.0, learners=(), contention=True))
     assert all(report.checked[kind] for kind in ("transfers", "audits", "additions", "batches", "prefix_deletions"))
-
-
-def test_a_router_asks_for_a_reservation_less_often_when_replies_are_slow(cluster):
-    finish(cluster, start(cluster.client(), [increment]))
-    cluster.write(marker_of(KEY), b"")
-    cluster.world.network.quality.delay_us = 25_000
-    oracle = cluster.world.invariants.oracle(1)
-    before = oracle.applied_index
-    waiting = start(cluster.client(), [partial(increment, work=lambda run: [simulated_work(cluster.client(), 9_000)])])
-    cluster.run(seconds=5)
-    assert 2 <= oracle.applied_index - before <= 15
-    cluster.wait(cluster.delete(marker_of(KEY)))
-    assert finish(cluster, waiting)

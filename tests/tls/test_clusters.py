@@ -11,7 +11,6 @@ import socketserver
 import ssl
 import subprocess
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
@@ -29,8 +28,6 @@ from shardraft.local.layout import LOOPBACK, SHARDRAFT, Layout, Place, free_port
 from shardraft.requests import StatusReply
 from shardraft.tls.authority import Authority
 from shardraft_router import blocking, open_router
-from shardraft_router.core.reservations import marker_of
-from shardraft_router.core.transaction_runs import STARVING_US
 from tests.eventually import eventually
 
 SECRET = b"for nobody else's eyes"
@@ -264,14 +261,12 @@ def test_the_steward_and_a_recovery_speak_tls() -> None:
 
 @pytest.mark.parametrize("role", ["read", "write"])
 def test_a_starving_read_only_transaction_works_with_a_restricted_certificate(host, role):
-    folder, reserved = host.ca.issue(f"audit-{role}", role, prefix=b"{shop}/"), []
+    folder = host.ca.issue(f"audit-{role}", role, prefix=b"{shop}/")
 
     def audit(transaction):
-        transaction.get_many([b"{shop}/a", b"{shop}/b"])
-        reserved.extend(rival.get_many([marker_of(b"{shop}/a")]))
-        attempts.append(time.monotonic())
-        # Lose until the router must have asked for a reservation.
-        if not reserved and (role == "write" or len(attempts) < 4 or attempts[-2] < attempts[1] + STARVING_US / 1e6):
+        transaction.get(b"{shop}/a")
+        attempts.append(None)
+        if len(attempts) < 3:
             rival.put(b"{shop}/a", b"")
 
     attempts = []
@@ -280,4 +275,4 @@ def test_a_starving_read_only_transaction_works_with_a_restricted_certificate(ho
         blocking.open_router(host.endpoint, certificates=folder, timeout_seconds=60) as router,
     ):
         router.transact(audit)
-    assert bool(reserved) == (role == "write")
+    assert len(attempts) == 3

@@ -323,7 +323,7 @@ def _own(error: ShardraftError) -> ShardraftError:
 class ReadGroup(Group):
     """Reads of many user ``keys``, in parts of one shard each; the first part that fails fails the group."""
 
-    __slots__ = ("_revisions", "_values", "as_of_us", "consistency", "keys")
+    __slots__ = ("_revisions", "_values", "as_of_us", "consistency", "contended", "keys")
 
     def __init__(self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int) -> None:
         super().__init__(deadline_us)
@@ -331,6 +331,8 @@ class ReadGroup(Group):
         self.consistency = consistency
         self.as_of_us = NEVER_US
         """That of the oldest reply."""
+        self.contended = False
+        """Whether any reply had ``ReadReply.contended``."""
         self._values: list[bytes | None] = [None] * len(keys)
         self._revisions: list[tuple[Sequence[int], Sequence[int]]] = []
 

@@ -38,6 +38,7 @@ from shardraft_router.core.locks import Locks
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.polling import PollAttempt
 from shardraft_router.core.replicas import Replicas
+from shardraft_router.core.reservations import ReserveAttempt
 from shardraft_router.core.scans import Scan, plan_scan, wanted_range
 from shardraft_router.core.tasks import CoreTasks
 from shardraft_router.core.transaction_runs import Transactions
@@ -369,7 +370,7 @@ class RouterCore:
         attempt = link.pending.pop(reply.request_id, None)
         if attempt is None:
             return
-        if attempt.left_us > link.answered_us and not isinstance(attempt, (PollAttempt, LockQuery)):
+        if attempt.left_us > link.answered_us and not isinstance(attempt, (PollAttempt, LockQuery, ReserveAttempt)):
             link.answered_us = min(attempt.left_us, now_us)
         strays = len(self._exchange.strays)
         try:
@@ -509,7 +510,7 @@ class RouterCore:
                 self._drop(link, now_us, f"it said nothing for {self.limits.silence_ms_max} ms")
                 return
             lost_us = attempt.left_us + unanswered_us
-            if now_us < lost_us and isinstance(attempt, (PollAttempt, LockQuery)):
+            if now_us < lost_us and isinstance(attempt, (PollAttempt, LockQuery, ReserveAttempt)):
                 # Its time counts from the end of its hold, so what is sent after it may be due before it.
                 self._exchange.wake_at(min(silent_us, lost_us, now_us + silence_us))
                 continue
@@ -532,7 +533,7 @@ class RouterCore:
         """Fail every call whose deadline has passed, wherever it waits."""
         exchange = self._exchange
         why = self._links.obstacle()
-        turn_ends_us = self.transactions.expire(now_us)  # First, because it may start writes.
+        turn_ends_us = self.transactions.expire(now_us)
         unrouted = [stray for stray in exchange.strays if not isinstance(stray, FrozenBatch)]
         earliest = expire_calls([*self._unmapped, *unrouted], now_us, None, why, exchange)
         for batch in self._stray_batches():

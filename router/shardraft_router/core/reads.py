@@ -320,6 +320,7 @@ class ReadLane:
                 )
                 if isinstance(call.group, ReadGroup):
                     call.group.as_of_us = min(call.group.as_of_us, _as_of_us(age_us, now_us))
+                    call.group.contended |= reply.contended
                 if len(found) == count:
                     call.applied_index = reply.applied_index
                     if call.wants_ttl and reply.ttls_ms:

@@ -1,112 +1,162 @@
-"""Reservations keep a slow or distant router from losing every race for a key (docs/protocol.md, "Transactions").
+"""How a transaction queues for its keys at the leaders of their shards (docs/protocol.md, "Transactions").
 
-A router whose transaction keeps losing writes a short-lived marker key. Routers that write the key often poll that
-marker alongside their own requests, and hold their commits back while it exists. Reservations are advisory: one that
-is missed, refused or lost costs only fairness.
+Reservations are advisory: one that is refused, lost or expired costs only another attempt.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Callable
 from typing import Final, Protocol
 
-from shardraft.kv.commands import ABSENT, DELETE, PUT_EXPIRING, with_ttl
-from shardraft.requests import Consistency
-from shardraft.shards.keyspace import LOCKS, RESERVATION_SUFFIX
-from shardraft.types import Revision
-from shardraft_router.core.calls import ReadCall, WriteCall
+from shardraft.errors import DeadlineExceeded, ShardraftError
+from shardraft.requests import ClientReply
+from shardraft.requests.reservations import ReserveReply, ReserveRequest
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import ShardId
+from shardraft_router.core.calls import Call
+from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.key_queues import WRITES
+from shardraft_router.core.links import Link
+from shardraft_router.core.tasks import Steps
+from shardraft_router.core.writes import WriteLane
 
-RECENT_KEYS_MAX: Final = 1024
-"""Markers are polled for this many recently written keys, so a transaction on other keys costs nothing extra."""
-_POLL_US: Final = 10_000
-"""An absent marker is read at most this often."""
-_REQUEST_US: Final = 1_000_000
-"""The timeout of requests for markers, and how long a poll's result is trusted."""
-_SLICE_US: Final = 25_000
-"""For this long a reservation passes on to the router's queued transactions, which spreads its cost."""
+_HOLD_US_MAX: Final = 10_000_000
+_MARGIN_US_MAX: Final = 100_000
 
 
-class MarkerAccess(Protocol):
+class Pause(Call):
+    """Asks the caller to wait until ``deadline_us``, or until the transaction calls ``wake``.
+
+    It must not occupy a call slot: queued transactions would use up those that the first in line needs.
+    """
+
+
+class LeaderAccess(Protocol):
     """What reservations need of the router's core."""
 
-    def read(self, key: bytes, consistency: Consistency, deadline_us: int) -> ReadCall: ...
+    @property
+    def shard_map(self) -> ShardMap | None: ...
 
-    def write(self, kind: int, key: bytes, value: bytes, condition: int, deadline_us: int) -> WriteCall: ...
-
-
-def marker_of(key: bytes) -> bytes:
-    """The marker's key. It has the tag of ``key``, and a certificate whose prefix covers ``key`` covers it too."""
-    return LOCKS + (key if b"{" in key or b"}" in key else b"{" + key + b"}") + RESERVATION_SUFFIX
+    def write_lane(self, routing_key: bytes) -> WriteLane: ...
 
 
-class _Marker:
-    """What this router knows of one marker."""
+class ReserveAttempt:
+    """One ``ReserveRequest``. The host may stay silent until ``left_us``. After an error, ``reply`` stays None."""
 
-    def __init__(self) -> None:
-        self.poll: ReadCall | None = None
-        self.polled_us = 0
-        self.foreign_until_us = 0
-        self.own_revision: Revision = ABSENT
+    def __init__(self, on_done: Callable[[], object] | None) -> None:
+        self.sent_us = self.left_us = 0
+        self.is_done = False
+        self.reply: ReserveReply | None = None
+        self._on_done = on_done
 
-    def is_foreign(self, now_us: int) -> bool:
-        poll = self.poll
-        if poll is not None and poll.done:
-            found = poll.error is None and poll.revisions[0] not in (ABSENT, self.own_revision)
-            self.poll, self.foreign_until_us = None, self.polled_us + _REQUEST_US if found else 0
-        return now_us < self.foreign_until_us
+    def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
+        if isinstance(reply, ReserveReply):
+            self.reply = reply
+        self._finish()
+
+    def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:
+        self._finish()
+
+    def _finish(self) -> None:
+        self.is_done = True
+        if self._on_done is not None:
+            self._on_done()
 
 
-class Reservations:
-    """The reservations that one router holds, and those of other routers that it has seen."""
+class Reservation:
+    """The reservation of one call of ``transact``. ``is_granted``: every leader that had to grant it has done so."""
 
-    def __init__(self, core: MarkerAccess, key_bytes_max: int) -> None:
+    def __init__(
+        self,
+        core: LeaderAccess,
+        exchange: Exchange,
+        deadline_us: int,
+        clock: Callable[[], int],
+        wake: Callable[[], object],
+    ) -> None:
         self._core = core
-        self._key_bytes_max = key_bytes_max
-        self._recent: dict[bytes, _Marker] = {}
-        self._held: dict[bytes, tuple[Revision, int, int]] = {}
-        """For each reserved key: the marker's revision, the end of the slice, and the expiry."""
+        self._exchange = exchange
+        self._clock = clock
+        self._wake = wake
+        self._began_us = clock()
+        self._deadline_us = deadline_us
+        self._ticket = 0
+        self._accesses: dict[bytes, int] = {}
+        self._links: dict[ShardId, Link] = {}
+        """Where the ticket may be queued or granted."""
+        self.is_granted = False
 
-    def can_reserve(self, key: bytes) -> bool:
-        return len(marker_of(key)) <= self._key_bytes_max
+    def acquire(self, accesses: dict[bytes, int], duration_us: int, only_if_contended: bool, blocks: bool) -> Steps:
+        """Reserve or renew the keys shard by shard, in one order to avoid deadlock. Raises ``DeadlineExceeded``."""
+        if accesses != self._accesses:
+            self.release()
+        self._accesses, self.is_granted = accesses, False
+        self._ticket = self._ticket or self._exchange.take_request_id()
+        for keys in self._keys_by_shard():
+            while True:
+                attempt = self._ask(keys, duration_us, only_if_contended and not self.is_granted, blocks)
+                while not attempt.is_done and self._clock() < self._deadline_us:
+                    yield Pause(self._deadline_us)
+                reply = attempt.reply
+                if reply is None and attempt.is_done:
+                    self.release()  # A read-only certificate, an older host, or a change of leader.
+                    return
+                if reply is not None and (reply.granted or not reply.contended):
+                    self.is_granted = self.is_granted or reply.granted
+                    break
+                if self._hold_ms() == 0:
+                    raise DeadlineExceeded(
+                        "the transaction timed out behind others that use the same keys; it was not applied: "
+                        "run fewer at once, or raise timeout_seconds"
+                    )
 
-    def note_written(self, keys: Iterable[bytes]) -> None:
-        for key in keys:
-            self._recent[key] = self._recent.pop(key) if key in self._recent else _Marker()
-            if len(self._recent) > RECENT_KEYS_MAX:
-                del self._recent[next(iter(self._recent))]
+    def release(self) -> None:
+        """Give up the reservation or the position in line, without waiting for replies."""
+        exchange = self._exchange
+        for shard, link in self._links.items():
+            if link.up:
+                request = ReserveRequest(exchange.take_request_id(), shard, self._ticket)
+                exchange.send(link, ReserveAttempt(None), request, self._clock())
+        self._links, self.is_granted = {}, False
 
-    def poll(self, keys: Iterable[bytes], now_us: int) -> bytes:
-        """One of ``keys`` that another router is known to have reserved, or b"". Starts reads but waits for none."""
-        reserved = b""
-        for key in keys:
-            marker = self._recent.get(key)
-            if marker is None:
-                continue
-            if marker.is_foreign(now_us):
-                reserved = key
-            elif now_us < marker.polled_us + _POLL_US:
-                continue
-            if marker.poll is None and self.can_reserve(key):
-                marker.polled_us = now_us
-                marker.poll = self._core.read(marker_of(key), Consistency.LINEARIZABLE, now_us + _REQUEST_US)
-        return reserved
+    def _keys_by_shard(self) -> list[dict[bytes, int]]:
+        shard_map = self._core.shard_map
+        assert shard_map is not None
+        by_shard: dict[ShardId, dict[bytes, int]] = {}
+        for key, access in self._accesses.items():
+            owner, routing_key = shard_map.locate(key)
+            by_shard.setdefault(owner.shard, {})[routing_key] = access
+        return [by_shard[shard] for shard in sorted(by_shard)]
 
-    def request(self, key: bytes, duration_us: int, now_us: int, deadline_us: int) -> WriteCall:
-        """Try to reserve ``key``. The write depends on no read, so a distant router's chance is as good as any."""
-        value = with_ttl(duration_us // 1000)
-        return self._core.write(PUT_EXPIRING, marker_of(key), value, ABSENT, min(deadline_us, now_us + _REQUEST_US))
+    def _hold_ms(self) -> int:
+        """How long the next request may wait. It is a part of the timeout, so that a dead leader is noticed in time.
 
-    def granted(self, key: bytes, revision: Revision, duration_us: int, now_us: int) -> None:
-        self._held[key] = (revision, now_us + _SLICE_US, now_us + duration_us)
-        self.note_written([key])
-        marker = self._recent[key] = _Marker()
-        marker.own_revision = revision
+        Waiting ends before the deadline: under overload, the first in line would otherwise spend its turn timing out.
+        """
+        third_us = (self._deadline_us - self._began_us) // 3
+        left_us = self._deadline_us - min(third_us, _MARGIN_US_MAX) - self._clock()
+        return max(0, min(left_us, third_us, _HOLD_US_MAX)) // 1000
 
-    def holds_any(self, keys: Iterable[bytes], now_us: int) -> bool:
-        return any(key in self._held and now_us < self._held[key][2] for key in keys)
-
-    def release(self, keys: Iterable[bytes], wanted: Container[bytes], now_us: int) -> None:
-        """Release the reservations of ``keys``, except those still ``wanted`` whose slice has not ended."""
-        for key in keys:
-            if key in self._held and (key not in wanted or now_us >= self._held[key][1]):
-                self._core.write(DELETE, marker_of(key), b"", self._held.pop(key)[0], now_us + _REQUEST_US)
+    def _ask(self, keys: dict[bytes, int], duration_us: int, only_if_contended: bool, blocks: bool) -> ReserveAttempt:
+        attempt, now_us = ReserveAttempt(self._wake), self._clock()
+        route = self._core.write_lane(next(iter(keys))).route
+        link = route.link(now_us)
+        if link is None:
+            attempt.is_done = True
+            return attempt
+        request = ReserveRequest(
+            self._exchange.take_request_id(),
+            route.shard.shard,
+            self._ticket,
+            tuple([key for key, access in keys.items() if not access & WRITES]),
+            tuple([key for key, access in keys.items() if access & WRITES]),
+            (now_us - self._began_us) // 1000,
+            self._hold_ms(),
+            duration_us // 1000,
+            only_if_contended,
+            blocks,
+        )
+        self._links[request.shard] = link
+        self._exchange.send(link, attempt, request, now_us)
+        attempt.left_us += 1000 * request.hold_ms
+        return attempt

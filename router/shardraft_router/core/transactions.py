@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TypeAlias
 
 from shardraft.kv.commands import (
@@ -25,6 +26,8 @@ class Workspace:
     """What one attempt of a transaction has read and means to write."""
 
     def __init__(self) -> None:
+        self.snapshot: dict[bytes, tuple[bytes | None, Revision]] = {}
+        """Keys that were fetched at one moment before the attempt began."""
         self.reads: dict[bytes, tuple[bytes | None, Revision]] = {}
         self.writes: dict[bytes, tuple[int, bytes]] = {}
 
@@ -36,6 +39,17 @@ class Workspace:
             return self.reads[key][0]
         kind, value = self.writes[key]
         return None if kind == DELETE else written_value(kind, value)
+
+    def read_from_snapshot(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Note those ``keys`` as read that the snapshot has, and return the others."""
+        for key in keys:
+            if key in self.snapshot:
+                self.reads.setdefault(key, self.snapshot[key])
+        return [key for key in keys if key not in self.snapshot]
+
+    @property
+    def is_within_snapshot(self) -> bool:
+        return all(key in self.snapshot for key in self.reads)
 
     def note_read(self, key: bytes, value: bytes | None, revision: Revision) -> None:
         self.reads.setdefault(key, (value, revision))

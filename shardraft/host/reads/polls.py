@@ -17,7 +17,7 @@ from shardraft.host.reads.history import EntryChanges
 from shardraft.host.reads.proofs import Proofs
 from shardraft.host.replica import Replica
 from shardraft.requests import ChangesReply, ChangesRequest, ChangesStatus, ErrorReply, ShardChanges, ShardCursor
-from shardraft.shards.keyspace import KeyRange, is_reservation
+from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NEVER_US, Revision, ShardId
 
 IDLE_US: Final = 10_000_000
@@ -274,7 +274,7 @@ class Polls:
         self._turn_bytes -= _STEP_BYTES + _KEY_BYTES * min(len(bounds), len(changes.keys))
         for number in changes.matches(bounds, poll.request.slot_bytes):
             key, value, revision = changes.keys[number], changes.values[number], changes.revisions[number]
-            if revision <= search.revision or not wanted.holds(key) or (not value and is_reservation(key)):
+            if revision <= search.revision or not wanted.holds(key):
                 continue
             if poll.is_full:
                 return  # Inside the entry: the next poll goes on after the last change that was told.

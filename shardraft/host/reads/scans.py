@@ -8,7 +8,7 @@ from shardraft.kv.commands import Stored
 from shardraft.kv.machine import Machine
 from shardraft.kv.scan import Page
 from shardraft.requests import NO_KEYS, ScanRequest
-from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange, is_reservation, slot_range
+from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange, slot_range
 
 PAGE_SLOTS_MAX: Final = 1024
 """A page that picks keys out of slots ends after so many, and says that there is more."""
@@ -36,12 +36,7 @@ def scan_page(machine: Machine, request: ScanRequest, entries_max: int, bytes_ma
     if next_start is None and held.end != request.end:
         # The shard ends sooner than the client's map says. Told that nothing is left, it would miss the rest.
         next_start = held.end
-    return Page(_visible_rows(page), next_start, page.spent_bytes)
-
-
-def _visible_rows(page: Page) -> list[tuple[bytes, Stored]]:
-    # Reservations have no value, which is cheaper to test than the key.
-    return [row for row in page.rows if row[1].value or not is_reservation(row[0])]
+    return Page(page.rows, next_start, page.spent_bytes)
 
 
 def _scan_slots(
@@ -74,7 +69,7 @@ def _scan_lowest(machine: Machine, held: KeyRange, within: KeyRange, count: int,
         spent_bytes += page.spent_bytes + _SEEK_BYTES
         if not page.rows:
             break
-        rows = sorted(rows + _visible_rows(page), key=lambda row: row[0][SLOT_BYTES:])[:count]
+        rows = sorted(rows + page.rows, key=lambda row: row[0][SLOT_BYTES:])[:count]
         found_bytes = sum([len(key) + len(stored.value) for key, stored in rows])
         if len(rows) == count:
             within = within.overlap(KeyRange(b"", rows[-1][0][SLOT_BYTES:]))

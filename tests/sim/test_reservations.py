@@ -1,0 +1,146 @@
+"""Transactions of separate routers queue at the leader."""
+
+import pytest
+
+from shardraft.errors import DeadlineExceeded
+from shardraft.host import reservations
+from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.requests import ReserveRequest
+from shardraft.requests.reservations import RESERVATION_MS_MAX
+from shardraft.sim.cluster import Cluster
+from shardraft.sim.transactions import SimTransaction, simulated_work
+from shardraft_router.core import RouterLimits
+from tests.sim.test_contention import KEY, finish, increment, start
+
+
+@pytest.fixture
+def cluster():
+    cluster = Cluster(hosts=1)
+    cluster.write(KEY, b"0")
+    return cluster
+
+
+def routers(cluster, count):
+    return [cluster.world.add_client(RouterLimits()) for _ in range(count)]
+
+
+def repeat(client, function, times, done):
+    """One call at a time, as a worker process makes them."""
+
+    def steps():
+        for _ in range(times):
+            transaction = SimTransaction(client, 60_000_000)
+            yield from transaction.perform(function)
+            assert transaction.error is None
+            done.append(transaction)
+
+    client.core.tasks.spawn(steps())
+    client.pump()
+
+
+def cost_per_commit(cluster, function, contenders, times):
+    """Requests and simulated milliseconds, on a cluster with one host."""
+    counters, done = cluster.host(1).outbox.counters, []
+    before, began_ms = counters.read_requests + counters.write_requests, cluster.now_ms
+    for client in routers(cluster, contenders):
+        repeat(client, function, times, done)
+    cluster.run_until(lambda: len(done) == contenders * times, seconds_max=600)
+    requests = counters.read_requests + counters.write_requests - before
+    return requests / len(done), (cluster.now_ms - began_ms) / len(done)
+
+
+def test_work_per_commit_does_not_grow_with_the_number_of_routers(cluster):
+    few, many = cost_per_commit(cluster, increment, 10, 2), cost_per_commit(cluster, increment, 100, 2)
+    assert many[0] < 1.2 * few[0] < 8
+    assert many[1] < 1.2 * few[1]
+    assert cluster.read(KEY) == b"220"
+
+
+def test_throughput_holds_when_the_queue_is_longer_than_the_timeout(cluster):
+    _, commit_ms = cost_per_commit(cluster, increment, 10, 1)
+    crowd = []
+    for client in routers(cluster, 50) * 4:
+        crowd += start(client, [increment], seconds=10 * commit_ms / 1000)
+        cluster.run(seconds=commit_ms / 4000)
+    finish(cluster, crowd)
+    assert sum(each.run.committed for each in crowd) > 200 / 4 * 0.7
+    assert {type(each.error) for each in crowd if each.error} == {DeadlineExceeded}
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_slow_transaction_beats_plain_puts_and_delays_no_other_key(cluster, writes):
+    client, latencies_ms = cluster.client(), {KEY: [], b"other": []}
+
+    def put_forever(key):
+        while True:
+            began_ms = cluster.now_ms
+            yield (call := client.core.write(PUT, key, b"1", ANY_REVISION, client.clock.now_us() + 10_000_000))
+            assert call.error is None
+            latencies_ms[key].append(cluster.now_ms - began_ms)
+
+    def slow(run):
+        yield from increment(run) if writes else run.read(run.workspace, [KEY])
+        yield simulated_work(client, 60_000)
+
+    for key in latencies_ms:
+        client.core.tasks.spawn(put_forever(key))
+    assert finish(cluster, start(client, [slow], seconds=1))
+    cluster.run(seconds=0.1)
+    assert max(latencies_ms[b"other"]) < 30 < max(latencies_ms[KEY])
+
+
+def test_the_queue_survives_a_change_of_leader():
+    cluster = Cluster()
+    cluster.write(KEY, b"0")
+    crowd = [start(client, [increment], seconds=10)[0] for client in routers(cluster, 20)]
+    cluster.run_until(lambda: sum(each.run.committed for each in crowd) >= 3)
+    cluster.isolate(cluster.leader())
+    finish(cluster, crowd)
+    assert cluster.read(KEY) == b"20"
+
+
+class Leader:
+    """A host's queues, with one ticket per connection."""
+
+    def __init__(self, cluster):
+        self.queues = cluster.host(1).reservations
+
+    def ask(self, connection, reads=(), writes=(), age_ms=0):
+        request = ReserveRequest(connection, 1, 1, reads, writes, age_ms, 9000, 9000)
+        self.queues.requested(connection, request, 0)
+
+    def granted(self):
+        return [ticket.connection for ticket in self.queues._tickets.values() if ticket.is_granted]
+
+
+def test_the_oldest_goes_first_and_readers_share(cluster):
+    leader = Leader(cluster)
+    leader.ask(101, writes=(b"a",))
+    leader.ask(102, writes=(b"a", b"b"), age_ms=5)
+    leader.ask(103, writes=(b"b",))
+    leader.ask(104, reads=(b"a",), age_ms=9)
+    leader.ask(105, reads=(b"a",), age_ms=8)
+    assert leader.granted() == [101]
+    leader.queues.connection_closed(101, 0)
+    assert leader.granted() == [104, 105]
+    leader.ask(104)
+    assert leader.granted() == [105]
+    leader.queues.turn(1000 * RESERVATION_MS_MAX)
+    assert leader.granted() == [102]
+
+
+def test_oversized_requests_are_not_queued(cluster):
+    leader = Leader(cluster)
+    leader.ask(101, writes=(b"k" * 1000,))
+    leader.ask(102, writes=(b"k",) * 5000)
+    assert not leader.queues.queues
+
+
+@pytest.mark.replaces_code
+def test_transactions_commit_although_the_queues_are_full(cluster, monkeypatch):
+    monkeypatch.setattr(reservations, "QUEUED_KEYS_MAX", 2)
+    crowd = [start(client, [increment])[0] for client in routers(cluster, 10)]
+    while not all(each.run.committed or each.error for each in crowd):
+        cluster.run(seconds=0.002)
+        assert len(cluster.host(1).reservations._tickets) <= 2
+    assert cluster.read(KEY) == b"10"
