@@ -24,6 +24,7 @@ from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.faults.crash_points import CrashPoint, Point
 from shardraft.sim.procedures import SimAdmin
 from shardraft.sim.process import Process
+from shardraft.sim.recovery_clients import KEY_MARKER, RecoveryClients
 from shardraft.sim.world import World
 from shardraft.types import HostId, Index, ShardId
 from shardraft_router.core import RouterLimits
@@ -80,6 +81,7 @@ class Disaster:
         self._left = [each for each in world.processes.values() if each.is_learner or each.node in self._hosts]
         self._endpoints = [process.endpoint for process in self._left]
         self._fenced: list[HostId] = []
+        self._clients = RecoveryClients(world)
 
     def run(self) -> int:
         """Lose, recover and judge; how many replicas were compared. Raises ``SimulationFailure``."""
@@ -91,6 +93,8 @@ class Disaster:
         if not any(self._recovers(attempt) for attempt in range(ATTEMPTS_MAX)):
             raise world.failure(f"recovery: shards are without a majority after {ATTEMPTS_MAX} attempts")
         self._check_fencing()
+        self._clients.await_progress(self._wait)
+        self._clients.finish(self._wait, [shard for shard in self._shards if self._was_recovered(shard)])
         compared = 0
         for shard in self._shards:
             self._probe(shard)
@@ -105,8 +109,11 @@ class Disaster:
 
     def _strike(self) -> None:
         world = self._world
-        world.workload.running = False
         world.heal()
+        if world.options.locks or world.options.watchers or world.options.readers:
+            self._start_clients()
+        world.workload.running = False
+        self._clients.is_after_loss = True
         world.note(f"hosts {self._lost} are lost for good")
         for node, process in world.processes.items():
             if process.is_up and (node in self._lost or process.stopped or self._random.random() < 0.3):
@@ -117,9 +124,30 @@ class Disaster:
                 world.start_process(node)
         world.run(5.0)
         # What the clients of before are told is judged by a history that is about to end.
-        world.cut([(client.node, node) for client in world.clients for node in world.processes])
-        world.cut([(node, client.node) for client in world.clients for node in world.processes])
+        former = [client for client in world.clients if client not in self._clients.clients]
+        world.cut([(client.node, node) for client in former for node in world.processes])
+        world.cut([(node, client.node) for client in former for node in world.processes])
         world.run(2.0)
+
+    def _start_clients(self) -> None:
+        """Let clients work, in the end with writes that reach no survivor and will therefore be lost."""
+        world = self._world
+        self._clients.start([self._key_in(shard, KEY_MARKER) for shard in self._shards])
+        self._clients.await_progress(self._wait)
+        cut = [(lost, process.node) for lost in self._lost for process in self._left]
+        world.cut(cut)
+        world.run(self._random.random())
+        world.uncut(cut)
+
+    def _key_in(self, shard: ShardId, prefix: bytes) -> bytes:
+        number = 0
+        while self._world.shard_map.locate(b"%s-%d" % (prefix, number))[0].shard != shard:
+            number += 1
+        return b"%s-%d" % (prefix, number)
+
+    def _was_recovered(self, shard: ShardId) -> bool:
+        hosts = [process.host for process in self._left if process.host is not None]
+        return any(host.replicas[shard].machine.lineage for host in hosts if shard in host.replicas)
 
     def _committed_and_left(self, shard: ShardId) -> Index:
         """The last committed entry that lies on the disk of a survivor."""
@@ -182,12 +210,10 @@ class Disaster:
                 raise world.failure(f"recovery: lost host {host} came back and was not refused")
 
     def _probe(self, shard: ShardId) -> None:
-        world, number = self._world, 0
-        while world.shard_map.locate(b"probe-%d" % number)[0].shard != shard:
-            number += 1
+        world, key = self._world, self._key_in(shard, b"probe")
         endpoints = tuple([world.processes[host].endpoint for host in self._hosts])
         client = world.add_client(RouterLimits(), endpoints=endpoints)
-        call = client.core.write(PUT, b"probe-%d" % number, b"", ANY_REVISION, client.clock.now_us() + _PATIENCE_US)
+        call = client.core.write(PUT, key, b"", ANY_REVISION, client.clock.now_us() + _PATIENCE_US)
         call.waiter = None
         client.pump()
         self._wait(lambda: call.done and call.error is None, f"shard {shard} takes no write")
@@ -211,6 +237,8 @@ class Disaster:
         """Each key is as it was at ``index``, or as a later write or its expiry may have left it."""
         oracle = self._before.oracle(replica.shard)
         for key in sorted(oracle.keys_at(index)):
+            if KEY_MARKER in key:
+                continue  # Changed since the recovery, and checked by its own clients.
             stored = replica.machine.get(key)
             if stored is None:
                 expires_ms = oracle.expires_ms.get(key)
