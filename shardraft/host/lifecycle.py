@@ -139,6 +139,8 @@ class ReplicaLifecycle:
         self._places = places
         self.former_leaders: dict[ShardId, HostId] = {}
         """Of shards that were removed from here: who led them then, or is likely to know."""
+        self.may_be_lost: Callable[[ShardId, ReplicaId], bool] = lambda shard, replica: False
+        """Set by the driver: whether a replica without a tombstone may have existed on this host's former disk."""
         self._host = host
         self._voters = voters
         self._replicas = replicas
@@ -187,7 +189,7 @@ class ReplicaLifecycle:
             if not voter.stopped:
                 self.asked_for_vote(voter, host, message.from_replica)
             return
-        if shard in self._withdrawn:
+        if shard in self._withdrawn or self.may_be_lost(shard, replica):
             return
         if shard in self._creating or shard in self._removing or replica <= self._tombstones.get(shard, NO_REPLICA):
             return

@@ -30,7 +30,7 @@ from shardraft.server.intake import ClientIntake, Gate, LinkIntake, PeerIntake
 from shardraft.server.joining import PlaceChecks, Refuse
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.turns import Network
-from shardraft.shards.founding import FRESH, PeerIdentity, may_match
+from shardraft.shards.founding import FRESH, RESTORED, PeerIdentity, may_match
 from shardraft.storage.log.clock import now_us
 from shardraft.tls.roles import NEEDED, Principal
 from shardraft.transport.connection import Connection
@@ -93,7 +93,7 @@ class Connections:
 
     def admit(self, hello: Hello) -> HelloReply:
         """Judge a hello (its version is fine); raises ``ProtocolError`` with what the other side is told."""
-        if not self._is_emptied_member(hello):
+        if not self._answers_any_cluster_id(hello):
             self._book.check_newest(hello, self._identity.cluster_id)
             check_cluster(hello.cluster_id, self._identity.cluster_id)
         self._check_endpoint(hello)
@@ -132,20 +132,27 @@ class Connections:
             self._inbox.put(HostMet(now_us(), host, hello.endpoint))  # It is admitted once it has been probed there.
         guard.admit_peer(host, Start(hello.incarnation, hello.boot_nonce), hello.identity)
 
-    def _is_emptied_member(self, hello: Hello) -> bool:
-        """An emptied host derives its cluster id from its options, which is wrong if the cluster was restored."""
+    def _answers_any_cluster_id(self, hello: Hello) -> bool:
+        """An empty host derives its cluster id from its options, which is wrong if the cluster was restored."""
         if not hello.is_probe or hello.identity is None or hello.identity.founding_id:
             return False
+        record = self._guard.record
+        if self._book.is_restored or record.founding_id.startswith(RESTORED):
+            return True
+        # A host that joined after a restore by version 0.1.0 cannot tell that there was one.
+        return self._is_in_map(hello) and hello.host in record.peers and not may_match(record.founding_id, FRESH)
+
+    def _is_in_map(self, hello: Hello) -> bool:
         shard_map = self._host.places.shard_map
         place = None if shard_map is None else shard_map.host_by_id(hello.host)
-        is_known = place is not None and place.endpoint == hello.endpoint and hello.host in self._guard.record.peers
-        return is_known and not may_match(self._guard.record.founding_id, FRESH)
+        return place is not None and place.endpoint == hello.endpoint
 
     def _present(self, hello: Hello) -> PeerIdentity:
+        is_stranger = hello.cluster_id not in (b"", self._identity.cluster_id) and not self._is_in_map(hello)
         return attrs.evolve(
             self._guard.present_to(hello.host),
             is_connected=hello.host in self._network.peers,
-            is_unwelcome=not self._host.places.welcomes(hello.host, hello.endpoint),
+            is_unwelcome=is_stranger or not self._host.places.welcomes(hello.host, hello.endpoint),
         )
 
     def introduce(self, hello: Hello, peer: HostId) -> Hello:
@@ -154,7 +161,7 @@ class Connections:
 
     def note_conflict(self, peer: HostId, text: str) -> None:
         """A peer, or a parent (``NO_HOST``), refused this process as one of another cluster."""
-        self._guard.conflicts.setdefault(peer, text.removeprefix("refused the hello: "))
+        self._guard.note_conflict(peer, text.removeprefix("refused the hello: "))
 
     def _check_endpoint(self, hello: Hello) -> None:
         """Others would be told it. Where a voter host listens that is known already, its hello does not decide."""

@@ -37,6 +37,8 @@ _PROBE_SECONDS_MIN: Final = 0.02
 _PROBE_SECONDS_MAX: Final = 1.0
 """The pause between two probes of a peer grows from one to the other while nothing changes."""
 _SURVEY_SECONDS: Final = 0.25
+_DEFERRED_SURVEY_SECONDS: Final = 2.0
+"""While only other hosts' shards are unconfirmed, which lasts as long as their outage."""
 
 
 class Enrollment:
@@ -67,6 +69,7 @@ class Enrollment:
         self._seen = guard.record
         self._logged: set[HostId] = set()
         self._rejoin_waits = ""
+        host.lifecycle.may_be_lost = guard.may_be_lost
         self._decide()  # A cluster of one host is founded before it serves.
 
     async def run(self) -> None:
@@ -97,6 +100,7 @@ class Enrollment:
         """Called about once a second."""
         if acquire_founding_id(self._host, self._guard, self._around.random, now_us()):
             self._around.inbox.put(Tick(now_us()))
+        self._guard.age_conflicts()
         self.refresh()
 
     def refresh(self) -> None:
@@ -143,13 +147,15 @@ class Enrollment:
     # Probes.
 
     def _needs_probe(self, peer: HostId) -> bool:
-        return peer in self._places and self._guard.needs_probe(peer, self._host.levels.in_use)
+        return peer in self._places and self._guard.needs_probe(peer, self._host.levels.in_use, self._places)
 
     def _decide(self) -> None:
         if self._host.tree.learner is None:
             self._guard.decide(self._host.places.others, now_us())
         if self._guard.failure:
             raise StorageError(self._guard.failure)
+        if self._guard.awaits_founders:
+            self._log_wait(self._guard.why_pending())
         self.refresh()
 
     async def _keep_probing(self, peer: HostId) -> None:
@@ -184,7 +190,9 @@ class Enrollment:
             return None
         refusals.pop(place.endpoint, None)
         self._cluster_ids[place.host] = reply.cluster_id
-        guard.probe_answered(place.host, Start(reply.incarnation, reply.boot_nonce), reply.identity)
+        is_restored = reply.cluster_id != self._around.greeting().cluster_id
+        start = Start(reply.incarnation, reply.boot_nonce)
+        guard.probe_answered(place.host, start, reply.identity, is_restored=is_restored)
         return reply
 
     async def _exchange_hellos(self, place: HostPlace) -> HelloReply:
@@ -224,22 +232,25 @@ class Enrollment:
                 continue  # The replies describe another cluster than the one to rejoin now.
             surveyed = {each.host for each in shard_map.hosts}
             shard_map = map_of(replies) if replies else shard_map
+            if any(each.host not in surveyed for each in shard_map.hosts):
+                continue  # Ask the hosts that are not in the --peer list before deciding that a shard has no leader.
             try:
                 self._on_rejoin(plan_rejoin(guard, place, replies))
                 await trio.sleep_forever()
             except Unavailable as error:
-                if any(each.host not in surveyed for each in shard_map.hosts):
-                    continue  # Ask the hosts that are not in the --peer list before reporting a lost majority.
-                reason = f"host {guard.host} was emptied and cannot rejoin yet: {error}"
-                if reason != self._rejoin_waits:
-                    self._around.telemetry.warn("rejoin-waits", reason=reason)
-                self._rejoin_waits = reason
+                self._log_wait(f"host {guard.host} was emptied and cannot rejoin yet: {error}")
+
+    def _log_wait(self, reason: str) -> None:
+        if reason != self._rejoin_waits:
+            self._around.telemetry.warn("rejoin-waits", reason=reason)
+        self._rejoin_waits = reason
 
     async def _replace_lost_replicas(self) -> None:
-        while self._guard.record.lost:
-            await trio.sleep(_SURVEY_SECONDS)
+        while self._guard.record.is_rejoining:
+            had_lost = bool(self._guard.record.lost)
+            await trio.sleep(_SURVEY_SECONDS if had_lost else _DEFERRED_SURVEY_SECONDS)
             shard_map = self._host.places.as_of(now_us())
             await self._ask_all(shard_map, replacement_steps(self._guard, await self._survey(shard_map)))
-            if not self._guard.record.lost:
+            if had_lost and not self._guard.record.lost:
                 self._around.telemetry.say("rejoined")
             self.refresh()

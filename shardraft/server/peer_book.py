@@ -33,7 +33,7 @@ class PeerBook:
         self._path = data_dir / _FILE_NAME
         self.given: dict[HostId, str] | None = None
         self.met = MetStarts(self._read())
-        self._is_restored = DataDirectory(data_dir).restored.exists()
+        self.is_restored = DataDirectory(data_dir).restored.exists()
 
     def _read(self) -> dict[HostId, Start]:
         if not self._path.exists():
@@ -65,7 +65,7 @@ class PeerBook:
 
     def check_newest(self, hello: Hello, cluster_id: bytes) -> None:
         """Raises ``ProtocolError`` with what to do for one who is left over from before a restore."""
-        if hello.cluster_id not in (b"", cluster_id) and self._is_restored:
+        if hello.cluster_id not in (b"", cluster_id) and self.is_restored:
             raise ProtocolError(
                 ErrorCode.PERMISSION_DENIED,
                 f"this is cluster {cluster_id.hex()}, restored from a backup, and not {hello.cluster_id.hex()}: "

@@ -141,7 +141,7 @@ class EmptyDisks:
         """Whether all hosts are connected and have an id, and each has stored a write to each of its shards."""
         hosts = self._hosts
         for host, volume in hosts.volumes.items():
-            if volume.record is None or volume.record.lost or not is_complete(volume.record.founding_id):
+            if volume.record is None or volume.record.is_rejoining or not is_complete(volume.record.founding_id):
                 return False
             if any((volume, shard.shard) not in self._acknowledged for shard in self._map.shards_on(host)):
                 return False

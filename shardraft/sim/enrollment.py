@@ -135,7 +135,7 @@ class EnrollingHosts:
         return self.processes[peer].is_up and self.network.reaches_both_ways(host, peer)
 
     def _probe(self, guard: IdentityGuard, peer: HostId) -> None:
-        if self.guards.get(guard.host) is not guard or not guard.needs_probe(peer, FEATURE_LEVEL):
+        if self.guards.get(guard.host) is not guard or not guard.needs_probe(peer, FEATURE_LEVEL, self.processes):
             return
         store, identity = self.volumes[peer].store, self._identity(peer, guard.host)
         refusal = None if self._reaches(guard.host, peer) else ErrorCode.UNAVAILABLE
@@ -186,7 +186,7 @@ class EnrollingHosts:
 
     def _survey(self, guard: IdentityGuard) -> list[ClientReply]:
         replies: list[ClientReply] = []
-        if guard.rejoin_through or guard.record.lost:
+        if guard.rejoin_through or guard.record.is_rejoining:
             for peer, other in self.guards.items():
                 is_member = not other.is_pending and may_match(other.record.founding_id, guard.expected_founding_id())
                 if is_member and self._reaches(guard.host, peer):
@@ -216,6 +216,8 @@ class EnrollingHosts:
         met, recovered = volume.store.met, Recovered(volume.store.identity, self._map, ())
         volume.record = record = record_at_start(volume.record, recovered, has_met_peers=bool(met.in_order()))
         guard = self.guards[host] = IdentityGuard(host, record, self.policy, met, met.meet, volume.save, self._random)
+        assert process.host is not None
+        process.host.lifecycle.may_be_lost = guard.may_be_lost
         self._decide(guard)
         for peer in self.processes:
             if peer != host:

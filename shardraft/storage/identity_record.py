@@ -29,6 +29,7 @@ def write_record(data_dir: Path, record: IdentityRecord) -> None:
         "peers": sorted((host, *attrs.astuple(directory)) for host, directory in record.peers.items()),
         "emptied_from": None if record.emptied_from is None else record.emptied_from.hex(),
         "lost": [attrs.astuple(lost) for lost in record.lost],
+        "deferred": sorted(record.deferred.items()),
     }
     path = data_dir / RECORD_NAME
     try:
@@ -71,4 +72,5 @@ def _decode(content: dict[str, Any]) -> IdentityRecord:
         peers={host: Directory(*directory) for host, *directory in content["peers"]},
         emptied_from=None if content["emptied_from"] is None else bytes.fromhex(content["emptied_from"]),
         lost=tuple(LostReplica(*lost) for lost in content["lost"]),
+        deferred=dict(content.get("deferred", ())),
     )

@@ -61,6 +61,7 @@ def test_an_identity_record_is_read_back_whole_or_not_at_all(tmp_path):
         peers={2: Directory(8, 9)},
         emptied_from=b"",
         lost=(LostReplica(1, 4, 3),),
+        deferred={2: None, 3: 5},
     )
     write_record(tmp_path, record)
     assert read_record(tmp_path) == record

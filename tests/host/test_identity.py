@@ -6,9 +6,10 @@ import attrs
 import pytest
 
 from shardraft.errors import ErrorCode, ProtocolError, Unavailable
+from shardraft.host.identity.guard import CONFLICT_SECONDS
 from shardraft.host.identity.rejoin import plan_rejoin
 from shardraft.host.met_starts import BARRED, Start
-from shardraft.shards.founding import FOUNDERS_MAX, UPGRADED, is_complete
+from shardraft.shards.founding import FOUNDERS_MAX, RESTORED, UPGRADED, is_complete
 from shardraft.shards.shard_map import HostPlace
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role, decode_hello, encode_hello
 from tests.host.guards import OTHER, OURS, member
@@ -71,7 +72,7 @@ def test_a_majority_founds_unless_it_is_forbidden(may_found):
 
 def test_a_host_that_may_not_found_joins_a_running_cluster_or_exits_if_it_is_alone():
     late, alone = member(3, b"", may_found=False), member(1, b"", founders=(1,), may_found=False)
-    probe(late, member(1))
+    probe(late, member(1), member(2))
     alone.decide((), 0)
     assert late.record.founding_id == OURS
     assert "--no-bootstrap" in alone.failure
@@ -166,3 +167,45 @@ def test_the_longest_list_of_founders_fits_into_a_hello():
     assert len(hello.identity.founders) == FOUNDERS_MAX
     assert len(encode_hello(hello)) < HELLO_BYTES_MAX
     assert decode_hello(encode_hello(hello)) == hello
+
+
+@pytest.mark.parametrize("policy", [{"may_found": False}, {"may_rejoin": True}])
+def test_a_host_that_may_have_been_emptied_waits_for_every_founder(policy):
+    one, two, emptied = member(1), member(2), member(3, b"", **policy)
+    link(member(3), two)
+    probe(emptied, one)
+    assert emptied.is_pending
+    assert emptied.why_pending().endswith("instead); start or check these hosts: 2")
+    probe(emptied, one, two)
+    assert emptied.record.emptied_from == OURS
+
+
+def test_a_late_founder_with_default_options_joins_through_one_host():
+    late = member(3, b"")
+    probe(late, member(1))
+    assert late.record.founding_id == OURS
+
+
+@pytest.mark.parametrize(
+    ("is_unwelcome", "may_rejoin", "failure"),
+    [(False, False, "--ticket"), (False, True, ""), (True, False, "has no host 3"), (True, True, "has no host 3")],
+)
+def test_an_empty_host_that_a_restored_cluster_never_met_exits_or_rejoins(is_unwelcome, may_rejoin, failure):
+    restored, empty = member(1, RESTORED + b"r" * 15), member(3, b"", may_rejoin=may_rejoin)
+    answer = attrs.evolve(restored.present_to(3), is_unwelcome=is_unwelcome)
+    empty.probe_answered(1, restored.probe_start, answer, is_restored=True)
+    empty.decide((1,), 0)
+    assert empty.is_pending
+    assert failure in empty.failure
+    assert empty.rejoin_through == ([] if failure else [1])
+
+
+@pytest.mark.parametrize("stray", [3, 9])
+def test_the_majority_reports_a_conflict_until_the_stray_host_has_stopped(stray):
+    one = member(1)
+    refusal(member(stray, OTHER), one)
+    assert one.blocking_conflict((2, 3), (2,)) == ""
+    for _ in range(CONFLICT_SECONDS):
+        assert f"host {stray} belong to different clusters" in one.current_conflict()
+        one.age_conflicts()
+    assert one.current_conflict() == ""

@@ -139,6 +139,11 @@ def test_a_backup_is_restored_host_by_host_and_what_is_left_of_the_old_cluster_i
 
         eventually(lambda: "open a new client" in refusal(), within_seconds=PATIENCE)
 
+        shutil.rmtree(hosts.data_dir / "host-3")
+        hosts._launch(3)
+        wait_for_line(hosts, 3, "was restored from a backup: add --rejoin-if-empty")
+        eventually(lambda: 3 not in hosts.pids, within_seconds=PATIENCE)
+
 
 def test_the_last_host_goes_on_with_what_a_learner_holds_and_lost_hosts_stay_out(tmp_path: Path) -> None:
     with cluster(learners=1, config=SMALL_CHUNKS) as hosts:

@@ -59,6 +59,6 @@ def test_a_learner_follows_its_parent_through_the_parents_death(tmp_path: Path) 
     with process_cluster(tmp_path, learners=TREE) as cluster, workload(cluster) as load:
         cluster.processes[1].kill()  # The learner of tier 1 moves on to host 2.
         load.wait_for_more()
-        cluster.start(1)
         cluster.processes[101].heard("learner", about=2, what="attached at tier 1")
+        cluster.start(1)
         load.wait_for_more()

@@ -25,12 +25,14 @@ from shardraft.shards.founding import (
     is_complete,
     may_match,
 )
-from shardraft.types import HostId
+from shardraft.types import HostId, ReplicaId, ShardId
 
 FOUNDING_LEVEL: Final = 2
 """The feature level at which an existing cluster commits its founding id."""
 BALLOT_US: Final = (1_000_000, 2_000_000)
 """A ballot that makes no progress for a random time in this range is replaced: its owner may have crashed."""
+CONFLICT_SECONDS: Final = 15
+"""A conflict is reported for this long after it last occurred. Refused processes retry about once a second."""
 
 _REMEDY: Final = (
     "Neither side's data was changed. Check the addresses and volumes, and stop the side that you do not want; "
@@ -74,6 +76,11 @@ class IdentityGuard:
         self.answers: dict[HostId, PeerIdentity | None] = {}
         """The result of the latest probe of each peer while pending; None if there was no answer."""
         self.conflicts: dict[HostId, str] = {}
+        self.awaits_founders = False
+        """This empty host has found its cluster, but an unreachable founder may know it with another directory."""
+        self._recent_conflicts: dict[HostId, tuple[str, int]] = {}
+        self._restored: set[HostId] = set()
+        self._outdated: set[HostId] = set()
         self._policy = policy
         self._met = met
         self._meet = meet
@@ -93,6 +100,11 @@ class IdentityGuard:
         if record != self.record:
             self._save(record)
             self.record = record
+
+    def may_be_lost(self, shard: ShardId, replica: ReplicaId) -> bool:
+        """Whether this rejoined host must refuse ``replica`` of a shard that had no leader when it rejoined."""
+        last_replica = self.record.deferred.get(shard, 0)
+        return last_replica is None or replica <= last_replica
 
     def present_to(self, peer: HostId) -> PeerIdentity:
         record = self.record
@@ -139,6 +151,11 @@ class IdentityGuard:
             )
         self._meet(peer, start)
         self.conflicts.pop(peer, None)
+        self._recent_conflicts.pop(peer, None)
+        if theirs is None:
+            self._outdated.add(peer)
+        else:
+            self._outdated.discard(peer)
 
     def has_rejoined(self, peer: HostId, theirs: PeerIdentity | None) -> bool:
         """Whether ``peer`` comes with a directory that replaces the one known here."""
@@ -185,7 +202,7 @@ class IdentityGuard:
         )
 
     def _conflict(self, peer: HostId, problem: str) -> NoReturn:
-        self.conflicts[peer] = f"{problem}. {_REMEDY}"
+        self.note_conflict(peer, f"{problem}. {_REMEDY}")
         raise ProtocolError(ErrorCode.CONFLICT, self.conflicts[peer])
 
     def admit_child(self, child: HostId, theirs: PeerIdentity | None) -> None:
@@ -195,6 +212,7 @@ class IdentityGuard:
         if not may_match(self.record.founding_id, theirs.founding_id):
             remedy = "Check the learner's --parent, or start it on an empty data directory"
             text = f"{self._difference(f'learner {child}', theirs.founding_id)}. {remedy}"
+            self._recent_conflicts[child] = (text, CONFLICT_SECONDS)
             raise ProtocolError(ErrorCode.CONFLICT, text)
 
     def admit_parent(self, parent: HostId, theirs: PeerIdentity | None, level: int) -> None:
@@ -213,16 +231,27 @@ class IdentityGuard:
 
     # Probes.
 
-    def needs_probe(self, peer: HostId, level: int) -> bool:
-        return not self.may_dial(peer) or (level >= FOUNDING_LEVEL and not is_complete(self.record.founding_id))
+    def needs_probe(self, peer: HostId, level: int, peers: Collection[HostId]) -> bool:
+        """``peers`` are all other voter hosts."""
+        if not self.may_dial(peer) or (level >= FOUNDING_LEVEL and not is_complete(self.record.founding_id)):
+            return True
+        # A late founder may join through ``peer`` alone, and an open link would not pass on its directory.
+        if peer not in self.record.peers or peer in self._outdated:
+            return False
+        unmet = [host for host in self._policy.founders if host in peers and not self.may_dial(host)]
+        return any(host not in self.record.founders for host in unmet)
 
     @property
     def probe_start(self) -> Start:
         """Probes always show the directory's first start, which an older program refuses if it met another one."""
         return Start(self.record.directory.generation + 1, self.record.directory.id)
 
-    def probe_answered(self, peer: HostId, start: Start, theirs: PeerIdentity | None) -> None:
+    def probe_answered(
+        self, peer: HostId, start: Start, theirs: PeerIdentity | None, *, is_restored: bool = False
+    ) -> None:
+        """``is_restored``: the peer has another cluster id than this directory, because it comes from a backup."""
         if self.is_pending:
+            self._restored = self._restored | {peer} if is_restored else self._restored - {peer}
             self.answers[peer] = theirs or PeerIdentity(founding_id=UPGRADED)
             return
         with suppress(ProtocolError):  # A conflict has been recorded, and a stale peer is told when it connects.
@@ -235,7 +264,7 @@ class IdentityGuard:
         if self.is_pending:
             self.answers[peer] = PeerIdentity(founding_id=UPGRADED, met_incarnation=1) if is_remembered else None
         elif is_remembered and not self.may_dial(peer):
-            self.conflicts[peer] = f"{self._difference(f'host {peer}', UPGRADED)}. {_REMEDY}"
+            self.note_conflict(peer, f"{self._difference(f'host {peer}', UPGRADED)}. {_REMEDY}")
 
     # Joining and founding.
 
@@ -249,12 +278,18 @@ class IdentityGuard:
             return
         answers = {peer: answer for peer, answer in sorted(self.answers.items()) if answer is not None}
         members = {peer: answer for peer, answer in answers.items() if answer.founding_id}
-        witnesses = {peer: answer for peer, answer in members.items() if self._knew_another_directory(answer)}
-        self.rejoin_through = []
+        witnesses = {peer: answer for peer, answer in members.items() if self._knew_another_directory(peer, answer)}
+        joinable = {peer: answer for peer, answer in members.items() if peer not in self._restored}
+        self.rejoin_through, self.awaits_founders = [], False
         if witnesses:
             self._was_emptied(witnesses)
+        elif joinable:
+            self._join(joinable)
         elif members:
-            self._join(members)
+            self.failure = (
+                f"the cluster of host {min(members)} was restored from a backup and has no host {self.host} at this "
+                f"address: check --peer and --advertise, or {_NEW_ID}"
+            )
         elif self.may_found:
             self._found({peer: answers[peer] for peer in answers if peer in self._policy.founders}, now_us)
         elif not peers:
@@ -263,7 +298,9 @@ class IdentityGuard:
                 "forbids founding a cluster: check that the volume is mounted, or start once without the flag"
             )
 
-    def _knew_another_directory(self, answer: PeerIdentity) -> bool:
+    def _knew_another_directory(self, peer: HostId, answer: PeerIdentity) -> bool:
+        if peer in self._restored:
+            return not answer.is_unwelcome  # It expects the directory that ``restore`` writes for this host.
         own, emptied_from = self.record.directory.id, self.record.emptied_from
         if emptied_from is not None and may_match(emptied_from, answer.founding_id):
             return True
@@ -278,6 +315,12 @@ class IdentityGuard:
             self.failure = f"host {self.host} was given up as lost by shardraft recover and cannot return: {_NEW_ID}"
         elif self._policy.may_rejoin:
             self.rejoin_through = through
+        elif through[0] in self._restored and not any(witnesses[peer].met_incarnation for peer in through):
+            self.failure = (
+                f"the data directory of host {self.host} is empty, but the cluster of host {through[0]} was restored "
+                "from a backup: add --rejoin-if-empty, or delete this directory and create it with shardraft restore "
+                "and that cluster's --ticket"
+            )
         else:
             self.failure = (
                 f"the data directory of host {self.host} is empty, but the cluster of host {through[0]} knew it with "
@@ -294,7 +337,20 @@ class IdentityGuard:
             )
             return
         answer = _most_common(members)
-        self._become_member(answer.founding_id, dict(answer.founders))
+        self.awaits_founders = self._must_await_founders(answer)
+        if not self.awaits_founders:
+            self._become_member(answer.founding_id, dict(answer.founders))
+
+    def _must_await_founders(self, answer: PeerIdentity) -> bool:
+        """A late founder cannot be told from an emptied one whose only witnesses are unreachable.
+
+        Waiting costs availability, so a host waits only if its options say that its disk may have been emptied.
+        """
+        policy = self._policy
+        if self.host not in policy.founders or (self.host, self.record.directory.id) in answer.founders:
+            return False
+        is_incomplete = any(self.answers.get(peer) is None for peer in policy.founders if peer != self.host)
+        return is_incomplete and (policy.may_rejoin or not policy.may_found)
 
     def _found(self, answers: dict[HostId, PeerIdentity], now_us: int) -> None:
         votes = {peer: answer.vote for peer, answer in answers.items() if answer.vote.promised}
@@ -319,13 +375,31 @@ class IdentityGuard:
 
     def why_pending(self) -> str:
         silent = ", ".join([str(peer) for peer, answer in sorted(self.answers.items()) if answer is None])
-        if self.may_found:
+        if self.awaits_founders:
+            waits = (
+                "it joins once every --peer host has confirmed that it held no data before (if it has never run, "
+                "you can start it once without --no-bootstrap and --rejoin-if-empty instead)"
+            )
+        elif self.may_found:
             waits = "it waits for a majority of the --peer hosts to found the cluster"
         elif self.record.emptied_from is not None:
             waits = "it held data before, so it waits for its cluster and will not found a new one"
         else:
             waits = "it waits for a running cluster to join" + ("" if self._policy.may_found else " (--no-bootstrap)")
         return f"host {self.host} is empty: {waits}" + (f"; start or check these hosts: {silent}" if silent else "")
+
+    def note_conflict(self, peer: HostId, text: str) -> None:
+        self.conflicts[peer] = text
+        self._recent_conflicts[peer] = (text, CONFLICT_SECONDS)
+
+    def age_conflicts(self) -> None:
+        """Called about once a second."""
+        recent = self._recent_conflicts
+        self._recent_conflicts = {peer: (text, left - 1) for peer, (text, left) in recent.items() if left > 1}
+
+    def current_conflict(self) -> str:
+        """Describes a host or learner of another cluster that is still running, even if this process stays ready."""
+        return self._recent_conflicts[min(self._recent_conflicts)][0] if self._recent_conflicts else ""
 
     def blocking_conflict(self, peers: Collection[HostId], linked: Collection[HostId]) -> str:
         """The conflict that makes this voter host unready. A stray host must not make a working majority unready."""

@@ -24,7 +24,8 @@ class IdentityRecord:
     """While ``founding_id`` is empty the directory is *pending*: it has never had a link, and holds no data.
 
     ``emptied_from`` is the founding id of a cluster that knew this host with another directory. ``lost`` lists the
-    replicas that a host has yet to replace after it rejoined.
+    replicas that a host has yet to replace after it rejoined. ``deferred`` has the shards that had no leader when it
+    rejoined, each with the highest replica number that the host must refuse, or None until a leader has confirmed it.
     """
 
     directory: Directory = attrs.field(factory=Directory)
@@ -34,6 +35,11 @@ class IdentityRecord:
     peers: dict[HostId, Directory] = attrs.field(factory=dict)
     emptied_from: bytes | None = None
     lost: tuple[LostReplica, ...] = ()
+    deferred: dict[ShardId, ReplicaId | None] = attrs.field(factory=dict)
+
+    @property
+    def is_rejoining(self) -> bool:
+        return bool(self.lost) or None in self.deferred.values()
 
 
 def record_at_start(stored: IdentityRecord | None, recovered: Recovered, *, has_met_peers: bool) -> IdentityRecord:

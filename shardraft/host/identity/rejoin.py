@@ -1,7 +1,7 @@
 """Brings back a host whose volume was emptied, under its old host id and with new replica numbers.
 
 The driver surveys the cluster until ``plan_rejoin`` succeeds, prepares a new directory with ``install``, and restarts
-the host on it. It then sends the requests of ``replacement_steps`` until no lost replica is left.
+the host on it. It then sends the requests of ``replacement_steps`` while the record ``is_rejoining``.
 """
 
 from __future__ import annotations
@@ -48,10 +48,19 @@ def plan_rejoin(guard: IdentityGuard, place: HostPlace, replies: Sequence[Survey
     shards: list[Shard] = []
     lost: list[LostReplica] = []
     tombstones: dict[ShardId, ReplicaId] = {}
+    deferred: dict[ShardId, ReplicaId | None] = {}
     for shard in known.shards:
-        led = _confirmed_leader(shard.shard, reports.get(shard.shard, {}))
-        tombstones[shard.shard] = led.last_replica
         shards.append(shard.without(place.host))
+        try:
+            led = _confirmed_leader(shard.shard, reports.get(shard.shard, {}))
+        except Unavailable:
+            if shard.membership.replica_on(place.host):
+                raise
+            # The map may be outdated, so only a leader can rule out that this host held a replica.
+            deferred[shard.shard] = None
+            tombstones[shard.shard] = shard.membership.members[-1].replica
+            continue
+        tombstones[shard.shard] = led.last_replica
         if led.membership.replica_on(place.host):
             lost.append(LostReplica(shard.shard, led.last_replica, len(led.membership.voters)))
     record = IdentityRecord(
@@ -59,6 +68,7 @@ def plan_rejoin(guard: IdentityGuard, place: HostPlace, replies: Sequence[Survey
         founding_id=guard.record.emptied_from or b"",
         founders=dict(witnesses[0].founders),
         lost=tuple(lost),
+        deferred=deferred,
     )
     return RejoinPlan(record, attrs.evolve(known.with_hosts([place]), shards=tuple(shards)), tombstones)
 
@@ -106,9 +116,26 @@ def install(plan: RejoinPlan, store: Store) -> None:
     store.save_shard_map(plan.shard_map)
 
 
+def _confirm_deferred(guard: IdentityGuard, reports: dict[ShardId, dict[HostId, ReplicaReport]]) -> None:
+    """Finish ``plan_rejoin`` for the shards that have a leader now. ``reports`` must include this host's own."""
+    deferred, lost = dict(guard.record.deferred), list(guard.record.lost)
+    for shard in [shard for shard, last_replica in deferred.items() if last_replica is None]:
+        try:
+            led = _confirmed_leader(shard, reports.get(shard, {}))
+        except Unavailable:
+            continue
+        deferred[shard] = led.last_replica
+        # A replica that exists here is not lost: a forced recovery has created it.
+        if led.membership.replica_on(guard.host) and guard.host not in reports[shard]:
+            lost.append(LostReplica(shard, led.last_replica, len(led.membership.voters)))
+    guard.store(attrs.evolve(guard.record, deferred=deferred, lost=tuple(lost)))
+
+
 def replacement_steps(guard: IdentityGuard, replies: Sequence[SurveyReply]) -> list[tuple[HostId, MoveRequest]]:
     """The next requests to leaders: remove a lost replica, then add a new one. Records which shards are done."""
     reports, host = _by_shard(replies), guard.host
+    if any(reply.host == host for reply in replies):
+        _confirm_deferred(guard, reports)
     remaining: list[LostReplica] = []
     steps: list[tuple[HostId, MoveRequest]] = []
     copying = 0
