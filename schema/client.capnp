@@ -536,6 +536,8 @@ struct Readiness {
   # Why it is not, for programs: "catching-up", "diverged", "refused" or another cause.
   reason @3 :Text;
   # The same for people.
+  conflict @4 :Text;
+  # Describes a running host or learner of another founding that this process has met, even if it is ready.
 }
 
 struct Counter {

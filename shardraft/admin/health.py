@@ -18,6 +18,7 @@ LEARNER_AGE_SECONDS_MAX: Final = 30
 """A learner whose data may be older than this is reported as stale."""
 
 _WORST_FIRST: Final = ("unavailable", "degraded", "warning")
+_CONFLICT: Final = "founding-conflict"
 _REMEDIES: Final = {
     "cluster-unreachable": "check the endpoints and certificates, and that the hosts are running",
     "addresses-unreachable": "check again from the cluster's own network; the other hosts cannot be judged from here",
@@ -36,7 +37,7 @@ _REMEDIES: Final = {
     "too-few-voters": "add voters with `shardraft member add`, or accept the outage",
     "unknown-host": "look the id up with `shardraft status`",
     CATCHING_UP: "wait until it is ready before you stop another host",
-    "founding-conflict": 'decide which cluster to keep; see "Emptied volumes" in docs/operating.md',
+    _CONFLICT: 'decide which cluster to keep; see "Emptied volumes" in docs/operating.md',
     DISK_STALLED: "check that machine's disk; if it does not recover, replace the host or learner",
     DIVERGED: "keep its data directory for diagnosis, and replace it with a new host or learner",
     REFUSED: "correct its id, addresses, version or certificate; if it was removed from the cluster, stop it",
@@ -88,8 +89,9 @@ def health_of(view: ClusterView, can_stop: HostId | None = None) -> Health:
     else:
         findings = [*_leaderless(view.shards), *_unreachable(view), *_replicas(view), *_stale_learners(view)]
     findings += [finding for reply in view.processes for finding in _of_process(reply)]
-    findings += domain_warnings(view)
-    findings.sort(key=lambda finding: _WORST_FIRST.index(finding.severity))
+    findings += [*conflict_findings(view), *domain_warnings(view)]
+    # A conflict is the cause of unreachable hosts and missing replicas, so it comes before them.
+    findings.sort(key=lambda finding: (_WORST_FIRST.index(finding.severity), finding.code != _CONFLICT))
     worst: Severity = findings[0].severity if findings else "warning"
     return Health("healthy" if worst == "warning" else worst, tuple(findings), stop)
 
@@ -98,6 +100,13 @@ def check_stop(view: ClusterView, host: HostId) -> StopCheck:
     """Whether ``host`` can be stopped now. Whatever is unknown counts against it."""
     findings = tuple(_obstacles(view, host))
     return StopCheck(host, not findings, findings)
+
+
+def conflict_findings(view: ClusterView) -> list[Finding]:
+    """At most one finding, for all processes that keep working although they have met another cluster."""
+    replies = [reply for reply in view.processes if reply.readiness.conflict and reply.readiness.code != _CONFLICT]
+    hosts = [reply.host for reply in replies]
+    return [_finding("degraded", _CONFLICT, reply.readiness.conflict, hosts) for reply in replies[:1]]
 
 
 def domain_warnings(view: ClusterView) -> list[Finding]:

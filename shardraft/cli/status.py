@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from shardraft.admin.health import domain_warnings
+from shardraft.admin.health import conflict_findings, domain_warnings
 from shardraft.admin.view import ClusterView, ShardView, change_of, level_in_words
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
 from shardraft.cli.explaining import why_unavailable
@@ -60,6 +60,7 @@ def as_value(view: ClusterView) -> dict[str, Any]:
                 "build": host.build or None,
                 "ready": host.readiness.ready,
                 "not_ready_reason": host.readiness.reason or None,
+                "founding_conflict": host.readiness.conflict or None,
                 "uptime_ms": host.uptime_ms,
                 "leads": sum(shard.leader == host.host for shard in view.shards),
                 "feature_level": host.level.known,
@@ -139,6 +140,8 @@ def _print_tables(view: ClusterView) -> None:
         if reply.readiness.reason:
             line = f"{'learner' if reply.tier else 'host'} {reply.host} is not ready: {reply.readiness.reason}\n"
             console.print(Text(line), soft_wrap=True)
+    for finding in conflict_findings(view):
+        console.print(Text.assemble(("founding conflict:", "red"), f" {finding.reason}\n"), soft_wrap=True)
     changes = [change_of(shard) for shard in view.shards]
     columns = ["shard", "leader", "voters", "term", "commit", "applied", "revision", "log", "behind"]
     shards = [(*_shard_cells(shard), *([change_of(shard)] if any(changes) else [])) for shard in view.shards]

@@ -45,6 +45,8 @@ class ReadinessCheck:
         self._confirming: set[ShardId] = set()
         self.refusals: dict[str, str] = {}
         """Set by the driver: the endpoints that reject this process for a lasting reason, and what each said."""
+        self.conflict = ""
+        """Set by the driver: a founding conflict, which ``probe`` reports whether or not the process is ready."""
 
     def block(self, code: str, reason: str) -> None:
         """Report this process as not ready until ``unblock(code)``. ``reason`` names the problem and the remedy."""
@@ -91,7 +93,8 @@ class ReadinessCheck:
             if is_idle and voter.raft.leader and shard not in self._confirming and self._is_awaited(voter, now_us):
                 self._confirming.add(shard)
                 self._proofs.wait(voter, 0, 0, _CONFIRM_TIMEOUT_MS, now_us, partial(self._confirmed, voter))
-        return self.status(now_us)
+        status = self.status(now_us)
+        return Readiness(status.ready, status.code, status.reason, self.conflict)
 
     def _confirmed(self, voter: Voter, age_us: int | None, error: ShardraftError | None) -> None:
         self._confirming.discard(voter.shard)

@@ -225,11 +225,13 @@ class Readiness:
     """Whether a process is ready. ``ready`` is None for version 0.1.0, which does not report it.
 
     If it is not ready, ``code`` names the cause for programs and ``reason`` explains it for people.
+    ``conflict`` describes a running host or learner of another cluster that it has met, even if it is ready.
     """
 
     ready: bool | None = None
     code: str = ""
     reason: str = ""
+    conflict: str = ""
 
 
 @attrs.frozen(slots=True)

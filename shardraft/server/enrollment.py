@@ -133,6 +133,7 @@ class Enrollment:
             conflict = guard.blocking_conflict(host.places.others, host.places.linked)
         else:
             conflict = "" if host.tree.learner.parent else next(iter(guard.conflicts.values()), "")
+        host.readiness.conflict = conflict or guard.current_conflict()
         rejoining = ""
         if guard.record.lost:
             rejoining = f"host {host.host} was emptied and has {len(guard.record.lost)} replicas left to replace"

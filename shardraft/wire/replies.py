@@ -201,7 +201,7 @@ def _encode_status(reply: StatusReply) -> bytes:
     members = sum(32 * len(shard.membership.members) + 32 * len(shard.followers) for shard in reply.shards)
     members += 4 * len(reply.level.awaited)
     texts = [reply.version, reply.room.reason, *[name for name, _ in reply.counters]]
-    texts += [reply.build, reply.domain, reply.readiness.code, reply.readiness.reason]
+    texts += [reply.build, reply.domain, reply.readiness.code, reply.readiness.reason, reply.readiness.conflict]
     texts += [shard.role + shard.following for shard in reply.shards]
     size = places + members + sum([32 + 4 * len(text) for text in texts])
     message = _begin(reply.request_id, 16 + 40 * len(reply.shards) + size // 8)
@@ -232,6 +232,8 @@ def _encode_status(reply: StatusReply) -> bytes:
     readiness = status.init("readiness")
     readiness.isKnown, readiness.isReady = reply.readiness.ready is not None, bool(reply.readiness.ready)
     readiness.code, readiness.reason = reply.readiness.code, reply.readiness.reason
+    if reply.readiness.conflict:
+        readiness.conflict = reply.readiness.conflict
     if reply.counters:
         for place, (name, value) in zip(status.init("counters", len(reply.counters)), reply.counters, strict=True):
             place.name, place.value = name, value
@@ -288,7 +290,7 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
 
 
 def _read_readiness(reader: Any) -> Readiness:
-    return Readiness(reader.isReady if reader.isKnown else None, reader.code, reader.reason)
+    return Readiness(reader.isReady if reader.isKnown else None, reader.code, reader.reason, reader.conflict)
 
 
 def _read_level_status(reader: Any) -> LevelStatus:

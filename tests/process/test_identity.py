@@ -34,6 +34,11 @@ def wait_for_conflict(cluster, host):
     eventually(lambda: readiness(cluster, host).code == "founding-conflict")
 
 
+def output_of(capsys, command, endpoint):
+    run([command, "--endpoint", endpoint])
+    return capsys.readouterr().out
+
+
 def get_from_gateway(cluster, host, key):
     """The response of the gateway of a host that does not answer yet, so that its peers answer first."""
     peers = tuple((peer, cluster.endpoints[peer]) for peer in cluster.hosts)
@@ -50,7 +55,7 @@ def get_from_gateway(cluster, host, key):
             return response.status, response.read().decode()
 
 
-def test_one_emptied_host_rejoins_and_two_do_not_erase_the_third(tmp_path):
+def test_one_emptied_host_rejoins_and_two_do_not_erase_the_third(tmp_path, capsys):
     with process_cluster(tmp_path, shards=2, learners={101: (1,)}) as cluster:
         first, _, third = cluster.voter_endpoints
         with open_router(first, timeout_seconds=30) as router:
@@ -82,6 +87,11 @@ def test_one_emptied_host_rejoins_and_two_do_not_erase_the_third(tmp_path):
         cluster.start(3)
         wait_for_conflict(cluster, 3)
         eventually(lambda: (status := cluster.status(101)) and status.parent == 3 and status.readiness.ready)
+        eventually(lambda: all((each := readiness(cluster, host)).conflict and each.ready for host in (1, 2)))
+        assert "founding conflict: host" in output_of(capsys, "status", first)
+        assert "host 3 is not ready: host" in output_of(capsys, "status", third)
+        for endpoint in (first, third):
+            assert "decide which cluster to keep" in output_of(capsys, "health", endpoint)
         with open_router(third) as router, pytest.raises(InvalidArgument, match="backup is from another cluster"):
             router.admin.recover([1, 2], backup=foreign)
         assert run(["recover", "--lost", "1,2", "--endpoint", third]) == 0
