@@ -200,9 +200,13 @@ def _report_interruption(task: Import) -> int:
     return EXIT_INTERRUPTED
 
 
+def _keys(count: int) -> str:
+    return "1 key" if count == 1 else f"{count} keys"
+
+
 def _report_work(task: Import, seconds: float | None) -> None:
     megabytes = task.bytes_written / 1e6
-    amount = f"{task.written} keys, {megabytes:.1f} MB"
+    amount = f"{_keys(task.written)}, {megabytes:.1f} MB"
     if seconds is None:
         print_done(f"would write {amount}")
     else:
@@ -272,10 +276,10 @@ def export_command(
     with _into_directory(Path(file), start, remarks) if is_directory else _into_lines(file) as sink:
         written, failed = with_router(target, lambda router: export(router, sink))
     if file != "-":
-        print(f"exported {written} keys to {file}", file=sys.stderr)
+        print(f"exported {_keys(written)} to {file}", file=sys.stderr)
     _report_remarks(remarks)
     if failed:
-        print(f"error: incomplete export: {failed} keys cannot be files; JSON lines hold any key", file=sys.stderr)
+        print(f"error: incomplete export: {_keys(failed)} cannot be files; JSON lines hold any key", file=sys.stderr)
     return EXIT_REFUSED if failed else 0
 
 
