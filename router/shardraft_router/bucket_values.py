@@ -58,6 +58,7 @@ class BucketItem(Generic[Value]):
     value: Value
     revision: int
     ttl_seconds: float | None
+    raw: ScanItem | None = attrs.field(default=None, eq=False, repr=False)
 
 
 @attrs.frozen(slots=True)
@@ -145,4 +146,4 @@ class BucketEncoding(Generic[Value]):
         return self.text_key(raw[0]), self.decode(*raw)
 
     def item(self, raw: ScanItem) -> BucketItem[Value]:
-        return BucketItem(self.text_key(raw.key), self.decode(raw.key, raw.value), raw.revision, raw.ttl_seconds)
+        return BucketItem(self.text_key(raw.key), self.decode(raw.key, raw.value), raw.revision, raw.ttl_seconds, raw)

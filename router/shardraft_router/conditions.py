@@ -53,7 +53,7 @@ def warn_if_unconditional(if_revision: int | None, if_absent: bool, if_unchanged
     )
 
 
-def condition_of(if_revision: int | None, if_absent: bool, if_unchanged: HasRevision = UNCONDITIONAL) -> int:
+def condition_of(key: bytes, if_revision: int | None, if_absent: bool, if_unchanged: HasRevision) -> int:
     """The condition as it is sent. Revision 0 means absent."""
     if if_revision is UNCONDITIONAL:
         if_revision = None
@@ -63,6 +63,11 @@ def condition_of(if_revision: int | None, if_absent: bool, if_unchanged: HasRevi
             raise TypeError(f"if_unchanged takes the result of read(), or an item, not {type(if_unchanged).__name__}")
         if if_revision is not None or if_absent:
             raise InvalidArgument("if_unchanged cannot be combined with if_revision or if_absent")
+        read_key = getattr(getattr(if_unchanged, "raw", if_unchanged), "key", None)  # Buckets wrap the raw result.
+        if isinstance(read_key, bytes) and read_key != key:
+            raise InvalidArgument(
+                f"if_unchanged is a reading of {read_key!r}, not of {key!r}: to depend on another key, batch a Keep"
+            )
         if_revision = if_unchanged.revision or ABSENT
     if if_revision is None:
         return ABSENT if if_absent else ANY_REVISION

@@ -37,6 +37,8 @@ class Reading:
     tier: int
     ttl_ms: int | None = None
     """The remaining TTL as the replica reported it: 0 if the key does not expire, None if the replica did not say."""
+    key: bytes | None = attrs.field(default=None, eq=False, repr=False)
+    """The key that was read, so that ``if_unchanged`` can refuse the reading of another key."""
 
     @property
     def ttl_seconds(self) -> float | None:
@@ -51,14 +53,14 @@ class Reading:
         return self.ttl_ms / 1000 if self.ttl_ms else None
 
 
-def reading_of(call: ReadCall) -> Reading:
+def reading_of(call: ReadCall, key: bytes) -> Reading:
     """The answer of a call that read one key and is done without error."""
     age_seconds: float | None = None
     if call.age_us is not None:
         age_seconds = (call.age_us + now_us() - call.completed_us) / _TICKS_PER_SECOND_MIN
     value = call.values[0]
     revision = None if value is None else call.revisions[0]
-    return Reading(value, revision, call.applied_index, age_seconds, call.served_by, call.tier, call.ttl_ms)
+    return Reading(value, revision, call.applied_index, age_seconds, call.served_by, call.tier, call.ttl_ms, key)
 
 
 def items_of(group: ReadGroup) -> dict[bytes, Item]:

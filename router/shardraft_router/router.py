@@ -117,7 +117,7 @@ class Router:
         await dispatcher.wait(call)
         if call.error is not None:
             raise call.error
-        return reading_of(call)
+        return reading_of(call, key)
 
     async def put(
         self,
@@ -144,7 +144,7 @@ class Router:
         condition = ANY_REVISION
         if if_revision is not UNCONDITIONAL or if_unchanged is not UNCONDITIONAL or if_absent:
             warn_if_unconditional(if_revision, if_absent, if_unchanged)
-            condition = condition_of(if_revision, if_absent, if_unchanged)
+            condition = condition_of(key, if_revision, if_absent, if_unchanged)
         kind = PUT
         if ttl_seconds is not None:
             kind, value = PUT_EXPIRING, expiring(value, ttl_ms_of(ttl_seconds))
@@ -172,7 +172,7 @@ class Router:
         dispatcher = self._dispatcher
         key = encode_key(key)
         warn_if_unconditional(if_revision, False, if_unchanged)
-        condition = condition_of(if_revision, False, if_unchanged)
+        condition = condition_of(key, if_revision, False, if_unchanged)
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.write(DELETE, key, b"", condition, deadline_us)
         await dispatcher.wait(call)
@@ -196,7 +196,7 @@ class Router:
         dispatcher = self._dispatcher
         key = encode_key(key)
         warn_if_unconditional(if_revision, False, if_unchanged)
-        condition, ttl = condition_of(if_revision, False, if_unchanged), with_ttl(ttl_ms_of(ttl_seconds))
+        condition, ttl = condition_of(key, if_revision, False, if_unchanged), with_ttl(ttl_ms_of(ttl_seconds))
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
         call = self._core.write(KEEP, key, ttl, condition, deadline_us)
         await dispatcher.wait(call)

@@ -177,7 +177,7 @@ def _text_of(token: str | bytes) -> str:
 def operation_of(write: Put | Delete | Keep) -> tuple[int, bytes, bytes, int]:
     """(kind, key, value, condition) of one write of a batch."""
     if isinstance(write, Put):
-        condition = condition_of(write.if_revision, write.if_absent, write.if_unchanged)
+        condition = condition_of(write.key, write.if_revision, write.if_absent, write.if_unchanged)
         if write.ttl_seconds is None and not write.keep_ttl:
             return PUT, write.key, write.value, condition
         if write.ttl_seconds is not None and write.keep_ttl:
@@ -185,12 +185,12 @@ def operation_of(write: Put | Delete | Keep) -> tuple[int, bytes, bytes, int]:
         ttl_ms = 0 if write.keep_ttl else ttl_ms_of(write.ttl_seconds)
         return PUT_EXPIRING, write.key, expiring(write.value, ttl_ms), condition
     if isinstance(write, Keep):
-        condition = condition_of(write.if_revision, write.if_absent, write.if_unchanged)
+        condition = condition_of(write.key, write.if_revision, write.if_absent, write.if_unchanged)
         if write.ttl_seconds is None and condition == ANY_REVISION:
             raise InvalidArgument("a Keep needs if_revision, if_unchanged, if_absent or ttl_seconds")
         if write.ttl_seconds is not None and condition == ABSENT:
             raise InvalidArgument("a key that is absent cannot be renewed")
         return KEEP, write.key, b"" if write.ttl_seconds is None else with_ttl(ttl_ms_of(write.ttl_seconds)), condition
     if isinstance(write, Delete):
-        return DELETE, write.key, b"", condition_of(write.if_revision, False, write.if_unchanged)
+        return DELETE, write.key, b"", condition_of(write.key, write.if_revision, False, write.if_unchanged)
     raise TypeError(f"a batch holds Put and Delete, and Keep for conditions, not {type(write).__name__}")

@@ -51,6 +51,18 @@ def test_if_unchanged_fails_once_the_key_has_changed_even_if_it_was_absent(route
                 assert (conflict.key, conflict.found_revision) == (key.encode(), revision)
 
 
+def test_if_unchanged_refuses_a_reading_of_another_key(router):
+    bucket = router.bucket("mixed/")
+    bucket.put("a", 1)
+    items = [*bucket.scan().items(), *router.scan(prefix="mixed/").items()]
+    for other in (router.read("mixed/absent"), bucket.read("absent"), *items):
+        with pytest.raises(InvalidArgument, match="not of b'mixed/b'"):
+            bucket.put("b", 2, if_unchanged=other)
+        with pytest.raises(InvalidArgument, match="not of b'mixed/b'"):
+            router.batch([Delete("mixed/b", if_unchanged=other)])
+    assert bucket.get("b") is None
+
+
 def test_if_unchanged_refuses_anything_but_a_reading(router):
     for wrong in (None, b"value", 7):
         with pytest.raises(TypeError, match="result of read"):
