@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Literal
 
 import attrs
 
 from shardraft.errors import Unimplemented
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import UNPROVED_US, ReadCall, ReadGroup
+from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import RouterLimits
+from shardraft_router.core.local_replica import LocalReplica
 from shardraft_router.core.scans import Item
 from shardraft_router.dispatcher import now_us
 
@@ -73,3 +75,35 @@ def items_of(group: ReadGroup) -> dict[bytes, Item]:
 def age_since(as_of_us: int) -> float | None:
     """How old answers are now at most; None if there were none, or one had no proof."""
     return (now_us() - as_of_us) / _TICKS_PER_SECOND_MIN if UNPROVED_US < as_of_us < NEVER_US else None
+
+
+def read_locally(local: LocalReplica, key: bytes, freshness: Freshness, at_us: int) -> Reading | None:
+    """None if the data in memory cannot answer, or another thread was changing it."""
+    version = local.version
+    shard = local.shard_for(key, freshness, at_us)
+    if shard is None or version & 1 or local.is_closed:
+        return None
+    value, revision = local.store.values.get(key), shard.revisions.get(key)
+    reading = Reading(value, revision, shard.index, age_since(shard.as_of_us), SERVED_LOCALLY, shard.tier, None, key)
+    return reading if local.version == version else None
+
+
+def direct_reading(local: LocalReplica | None, key: bytes, freshness: Freshness | None) -> Reading | None:
+    """A replica's reading, or None if that needs the driver. ``freshness`` is None for the replica's own policy."""
+    if local is None:
+        return None
+    now = now_us()
+    if freshness is None:
+        return read_locally(local, key, local.options.policy, now) if 1000 * now < local.direct_until_ns else None
+    return read_locally(local, key, freshness, now) if local.is_loaded and not local.is_starved(now) else None
+
+
+def direct_value(local: LocalReplica | None, key: bytes) -> bytes | Literal[False] | None:
+    """A replica's value under its own policy, or False if that needs the driver. Any thread may call this."""
+    if local is not None:
+        values = local.store.values  # Before the check, because another thread may close the replica after it.
+        if 1000 * now_us() < local.direct_until_ns:
+            value = values.get(key)
+            if value is not None or local.covers(key):
+                return value
+    return False

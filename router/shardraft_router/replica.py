@@ -8,13 +8,12 @@ from copy import copy
 from typing import TYPE_CHECKING, Final, Self
 
 from shardraft.errors import InvalidArgument, Unreachable
-from shardraft.platform.clock import now_ns
 from shardraft.requests import Consistency
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.core.local_replica import REPLICA_AGE_US_MIN, LocalReplica, ReplicaOptions
 from shardraft_router.dispatcher import now_us
-from shardraft_router.readings import SERVED_LOCALLY, Reading, age_since
+from shardraft_router.readings import Reading, age_since, direct_reading, direct_value, read_locally
 from shardraft_router.values import Bounded, ReadPolicy, consistency_of
 
 if TYPE_CHECKING:
@@ -50,7 +49,6 @@ class Replica:
         self._router = router
         self._bytes_max = bytes_max
         self._timeout_seconds = timeout_seconds
-        self._key_bytes_max = 0
         self._local: LocalReplica | None = None
 
     def __repr__(self) -> str:
@@ -74,9 +72,9 @@ class Replica:
         """Start loading in the background."""
         driver = router._driver
         timeout_us = max(1, driver.begin(self._timeout_seconds) - now_us())
-        self._key_bytes_max = driver.limits.key_bytes_max
-        if len(self._prefix) > self._key_bytes_max:
-            raise InvalidArgument(f"a prefix can be at most {self._key_bytes_max} bytes long, not {len(self._prefix)}")
+        key_bytes_max = driver.limits.key_bytes_max
+        if len(self._prefix) > key_bytes_max:
+            raise InvalidArgument(f"a prefix can be at most {key_bytes_max} bytes long, not {len(self._prefix)}")
         changed, closed = driver.signal(), driver.signal()
 
         def on_change() -> None:
@@ -121,21 +119,17 @@ class Replica:
         """The value of ``key``, or None if it is absent. ``policy`` defaults to that of the replica."""
         if type(key) is not bytes:
             key = encode_key(key)
-        local = self._local
-        if policy is None and local is not None and now_ns() < local.direct_until_ns:
-            value = local.store.values.get(key)
-            if value is not None or self._covers(key):
-                return value
+        if policy is None and (value := direct_value(self._local, key)) is not False:
+            return value
         return (await self.read(key, policy, timeout_seconds=timeout_seconds)).value
-
-    def _covers(self, key: bytes) -> bool:
-        return key.startswith(self._prefix) and 0 < len(key) <= self._key_bytes_max
 
     async def read(
         self, key: Key, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
     ) -> Reading:
         """The value of ``key`` with its revision and age. ``served_by`` is "local" if it came from memory."""
         key = encode_key(key)
+        if policy is None and (reading := direct_reading(self._local, key, None)) is not None:
+            return reading
         local, freshness = await self._begin(policy, timeout_seconds)
         reading = read_locally(local, key, freshness, now_us())
         if reading is None:
@@ -184,17 +178,6 @@ class Replica:
         if local.is_closed:
             raise RuntimeError(f"{local.label} is closed")
         return local
-
-
-def read_locally(local: LocalReplica, key: bytes, freshness: Freshness, at_us: int) -> Reading | None:
-    """None if the data in memory cannot answer, or another thread was changing it."""
-    version = local.version
-    shard = local.shard_for(key, freshness, at_us)
-    if shard is None or version & 1 or local.is_closed:
-        return None
-    value, revision = local.store.values.get(key), shard.revisions.get(key)
-    reading = Reading(value, revision, shard.index, age_since(shard.as_of_us), SERVED_LOCALLY, shard.tier)
-    return reading if local.version == version else None
 
 
 def _age_to_maintain(age_seconds_max: float, policy: ReadPolicy) -> int:

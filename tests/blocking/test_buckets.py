@@ -52,14 +52,14 @@ def test_if_unchanged_fails_once_the_key_has_changed_even_if_it_was_absent(route
 
 
 def test_if_unchanged_refuses_a_reading_of_another_key(router):
-    bucket = router.bucket("mixed/")
+    bucket = router.bucket("swapped/")
     bucket.put("a", 1)
-    items = [*bucket.scan().items(), *router.scan(prefix="mixed/").items()]
-    for other in (router.read("mixed/absent"), bucket.read("absent"), *items):
-        with pytest.raises(InvalidArgument, match="not of b'mixed/b'"):
+    items = [*bucket.scan().items(), *router.scan(prefix="swapped/").items()]
+    for other in (router.read("swapped/absent"), bucket.read("absent"), *items):
+        with pytest.raises(InvalidArgument, match="not of b'swapped/b'"):
             bucket.put("b", 2, if_unchanged=other)
-        with pytest.raises(InvalidArgument, match="not of b'mixed/b'"):
-            router.batch([Delete("mixed/b", if_unchanged=other)])
+        with pytest.raises(InvalidArgument, match="not of b'swapped/b'"):
+            router.batch([Delete("swapped/b", if_unchanged=other)])
     assert bucket.get("b") is None
 
 

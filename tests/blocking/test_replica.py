@@ -36,6 +36,7 @@ def test_reads_come_from_memory_when_their_policy_allows(router):
         reading = replica.read("read/é")
         assert (reading.value, reading.revision, reading.served_by, reading.tier) == (b"1", revision, "local", 1)
         assert 0 < reading.age_seconds < 600
+        assert reading.key == "read/é".encode()
         with pytest.raises(Unimplemented, match="does not track TTLs"):
             _ = reading.ttl_seconds
         assert [replica.get(key) for key in ("read/é", b"read/absent", "outside")] == [b"1", None, b"2"]

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, NoReturn, Self
 
-from shardraft.platform.clock import now_ns
 from shardraft_router import replica
 from shardraft_router.core.keys import Key, encode_key, encode_keys
-from shardraft_router.dispatcher import now_us
+from shardraft_router.readings import direct_reading, direct_value
 from shardraft_router.values import Causal, consistency_of
 
 if TYPE_CHECKING:
@@ -97,22 +96,17 @@ class Replica:
         """The value of ``key``, or None if it is absent. ``policy`` defaults to that of the replica."""
         if type(key) is not bytes:
             key = encode_key(key)
-        local = self._inner._local
-        if policy is None and local is not None:
-            values = local.store.values  # Before the check, because another thread may close the replica after it.
-            if now_ns() < local.direct_until_ns:
-                value = values.get(key)
-                if value is not None or self._inner._covers(key):
-                    return value
+        if policy is None and (value := direct_value(self._inner._local, key)) is not False:
+            return value
         return self.read(key, policy, timeout_seconds=timeout_seconds).value
 
     def read(self, key: Key, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> Reading:
         """The value of ``key`` with its revision and age. ``served_by`` is "local" if it came from memory."""
-        local, now = self._inner._local, now_us()
-        policy = self._inner._policy if policy is None else policy
+        if type(key) is not bytes:
+            key = encode_key(key)
         # Entering the driver costs far more than the read. A causal policy needs it, because it must follow a fork.
-        if local is not None and local.is_loaded and not local.is_starved(now) and not isinstance(policy, Causal):
-            reading = replica.read_locally(local, encode_key(key), consistency_of(policy), now)
+        if policy is None or not isinstance(policy, Causal):
+            reading = direct_reading(self._inner._local, key, None if policy is None else consistency_of(policy))
             if reading is not None:
                 return reading
         return self._driver(policy).run(self._inner.read, key, policy, timeout_seconds=timeout_seconds)

@@ -134,8 +134,11 @@ class LocalReplica:
         shard = self._locate(key)
         return shard if shard is not None and self.satisfies(shard, freshness, now_us) else None
 
+    def covers(self, key: bytes) -> bool:
+        return key.startswith(self.options.prefix) and 0 < len(key) <= self._core.limits.key_bytes_max
+
     def _locate(self, key: bytes) -> ReplicaShard | None:
-        if self.shards and key.startswith(self.options.prefix) and 0 < len(key) <= self._core.limits.key_bytes_max:
+        if self.shards and self.covers(key):
             return self.shards.get(self._shard_map.locate(key)[0].shard)
         return None
 
