@@ -15,7 +15,7 @@
 #    20 childHello         21 parentHello          22 attach         23 attachReply
 #    24 feedEntries        25 feedAck              26 feedHeartbeat      27 levelNotice
 #    28 ask                29 proof
-#    30 detach             31 referral
+#    30 detach             31 referral             32 transactionMessage
 #
 # Records are little-endian and unsigned. Those of kinds 1 to 19 begin with the same 24 bytes:
 #
@@ -30,7 +30,8 @@
 #     | index u64 | term u64 | time_us u64 | payload
 #
 # The checksum is CRC-32 over everything after itself. Entry kinds: 1 no-op, 2 batch (the payload is
-# an encoded Batch of client.capnp), 3 membership, 4 expiry of sessions, 5 expiry of keys.
+# an encoded Batch of client.capnp), 3 membership, 4 expiry of sessions, 5 expiry of keys,
+# 6 founding id, 7 steps of transactions (shardraft/kv/transactions/steps.py).
 #
 # A frame without messages says that its sender is there. Voter hosts speak on the connection that they made; on it the
 # other side sends nothing but such frames, about once a second while it receives anything, and only to hosts whose
@@ -111,6 +112,11 @@ struct PeerFrame {
   proofs @27 :Data;
   # 32 bytes each: shard u32 | reserved u32 | number u64 | index u64 | age_us u64. What was acknowledged more than
   # `age_us` before the ask `number` arrived has an index of at most `index`.
+  transactions @28 :Data;
+  # 16 bytes each: shard u32 | from_shard u32 | from_host u32 | hops u32. From the leader of one shard to the leader
+  # of another; other hosts forward it. From feature level 2 on.
+  transactionData @29 :List(Data);
+  # The payload of each of them (shardraft/host/transactions/messages.py).
 }
 
 struct DescendantPlace {

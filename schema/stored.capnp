@@ -84,4 +84,6 @@ struct MachineState {
   # and then any number of notes: index u64 | length u32 | bytes.
   foundingId @21 :Data;
   # The founding id that an upgraded cluster committed in this shard, if any; from feature level 2.
+  transactions @22 :Data;
+  # Records, holds, receipts and open lists (shardraft/kv/transactions/table.py); from feature level 2.
 }

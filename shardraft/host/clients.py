@@ -15,7 +15,7 @@ from shardraft.host.disk_space import RoomWatch
 from shardraft.host.events import RequestReceived
 from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
-from shardraft.host.pending import PendingRequests
+from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.readiness import ReadinessCheck
 from shardraft.host.reads.polls import Polls
 from shardraft.host.reads.proofs import Proofs, lineage_refusal
@@ -23,7 +23,7 @@ from shardraft.host.replica import Replica
 from shardraft.host.reservations import Reservations
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter, followers_of
-from shardraft.kv.commands import LEVEL_NOT_IN_USE
+from shardraft.kv.commands import LEVEL_NOT_IN_USE, TRANSACTIONS_LEVEL, TRANSACTIONS_NOT_IN_USE, Batch, level_of
 from shardraft.requests import (
     UNKNOWN_MEMBERSHIP,
     ChangeMembersRequest,
@@ -173,9 +173,11 @@ class Clients:
             voter.write(pending, request, now_us, self._levels.in_use, self._level_refusal)
             self._touch(voter)
 
-    def _level_refusal(self, needed: int, now_us: int) -> ShardraftError:
+    def _level_refusal(self, batch: Batch, now_us: int) -> ShardraftError:
         """Where the level is about to rise, as in a cluster that has just begun, the client is to try again."""
-        status = self._levels.status()
+        if batch.cross_shard:
+            return self._transaction_refusal()
+        status, needed = self._levels.status(), level_of(batch)
         if needed > 1:
             text = f"this write needs feature level {needed}, which is not in use yet: see `shardraft level`"
             return Overloaded(text) if status.raised >= needed else InvalidArgument(text)
@@ -183,6 +185,11 @@ class Clients:
         if status.raised or (status.known and is_young):
             return Overloaded(LEVEL_NOT_IN_USE)
         return InvalidArgument(LEVEL_NOT_IN_USE)
+
+    def _transaction_refusal(self) -> ShardraftError:
+        if self._levels.raised >= TRANSACTIONS_LEVEL:
+            return Overloaded(TRANSACTIONS_NOT_IN_USE)  # The level is about to be in use.
+        return InvalidArgument(TRANSACTIONS_NOT_IN_USE)
 
     def _no_voter(self, shard: int) -> ShardraftError:
         if shard in self._replicas:
@@ -207,6 +214,9 @@ class Clients:
         pending = self._pending.admit(connection, request, now_us)
         if pending is None:
             return
+        if request.consistency is Consistency.SNAPSHOT:
+            self._read_snapshot(replica, pending)
+            return
         if request.consistency is not Consistency.LINEARIZABLE:
             self._proofs.read(replica, pending, request, now_us)
             return
@@ -215,6 +225,16 @@ class Clients:
             pending.contended = self._reservations.is_contended(request.keys)
         replica.read(pending)
         self._touch(replica)
+
+    def _read_snapshot(self, replica: Replica, pending: Pending) -> None:
+        assert isinstance(pending.request, ReadRequest), "a snapshot scan was refused"
+        if not isinstance(replica, Voter):
+            self._pending.fail(pending, NotLeader("a learner coordinates no transactions", shard=replica.shard))
+        elif self._levels.in_use < TRANSACTIONS_LEVEL:
+            self._pending.fail(pending, self._transaction_refusal())
+        else:
+            replica.read_snapshot(pending, pending.request.keys)
+            self._touch(replica)
 
     def _read_refusal(self, replica: Replica | None, request: ReadRequest | ScanRequest) -> ShardraftError | None:
         if replica is None:

@@ -32,6 +32,7 @@ from shardraft.host.messages import (
     RemovalNotice,
     Round,
     RoundReply,
+    TransactionMessage,
 )
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
@@ -46,6 +47,9 @@ from shardraft.host.rounds import Rounds
 from shardraft.host.snapshots.outbound import OutboundCopies
 from shardraft.host.snapshots.transfers import Copying
 from shardraft.host.timing import Deadlines, DiskWatch, Piggybacking, Timing
+from shardraft.host.transactions.context import Context
+from shardraft.host.transactions.messenger import Messenger
+from shardraft.host.transactions.service import Transactions
 from shardraft.host.tree import Tree
 from shardraft.host.turn import Outcome, Turn
 from shardraft.host.voter import Voter
@@ -135,6 +139,7 @@ class Host:
         self.levels = self._make_levels(recovered, level, level_hold)
         self.copying.use_level(self.levels.in_use)
         self.room = RoomWatch(self.host, config.limits, self.voters, self.outbox, self.touch)
+        self.transactions = self._make_transactions()
         self.proofs = Proofs(
             config, first_number, self.replicas, self.reads, self.tree, self.levels, self.outbox, self.touch
         )
@@ -156,6 +161,11 @@ class Host:
         if parents is not None:
             learner = Learner(host, endpoint, config.limits, known, parents, config.transport, level)
         return Tree(host, config, self.outbox, self.flushing, self.commits.write, known, learner, self.voters, level)
+
+    def _make_transactions(self) -> Transactions:
+        messenger = Messenger(self.host, self.voters, self.places, self.outbox)
+        context = Context(self.config, self.pending, self.outbox, self.places, self.room, messenger)
+        return Transactions(context, self.voters)
 
     def _make_surveys(self, store: Store, now_us: int) -> Surveys:
         return Surveys(
@@ -287,6 +297,9 @@ class Host:
             elif isinstance(message, (Ask, Proof)):
                 if is_heard:
                     self.proofs.received(event.host, 0, message, event.now_us)
+            elif isinstance(message, TransactionMessage):
+                if is_heard:
+                    self.transactions.received(message)
             else:
                 self.levels.heard(event.host, message)
                 is_heard = event.host not in self.levels.deaf_to
@@ -434,6 +447,8 @@ class Host:
             self._timing.next_deadline_us(),
             self.proofs.deadline_us,
             self.polls.deadline_us,
+            self.reads.deadline_us,
+            self.transactions.deadline_us,
             self.lock_queues.deadline_us,
             self.reservations.deadline_us,
         )
@@ -448,14 +463,17 @@ class Host:
         self.proofs.ask(now_us)
         touched, self._touched = self._touched, {}
         for voter in touched.values():
-            self._turn_of(voter, now_us)
-            self._deadlines.arm(voter)
+            self._run_voter(voter, now_us)
+        if now_us >= self.transactions.deadline_us:
+            # The next steps leave with this turn's frames and share its log write.
+            for voter in self.transactions.turn(now_us):
+                self._run_voter(voter, now_us)
         self.rounds.send(now_us)
         self.tree.turn(now_us)
         self.copying.turn(now_us)
         self.proofs.answer(now_us)
         self._piggybacking.turn()
-        self.reads.turn()
+        self.reads.turn(now_us)
         self.polls.turn(now_us)
         self.lock_queues.turn(now_us)
         self.reservations.turn(now_us)
@@ -486,6 +504,12 @@ class Host:
             dials=self.tree.take_dials(),
             fences=self.fencing.take_commands(),
         )
+
+    def _run_voter(self, voter: Voter, now_us: int) -> None:
+        self._turn_of(voter, now_us)
+        self._deadlines.arm(voter)
+        if voter.has_transaction_work:
+            self.transactions.collect(voter, now_us)
 
     def _turn_of(self, voter: Voter, now_us: int) -> None:
         if voter.stopped:

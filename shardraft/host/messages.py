@@ -14,7 +14,7 @@ import attrs
 from shardraft.learner.messages import LearnerMessage
 from shardraft.raft.contact import Place
 from shardraft.raft.messages import ShardMessage
-from shardraft.types import Index, ReplicaId, ShardId, Term
+from shardraft.types import HostId, Index, ReplicaId, ShardId, Term
 
 
 @attrs.frozen(slots=True)
@@ -170,13 +170,27 @@ class Proof:
     age_us: int
 
 
+@attrs.frozen(slots=True)
+class TransactionMessage:
+    """From the leader of ``from_shard``, on ``from_host``, to the leader of ``shard`` (``host.transactions``).
+
+    A host that does not lead ``shard`` forwards it; ``hops`` counts how often that has happened.
+    """
+
+    shard: ShardId
+    from_shard: ShardId
+    from_host: HostId
+    hops: int
+    payload: bytes
+
+
 ROUND_CHANGES_MAX: Final = 4_096
 """Changes in one Round, and exceptions in one RoundReply; further ones follow with the next. More are refused."""
 
 CopyMessage: TypeAlias = CopyChunk | OrderedChunk | CopyReply | CopyOrder | CopyOrderReply
 """What replicas of a shard tell each other of full copies."""
 
-PeerMessage: TypeAlias = ShardMessage | Round | RoundReply | LevelNotice | Ask | Proof
+PeerMessage: TypeAlias = ShardMessage | Round | RoundReply | LevelNotice | Ask | Proof | TransactionMessage
 """What travels between voter hosts."""
 
 LinkMessage: TypeAlias = LearnerMessage | CopyChunk | CopyReply | LevelNotice | Ask | Proof

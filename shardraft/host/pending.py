@@ -9,6 +9,7 @@ from shardraft.config import Limits
 from shardraft.errors import Applied, DeadlineExceeded, Overloaded, ShardraftError
 from shardraft.host.outbox import Outbox
 from shardraft.kv.commands import Batch
+from shardraft.kv.transactions.table import Hold
 from shardraft.requests import (
     ChangeMembersRequest,
     ClientReply,
@@ -21,7 +22,7 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft.requests.placement import MoveRequest
-from shardraft.types import Term
+from shardraft.types import Index, Term
 
 WaitingRequest: TypeAlias = (
     WriteRequest | ReadRequest | ScanRequest | TransferRequest | SnapshotRequest | ChangeMembersRequest | MoveRequest
@@ -40,7 +41,18 @@ class Pending:
     it is applied, and the decoded batch is kept so that nobody decodes it twice.
     """
 
-    __slots__ = ("age_us", "answered", "batch", "connection", "contended", "request", "serial", "term")
+    __slots__ = (
+        "age_us",
+        "answered",
+        "batch",
+        "blocker",
+        "connection",
+        "contended",
+        "holds_index",
+        "request",
+        "serial",
+        "term",
+    )
 
     def __init__(self, serial: int, connection: int, request: WaitingRequest) -> None:
         self.serial = serial
@@ -52,6 +64,10 @@ class Pending:
         self.term: Term = 0
         self.age_us: int | None = 0
         """Of a read: how old its answer was at most when it arrived; None when that is not proved."""
+        self.holds_index: Index = 0
+        """A linearizable read waits for holds taken up to this index. Later ones could make it wait forever."""
+        self.blocker: Hold | None = None
+        """The hold that it waits for."""
 
     @property
     def applied(self) -> Applied:

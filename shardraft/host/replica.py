@@ -17,14 +17,24 @@ from shardraft.errors import InvalidArgument, ShardraftError, Unavailable, Wrong
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.reads.history import ChangeHistory
 from shardraft.host.reads.scans import scan_page
+from shardraft.host.transactions.held_keys import (
+    HOLD_WAIT_US_MAX,
+    blocker_of_get,
+    blocker_of_scan,
+    is_linearizable,
+    key_held_error,
+)
 from shardraft.kv.commands import ApplyResult, Batch, BatchCodec, Expiring, Stored
 from shardraft.kv.machine import HASH_CHECKS_MAX, Machine, MachineImage, MachineState
+from shardraft.kv.transactions.apply import apply_steps, prefetch_steps
+from shardraft.kv.transactions.steps import Step, StepResult, decode_steps
+from shardraft.kv.transactions.table import Hold
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
 from shardraft.raft.log import RaftLog
 from shardraft.raft.membership import decode_membership
 from shardraft.raft.ready import HardState, LogWrite
-from shardraft.requests import ReadReply, ReadRequest, ScanReply, ScanRequest
-from shardraft.types import NO_REPLICA, HostId, Index, ShardId, Term
+from shardraft.requests import Consistency, ReadReply, ReadRequest, ScanReply, ScanRequest
+from shardraft.types import NEVER_US, NO_REPLICA, HostId, Index, ShardId, Term
 
 _APPLY_BYTES_MAX: Final = 4 << 20
 """Entry bytes applied per shard in one turn; more follow in the next, so that a turn stays short."""
@@ -115,6 +125,8 @@ class Replica:
             result = machine.apply_batch(entry.index, entry.term, entry.time_us, entry.checksum, batch)
             self.history.note_batch(entry.index, before, result)
             self.applied_batch(entry, result)
+        elif entry.kind == EntryKind.TRANSACTION:
+            self._apply_steps(entry, may_defer)
         elif entry.kind == EntryKind.NOOP:
             machine.apply_noop(entry.index, entry.term, entry.time_us, entry.checksum)
         elif entry.kind == EntryKind.MEMBERSHIP:
@@ -132,6 +144,22 @@ class Replica:
                 f"shard {self.shard}: entry {entry.index} is of kind {entry.kind}, which a newer program wrote; "
                 "upgrade this host and start it again"
             )
+
+    def _apply_steps(self, entry: Entry, may_defer: bool) -> None:
+        machine, steps = self.machine, self.steps_of(entry)
+        if may_defer and not prefetch_steps(machine, steps):
+            return
+        before = machine.revision
+        results = apply_steps(machine, entry.index, entry.term, entry.time_us, entry.checksum, steps)
+        self.history.note_steps(entry.index, before, results)
+        self.report_steps(entry, steps, results)
+
+    def steps_of(self, entry: Entry) -> list[Step]:
+        """The transaction steps in an entry. The leader overrides this, since it still has them."""
+        return decode_steps(entry.encoded, HEADER_BYTES)
+
+    def report_steps(self, entry: Entry, steps: list[Step], results: list[StepResult]) -> None:
+        """Called after each applied entry of transaction steps."""
 
     def _apply_membership(self, entry: Entry) -> None:
         last_replica = decode_membership(entry.payload).members[-1].replica
@@ -161,7 +189,7 @@ class Replica:
         See docs/protocol.md, "Keys and shards".
 
         Returns what that cost, in bytes. A scan that cost enough before it found anything is not answered yet: call
-        again, and it goes on.
+        again, and it goes on. Nor is a read that must wait for a transaction: it gets a ``blocker``.
         """
         request = pending.request
         if isinstance(request, ReadRequest):
@@ -175,6 +203,11 @@ class Replica:
         if not machine.key_range.holds_all(request.keys):
             self._pending.fail(pending, WrongShard(epoch=machine.epoch, shard=self.shard))
             return _READ_KEY_BYTES
+        if machine.transactions.holders and is_linearizable(request):
+            pending.holds_index = pending.holds_index or machine.last_applied
+            pending.blocker = blocker_of_get(machine.transactions, request, pending.holds_index)
+            if pending.blocker is not None:
+                return _READ_KEY_BYTES
         values: list[bytes | None] = []
         revisions: list[int] = []
         found = machine.get_many(request.keys, room)
@@ -212,6 +245,12 @@ class Replica:
             self._pending.fail(pending, WrongShard(epoch=machine.epoch, shard=self.shard))
             return _READ_KEY_BYTES
         found, next_start = page.rows, page.next_start
+        if machine.transactions.holders and is_linearizable(request):
+            pending.holds_index = pending.holds_index or machine.last_applied
+            end = request.end if next_start is None else next_start
+            pending.blocker = blocker_of_scan(machine.transactions, request, end, pending.holds_index)
+            if pending.blocker is not None:
+                return _SCAN_BYTES + page.spent_bytes
         if next_start is not None and not found and not (request.goes_on and next_start > start):
             # The client goes on after the last key that it got, so the search for a first one goes on here.
             pending.request = attrs.evolve(request, start=next_start)
@@ -238,6 +277,8 @@ class Replica:
         if isinstance(request, ReadRequest):
             if not 0 < len(request.keys) <= self._limits.read_keys_max:
                 raise InvalidArgument(f"a read names 1 to {self._limits.read_keys_max} keys", shard=self.shard)
+        elif request.consistency is Consistency.SNAPSHOT:
+            raise InvalidArgument("a scan cannot be a snapshot: name the keys in a read", shard=self.shard)
         elif request.limit <= 0 or (request.end and request.end <= request.start):
             raise InvalidArgument("a scan needs a positive limit and an end after its start", shard=self.shard)
 
@@ -286,6 +327,9 @@ class AnswerableReads:
         self._pending = pending
         self._ready: deque[tuple[Replica, Pending]] = deque()
         self._gone: set[int] = set()
+        self._blocked: dict[Hold, tuple[Replica, list[Pending]]] = {}
+        self.deadline_us = NEVER_US
+        """When reads that wait for a hold are refused."""
 
     @property
     def waiting(self) -> bool:
@@ -308,8 +352,31 @@ class AnswerableReads:
         if self._ready:
             self._gone.add(connection)
 
-    def turn(self) -> None:
+    def _review_blocked(self, now_us: int) -> None:
+        """Resume the reads whose hold has ended, and refuse those whose hold is stuck."""
+        self.deadline_us = NEVER_US
+        for hold, (replica, waiting) in list(self._blocked.items()):
+            has_ended = replica.machine.transactions.holds.get(hold.transaction) is not hold
+            left_us = 0 if has_ended else HOLD_WAIT_US_MAX - hold.age_us(now_us, replica.machine.time_us)
+            if left_us > 0:
+                self.deadline_us = min(self.deadline_us, now_us + left_us)
+                continue
+            del self._blocked[hold]
+            for pending in waiting:
+                pending.blocker = None
+                self.waited(
+                    replica, pending, pending.age_us, None if has_ended else key_held_error(replica.shard, hold)
+                )
+
+    def _block(self, replica: Replica, pending: Pending, hold: Hold, now_us: int) -> None:
+        self._blocked.setdefault(hold, (replica, []))[1].append(pending)
+        left_us = HOLD_WAIT_US_MAX - hold.age_us(now_us, replica.machine.time_us)
+        self.deadline_us = min(self.deadline_us, now_us + max(left_us, 0))
+
+    def turn(self, now_us: int) -> None:
         """Answer what this turn may."""
+        if self._blocked:
+            self._review_blocked(now_us)
         if not self._ready:
             return
         ready, room = self._ready, self._bytes_max
@@ -321,7 +388,9 @@ class AnswerableReads:
                 self._pending.drop(pending)
             elif replica.serving:
                 room -= replica.answer_read(pending)
-                if not pending.answered:
+                if pending.blocker is not None:
+                    self._block(replica, pending, pending.blocker, now_us)
+                elif not pending.answered:
                     ready.append((replica, pending))  # Behind the others: they cost less.
             else:
                 error = Unavailable("a copy of the shard is being installed here", shard=replica.shard)

@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Final, TypeAlias
 
 from shardraft.config import HostConfig
-from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError, TooLarge
+from shardraft.errors import InvalidArgument, NotLeader, Overloaded, SessionExpired, ShardraftError, TooLarge
 from shardraft.host.commits import Commits
 from shardraft.host.expiry import ExpiryTimer
 from shardraft.host.messages import CopyOrderReply, CopyReply, HashCheck, OrderedChunk
@@ -19,6 +19,7 @@ from shardraft.host.turn import ReplicaStopped
 from shardraft.kv.commands import DELETE, KEEP, ApplyResult, Batch, BatchCodec, Refusal, level_of
 from shardraft.kv.machine import Machine
 from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWALS_LEVEL, RENEWED_BYTES_MAX
+from shardraft.kv.transactions.steps import Step, StepResult
 from shardraft.raft.core import Raft
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
 from shardraft.raft.group import Group
@@ -32,6 +33,7 @@ from shardraft.raft.messages import (
 from shardraft.raft.progress import Progress, ProgressState
 from shardraft.raft.ready import RaftNote, Ready, Reconfigured, Role, StateLost
 from shardraft.requests import FollowerStatus, WriteReply, WriteRequest
+from shardraft.shards.keyspace import SLOT_BYTES
 from shardraft.types import FEATURE_LEVEL, NEVER_US, NO_HOST, TERM_MAX, HostId, Index, ReplicaId, ShardId, Term
 
 _ANSWERS: Final = (
@@ -45,8 +47,8 @@ _ANSWERS: Final = (
 )
 """What a replica says because another asked it, and not because it leads or stands for election."""
 
-LevelRefusal: TypeAlias = Callable[[int, int], ShardraftError]
-"""Given the feature level that a write needs and the time, returns the error saying that it is not in use."""
+LevelRefusal: TypeAlias = Callable[[Batch, int], ShardraftError]
+"""Given a batch and the time, returns the error saying that the feature level that it needs is not in use."""
 
 _LARGE_BYTES: Final = 16 << 10
 """A batch from this size on is looked for among those under way before it is appended."""
@@ -149,6 +151,17 @@ class Voter(Replica):
         self._comparing = Comparing()
         self._told_index: Index = 0
         self.expiry = ExpiryTimer(raft, machine, config.limits, now_us)
+        self.deferred: list[tuple[Pending, Batch | None]] = []
+        """For ``host.transactions`` to take: transactions, writes that met a hold, and snapshot reads (no batch)."""
+        self.applied_steps: list[tuple[Index, list[Step], list[StepResult]]] = []
+        """Likewise: the transaction entries that were applied while this replica led."""
+        self.proposed_steps: dict[tuple[Term, Index], list[Step]] = {}
+
+    @property
+    def has_transaction_work(self) -> bool:
+        if self.deferred or self.applied_steps:
+            return True
+        return self.machine.transactions.is_active
 
     @property
     def commit_index(self) -> Index:
@@ -199,16 +212,33 @@ class Voter(Replica):
                 return
             batch = self._codec.decode_batch(request.payload)
             if level < FEATURE_LEVEL and level_of(batch) > level:
-                raise refusal(level_of(batch), now_us)
+                raise refusal(batch, now_us)
             self.machine.check(batch, self._slot_bytes)
             if level < RENEWALS_LEVEL and KEEP in batch.kinds:
                 self._check_renewals(batch)
             self.expiry.before_write(len(batch.kinds), len(request.payload), now_us)
-            entry = self.raft.propose(EntryKind.BATCH, request.payload, now_us)
+            if batch.cross_shard or (self.machine.transactions.holders and self._must_wait(batch)):
+                self.deferred.append((pending, batch))
+            else:
+                self._append(pending, batch, request.payload, now_us)
         except ShardraftError as error:
             error.shard = self.shard
             self._pending.fail(pending, error)
-            return
+
+    def _must_wait(self, batch: Batch) -> bool:
+        """Saves an entry that would be refused. A retry goes ahead, since its session has the answer."""
+        return self.machine.transactions.blocks(batch) and self.machine.sessions.result_of(batch) is None
+
+    def append_deferred(self, pending: Pending, batch: Batch, now_us: int) -> None:
+        """Append a write that has waited for a hold."""
+        assert isinstance(pending.request, WriteRequest)
+        try:
+            self._append(pending, batch, pending.request.payload, now_us)
+        except Overloaded as error:
+            self._pending.fail(pending, error)
+
+    def _append(self, pending: Pending, batch: Batch, payload: bytes, now_us: int) -> None:
+        entry = self.raft.propose(EntryKind.BATCH, payload, now_us)
         pending.batch = batch
         pending.term = entry.term
         self._appended[entry.index] = pending
@@ -252,6 +282,14 @@ class Voter(Replica):
             self._pending.fail(pending, self._not_leader())
         else:
             self._reads_arrived.append(pending)
+
+    def read_snapshot(self, pending: Pending, keys: Sequence[bytes]) -> None:
+        """A read of keys in any shards, which runs as a transaction. Its keys enter the log, so they are checked."""
+        if max([len(key) for key in keys]) > self._limits.key_bytes_max + SLOT_BYTES:
+            error = InvalidArgument(f"a key is longer than {self._limits.key_bytes_max} bytes", shard=self.shard)
+            self._pending.fail(pending, error)
+        else:
+            self.deferred.append((pending, None))
 
     def confirm(self, number: int) -> None:
         """This host's ask for a proof joins the round of this turn, as a read does. One that is lost comes again."""
@@ -449,6 +487,13 @@ class Voter(Replica):
 
     # What applying calls.
 
+    def steps_of(self, entry: Entry) -> list[Step]:
+        return self.proposed_steps.pop((entry.term, entry.index), None) or super().steps_of(entry)
+
+    def report_steps(self, entry: Entry, steps: list[Step], results: list[StepResult]) -> None:
+        if self.raft.leading is not None:
+            self.applied_steps.append((entry.index, steps, results))
+
     def batch_of(self, entry: Entry) -> Batch:
         pending = self._appended.get(entry.index)
         if pending is not None and pending.term == entry.term and pending.batch is not None:
@@ -469,13 +514,16 @@ class Voter(Replica):
             # Another leader's entry took this place: what was appended here will never commit in this term,
             # yet an earlier attempt of the same batch may have, so the outcome stays unknown.
             self._pending.fail(pending, NotLeader(leader=self.raft.leader_host, applied="unknown", shard=self.shard))
+        elif result is Refusal.KEY_HELD:
+            self.deferred.append((pending, pending.batch))
+            pending.batch = None
         elif isinstance(result, Refusal):
-            self._pending.fail(pending, _refusal_error(result, self.shard))
+            self._pending.fail(pending, session_error(result, self.shard))
         else:
             self._pending.answer(pending, WriteReply(pending.request.request_id, result, entry.index))
 
 
-def _refusal_error(refusal: Refusal, shard: ShardId) -> ShardraftError:
+def session_error(refusal: Refusal, shard: ShardId) -> ShardraftError:
     if refusal is Refusal.SESSION_EXPIRED:
         return SessionExpired(shard=shard)
     if refusal is Refusal.SESSIONS_FULL:

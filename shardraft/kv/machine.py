@@ -43,7 +43,8 @@ from shardraft.kv.records import Record, encode_record, stored_in
 from shardraft.kv.renewals import RENEWALS_LEVEL, REWRITTEN_VALUE_BYTES_MAX, Renewal, RenewalBuffer, renewed
 from shardraft.kv.scan import Page, Scan, read_page
 from shardraft.kv.sessions import OperationResult, Session, SessionRecord, SessionTable, join_results, split_result
-from shardraft.octets.functions import is_all, mix
+from shardraft.kv.transactions.table import EXPIRY_DELAY_MS, TransactionTable
+from shardraft.octets.functions import crc32, is_all, mix
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Term
 
@@ -104,6 +105,8 @@ class MachineState:
     """What this host knows for watchers of the last entries (``host.reads.history``); it differs between replicas."""
     founding_id: bytes = b""
     """Set only in the lowest shard of a cluster that got its founding id in an upgrade."""
+    transactions: bytes = b""
+    """The encoded ``TransactionTable``; empty if the shard has never taken part in a transaction across shards."""
 
 
 @attrs.frozen(slots=True)
@@ -169,6 +172,7 @@ class Machine:
         self.lineage = state.lineage
         self.splits = state.splits
         self.founding_id = state.founding_id
+        self.transactions = TransactionTable(state.transactions)
         self.flushed_index = state.last_applied
         self.hash_checks.clear()
         self.checked_index = 0
@@ -186,6 +190,10 @@ class Machine:
     @property
     def is_flushing(self) -> bool:
         return self._buffer.is_flushing
+
+    @property
+    def sessions(self) -> SessionTable:
+        return self._sessions
 
     @property
     def session_count(self) -> int:
@@ -213,6 +221,7 @@ class Machine:
             lineage=self.lineage,
             splits=self.splits,
             founding_id=self.founding_id,
+            transactions=self.transactions.encode(),
         )
 
     # Before an entry is proposed.
@@ -277,6 +286,8 @@ class Machine:
             return session
         if batch.sequence in session.results:
             return self._apply_again(session, batch)
+        if self.transactions.holders and self.transactions.blocks(batch):
+            return Refusal.KEY_HELD
         return self._apply_fresh(session, batch)
 
     def apply_founding(self, index: Index, term: Term, time_us: int, checksum: int, founding_id: bytes) -> None:
@@ -319,7 +330,10 @@ class Machine:
             rows_left -= 1
             bytes_left -= 0 if found is None else len(found.value)
             if isinstance(found, Expiring) and found.expires_ms == expires_ms:
-                deleted[key] = None
+                if key in self.transactions.holders:
+                    self._delay_expiry(key, found)
+                else:
+                    deleted[key] = None
         self._buffer.install(deleted)
         ended = Ended(self.revision + 1, tuple(deleted))
         self.revision += len(deleted)
@@ -328,6 +342,32 @@ class Machine:
         if index == self.checked_index:
             self._note_hash(index)
         return ended
+
+    def _delay_expiry(self, key: bytes, found: Stored) -> None:
+        """The key's expiry row has been consumed, so without a new one it would never expire."""
+        evaluation = _Evaluation(self.get, self.time_us)
+        evaluation.renew(key, found, EXPIRY_DELAY_MS)
+        self._install(evaluation)
+        self.transactions.overdue_keys[key] = True
+
+    def revision_of(self, key: bytes) -> Revision:
+        """What a condition on ``key`` is compared with; 0 if it is absent."""
+        found = self._get_for_write(key)
+        return 0 if found is None else found.revision
+
+    def write_part(self, part: Batch) -> BatchResult:
+        """Write this shard's part of a committed transaction. Its conditions were checked when it was prepared."""
+        result, effects = evaluate(part, self.revision + 1, self.key_range, self._get_for_write, self.time_us)
+        self.revision += len(part.keys)
+        self._install(effects)
+        return result
+
+    def finish_steps(self, statuses: bytes) -> None:
+        """Complete a transaction entry. Its checksum would not show that this replica lacks a hold; its outcomes do."""
+        self._prefetch = None
+        self.applied_hash = mix(mix(self.applied_hash, crc32(statuses)), self.revision)
+        if self.last_applied == self.checked_index:
+            self._note_hash(self.last_applied)
 
     def _advance(self, index: Index, term: Term, time_us: int, checksum: int) -> None:
         assert index == self.last_applied + 1, f"entry {index} cannot follow {self.last_applied}"
@@ -388,7 +428,7 @@ class Machine:
         for key, (renewal, value_bytes) in effects.renewals.items():
             self._renewals.add(key, renewal, value_bytes if self._reader.level < RENEWALS_LEVEL else 0)
 
-    def _apply_again(self, session: Session, batch: Batch) -> BatchResult:
+    def _apply_again(self, session: Session, batch: Batch) -> ApplyResult:
         """Answer operations already applied with their first result and apply only the others.
 
         Others there are when a batch was regrouped, or when this shard did not hold their keys at first
@@ -409,6 +449,8 @@ class Machine:
             pending = [place for group in whole for place in group]
         if pending:
             others = select(batch, pending, groups=[len(group) for group in whole])
+            if self.transactions.blocks(others):
+                return Refusal.KEY_HELD
             result = self._apply_fresh(session, others)
             known.update(zip(others.positions, split_result(result), strict=True))
         return join_results([known.get(position, _NOT_APPLIED) for position in positions])
@@ -570,7 +612,7 @@ class _Evaluation(Effects):
             self.outcomes.append(Outcome.WRITTEN)
         elif kind == KEEP:
             if value and found is not None:
-                self._renew(key, found, ttl_in(value))
+                self.renew(key, found, ttl_in(value))
             self.outcomes.append(Outcome.KEPT)
         elif kind == ADD:
             self._add(key, found, revision, value)
@@ -592,7 +634,7 @@ class _Evaluation(Effects):
         self.outcomes.append(Outcome.ADDED)
         self.found_revisions.append(encode_total(total))
 
-    def _renew(self, key: bytes, found: Stored, ttl_ms: int) -> None:
+    def renew(self, key: bytes, found: Stored, ttl_ms: int) -> None:
         if len(found.value) <= REWRITTEN_VALUE_BYTES_MAX:
             self._write(key, found, found.revision, found.value, ttl_ms)
         else:

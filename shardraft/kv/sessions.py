@@ -180,6 +180,21 @@ class SessionTable:
             return Refusal.WINDOW_FULL
         return session
 
+    def result_of(self, batch: Batch) -> BatchResult | None:
+        """The final result of an atomic batch, if its session has one."""
+        session = self._sessions.get(batch.session)
+        groups = None if session is None else session.results.get(batch.sequence)
+        if not groups or Outcome.WRONG_SHARD in groups[-1][1].outcomes:
+            return None
+        return groups[-1][1]
+
+    def store_result(self, batch: Batch, result: BatchResult, time_us: int) -> None:
+        """Keep a transaction's result, unless the client has meanwhile acknowledged it or closed the session."""
+        if batch.session in self._sessions:
+            session = self.admit(batch, time_us)
+            if isinstance(session, Session):
+                session.keep(batch.sequence, (), result)
+
     def oldest_us(self) -> int | None:
         """When the session used longest ago was last used, in leader's time; None without sessions."""
         oldest = next(iter(self._sessions.values()), None)

@@ -43,6 +43,8 @@ class EntryKind(IntEnum):
     """Keys that are due at this entry's time end here, as many as the payload allows (``kv.expiries``); level 1."""
     FOUNDING = 6
     """Proposes the founding id of an upgraded cluster; only the first such entry has an effect. Level 2."""
+    TRANSACTION = 7
+    """Steps of transactions across shards (``kv.transactions.steps``). Level 2."""
 
 
 class EntryError(ValueError):

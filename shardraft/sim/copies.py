@@ -41,10 +41,12 @@ def encode_copy(
         state.membership,
         state.last_replica,
     )
-    if state.lineage or state.splits or state.founding_id:
+    if state.lineage or state.splits or state.founding_id or state.transactions:
         fields += (state.lineage, state.splits)
-    if state.founding_id:
+    if state.founding_id or state.transactions:
         fields += (state.founding_id,)
+    if state.transactions:
+        fields += (state.transactions,)
     ordered = tuple((key, *_to_tuple(items[key])) for key in sorted(items))
     later = (tuple(sorted(expiries)),) if expiries else ()
     whole = marshal.dumps((fields, sessions, ordered, *later), _MARSHAL_VERSION)
@@ -122,7 +124,7 @@ class StagedCopy:
 def _state(fields: tuple[Any, ...], sessions: tuple[Any, ...]) -> MachineState:
     shard, start, end, epoch, last_applied, last_applied_term, applied_hash, revision, time_us, *members = fields
     membership, last_replica, *later = members
-    lineage, splits, founding_id = [*later, b"", b"", b""][:3]
+    lineage, splits, founding_id, transactions = [*later, b"", b"", b"", b""][:4]
     return MachineState(
         shard=shard,
         key_range=KeyRange(start, end),
@@ -141,4 +143,5 @@ def _state(fields: tuple[Any, ...], sessions: tuple[Any, ...]) -> MachineState:
         lineage=lineage,
         splits=splits,
         founding_id=founding_id,
+        transactions=transactions,
     )

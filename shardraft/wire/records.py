@@ -20,6 +20,7 @@ from shardraft.host.messages import (
     RemovalNotice,
     Round,
     RoundReply,
+    TransactionMessage,
 )
 from shardraft.raft.contact import Place
 from shardraft.raft.messages import (
@@ -54,6 +55,7 @@ _PLACE: Final = struct.Struct("<IIIIQ")
 _LEVELS: Final = struct.Struct("<IIII")
 _ASK: Final = struct.Struct("<IIQQ")
 _PROOF: Final = struct.Struct("<IIQQQ")
+_TRANSACTION: Final = struct.Struct("<IIII")
 
 _FEEDS: Final = 2
 _FLAG: Final = 1
@@ -327,6 +329,17 @@ def _unpack_proofs(rows: Rows, _: list[bytes]) -> Sequence[Proof]:
     return [Proof(shard, number, index, age_us) for shard, _, number, index, age_us in rows]
 
 
+def _pack_transaction(message: TransactionMessage) -> bytes:
+    return _TRANSACTION.pack(message.shard, message.from_shard, message.from_host, message.hops)
+
+
+def _unpack_transactions(rows: Rows, payloads: list[bytes]) -> Sequence[TransactionMessage]:
+    return [
+        TransactionMessage(shard, from_shard, from_host, hops, payload)
+        for (shard, from_shard, from_host, hops), payload in zip(rows, payloads, strict=True)
+    ]
+
+
 def _pack_shards(shards: Sequence[int]) -> bytes:
     return struct.pack(f"<{len(shards)}I", *shards)
 
@@ -339,6 +352,7 @@ _ENTRIES: Final = Payloads("entries", lambda message: [entry.encoded for entry i
 _OUTCOMES: Final = {int(outcome): outcome for outcome in CopyOrderOutcome}
 _CHUNKS: Final = Payloads("chunks", lambda message: (message.data,))
 _ORDERED_CHUNKS: Final = Payloads("orderedData", lambda message: (message.data,))
+_TRANSACTION_DATA: Final = Payloads("transactionData", lambda message: (message.payload,))
 _ROUND_LISTS: Final = Payloads("roundLists", _lists_of_round, _lists_of_rounds)
 _EXCEPTED: Final = Payloads("excepted", lambda message: (_pack_shards(message.excepted),))
 
@@ -377,6 +391,9 @@ PEER_KINDS: Final[dict[type, Kind]] = {
     CopyOrderReply: RecordKind(18, "copyOrderReplies", _TWO, _pack_copy_order_reply, _unpack_copy_order_replies),
     OrderedChunk: RecordKind(
         19, "orderedChunks", _ORDERED_CHUNK, _pack_ordered_chunk, _unpack_ordered_chunks, _ORDERED_CHUNKS
+    ),
+    TransactionMessage: RecordKind(
+        32, "transactions", _TRANSACTION, _pack_transaction, _unpack_transactions, _TRANSACTION_DATA
     ),
 }
 """What travels between voter hosts."""

@@ -117,9 +117,8 @@ def encode_machine_state(state: MachineState, home: int = 0) -> bytes:
     ``home`` is where a host keeps the shard's keys (``storage.homes``), 0 in copies.
     """
     columns = _session_columns(state.sessions)
-    message = load("stored").MachineState.new_message(
-        256 + (len(state.membership) + len(state.history) + sum(map(len, attrs.astuple(columns)))) // 8
-    )
+    fields = (state.membership, state.history, state.transactions, *attrs.astuple(columns))
+    message = load("stored").MachineState.new_message(256 + sum(map(len, fields)) // 8)
     message.shard = state.shard
     message.start = state.key_range.start
     message.end = state.key_range.end
@@ -142,6 +141,8 @@ def encode_machine_state(state: MachineState, home: int = 0) -> bytes:
     message.splits = state.splits
     if state.founding_id:
         message.foundingId = state.founding_id
+    if state.transactions:
+        message.transactions = state.transactions
     if state.history:
         message.history = state.history
     return _enclose(_MACHINE_STATE, message.to_bytes())
@@ -182,6 +183,7 @@ def _read_machine_state(message: Any) -> MachineState:
         founding_id=message.foundingId,
         splits=message.splits,
         history=message.history,
+        transactions=message.transactions,
     )
 
 

@@ -43,6 +43,7 @@ from shardraft.host.messages import (
     RemovalNotice,
     Round,
     RoundReply,
+    TransactionMessage,
 )
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, Batch, BatchResult
 from shardraft.kv.machine import MachineState, SessionRecord
@@ -229,6 +230,7 @@ ORDERED_MESSAGES: Final[tuple[PeerMessage, ...]] = (
     CopyOrderReply(7, 4, 2, 1, order=5 << 32, index=0, outcome=CopyOrderOutcome.FAILED),
 )
 PROOFS: Final = (Ask(7, 3 << 32, 250_000), Proof(7, 3 << 32, 1 << 51, 1_200))
+TRANSACTION_MESSAGES: Final = (TransactionMessage(7, 2, 3, 1, b"steps"), TransactionMessage(2, 7, 1, 0, b"votes"))
 LEVEL_NOTICES: Final = (LevelNotice(able=4, agreed=3, raised=2, in_use=1),)
 HEALING: Final[tuple[LinkMessage, ...]] = (
     ChildHello(9, "127.0.0.1:5009", (), level=1, silence_ms=900, is_guest=True),
@@ -420,6 +422,7 @@ FORMATS: Final[dict[str, Format]] = {
     "peer_frame": Format(encode_peer_frame, decode_peer_frame, PEER_MESSAGES),
     "peer_frame_orders": Format(encode_peer_frame, decode_peer_frame, ORDERED_MESSAGES),
     "peer_frame_proofs": Format(encode_peer_frame, decode_peer_frame, PROOFS),
+    "peer_frame_transactions": Format(encode_peer_frame, decode_peer_frame, TRANSACTION_MESSAGES),
     "peer_frame_levels": Format(encode_peer_frame, decode_peer_frame, LEVEL_NOTICES),
     "peer_frame_keep": Format(encode_peer_frame, decode_peer_frame, (TimeoutNow(7, 4, 1, 2, keep=True),)),
     "link_frame": Format(encode_link_frame, decode_link_frame, LINK_MESSAGES),

@@ -20,6 +20,7 @@ from shardraft.host.messages import (
     RemovalNotice,
     Round,
     RoundReply,
+    TransactionMessage,
 )
 from shardraft.kv.commands import DELETE, PUT, Batch, BatchResult
 from shardraft.kv.machine import MachineState, SessionRecord
@@ -271,6 +272,7 @@ peer_messages = tuples_of(
         st.builds(OrderedChunk, *_between, u64, u64, u64, u32, u32, u32, data, u64),
         st.builds(Round, u64, u64, u64, tuples_of(st.builds(Place, *_between)), tuples_of(u32)),
         st.builds(RoundReply, u64, u64, tuples_of(u32)),
+        st.builds(TransactionMessage, u32, u32, u32, u32, st.binary(max_size=40)),
         level_notices,
         proofs,
         *_copies,

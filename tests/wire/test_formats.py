@@ -63,6 +63,12 @@ def test_messages_from_before_founding_ids_are_understood(name: str) -> None:
     assert FORMATS[name].decode((GOLDEN / "older" / f"{name}_0_1_0.bin").read_bytes()) == FORMATS[name].sample
 
 
+@pytest.mark.parametrize("kind", ["", "_orders", "_proofs", "_levels", "_keep"])
+def test_peer_frames_from_before_transactions_are_understood(kind: str) -> None:
+    form = FORMATS[f"peer_frame{kind}"]
+    assert form.decode((GOLDEN / "older" / f"peer_frame{kind}_0_1_0.bin").read_bytes()) == form.sample
+
+
 def test_maps_from_before_marks_are_understood() -> None:
     for name in ("shard_map", "reply_map"):
         assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == FORMATS[name].sample
@@ -133,6 +139,7 @@ def all_below(base: type) -> set[type]:
 
 def test_every_message_between_hosts_has_a_kind_and_a_sample() -> None:
     of_peers = (*samples.PEER_MESSAGES, *samples.ORDERED_MESSAGES, *samples.LEVEL_NOTICES, *samples.PROOFS)
+    of_peers += samples.TRANSACTION_MESSAGES
     kinds = set(get_args(PeerMessage)) - {ShardMessage} | all_below(ShardMessage)
     assert kinds == set(PEER_KINDS) == {type(message) for message in of_peers}
     of_links = (*samples.LINK_MESSAGES, *samples.PROOFS)

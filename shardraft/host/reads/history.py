@@ -23,8 +23,9 @@ from shardraft.kv.commands import (
 )
 from shardraft.kv.counters import decode_total
 from shardraft.kv.machine import Machine
+from shardraft.kv.transactions.steps import Apply, Commit, Status, StepResult, decode_steps
 from shardraft.octets.functions import is_all
-from shardraft.raft.entry import HEADER_BYTES, EntryKind
+from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
 from shardraft.raft.log import RaftLog
 from shardraft.types import Index, Revision
 
@@ -136,6 +137,18 @@ class ChangeHistory:
         elif not is_all(outcomes, _WRITTEN):
             self._note(index, outcomes + _totals(result, before))
 
+    def note_steps(self, index: Index, before: Revision, results: Sequence[StepResult]) -> None:
+        """The same for transaction steps. The note has the position and the outcomes of each step that wrote."""
+        written = [
+            bytes([position]) + each.result.outcomes
+            for position, each in enumerate(results)
+            if each.status is Status.APPLIED and each.result is not None
+        ]
+        if written:
+            self._indexes.append(index)
+            self._revisions.append(before)
+            self._note(index, b"".join(written))
+
     def note_expiry(self, index: Index, keys: Sequence[bytes]) -> None:
         """The entry at ``index`` just ended ``keys``, each with a revision of its own."""
         if keys:
@@ -215,7 +228,9 @@ class ChangeHistory:
         reached: Revision = self._revisions[number]
         entry = self._log.entries(index, index + 1, 1)[0]
         note = self._notes.get(index, b"")
-        if entry.kind != EntryKind.BATCH:
+        if entry.kind == EntryKind.TRANSACTION:
+            return _transaction_changes(entry, note, reached)
+        if entry.kind == EntryKind.KEY_EXPIRY:
             return _expired(note, reached)
         batch = self._codec.decode_batch(entry.encoded, HEADER_BYTES)
         if not note and is_all(batch.kinds, PUT):
@@ -251,6 +266,25 @@ def _totals(result: BatchResult, before: Revision) -> bytes:
         if outcome == _ADDED and result.revision_of(place) > before:
             totals.append(_TOTAL.pack(decode_total(number)))
     return b"".join(totals)
+
+
+def _transaction_changes(entry: Entry, note: bytes, revision: Revision) -> EntryChanges:
+    steps = decode_steps(entry.encoded, HEADER_BYTES)
+    keys: list[bytes] = []
+    values: list[bytes | None] = []
+    revisions: list[Revision] = []
+    noted = iter(note)
+    for position in noted:
+        step = steps[position]
+        assert isinstance(step, (Commit, Apply)), "no other step writes"
+        for kind, key, value in zip(step.batch.kinds, step.batch.keys, step.batch.values, strict=True):
+            outcome = next(noted)
+            revision += 1
+            if outcome in (_WRITTEN, _DELETED):
+                keys.append(key)
+                values.append(None if outcome == _DELETED else written_value(kind, value))
+                revisions.append(revision)
+    return EntryChanges(keys, values, revisions, revision, len(entry.encoded))
 
 
 def _expired(note: bytes, before: Revision) -> EntryChanges:

@@ -1,0 +1,33 @@
+"""What the transaction code of all leaders on one host shares."""
+
+from __future__ import annotations
+
+from shardraft.config import HostConfig
+from shardraft.host.control.places import Places
+from shardraft.host.disk_space import RoomWatch
+from shardraft.host.outbox import Outbox
+from shardraft.host.pending import PendingRequests
+from shardraft.host.transactions.messenger import Messenger
+
+
+class Context:
+    """The counters are of the writing transactions that this host has coordinated since it started."""
+
+    def __init__(
+        self,
+        config: HostConfig,
+        pending: PendingRequests,
+        outbox: Outbox,
+        places: Places,
+        disk: RoomWatch,
+        messenger: Messenger,
+    ) -> None:
+        self.config = config
+        self.pending = pending
+        self.outbox = outbox
+        self.places = places
+        self.disk = disk
+        self.messenger = messenger
+        self.committed = 0
+        self.conflicted = 0
+        self.aborted = 0

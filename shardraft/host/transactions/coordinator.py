@@ -1,0 +1,301 @@
+"""The coordinator's side of two-phase commit, at a shard's leader. It acts only on applied state."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.errors import Overloaded, ShardraftError, TooLarge, Unavailable, WrongShard
+from shardraft.host.disk_space import RETRY_MS
+from shardraft.host.pending import Pending
+from shardraft.host.transactions.context import Context
+from shardraft.host.transactions.held_keys import HELD_RETRY_MS
+from shardraft.host.transactions.messages import Receipt, Vote
+from shardraft.host.transactions.participant import read_part
+from shardraft.host.transactions.proposals import Proposals
+from shardraft.host.voter import Voter
+from shardraft.kv.commands import KEY_HELD, OUTCOME_LOST, BatchResult
+from shardraft.kv.transactions.apply import whole_conflict
+from shardraft.kv.transactions.steps import (
+    LOST_RESULT,
+    Abort,
+    Apply,
+    Commit,
+    End,
+    OpenList,
+    Prepare,
+    Status,
+    part_to_apply,
+    part_to_prepare,
+)
+from shardraft.kv.transactions.table import TransactionRecord
+from shardraft.requests import ReadReply, WriteReply
+from shardraft.types import NEVER_US, ShardId
+
+RESEND_US: Final = 100_000
+"""An unanswered step is sent again after this time."""
+SILENCE_ELECTIONS_MAX: Final = 2
+"""An uncommitted transaction is aborted once a participant has been silent for this many election timeouts."""
+_US_PER_BYTE: Final = 2
+"""Both times grow with the size of the step, so that repeats do not congest a slow link."""
+_UNREACHABLE_RETRY_MS: Final = 250
+
+
+def refusal_error(status: Status, participant: ShardId, voter: Voter) -> ShardraftError:
+    """Why a transaction that ``voter`` coordinates was not applied. The client may send it again."""
+    if status is Status.WRONG_SHARD:
+        return WrongShard(epoch=voter.machine.epoch, shard=voter.shard)
+    if status is Status.KEY_HELD:
+        text, retry_ms = f"{KEY_HELD} in shard {participant}: see `shardraft health`", HELD_RETRY_MS
+    elif status is Status.NO_DISK_SPACE:
+        text, retry_ms = f"the hosts of shard {participant} are low on disk space: see `shardraft health`", RETRY_MS
+    elif status is Status.FULL:
+        text, retry_ms = f"shard {participant} has too many open or waiting transactions: try again", HELD_RETRY_MS
+    else:
+        text = f"the transaction was aborted because shard {participant} did not answer: see `shardraft health`"
+        retry_ms = _UNREACHABLE_RETRY_MS
+    return Overloaded(text, retry_after_ms=retry_ms, shard=voter.shard)
+
+
+class _Progress:
+    """How far this leader has brought one record."""
+
+    def __init__(self, number: int, record: TransactionRecord, started_us: int) -> None:
+        self.number = number
+        self.record = record
+        self.batch = record.begin.batch
+        self.is_read = record.begin.is_read
+        self.started_us = started_us
+        self.positions: dict[ShardId, list[int]] = {}
+        for position, shard in enumerate(record.begin.shards):
+            self.positions.setdefault(shard, []).append(position)
+        by_key = sorted([(self.batch.keys[positions[0]], shard) for shard, positions in self.positions.items()])
+        self.shards = [shard for _, shard in by_key]
+        """Ascending by key, so the coordinator is first. Preparing in this order rules out deadlocks."""
+        self.prepared = 1
+        self.is_preparing = False
+        self.votes: dict[ShardId, Vote] = {}
+        self.read_bytes = 0
+        self.receipts: dict[ShardId, BatchResult] = {}
+        self.result: BatchResult | None = None
+        self.error: ShardraftError | None = None
+        self.clients: list[Pending] = []
+        self.heard_us = started_us
+        self.transfer_us = 0
+        self.resend_us = NEVER_US
+
+    @property
+    def waiting_for(self) -> ShardId:
+        if self.is_preparing:
+            return self.shards[self.prepared]
+        return next((shard for shard in self.shards if shard not in self.receipts), self.shards[0])
+
+    def combined_result(self) -> BatchResult:
+        outcomes, revisions = [0] * len(self.batch.keys), [0] * len(self.batch.keys)
+        for shard, positions in self.positions.items():
+            receipt = self.receipts[shard]
+            if len(receipt.outcomes) != len(positions):
+                return LOST_RESULT
+            for offset, position in enumerate(positions):
+                outcomes[position], revisions[position] = receipt.outcomes[offset], receipt.revision_of(offset)
+        return BatchResult(revisions[0], bytes(outcomes), (), tuple(revisions))
+
+    def read_reply(self, request_id: int, applied_index: int) -> ReadReply:
+        values: list[bytes | None] = [None] * len(self.batch.keys)
+        revisions = [0] * len(values)
+        for shard, positions in self.positions.items():
+            vote = self.votes[shard]
+            for offset, position in enumerate(positions):
+                if vote.revisions[offset]:
+                    values[position], revisions[position] = vote.values[offset], vote.revisions[offset]
+        return ReadReply(request_id, applied_index, 0, 0, values, revisions)
+
+
+class Coordinator:
+    """Drives every open record of one shard, including those that an earlier leader began."""
+
+    def __init__(self, context: Context, voter: Voter, proposals: Proposals, now_us: int) -> None:
+        self.open: dict[int, _Progress] = {}
+        self._context = context
+        self._voter = voter
+        self._shard = voter.shard
+        self._machine = voter.machine
+        self._proposals = proposals
+        self._silence_us_max = SILENCE_ELECTIONS_MAX * 1000 * context.config.raft.election_timeout_ms
+        self._to_notify: dict[ShardId, None] = {}
+        """Participants that get an open list at the next tick, so that they can drop their receipts."""
+        for number in self._machine.transactions.records:
+            self.begun(number, now_us)
+
+    # Applied steps. Later entries may have been applied too, so the record may be gone.
+
+    def begun(self, number: int, now_us: int) -> None:
+        record = self._machine.transactions.records.get(number)
+        if record is None or number in self.open:
+            return
+        progress = self.open[number] = _Progress(number, record, now_us - (self._machine.time_us - record.time_us))
+        if record.is_committed:
+            self.committed(number, now_us)
+        else:
+            self._prepare_next(progress, now_us)
+
+    def committed(self, number: int, now_us: int) -> None:
+        progress, own = self.open.get(number), self._machine.transactions.receipts.get((self._shard, number))
+        if progress is None or own is None or self._shard in progress.receipts:
+            return
+        progress.is_preparing = False
+        self.receipt(self._shard, Receipt(number, own))
+        self._send_applies(progress, now_us, is_retry=False)
+
+    def finished(self, step: End | Abort) -> None:
+        progress, context = self.open.pop(step.number, None), self._context
+        if progress is None:
+            return
+        for client in progress.clients:
+            self._answer_finished(progress, step, client)
+        if progress.record.is_committed:
+            self._to_notify.update(dict.fromkeys(progress.shards[1:]))
+            return
+        for shard in progress.shards[1 : progress.prepared + 1]:
+            self.send_open_list(shard)
+        if step.result is not None and step.result.outcomes:
+            context.conflicted += 1
+        elif not progress.is_read:
+            context.aborted += 1
+
+    # Clients.
+
+    def attach(self, number: int, client: Pending) -> bool:
+        """Answer ``client`` when the transaction ends. Returns False if it is not open."""
+        progress = self.open.get(number)
+        if progress is None:
+            return False
+        if not progress.is_read:
+            client.batch = progress.batch  # From now on a timeout leaves the outcome unknown.
+        if progress.result is not None:
+            self.answer(client, progress.result)
+        else:
+            progress.clients = [each for each in progress.clients if not each.answered] + [client]
+        return True
+
+    def answer(self, client: Pending, result: BatchResult) -> None:
+        pending = self._context.pending
+        if result.outcomes:
+            pending.answer(client, WriteReply(client.request.request_id, result, self._machine.last_applied))
+        else:
+            pending.fail(client, Unavailable(f"{OUTCOME_LOST}: check its keys", applied="unknown", shard=self._shard))
+
+    def _answer_finished(self, progress: _Progress, step: End | Abort, client: Pending) -> None:
+        pending, result = self._context.pending, step.result
+        if result is not None:
+            self.answer(client, result)
+        elif isinstance(step, End):
+            # The record was still open after the last vote, so all keys were held at the same time.
+            pending.answer(client, progress.read_reply(client.request.request_id, self._machine.last_applied))
+        else:
+            pending.fail(client, progress.error or Overloaded("the transaction was aborted", shard=self._shard))
+
+    # Phase one.
+
+    def _prepare_next(self, progress: _Progress, now_us: int) -> None:
+        progress.is_preparing = progress.prepared < len(progress.shards)
+        progress.heard_us, progress.resend_us = now_us, NEVER_US
+        if progress.is_preparing:
+            self._send_prepare(progress, now_us, is_retry=False)
+            return
+        own = part_to_apply(progress.batch, progress.positions[self._shard])
+        if not progress.is_read:
+            self._proposals.add(Commit(progress.number, own))
+            return
+        vote = read_part(self._machine, progress.number, own, self._context.config.limits.page_bytes_max)
+        if self._collect_values(progress, self._shard, vote):
+            self._proposals.add(End(progress.number))
+
+    def _send_prepare(self, progress: _Progress, now_us: int, *, is_retry: bool) -> None:
+        shard = progress.shards[progress.prepared]
+        part = part_to_prepare(progress.batch, progress.positions[shard])
+        progress.transfer_us = _US_PER_BYTE * sum([len(key) for key in part.keys])
+        progress.resend_us = now_us + RESEND_US + progress.transfer_us
+        step = Prepare(self._shard, progress.number, part, progress.is_read)
+        self._context.messenger.send(self._shard, shard, step, is_retry=is_retry)
+
+    def vote(self, shard: ShardId, vote: Vote, now_us: int) -> None:
+        progress = self.open.get(vote.number)
+        if progress is None or not progress.is_preparing or shard != progress.waiting_for:
+            return
+        if vote.status is Status.WAITING:
+            if any(not client.answered for client in progress.clients):
+                progress.heard_us = now_us
+        elif vote.status is Status.OK:
+            if not progress.is_read or self._collect_values(progress, shard, vote):
+                progress.prepared += 1
+                self._prepare_next(progress, now_us)
+        elif vote.conflict is not None:
+            self._abort(progress, whole_conflict(vote.conflict, progress.positions[shard], len(progress.batch.keys)))
+        elif vote.status is Status.FINISHED and not progress.is_read:
+            # A recovery revived this record, and the participant may have applied it before.
+            self._abort(progress, LOST_RESULT)
+        else:
+            self._abort(progress, None, refusal_error(vote.status, shard, self._voter))
+
+    def _collect_values(self, progress: _Progress, shard: ShardId, vote: Vote) -> bool:
+        """Returns False, and aborts the read, if its values do not fit in one reply."""
+        bytes_max = self._context.config.limits.page_bytes_max
+        progress.votes[shard] = vote
+        progress.read_bytes += sum([len(value) for value in vote.values])
+        if progress.read_bytes <= bytes_max and len(vote.values) == len(progress.positions[shard]):
+            return True
+        text = f"the values of a snapshot read exceed {bytes_max} bytes (page_bytes_max): read fewer keys"
+        self._abort(progress, None, TooLarge(text, shard=self._shard))
+        return False
+
+    def _abort(self, progress: _Progress, result: BatchResult | None, error: ShardraftError | None = None) -> None:
+        """Clients are answered only when this is applied: an earlier leader's ``Commit`` may come first."""
+        progress.is_preparing, progress.resend_us, progress.error = False, NEVER_US, error
+        self._proposals.add(Abort(progress.number, result))
+
+    # Phase two.
+
+    def _send_applies(self, progress: _Progress, now_us: int, *, is_retry: bool) -> None:
+        progress.resend_us = now_us + RESEND_US + _US_PER_BYTE * progress.record.size_bytes
+        for shard in progress.shards:
+            if shard not in progress.receipts:
+                step = Apply(self._shard, progress.number, part_to_apply(progress.batch, progress.positions[shard]))
+                self._context.messenger.send(self._shard, shard, step, is_retry=is_retry)
+
+    def receipt(self, shard: ShardId, receipt: Receipt) -> None:
+        progress = self.open.get(receipt.number)
+        if progress is None or shard in progress.receipts or shard not in progress.positions:
+            return
+        progress.receipts[shard] = receipt.result
+        if len(progress.receipts) < len(progress.shards):
+            return
+        result = progress.combined_result()
+        self._proposals.add(End(progress.number, result), is_urgent=False)
+        # A missing receipt is reported only when End is applied: a newer leader may have ended the record normally.
+        if result.outcomes:
+            self._context.committed += 1
+            progress.result = result
+            for client in progress.clients:
+                self.answer(client, result)
+            progress.clients = []
+
+    # Retries and cleanup.
+
+    def send_open_list(self, shard: ShardId) -> None:
+        records = self._machine.transactions.records
+        numbers = tuple([number for number, record in records.items() if shard in record.begin.shards])
+        self._to_notify.pop(shard, None)
+        self._context.messenger.send(self._shard, shard, OpenList(self._shard, self._machine.last_applied, numbers))
+
+    def tick(self, now_us: int) -> None:
+        for shard in list(self._to_notify):
+            self.send_open_list(shard)
+        for progress in self.open.values():
+            if now_us < progress.resend_us:
+                continue
+            if not progress.is_preparing:
+                self._send_applies(progress, now_us, is_retry=True)
+            elif now_us - progress.heard_us < self._silence_us_max + progress.transfer_us:
+                self._send_prepare(progress, now_us, is_retry=True)
+            else:
+                self._abort(progress, None, refusal_error(Status.WAITING, progress.waiting_for, self._voter))

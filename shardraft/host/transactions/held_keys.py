@@ -1,0 +1,46 @@
+"""How long a request waits for a held key, and which holds a read must wait for."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.errors import Overloaded
+from shardraft.kv.commands import KEY_HELD
+from shardraft.kv.transactions.table import Hold, TransactionTable
+from shardraft.requests import Consistency, ReadRequest, ScanRequest
+from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
+from shardraft.types import Index, ShardId
+
+HOLD_WAIT_US_MAX: Final = 1_000_000
+"""Nothing waits for a hold that is older than this. Limiting the hold's age, and not the wait, lets a request keep its
+place in a queue that moves, and refuses it at once behind a transaction that is stuck."""
+HELD_RETRY_MS: Final = 100
+
+
+def key_held_error(shard: ShardId, hold: Hold) -> Overloaded:
+    text = f"{KEY_HELD} that shard {hold.transaction[0]} coordinates: see `shardraft health`"
+    return Overloaded(text, retry_after_ms=HELD_RETRY_MS, shard=shard)
+
+
+def is_linearizable(request: ReadRequest | ScanRequest) -> bool:
+    """Other reads may return the old value of a held key, since the transaction is not acknowledged yet."""
+    is_bounded_by_zero = request.consistency is Consistency.BOUNDED and not request.age_us_max
+    return request.consistency is Consistency.LINEARIZABLE or is_bounded_by_zero
+
+
+def blocker_of_get(table: TransactionTable, request: ReadRequest, index: Index) -> Hold | None:
+    """An exclusive hold on one of the keys, taken at or before ``index``."""
+    hold = table.blocker(dict.fromkeys(request.keys, False))
+    return hold if hold is not None and hold.index <= index else None
+
+
+def blocker_of_scan(table: TransactionTable, request: ScanRequest, end: bytes, index: Index) -> Hold | None:
+    """The same for a page that stops before ``end``. The held key need not exist yet."""
+    covered, within = KeyRange(request.start, end), request.within
+    for hold in table.holds.values():
+        if hold.index > index:
+            break
+        for key, is_exclusive in hold.keys.items():
+            if is_exclusive and covered.holds(key) and (within is None or within.holds(key[SLOT_BYTES:])):
+                return hold
+    return None

@@ -1,0 +1,189 @@
+"""Connects the wait queue, the coordinator and the participant of one shard, for one term of leadership."""
+
+from __future__ import annotations
+
+from shardraft.errors import NotLeader
+from shardraft.host.pending import Pending
+from shardraft.host.transactions.context import Context
+from shardraft.host.transactions.coordinator import Coordinator, refusal_error
+from shardraft.host.transactions.held_keys import key_held_error
+from shardraft.host.transactions.messages import Item, Receipt, Vote
+from shardraft.host.transactions.participant import Participant, lacks_disk_space
+from shardraft.host.transactions.proposals import Proposals
+from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
+from shardraft.host.voter import Voter, session_error
+from shardraft.kv.commands import KEEP, SESSION_BYTES, Batch, Refusal
+from shardraft.kv.transactions.steps import (
+    Abort,
+    Apply,
+    Begin,
+    Commit,
+    End,
+    OpenList,
+    Prepare,
+    Status,
+    Step,
+    StepResult,
+    part_to_prepare,
+    positions_in,
+)
+from shardraft.kv.transactions.table import Hold
+from shardraft.requests import ReadRequest
+from shardraft.types import ShardId
+
+
+class TransactionLeader:
+    """Exists only while the shard has transactions, or requests that wait for one."""
+
+    def __init__(self, context: Context, voter: Voter, now_us: int) -> None:
+        self.voter = voter
+        self._term = voter.raft.term
+        self._context = context
+        self._queue = WaitQueue(voter.machine)
+        self.proposals = Proposals(voter)
+        self.coordinator = Coordinator(context, voter, self.proposals, now_us)
+        self._participant = Participant(context, voter, self._queue, self.proposals)
+
+    @property
+    def is_current(self) -> bool:
+        voter = self.voter
+        return voter.raft.leading is not None and voter.raft.term == self._term and not voter.stopped
+
+    @property
+    def is_idle(self) -> bool:
+        return self._queue.is_idle and self.proposals.is_idle and not self.voter.machine.transactions.is_active
+
+    def step_down(self) -> None:
+        """Send the waiting clients to the next leader."""
+        voter = self.voter
+        voter.proposed_steps.clear()
+        clients = [waiter.pending for waiter in self._queue.waiters if waiter.pending is not None]
+        for client in clients + [each for progress in self.coordinator.open.values() for each in progress.clients]:
+            error = NotLeader(leader=voter.raft.leader_host, applied=client.applied, shard=voter.shard)
+            self._context.pending.fail(client, error)
+
+    def tick(self, now_us: int) -> None:
+        machine = self.voter.machine
+        for hold in machine.transactions.holds.values():
+            hold.age_us(now_us, machine.time_us)  # The first call starts its clock.
+        self.coordinator.tick(now_us)
+        self._participant.tick(now_us)
+        self.proposals.is_urgent = True
+
+    # Requests and messages.
+
+    def requested(self, client: Pending, batch: Batch | None, now_us: int) -> None:
+        """A transaction, a plain write that met a hold, or (without a batch) a snapshot read."""
+        if batch is None:
+            assert isinstance(client.request, ReadRequest)
+            keys = client.request.keys
+            checks = Batch(
+                bytes(SESSION_BYTES), 0, 0, False, True, 0, bytes([KEEP]) * len(keys), keys, [b""] * len(keys)
+            )
+            self._begin(client, checks, now_us, is_read=True)
+        elif not batch.cross_shard:
+            self._enqueue(Waiter(None, batch, client, now_us))
+        elif not self.coordinator.attach(self.voter.machine.transactions.number_of(batch), client):
+            self._begin(client, batch, now_us, is_read=False)
+
+    def _begin(self, client: Pending, batch: Batch, now_us: int, *, is_read: bool) -> None:
+        shard_map, shard = self._context.places.shard_map, self.voter.shard
+        assert shard_map is not None, "a voter host has a map"
+        if shard_map.shard_of(min(batch.keys)).shard != shard:
+            self._fail(client, Status.WRONG_SHARD)
+        elif lacks_disk_space(self._context, self.voter, batch):
+            self._fail(client, Status.NO_DISK_SPACE)
+        else:
+            step = Begin(batch, [shard_map.shard_of(key).shard for key in batch.keys], is_read)
+            self._enqueue(Waiter(step, part_to_prepare(batch, positions_in(step, shard)), client, now_us))
+
+    def _enqueue(self, waiter: Waiter) -> None:
+        if not self._queue.add(waiter):
+            self._refuse(waiter, None)
+
+    def _fail(self, client: Pending, status: Status) -> None:
+        self._context.pending.fail(client, refusal_error(status, self.voter.shard, self.voter))
+
+    def received(self, sender: ShardId, item: Item, now_us: int) -> None:
+        if isinstance(item, Prepare):
+            self._participant.prepare(item, now_us)
+        elif isinstance(item, Vote):
+            self.coordinator.vote(sender, item, now_us)
+        elif isinstance(item, Apply):
+            self._participant.apply(item)
+        elif isinstance(item, Receipt):
+            self.coordinator.receipt(sender, item)
+        elif isinstance(item, OpenList):
+            self._participant.open_list(item)
+        else:
+            self.coordinator.send_open_list(sender)
+
+    # Applied steps.
+
+    def applied(self, step: Step, outcome: StepResult, waiter: Waiter | None, now_us: int) -> None:
+        if waiter is not None and outcome.status is Status.KEY_HELD:
+            _wait_again(waiter)
+        elif isinstance(step, Begin):
+            if outcome.status is Status.OK:
+                self.coordinator.begun(outcome.number, now_us)
+            if waiter is not None:
+                self._answer_begin(waiter, outcome)
+        elif isinstance(step, Prepare):
+            if waiter is not None:
+                self._queue.remove(waiter)
+                self._participant.vote(step, outcome)
+        elif isinstance(step, Commit):
+            self.coordinator.committed(step.number, now_us)
+        elif isinstance(step, Apply):
+            self._participant.applied(step, outcome)
+        elif isinstance(step, (End, Abort)) and outcome.status is Status.OK:
+            self.coordinator.finished(step)
+
+    def _answer_begin(self, waiter: Waiter, outcome: StepResult) -> None:
+        client = waiter.pending
+        assert client is not None, "a Begin comes from a client"
+        if outcome.status is Status.OK:
+            if not self.coordinator.attach(outcome.number, client):
+                _wait_again(waiter)  # It joined a record that has just ended; the session has any result.
+                return
+        elif outcome.result is not None:
+            self._context.conflicted += int(outcome.status is Status.CONFLICT)
+            self.coordinator.answer(client, outcome.result)
+        elif outcome.status is Status.SESSION_REFUSED:
+            self._context.pending.fail(client, session_error(Refusal(outcome.number), self.voter.shard))
+        else:
+            self._fail(client, outcome.status)
+        self._queue.remove(waiter)
+
+    # Proposing.
+
+    def propose(self, now_us: int, is_paused: bool) -> bool:
+        """Append whatever can proceed. Returns whether the voter has new entries to send."""
+        ready, refused = self._queue.select(now_us, is_paused)
+        for waiter, hold in refused:
+            self._queue.remove(waiter)
+            self._refuse(waiter, hold)
+        for waiter in ready:
+            step, client = waiter.step, waiter.pending
+            if step is not None:
+                waiter.is_proposed = True
+                self.proposals.add(step, waiter)
+                if client is not None and not step.is_read:
+                    client.batch = step.batch  # From now on a timeout leaves the outcome unknown.
+            elif client is not None:
+                self._queue.remove(waiter)
+                self.voter.append_deferred(client, waiter.part, now_us)
+        return (self.proposals.is_urgent and self.proposals.propose(now_us)) or bool(ready)
+
+    def _refuse(self, waiter: Waiter, hold: Hold | None) -> None:
+        if waiter.pending is None:
+            assert isinstance(waiter.step, Prepare)
+            self._participant.vote(waiter.step, StepResult(Status.FULL if hold is None else Status.KEY_HELD))
+        elif hold is None:
+            self._fail(waiter.pending, Status.FULL)
+        else:
+            self._context.pending.fail(waiter.pending, key_held_error(self.voter.shard, hold))
+
+
+def _wait_again(waiter: Waiter) -> None:
+    waiter.is_proposed, waiter.has_waited = False, True

@@ -1,0 +1,89 @@
+"""What coordinators and participants send each other, inside a ``TransactionMessage``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, TypeAlias
+
+import attrs
+
+from shardraft.kv.commands import BatchResult
+from shardraft.kv.transactions.encoding import Reader, Writer
+from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Status, encode_step, read_step
+from shardraft.types import Revision
+
+
+@attrs.frozen(slots=True)
+class Vote:
+    """The reply to ``Prepare``. A snapshot read gets ``values`` and ``revisions`` (0: absent)."""
+
+    number: int
+    status: Status
+    conflict: BatchResult | None = None
+    values: Sequence[bytes] = ()
+    revisions: Sequence[Revision] = ()
+
+
+@attrs.frozen(slots=True)
+class Receipt:
+    """The reply to ``Apply``. ``result`` is ``LOST_RESULT`` if the participant does not know the transaction."""
+
+    number: int
+    result: BatchResult
+
+
+@attrs.frozen(slots=True)
+class OpenListRequest:
+    """A participant asks whether its old holds and receipts are still needed. ``number`` is one of them."""
+
+    number: int
+
+
+Item: TypeAlias = Prepare | Apply | OpenList | Vote | Receipt | OpenListRequest
+
+_VOTE: Final = 32
+_RECEIPT: Final = 33
+_OPEN_LIST_REQUEST: Final = 34
+
+
+def encode_item(item: Item) -> bytes:
+    writer = Writer()
+    if isinstance(item, Vote):
+        writer.header(_VOTE, item.status, 0, item.number)
+        if item.conflict is not None:
+            writer.result(item.conflict)
+        writer.strings(item.values)
+        writer.numbers(item.revisions)
+    elif isinstance(item, Receipt):
+        writer.header(_RECEIPT, 0, 0, item.number)
+        writer.result(item.result)
+    elif isinstance(item, OpenListRequest):
+        writer.header(_OPEN_LIST_REQUEST, 0, 0, item.number)
+    else:
+        return encode_step(item)
+    return writer.finish()
+
+
+def decode_items(payload: bytes) -> list[Item]:
+    """Raises ``ValueError`` for a malformed payload."""
+    reader = Reader(payload)
+    items: list[Item] = []
+    while reader.has_more:
+        items.append(_read_item(reader))
+    return items
+
+
+def _read_item(reader: Reader) -> Item:
+    header = reader.header()
+    kind, flag, _, number = header
+    if kind == _VOTE:
+        conflict = reader.result() if flag == Status.CONFLICT else None
+        return Vote(number, Status(flag), conflict, reader.strings(), reader.numbers())
+    if kind == _RECEIPT:
+        return Receipt(number, reader.result())
+    if kind == _OPEN_LIST_REQUEST:
+        return OpenListRequest(number)
+    step = read_step(reader, header)
+    if isinstance(step, (Prepare, Apply, OpenList)):
+        return step
+    raise ValueError(f"a transaction step of kind {kind} is never sent to another shard")

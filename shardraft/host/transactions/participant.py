@@ -1,0 +1,107 @@
+"""The participant's side of two-phase commit, at a shard's leader."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.host.transactions.context import Context
+from shardraft.host.transactions.messages import OpenListRequest, Receipt, Vote
+from shardraft.host.transactions.proposals import Proposals
+from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
+from shardraft.host.voter import Voter
+from shardraft.kv.commands import PUT, PUT_EXPIRING, Batch
+from shardraft.kv.machine import Machine
+from shardraft.kv.transactions.steps import LOST_RESULT, Apply, OpenList, Prepare, Status, StepResult, TransactionId
+from shardraft.requests import Refused
+
+INQUIRY_US: Final = 250_000
+"""How often a participant asks the coordinators about holds and receipts that are at least this old."""
+
+
+def read_part(machine: Machine, number: int, part: Batch, bytes_max: int) -> Vote:
+    """The values of a snapshot read's held keys. Stops after the value that exceeds ``bytes_max``."""
+    found = machine.get_many(part.keys, bytes_max)
+    values = [b"" if stored is None else stored.value for stored in found]
+    return Vote(number, Status.OK, None, values, [0 if stored is None else stored.revision for stored in found])
+
+
+def lacks_disk_space(context: Context, voter: Voter, part: Batch) -> bool:
+    """The rule for plain writes, applied before a hold is taken. Later steps are never refused."""
+    leading = voter.raft.leading
+    if not context.disk.is_low or leading is None or leading.handover.makes_way:
+        return False
+    return context.disk.status().refused is Refused.WRITES or PUT in part.kinds or PUT_EXPIRING in part.kinds
+
+
+class Participant:
+    """Proposes the steps that coordinators send, and replies from the applied state."""
+
+    def __init__(self, context: Context, voter: Voter, queue: WaitQueue, proposals: Proposals) -> None:
+        self._context = context
+        self._voter = voter
+        self._machine = voter.machine
+        self._queue = queue
+        self._proposals = proposals
+        self._preparing: dict[TransactionId, None] = {}
+        self._applying: dict[TransactionId, None] = {}
+        self._seen: dict[TransactionId, None] = {}
+        """The holds and receipts at the time of the last inquiry."""
+        self._inquiry_us = 0
+
+    def prepare(self, step: Prepare, now_us: int) -> None:
+        transaction = step.coordinator, step.number
+        if transaction in self._preparing:
+            self._context.messenger.send(self._voter.shard, step.coordinator, Vote(step.number, Status.WAITING))
+        elif transaction in self._machine.transactions.holds:
+            self.vote(step, StepResult(Status.OK))
+        elif lacks_disk_space(self._context, self._voter, step.batch):
+            self.vote(step, StepResult(Status.NO_DISK_SPACE))
+        elif self._queue.add(Waiter(step, step.batch, None, now_us)):
+            self._preparing[transaction] = None
+        else:
+            self.vote(step, StepResult(Status.FULL))
+
+    def vote(self, step: Prepare, outcome: StepResult) -> None:
+        self._preparing.pop((step.coordinator, step.number), None)
+        if step.is_read and outcome.status is Status.OK:
+            # If the hold has ended since, so has the record, and the coordinator cannot use these values.
+            vote = read_part(self._machine, step.number, step.batch, self._context.config.limits.page_bytes_max)
+        else:
+            vote = Vote(step.number, outcome.status, outcome.result)
+        self._context.messenger.send(self._voter.shard, step.coordinator, vote)
+
+    def apply(self, step: Apply) -> None:
+        transaction = step.coordinator, step.number
+        receipt = self._machine.transactions.receipts.get(transaction)
+        if receipt is not None:
+            self.applied(step, StepResult(Status.DUPLICATE, 0, receipt))
+        elif transaction not in self._applying:
+            self._applying[transaction] = None
+            self._proposals.add(step)
+
+    def applied(self, step: Apply, outcome: StepResult) -> None:
+        self._applying.pop((step.coordinator, step.number), None)
+        receipt = Receipt(step.number, LOST_RESULT if outcome.result is None else outcome.result)
+        self._context.messenger.send(self._voter.shard, step.coordinator, receipt)
+
+    def open_list(self, step: OpenList) -> None:
+        """Propose the list only if it ends something, so that a stuck transaction does not fill the log."""
+        table = self._machine.transactions
+        if _finishes_any(step, [*table.holds, *self._preparing]):
+            self._proposals.add(step)
+        elif _finishes_any(step, list(table.receipts)):
+            self._proposals.add(step, is_urgent=False)
+
+    def tick(self, now_us: int) -> None:
+        if now_us < self._inquiry_us:
+            return
+        self._inquiry_us = now_us + INQUIRY_US
+        table, shard = self._machine.transactions, self._voter.shard
+        earlier, self._seen = self._seen, dict.fromkeys([*table.holds, *table.receipts])
+        old = {each[0]: each[1] for each in self._seen if each in earlier and each[0] != shard}
+        for coordinator, number in old.items():
+            self._context.messenger.send(shard, coordinator, OpenListRequest(number), is_retry=True)
+
+
+def _finishes_any(step: OpenList, transactions: list[TransactionId]) -> bool:
+    return any(coordinator == step.coordinator and step.is_finished(number) for coordinator, number in transactions)

@@ -1,0 +1,66 @@
+"""Combines a leader's transaction steps into log entries."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.errors import Overloaded
+from shardraft.host.transactions.wait_queue import Waiter
+from shardraft.host.voter import Voter
+from shardraft.kv.transactions.steps import ENTRY_STEPS_MAX, Step, encode_step
+from shardraft.raft.entry import EntryKind
+from shardraft.types import Index
+
+ENTRY_BYTES_MAX: Final = 1 << 20
+"""Steps share an entry up to this size. A larger step gets its own."""
+
+
+class Proposals:
+    """The steps that wait to be appended, and the waiters of those that are in flight."""
+
+    def __init__(self, voter: Voter) -> None:
+        self.is_urgent = False
+        self._voter = voter
+        self._steps: list[Step] = []
+        self._encoded: list[bytes] = []
+        self._waiters: list[Waiter | None] = []
+        self._in_flight: dict[Index, list[Waiter | None]] = {}
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._steps and not self._in_flight
+
+    def add(self, step: Step, waiter: Waiter | None = None, *, is_urgent: bool = True) -> None:
+        """A step that only cleans up is not urgent: it waits for another step, or for the next tick."""
+        self._steps.append(step)
+        self._encoded.append(encode_step(step))
+        self._waiters.append(waiter)
+        self.is_urgent |= is_urgent
+
+    def propose(self, now_us: int) -> bool:
+        """Append as many steps as Raft accepts. Returns whether there were any."""
+        has_proposed = False
+        while self._steps:
+            count = self._next_count()
+            try:
+                entry = self._voter.raft.propose(EntryKind.TRANSACTION, b"".join(self._encoded[:count]), now_us)
+            except Overloaded:
+                return has_proposed  # The next tick tries again.
+            self._voter.proposed_steps[entry.term, entry.index] = self._steps[:count]
+            self._in_flight[entry.index] = self._waiters[:count]
+            del self._steps[:count], self._encoded[:count], self._waiters[:count]
+            has_proposed = True
+        self.is_urgent = False
+        return has_proposed
+
+    def _next_count(self) -> int:
+        size = 0
+        for count, encoded in enumerate(self._encoded):
+            size += len(encoded)
+            if count == ENTRY_STEPS_MAX or (count and size > ENTRY_BYTES_MAX):
+                return count
+        return len(self._encoded)
+
+    def take_waiters(self, index: Index) -> list[Waiter | None]:
+        """One item per step of an applied entry; empty if an earlier leader appended it."""
+        return self._in_flight.pop(index, [])

@@ -1,0 +1,154 @@
+"""Runs the transactions of all shards that this host leads, once per turn."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from shardraft.errors import NotLeader
+from shardraft.host.messages import TransactionMessage
+from shardraft.host.transactions.context import Context
+from shardraft.host.transactions.leader import TransactionLeader
+from shardraft.host.voter import Voter
+from shardraft.types import NEVER_US, ShardId
+
+TICK_US: Final = 50_000
+"""The resolution of retries and timeouts, and the longest delay of cleanup. Without transactions there is no tick."""
+
+
+@attrs.frozen(slots=True)
+class OpenTransaction:
+    """``state`` is "preparing" or "committing" at the coordinator, and "prepared" at a participant."""
+
+    coordinator: ShardId
+    number: int
+    state: str
+    age_us: int
+    waiting_for: ShardId
+    keys: int
+
+
+class Transactions:
+    """The host calls ``collect`` for each voter that has transaction work, and ``turn`` at ``deadline_us``."""
+
+    def __init__(self, context: Context, voters: dict[ShardId, Voter]) -> None:
+        self.deadline_us = NEVER_US
+        self._context = context
+        self._messenger = context.messenger
+        self._voters = voters
+        self._leaders: dict[ShardId, TransactionLeader] = {}
+        self._changed: dict[ShardId, TransactionLeader] = {}
+        self._paused_until_us: dict[ShardId, int] = {}
+        self._tick_us = NEVER_US
+
+    def received(self, message: TransactionMessage) -> None:
+        self._messenger.received(message)
+        self.deadline_us = 0
+
+    def collect(self, voter: Voter, now_us: int) -> None:
+        """Take the steps that ``voter`` has applied and the requests that it has deferred."""
+        applied, voter.applied_steps = voter.applied_steps, []
+        deferred, voter.deferred = voter.deferred, []
+        leader = self._leader(voter.shard, now_us)
+        if leader is None:
+            for client, _ in deferred:
+                self._context.pending.fail(client, NotLeader(leader=voter.raft.leader_host, shard=voter.shard))
+            return
+        for index, steps, outcomes in applied:
+            waiters = leader.proposals.take_waiters(index)
+            for position, step in enumerate(steps):
+                leader.applied(step, outcomes[position], waiters[position] if waiters else None, now_us)
+        for client, batch in deferred:
+            leader.requested(client, batch, now_us)
+        if applied or deferred or voter.machine.transactions.overdue_keys:
+            self._mark_changed(leader)
+
+    def _mark_changed(self, leader: TransactionLeader) -> None:
+        self._changed[leader.voter.shard] = leader
+        self.deadline_us = 0
+
+    def _leader(self, shard: ShardId, now_us: int) -> TransactionLeader | None:
+        """Created on demand; None unless this host leads the shard."""
+        leader, voter = self._leaders.get(shard), self._voters.get(shard)
+        if leader is not None:
+            if leader.voter is voter and leader.is_current:
+                return leader
+            self._leaders.pop(shard).step_down()
+        if voter is None or voter.raft.leading is None or voter.stopped:
+            return None
+        leader = self._leaders[shard] = TransactionLeader(self._context, voter, now_us)
+        self._tick_us = min(self._tick_us, now_us + TICK_US)
+        self._mark_changed(leader)
+        return leader
+
+    def turn(self, now_us: int) -> list[Voter]:
+        """Deliver items, append steps and send messages. Returns the voters that have new entries."""
+        self._deliver(now_us)
+        if now_us >= self._tick_us:
+            self._tick(now_us)
+        changed, self._changed = self._changed, {}
+        voters: list[Voter] = []
+        for shard, leader in changed.items():
+            is_paused = now_us < self._paused_until_us.get(shard, 0)
+            if self._leader(shard, now_us) is leader and leader.propose(now_us, is_paused):
+                voters.append(leader.voter)
+        self._messenger.flush()
+        self.deadline_us = 0 if self._messenger.inbox or self._changed else self._tick_us
+        return voters
+
+    def _deliver(self, now_us: int) -> None:
+        while self._messenger.inbox:
+            inbox, self._messenger.inbox = self._messenger.inbox, []
+            for sender, receiver, item in inbox:
+                leader = self._leader(receiver, now_us)
+                if leader is not None:
+                    leader.received(sender, item, now_us)
+                    self._mark_changed(leader)
+
+    def _tick(self, now_us: int) -> None:
+        for shard in list(self._leaders):
+            leader = self._leader(shard, now_us)
+            if leader is None:
+                continue
+            leader.tick(now_us)
+            self._mark_changed(leader)
+            if leader.is_idle:
+                del self._leaders[shard], self._changed[shard]
+        self._tick_us = now_us + TICK_US if self._leaders else NEVER_US
+
+    # For backups and monitoring.
+
+    def pause(self, shard: ShardId, until_us: int) -> None:
+        """Queue new writing transactions of ``shard`` until then; 0 resumes. Another host's leader is not paused."""
+        self._paused_until_us[shard] = until_us
+        if shard in self._leaders:
+            self._mark_changed(self._leaders[shard])
+
+    @property
+    def committed(self) -> int:
+        return self._context.committed
+
+    @property
+    def conflicted(self) -> int:
+        return self._context.conflicted
+
+    @property
+    def aborted(self) -> int:
+        return self._context.aborted
+
+    def open_transactions(self, shard: ShardId, now_us: int) -> list[OpenTransaction]:
+        """The records and holds of a local voter. Only a leader knows which participant a record waits for."""
+        machine, leader = self._voters[shard].machine, self._leaders.get(shard)
+        found: list[OpenTransaction] = []
+        for number, record in machine.transactions.records.items():
+            progress = None if leader is None else leader.coordinator.open.get(number)
+            age_us = machine.time_us - record.time_us if progress is None else now_us - progress.started_us
+            state = "committing" if record.is_committed else "preparing"
+            waiting_for = shard if progress is None else progress.waiting_for
+            found.append(OpenTransaction(shard, number, state, age_us, waiting_for, len(record.begin.shards)))
+        for (coordinator, number), hold in machine.transactions.holds.items():
+            if coordinator != shard:
+                age_us = hold.age_us(now_us, machine.time_us)
+                found.append(OpenTransaction(coordinator, number, "prepared", age_us, coordinator, len(hold.keys)))
+        return found

@@ -1,0 +1,175 @@
+"""A leader's queue of requests that need keys: first come, first served, so that none of them starves.
+
+It provides only fairness. The state machine checks the holds again when it applies an entry.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.host.pending import Pending
+from shardraft.host.transactions.held_keys import HOLD_WAIT_US_MAX
+from shardraft.kv.commands import Batch
+from shardraft.kv.machine import Machine
+from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN
+from shardraft.kv.transactions.apply import find_conflict
+from shardraft.kv.transactions.steps import Begin, Prepare
+from shardraft.kv.transactions.table import EXPIRY_DELAY_MS, Hold, KeyModes, batch_bytes, key_modes, records_fit
+
+WAITERS_MAX: Final = 1024
+WAITING_KEYS_MAX: Final = 65_536
+WAITING_BYTES_MAX: Final = 64 << 20
+"""Limits of one shard's queue. Beyond them a request is refused as ``Overloaded``."""
+SNAPSHOT_READS_MAX: Final = 16
+"""Snapshot reads that one shard coordinates at a time. Each may collect ``page_bytes_max`` of values."""
+_OVERDUE_US: Final = 2_000 * EXPIRY_DELAY_MS
+
+
+class Waiter:
+    """A ``Begin``, a ``Prepare``, or (without a step) a plain write. ``part`` has its operations in this shard."""
+
+    def __init__(self, step: Begin | Prepare | None, part: Batch, pending: Pending | None, now_us: int) -> None:
+        self.step = step
+        self.part = part
+        self.pending = pending
+        self.keys = key_modes(part)
+        self.size_bytes = batch_bytes(part if step is None else step.batch)
+        self.arrived_us = now_us
+        self.has_waited = False
+        self.is_proposed = False
+        self.takes_hold = True
+        """False if it was proposed only to get an outcome that is already predictable."""
+
+
+class _Claims:
+    """The keys and records that earlier waiters are about to take, during one pass over the queue."""
+
+    def __init__(self, machine: Machine, keys: KeyModes) -> None:
+        table = machine.transactions
+        self._keys = keys
+        self._records = len(table.records)
+        self._records_bytes = table.records_bytes
+        self._reads = len(table.records) - table.open_writes
+
+    def add_keys(self, waiter: Waiter) -> None:
+        for key, is_exclusive in waiter.keys.items():
+            if is_exclusive or key not in self._keys:
+                self._keys[key] = is_exclusive
+
+    def overlaps(self, waiter: Waiter) -> bool:
+        claimed = self._keys
+        return any(key in claimed and (is_exclusive or claimed[key]) for key, is_exclusive in waiter.keys.items())
+
+    def add_record(self, waiter: Waiter) -> bool:
+        """Returns whether it fits. It counts even if not, so that small transactions cannot overtake a large one."""
+        if not isinstance(waiter.step, Begin):
+            return True
+        if waiter.step.is_read:
+            self._reads += 1
+            if self._reads > SNAPSHOT_READS_MAX:
+                return False
+        self._records += 1
+        self._records_bytes += waiter.size_bytes
+        return records_fit(self._records, self._records_bytes)
+
+
+class WaitQueue:
+    """A step stays here until it is applied, so it keeps its place if it finds a key held after all."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.waiters: dict[Waiter, None] = {}
+        self._machine = machine
+        self._keys = 0
+        self._size_bytes = 0
+        self._overdue_until_us: dict[bytes, int] = {}
+
+    @property
+    def is_idle(self) -> bool:
+        return not self.waiters and not self._overdue_until_us
+
+    def add(self, waiter: Waiter) -> bool:
+        """Returns False if the queue is full."""
+        if len(self.waiters) >= WAITERS_MAX or self._keys >= WAITING_KEYS_MAX or self._size_bytes >= WAITING_BYTES_MAX:
+            return False
+        self.waiters[waiter] = None
+        self._keys += len(waiter.keys)
+        self._size_bytes += waiter.size_bytes
+        return True
+
+    def remove(self, waiter: Waiter) -> None:
+        del self.waiters[waiter]
+        self._keys -= len(waiter.keys)
+        self._size_bytes -= waiter.size_bytes
+
+    def select(self, now_us: int, is_paused: bool) -> tuple[list[Waiter], list[tuple[Waiter, Hold | None]]]:
+        """The waiters to propose, and those to refuse, each with its stuck hold (None: too many transactions)."""
+        machine = self._machine
+        ready: list[Waiter] = []
+        refused: list[tuple[Waiter, Hold | None]] = []
+        overdue = self._overdue_keys(now_us)
+        candidates = self._candidates(is_paused)
+        if not candidates:
+            return ready, refused
+        in_flight, waiting = self._claims_in_flight(), _Claims(machine, overdue)
+        for waiter in candidates:
+            hold = machine.transactions.blocker(waiter.keys)
+            # A plain write takes no hold, so it delays nobody by overtaking.
+            is_behind = in_flight.overlaps(waiter) or (waiter.step is not None and waiting.overlaps(waiter))
+            if self._is_duplicate(waiter):
+                waiter.takes_hold = False
+                ready.append(waiter)
+            elif hold is not None and hold.age_us(now_us, machine.time_us) >= HOLD_WAIT_US_MAX:
+                refused.append((waiter, hold))
+            elif hold is not None or is_behind:
+                waiter.has_waited = True
+                waiting.add_keys(waiter)
+            elif in_flight.add_record(waiter):
+                waiter.takes_hold = waiter.step is not None and not self._will_conflict(waiter)
+                if waiter.takes_hold:
+                    in_flight.add_keys(waiter)
+                ready.append(waiter)
+            elif now_us - waiter.arrived_us >= HOLD_WAIT_US_MAX:
+                refused.append((waiter, None))
+        return ready, refused
+
+    def _candidates(self, is_paused: bool) -> list[Waiter]:
+        candidates: list[Waiter] = []
+        for waiter in [each for each in self.waiters if not each.is_proposed]:
+            if waiter.pending is not None and waiter.pending.answered:
+                self.remove(waiter)  # Its deadline has passed.
+            elif not (is_paused and isinstance(waiter.step, Begin) and not waiter.step.is_read):
+                candidates.append(waiter)
+        return candidates
+
+    def _claims_in_flight(self) -> _Claims:
+        claims = _Claims(self._machine, {})
+        for waiter in self.waiters:
+            if waiter.is_proposed and waiter.takes_hold:
+                claims.add_keys(waiter)
+                claims.add_record(waiter)
+        return claims
+
+    def _overdue_keys(self, now_us: int) -> KeyModes:
+        """Keys that get no new hold for now: overlapping holds would otherwise delay their expiry forever."""
+        reported = self._machine.transactions.overdue_keys
+        if not reported and not self._overdue_until_us:
+            return {}
+        self._overdue_until_us = {key: until for key, until in self._overdue_until_us.items() if until > now_us}
+        self._overdue_until_us.update(dict.fromkeys(reported, now_us + _OVERDUE_US))
+        reported.clear()
+        return dict.fromkeys(self._overdue_until_us, True)
+
+    def _is_duplicate(self, waiter: Waiter) -> bool:
+        """Whether the step has an outcome already. It must not wait for its own hold."""
+        step, table = waiter.step, self._machine.transactions
+        if isinstance(step, Prepare):
+            transaction = step.coordinator, step.number
+            return transaction in table.holds or transaction in table.receipts or table.is_finished(transaction)
+        if step is None or step.is_read:
+            return False
+        return table.number_of(step.batch) > 0 or self._machine.sessions.result_of(step.batch) is not None
+
+    def _will_conflict(self, waiter: Waiter) -> bool:
+        """On a hot key most waiters have stale conditions. They fail in one entry, instead of in a commit each."""
+        is_cheap = len(waiter.part.keys) < PREFETCH_OPERATIONS_MIN
+        return waiter.has_waited and is_cheap and find_conflict(self._machine, waiter.part) is not None

@@ -1,0 +1,1 @@
+"""The replicated state of transactions across shards (docs/protocol.md, "Transactions across shards")."""

@@ -1,0 +1,186 @@
+"""Applies committed transaction steps to a shard's state machine."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, Batch, BatchResult, Outcome, Refusal
+from shardraft.kv.machine import Machine
+from shardraft.kv.transactions.encoding import POSITION_BITS
+from shardraft.kv.transactions.steps import (
+    Abort,
+    Apply,
+    Begin,
+    Commit,
+    End,
+    OpenList,
+    Prepare,
+    Status,
+    Step,
+    StepResult,
+    TransactionId,
+    part_to_prepare,
+    positions_in,
+)
+from shardraft.kv.transactions.table import Hold, TransactionRecord, key_modes
+from shardraft.types import Index, Revision, Term
+
+_OK: Final = StepResult(Status.OK)
+_FINISHED: Final = StepResult(Status.FINISHED)
+
+
+def prefetch_steps(machine: Machine, steps: Sequence[Step]) -> bool:
+    """Like ``Machine.prefetch``, for the keys that ``steps`` will read."""
+    keys: list[bytes] = []
+    for step in steps:
+        if isinstance(step, (End, Abort, OpenList)) or (isinstance(step, (Begin, Prepare)) and step.is_read):
+            continue
+        batch = step.batch
+        for position, key in enumerate(batch.keys):
+            if (batch.kinds[position] != PUT or _is_conditional(batch, position)) and machine.key_range.holds(key):
+                keys.append(key)
+    return machine.prefetch(Batch(b"", 0, 0, False, False, 0, bytes([KEEP]) * len(keys), keys, ()))
+
+
+def apply_steps(
+    machine: Machine, index: Index, term: Term, time_us: int, checksum: int, steps: Sequence[Step]
+) -> list[StepResult]:
+    """Apply one entry. Returns the result of each step."""
+    machine.apply_noop(index, term, time_us, checksum)
+    results: list[StepResult] = []
+    for position, step in enumerate(steps):
+        if isinstance(step, Begin):
+            results.append(_begin(machine, step, index << POSITION_BITS | position))
+        elif isinstance(step, Prepare):
+            results.append(_prepare(machine, step))
+        elif isinstance(step, Commit):
+            results.append(_commit(machine, step))
+        elif isinstance(step, Apply):
+            results.append(_write(machine, (step.coordinator, step.number), step.batch))
+        elif isinstance(step, OpenList):
+            machine.transactions.merge(step)
+            results.append(_OK)
+        else:
+            results.append(_finish(machine, step))
+    machine.finish_steps(bytes([each.status for each in results]))
+    return results
+
+
+def _begin(machine: Machine, step: Begin, number: int) -> StepResult:
+    table, batch = machine.transactions, step.batch
+    if not step.is_read:
+        session = machine.sessions.admit(batch, machine.time_us)
+        if table.number_of(batch):
+            return StepResult(Status.OK, table.number_of(batch))
+        if isinstance(session, Refusal):
+            return StepResult(Status.SESSION_REFUSED, int(session))
+        earlier = machine.sessions.result_of(batch)
+        if earlier is not None:
+            return StepResult(Status.DUPLICATE, 0, earlier)
+    record = TransactionRecord(step, machine.time_us)
+    if not table.can_add_record(record):
+        return StepResult(Status.FULL)
+    positions = positions_in(step, machine.shard)
+    vote = _hold(machine, (machine.shard, number), part_to_prepare(batch, positions))
+    if vote.result is not None:
+        conflict = whole_conflict(vote.result, positions, len(batch.keys))
+        machine.sessions.store_result(batch, conflict, machine.time_us)
+        return StepResult(Status.CONFLICT, 0, conflict)
+    if vote.status is not Status.OK:
+        return vote
+    table.add_record(number, record)
+    if not step.is_read:
+        table.last_step_index = machine.last_applied
+    return StepResult(Status.OK, number)
+
+
+def _prepare(machine: Machine, step: Prepare) -> StepResult:
+    table, transaction = machine.transactions, (step.coordinator, step.number)
+    if table.is_finished(transaction):
+        return _FINISHED
+    if transaction in table.holds or transaction in table.receipts:
+        return _OK
+    return _hold(machine, transaction, step.batch)
+
+
+def _hold(machine: Machine, transaction: TransactionId, part: Batch) -> StepResult:
+    table, keys = machine.transactions, key_modes(part)
+    if not machine.key_range.holds_all(part.keys):
+        return StepResult(Status.WRONG_SHARD)
+    # Holds come before conditions: a held key may have a committed write that has not arrived here yet.
+    if table.blocker(keys) is not None:
+        return StepResult(Status.KEY_HELD)
+    conflict = find_conflict(machine, part)
+    if conflict is not None:
+        return StepResult(Status.CONFLICT, 0, conflict)
+    hold = Hold(transaction, keys, machine.last_applied, machine.time_us)
+    if not table.can_add_hold(hold):
+        return StepResult(Status.FULL)
+    table.add_hold(hold)
+    return _OK
+
+
+def _commit(machine: Machine, step: Commit) -> StepResult:
+    record = machine.transactions.records.get(step.number)
+    if record is None:
+        return _FINISHED
+    record.is_committed = True
+    return _write(machine, (machine.shard, step.number), step.batch)
+
+
+def _write(machine: Machine, transaction: TransactionId, part: Batch) -> StepResult:
+    table = machine.transactions
+    if transaction in table.receipts:
+        return StepResult(Status.DUPLICATE, 0, table.receipts[transaction])
+    if transaction not in table.holds:
+        return _FINISHED
+    table.forget(transaction)
+    result = machine.write_part(part)
+    table.receipts[transaction] = result
+    table.last_step_index = machine.last_applied
+    return StepResult(Status.APPLIED, 0, result)
+
+
+def _finish(machine: Machine, step: End | Abort) -> StepResult:
+    table, result = machine.transactions, step.result
+    record = table.records.get(step.number)
+    if record is None or (isinstance(step, Abort) and record.is_committed):
+        return _FINISHED
+    table.drop_record(step.number)
+    table.forget((machine.shard, step.number))
+    if result is not None:
+        machine.sessions.store_result(record.begin.batch, result, machine.time_us)
+    return _OK
+
+
+def _is_conditional(batch: Batch, position: int) -> bool:
+    if batch.conditions and batch.conditions[position] != ANY_REVISION:
+        return True
+    return batch.kinds[position] == KEEP and bool(batch.values[position])
+
+
+def find_conflict(machine: Machine, part: Batch) -> BatchResult | None:
+    """The result of ``part`` if one of its conditions fails now. Each operation sees the earlier ones."""
+    written: dict[bytes, Revision] = {}
+    for position, key in enumerate(part.keys):
+        kind = part.kinds[position]
+        if _is_conditional(part, position):
+            found = written[key] if key in written else machine.revision_of(key)
+            condition = part.conditions[position] if part.conditions else ANY_REVISION
+            if condition not in (ANY_REVISION, found) or (kind == KEEP and part.values[position] and not found):
+                return _conflict(len(part.keys), position, found)
+        if kind != KEEP:
+            written[key] = 0 if kind == DELETE else machine.revision + 1 + position
+    return None
+
+
+def whole_conflict(of_part: BatchResult, positions: Sequence[int], count: int) -> BatchResult:
+    """The result of a batch of ``count`` operations whose part at ``positions`` had a conflict."""
+    return _conflict(count, positions[of_part.outcomes.index(Outcome.CONFLICT)], of_part.found_revisions[0])
+
+
+def _conflict(count: int, position: int, found: Revision) -> BatchResult:
+    outcomes = [Outcome.ABORTED] * count
+    outcomes[position] = Outcome.CONFLICT
+    return BatchResult(0, bytes(outcomes), (found,))

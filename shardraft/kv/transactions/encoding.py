@@ -1,0 +1,103 @@
+"""The binary fields that transaction entries, messages and stored state are made of. All numbers are little-endian."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Any, Final
+
+from shardraft.kv.commands import Batch, BatchResult
+
+POSITION_BITS: Final = 8
+"""A transaction's number is the index of the entry that began it, followed by its position in that entry."""
+
+_COUNT: Final = struct.Struct("<I")
+_HEADER: Final = struct.Struct("<BBIQB")
+"""kind | flag | shard | index | position"""
+_BATCH: Final = struct.Struct("<16sQQ?")
+"""session | sequence | answered_below | opens_session"""
+
+
+class Writer:
+    """Collects encoded fields."""
+
+    def __init__(self) -> None:
+        self._pieces: list[bytes] = []
+
+    def finish(self) -> bytes:
+        return b"".join(self._pieces)
+
+    def header(self, kind: int, flag: int, shard: int, number: int) -> None:
+        self._pieces.append(_HEADER.pack(kind, flag, shard, number >> POSITION_BITS, number % (1 << POSITION_BITS)))
+
+    def numbers(self, numbers: Sequence[int]) -> None:
+        """A u32 count, then a u64 each."""
+        self._pieces.append(struct.pack(f"<I{len(numbers)}Q", len(numbers), *numbers))
+
+    def strings(self, strings: Sequence[bytes]) -> None:
+        """A u32 count, a u32 length each, then the bytes."""
+        self._pieces.append(struct.pack(f"<{len(strings) + 1}I", len(strings), *[len(each) for each in strings]))
+        self._pieces.extend(strings)
+
+    def batch(self, batch: Batch) -> None:
+        self._pieces.append(_BATCH.pack(batch.session, batch.sequence, batch.answered_below, batch.opens_session))
+        self.strings([batch.kinds, *batch.keys, *batch.values])
+        self.numbers(batch.conditions)
+
+    def result(self, result: BatchResult) -> None:
+        self.strings([result.outcomes])
+        self.numbers([result.first_revision, len(result.found_revisions), *result.found_revisions, *result.revisions])
+
+
+class Reader:
+    """Reads what ``Writer`` wrote. Raises ``ValueError`` for malformed bytes."""
+
+    def __init__(self, encoded: bytes, start: int = 0) -> None:
+        self._encoded = encoded
+        self._offset = start
+
+    @property
+    def has_more(self) -> bool:
+        return self._offset < len(self._encoded)
+
+    def _advance(self, size: int) -> int:
+        start = self._offset
+        self._offset += size
+        if self._offset > len(self._encoded):
+            raise ValueError("a transaction field is truncated")
+        return start
+
+    def _column(self, code: str, width: int) -> tuple[Any, ...]:
+        count: int = _COUNT.unpack_from(self._encoded, self._advance(4))[0]
+        return struct.unpack_from(f"<{count}{code}", self._encoded, self._advance(count * width)) if count else ()
+
+    def header(self) -> tuple[int, int, int, int]:
+        """Returns the kind, the flag, the shard and the transaction's number."""
+        kind, flag, shard, index, position = _HEADER.unpack_from(self._encoded, self._advance(_HEADER.size))
+        return kind, flag, shard, index << POSITION_BITS | position
+
+    def numbers(self) -> tuple[int, ...]:
+        return self._column("Q", 8)
+
+    def strings(self) -> list[bytes]:
+        strings: list[bytes] = []
+        for length in self._column("I", 4):
+            start = self._advance(length)
+            strings.append(self._encoded[start : self._offset])
+        return strings
+
+    def batch(self) -> Batch:
+        session, sequence, answered_below, opens = _BATCH.unpack_from(self._encoded, self._advance(_BATCH.size))
+        strings, conditions = self.strings(), self.numbers()
+        count = len(strings) // 2
+        if not len(strings) % 2 or len(strings[0]) != count or len(conditions) not in (0, count):
+            raise ValueError("the columns of a transaction's batch differ in length")
+        keys, values = strings[1 : count + 1], strings[count + 1 :]
+        return Batch(session, sequence, answered_below, opens, True, 0, strings[0], keys, values, conditions)
+
+    def result(self) -> BatchResult:
+        strings, numbers = self.strings(), self.numbers()
+        if len(strings) != 1 or len(numbers) < 2:
+            raise ValueError("a transaction's result is incomplete")
+        end = 2 + numbers[1]
+        return BatchResult(numbers[0], strings[0], numbers[2:end], numbers[end:])

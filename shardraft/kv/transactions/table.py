@@ -1,0 +1,231 @@
+"""A shard's transaction state: records as a coordinator; holds, receipts and open lists as a participant."""
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias
+
+from shardraft.kv.commands import KEEP, Batch, BatchResult
+from shardraft.kv.transactions.encoding import POSITION_BITS, Reader, Writer
+from shardraft.kv.transactions.steps import Begin, OpenList, TransactionId, encode_step, read_step
+from shardraft.octets.functions import measure
+from shardraft.types import Index, SessionId, ShardId
+
+# These decide the outcome of entries, so they are not settings. Every flush stores the table, and it must fit in
+# one frame of a snapshot together with the sessions.
+RECORDS_MAX: Final = 256
+"""Open transactions that one shard coordinates."""
+RECORDS_BYTES_MAX: Final = 5 << 20
+"""Their stored size."""
+HOLDS_BYTES_MAX: Final = 2304 << 10
+"""The stored size of all holds of one shard: about 50,000 short keys, or a full batch of the longest ones."""
+EXPIRY_DELAY_MS: Final = 100
+"""A held key that is due to expire lives this much longer."""
+
+KeyModes: TypeAlias = dict[bytes, bool]
+"""True for a key that is written, which needs an exclusive hold. False for one that is checked, read or renewed."""
+
+_ITEM_BYTES: Final = 32
+"""The stored size of an operation or a held key besides its own bytes, about."""
+_LAST_STEP: Final = 16
+_RECORD: Final = 17
+_HOLD: Final = 18
+_RECEIPT: Final = 19
+
+
+def key_modes(batch: Batch) -> KeyModes:
+    modes: KeyModes = {}
+    for position, key in enumerate(batch.keys):
+        modes[key] = batch.kinds[position] != KEEP or modes.get(key, False)
+    return modes
+
+
+def batch_bytes(batch: Batch) -> int:
+    size: int = measure(batch.keys)[2] + measure(batch.values)[2] + _ITEM_BYTES * len(batch.keys)
+    return size
+
+
+def records_fit(count: int, size_bytes: int) -> bool:
+    """A single record always fits, whatever size of batch the settings allow."""
+    return count == 1 or (count <= RECORDS_MAX and size_bytes <= RECORDS_BYTES_MAX)
+
+
+class TransactionRecord:
+    """An open transaction at its coordinator. ``time_us`` is the log's time when it began."""
+
+    def __init__(self, begin: Begin, time_us: int, is_committed: bool = False) -> None:
+        self.begin = begin
+        self.time_us = time_us
+        self.is_committed = is_committed
+        self.size_bytes = batch_bytes(begin.batch)
+
+
+class Hold:
+    """The keys that one transaction holds in this shard, since the entry with ``index`` and ``time_us``."""
+
+    def __init__(self, transaction: TransactionId, keys: KeyModes, index: Index, time_us: int) -> None:
+        self.transaction = transaction
+        self.keys = keys
+        self.index = index
+        self.time_us = time_us
+        self.size_bytes = sum([_ITEM_BYTES + len(key) for key in keys])
+        self._local_start_us: int | None = None
+
+    def age_us(self, now_us: int, log_time_us: int) -> int:
+        """A lower bound, for timeouts and reports only. The log's time alone stands still in an idle shard."""
+        if self._local_start_us is None:
+            self._local_start_us = now_us - (log_time_us - self.time_us)
+        return now_us - self._local_start_us
+
+
+class TransactionTable:
+    """Replicated state, loaded from what ``encode`` returned. Its dictionaries have the same order on all replicas."""
+
+    def __init__(self, encoded: bytes = b"") -> None:
+        self.records: dict[int, TransactionRecord] = {}
+        self.holds: dict[TransactionId, Hold] = {}
+        self.receipts: dict[TransactionId, BatchResult] = {}
+        self.open_lists: dict[ShardId, OpenList] = {}
+        self.last_step_index: Index = 0
+        """The last entry that began a writing transaction or applied a part of one. Backups compare it."""
+        self.holders: dict[bytes, list[Hold]] = {}
+        """By key, oldest first: one exclusive hold, or any number of shared ones."""
+        self.overdue_keys: KeyModes = {}
+        """Not replicated: held keys whose expiry was delayed. The leader takes them and keeps new holds off them."""
+        self._numbers: dict[tuple[SessionId, int], int] = {}
+        self.records_bytes = 0
+        self._holds_bytes = 0
+        self._load(Reader(encoded))
+
+    @property
+    def is_active(self) -> bool:
+        """Whether there is any record, hold or receipt. A record always has a hold or a receipt for its own part."""
+        return bool(self.holds) or bool(self.receipts)
+
+    @property
+    def open_writes(self) -> int:
+        """The number of records that are not snapshot reads."""
+        return len(self._numbers)
+
+    # Records.
+
+    def number_of(self, batch: Batch) -> int:
+        """The open transaction of this batch, or 0."""
+        return self._numbers.get((batch.session, batch.sequence), 0)
+
+    def can_add_record(self, record: TransactionRecord) -> bool:
+        return records_fit(len(self.records) + 1, self.records_bytes + record.size_bytes)
+
+    def add_record(self, number: int, record: TransactionRecord) -> None:
+        self.records[number] = record
+        self.records_bytes += record.size_bytes
+        if not record.begin.is_read:
+            self._numbers[record.begin.batch.session, record.begin.batch.sequence] = number
+
+    def drop_record(self, number: int) -> None:
+        record = self.records.pop(number)
+        self.records_bytes -= record.size_bytes
+        if not record.begin.is_read:
+            del self._numbers[record.begin.batch.session, record.begin.batch.sequence]
+
+    # Holds.
+
+    def blocker(self, keys: KeyModes) -> Hold | None:
+        """The oldest hold that is incompatible with this use of ``keys``."""
+        oldest: Hold | None = None
+        for key, is_exclusive in keys.items():
+            holders = self.holders.get(key)
+            if holders is None or not (is_exclusive or holders[0].keys[key]):
+                continue
+            if oldest is None or holders[0].index < oldest.index:
+                oldest = holders[0]
+        return oldest
+
+    def blocks(self, batch: Batch) -> bool:
+        """Whether ``batch`` must wait for a hold."""
+        return not self.holders.keys().isdisjoint(batch.keys) and self.blocker(key_modes(batch)) is not None
+
+    def can_add_hold(self, hold: Hold) -> bool:
+        return not self.holds or self._holds_bytes + hold.size_bytes <= HOLDS_BYTES_MAX
+
+    def add_hold(self, hold: Hold) -> None:
+        self.holds[hold.transaction] = hold
+        self._holds_bytes += hold.size_bytes
+        for key in hold.keys:
+            self.holders.setdefault(key, []).append(hold)
+
+    def forget(self, transaction: TransactionId) -> None:
+        """Drop the transaction's hold or receipt."""
+        self.receipts.pop(transaction, None)
+        hold = self.holds.pop(transaction, None)
+        if hold is None:
+            return
+        self._holds_bytes -= hold.size_bytes
+        for key in hold.keys:
+            holders = self.holders[key]
+            if len(holders) == 1:
+                del self.holders[key]
+                self.overdue_keys.pop(key, None)
+            else:
+                holders.remove(hold)
+
+    # Open lists.
+
+    def is_finished(self, transaction: TransactionId) -> bool:
+        known = self.open_lists.get(transaction[0])
+        return known is not None and known.is_finished(transaction[1])
+
+    def merge(self, received: OpenList) -> None:
+        """Forget the transactions that ``received`` shows to be finished."""
+        coordinator, numbers = received.coordinator, received.numbers
+        known = self.open_lists.get(coordinator)
+        if known is not None:
+            if received.index <= known.index:
+                return
+            # A recovered coordinator may list a finished transaction again, which must not apply twice.
+            numbers = tuple([number for number in numbers if not known.is_finished(number)])
+        self.open_lists[coordinator] = OpenList(coordinator, received.index, numbers)
+        for transaction in [*self.holds, *self.receipts]:
+            if transaction[0] == coordinator and self.is_finished(transaction):
+                self.forget(transaction)
+
+    # The stored form.
+
+    def encode(self) -> bytes:
+        """Empty for a shard that has never taken part in a transaction."""
+        writer = Writer()
+        if self.last_step_index:
+            writer.header(_LAST_STEP, 0, 0, self.last_step_index << POSITION_BITS)
+        for number, record in self.records.items():
+            writer.header(_RECORD, int(record.is_committed), 0, number)
+            writer.numbers([record.time_us, int(record.begin.is_read), *record.begin.shards])
+            writer.batch(record.begin.batch)
+        for (coordinator, number), hold in self.holds.items():
+            writer.header(_HOLD, 0, coordinator, number)
+            writer.numbers([hold.index, hold.time_us])
+            writer.strings([bytes(hold.keys.values()), *hold.keys])
+        for (coordinator, number), receipt in self.receipts.items():
+            writer.header(_RECEIPT, 0, coordinator, number)
+            writer.result(receipt)
+        return writer.finish() + b"".join([encode_step(each) for each in self.open_lists.values()])
+
+    def _load(self, reader: Reader) -> None:
+        while reader.has_more:
+            header = reader.header()
+            kind, flag, coordinator, number = header
+            if kind == _LAST_STEP:
+                self.last_step_index = number >> POSITION_BITS
+            elif kind == _RECORD:
+                numbers = reader.numbers()
+                begin = Begin(reader.batch(), numbers[2:], numbers[1] != 0)
+                self.add_record(number, TransactionRecord(begin, numbers[0], flag != 0))
+            elif kind == _HOLD:
+                numbers, strings = reader.numbers(), reader.strings()
+                keys = {key: mode != 0 for key, mode in zip(strings[1:], strings[0], strict=True)}
+                self.add_hold(Hold((coordinator, number), keys, numbers[0], numbers[1]))
+            elif kind == _RECEIPT:
+                self.receipts[coordinator, number] = reader.result()
+            else:
+                step = read_step(reader, header)
+                if not isinstance(step, OpenList):
+                    raise ValueError(f"unknown kind of transaction state: {kind}")
+                self.open_lists[coordinator] = step
