@@ -191,3 +191,10 @@ def _installed(site: Path, *arguments: str) -> str:
     ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert ran.returncode == 0, ran.stderr
     return ran.stdout
+
+
+def test_the_library_exports_no_internal_function():
+    (library,) = TREE.glob("shardraft__mypyc.*.so")
+    exported = subprocess.run(["nm", "--dynamic", library], capture_output=True, text=True, check=True).stdout
+    assert "PyInit_" in exported
+    assert "CPyDef_" not in exported, "calls to exported functions are indirect, and slower"
