@@ -16,6 +16,8 @@ from shardraft_router.core.freshness import Demand, Freshness, decode_token
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.core.limits import expiring, ttl_ms_of
 
+_bind_setattr: Final = object.__setattr__.__get__
+
 
 def _key_of(key: Key) -> bytes:
     return key if type(key) is bytes else encode_key(key)
@@ -35,17 +37,40 @@ class _Write:
             warn_if_unconditional(self.if_revision, getattr(self, "if_absent", False), self.if_unchanged)
 
 
-@attrs.frozen(slots=True)
-class Put(_Write):
+@attrs.frozen(slots=True, init=False)
+class Put:
     """One write of a batch, as ``Router.put``. With ``keep_ttl`` the key expires when it would have, if at all."""
 
-    key: bytes = attrs.field(converter=_key_of)
+    key: bytes
     value: bytes
     if_unchanged: HasRevision = attrs.field(default=UNCONDITIONAL, kw_only=True)
     if_revision: int | None = attrs.field(default=UNCONDITIONAL, kw_only=True)
     if_absent: bool = attrs.field(default=False, kw_only=True)
     ttl_seconds: float | None = attrs.field(default=None, kw_only=True)
     keep_ttl: bool = attrs.field(default=False, kw_only=True)
+
+    def __init__(
+        self,
+        key: Key,
+        value: bytes,
+        *,
+        if_unchanged: HasRevision = UNCONDITIONAL,
+        if_revision: int | None = UNCONDITIONAL,
+        if_absent: bool = False,
+        ttl_seconds: float | None = None,
+        keep_ttl: bool = False,
+    ) -> None:
+        # Written by hand because attrs' converter and hook made large batches a fifth slower in the client.
+        if if_revision is None:
+            warn_if_unconditional(None, if_absent, if_unchanged)
+        assign = _bind_setattr(self)
+        assign("key", key if type(key) is bytes else encode_key(key))
+        assign("value", value)
+        assign("if_unchanged", if_unchanged)
+        assign("if_revision", None if if_revision is UNCONDITIONAL else if_revision)
+        assign("if_absent", if_absent)
+        assign("ttl_seconds", ttl_seconds)
+        assign("keep_ttl", keep_ttl)
 
 
 @attrs.frozen(slots=True)
@@ -177,7 +202,9 @@ def _text_of(token: str | bytes) -> str:
 def operation_of(write: Put | Delete | Keep) -> tuple[int, bytes, bytes, int]:
     """(kind, key, value, condition) of one write of a batch."""
     if isinstance(write, Put):
-        condition = condition_of(write.key, write.if_revision, write.if_absent, write.if_unchanged)
+        condition = ANY_REVISION
+        if write.if_revision is not None or write.if_absent or write.if_unchanged is not UNCONDITIONAL:
+            condition = condition_of(write.key, write.if_revision, write.if_absent, write.if_unchanged)
         if write.ttl_seconds is None and not write.keep_ttl:
             return PUT, write.key, write.value, condition
         if write.ttl_seconds is not None and write.keep_ttl:
