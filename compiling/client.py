@@ -16,7 +16,7 @@ from hatchling.builders.wheel import WheelBuilder
 from compiling.metadata import BUILD_INFO, build_info, source_version
 from compiling.rooms import PACKAGES, SCHEMA
 
-NEEDED: Final = ("anyio", "attrs", "pycapnp")
+NEEDED: Final = ("anyio", "attrs", "pycapnp", "websockets")
 """Of the project's dependencies. trio is imported only in a program that runs it."""
 FOR_TRIO: Final = ("anyio", "outcome", "trio")
 """The extra ``shardraft-client[trio]``."""

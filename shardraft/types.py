@@ -166,6 +166,11 @@ def is_endpoint(text: str) -> bool:
     return True
 
 
+def is_url(text: str) -> bool:
+    """Whether a client's endpoint is the URL of a tunnel, behind which any host may answer."""
+    return "://" in text
+
+
 def _is_port(text: str) -> bool:
     digits = text.lstrip("0")
     return text.isascii() and text.isdecimal() and 0 < len(digits) <= 5 and int(digits) < 1 << 16

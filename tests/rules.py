@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parent.parent
 BASE = frozenset({"types", "errors", "config", "octets", "reporting"})
 KEYS = BASE | {"shards", "kv"}
 CORE = KEYS | {"requests", "raft", "learner", "placement", "admin", "host"}
-SHELL = CORE | {"wire", "tls", "storage", "transport", "server", "platform"}
+SHELL = CORE | {"wire", "tls", "tunnel", "storage", "transport", "server", "platform"}
 ROUTER_CORE = "router.core"
 ROUTER_FACES = "router"
 
@@ -36,17 +36,18 @@ ROOMS: dict[str, frozenset[str]] = {
     "wire": CORE | {"platform"},
     "storage": CORE | {"wire", "platform"},
     "tls": KEYS | {"requests", "wire", "platform"},
-    "transport": CORE | {"wire", "tls", "platform"},
+    "tunnel": BASE | {"tls"},
+    "transport": CORE | {"wire", "tls", "tunnel", "platform"},
     "server": SHELL,
     "sim": CORE | {ROUTER_CORE},
-    "gateway": KEYS | {"requests", "placement", "admin", "tls", "platform", ROUTER_FACES},
+    "gateway": KEYS | {"requests", "placement", "admin", "tls", "tunnel", "platform", ROUTER_FACES},
     "bulk": KEYS | {ROUTER_FACES, ROUTER_CORE},
     "local": SHELL | {ROUTER_FACES},
     "cli": SHELL | {"sim", "gateway", "bulk", "local", ROUTER_FACES, ROUTER_CORE},
     "embedding": SHELL | {"cli", "local", ROUTER_FACES},
     "testing": SHELL | {"local", ROUTER_FACES},
     ROUTER_CORE: KEYS | {"requests"},
-    ROUTER_FACES: KEYS | {"requests", "placement", "admin", ROUTER_CORE, "wire", "tls", "platform"},
+    ROUTER_FACES: KEYS | {"requests", "placement", "admin", ROUTER_CORE, "wire", "tls", "tunnel", "platform"},
 }
 """Who may import whom. A room may always import itself and the version in ``shardraft`` itself."""
 

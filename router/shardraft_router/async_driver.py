@@ -16,15 +16,14 @@ from anyio.abc import ByteStream, TaskGroup
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ProtocolError
-from shardraft.tls.session import TlsSession
 from shardraft.types import NEVER_US, Endpoint
 from shardraft.wire.client import decode_reply
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
+from shardraft_router.dialing import Session, TunnelSession
 from shardraft_router.dispatcher import now_us
 from shardraft_router.driver import CONNECT_SECONDS_MAX, Driver, LeaseScope, Settings, why_failed
-from shardraft_router.endpoints import parse_endpoint
 from shardraft_router.event_loops import Channel, waiting_here
 from shardraft_router.waiting import Awaited, Child, Signal, nobody_waits
 
@@ -232,7 +231,7 @@ class AsyncConnection:
         self.endpoint = endpoint
         self._owner = owner
         self._outbox: Outbox | None = None
-        self._tls: TlsSession | None = None
+        self._layers: Session | None = None
         self._queue = SendQueue()
         self._life = anyio.CancelScope()
         self._session: anyio.CancelScope | None = None
@@ -240,8 +239,8 @@ class AsyncConnection:
 
     def send(self, frames: bytes, now_us: int) -> None:
         assert self._outbox is not None, f"{self.endpoint} is not connected"
-        if self._tls is not None:
-            frames = self._tls.seal(frames)
+        if self._layers is not None:
+            frames = self._layers.seal(frames)
         self._outbox.put(frames)
         self._queue.sent(len(frames), now_us)
 
@@ -285,21 +284,23 @@ class AsyncConnection:
 
     async def _connect(self) -> tuple[ByteStream, int, int]:
         """A connection, and the host and tier at its other end."""
-        stream = await self._reach()
+        destination = self._owner.destinations.of(self.endpoint)
+        stream = await self._reach(destination.address)
         try:
+            self._layers = destination.begin_session()
             host, tier = await self._say_hello(stream)
         except BaseException:
             await anyio.aclose_forcefully(stream)
             raise
         return stream, host, tier
 
-    async def _reach(self) -> ByteStream:
+    async def _reach(self, address: Endpoint) -> ByteStream:
         """Raises ``OSError`` for every address that cannot be used, whatever resolvers make of it.
 
         Others said it, and it must not harm the connections to other hosts.
         """
         try:
-            return await self._try_to_reach(parse_endpoint(self.endpoint))
+            return await self._try_to_reach(address)
         except OSError:
             raise
         except Exception:
@@ -314,18 +315,18 @@ class AsyncConnection:
 
     async def _say_hello(self, stream: ByteStream) -> tuple[int, int]:
         """The host and tier at the other end."""
-        tls = self._tls = self._owner.begin_tls()
-        await stream.send(self._owner.hello() if tls is None else tls.seal(self._owner.hello()))
+        layers = self._layers
+        await stream.send(self._owner.hello() if layers is None else layers.seal(self._owner.hello()))
         decoder = FrameDecoder(HELLO_BYTES_MAX)
         frames: list[bytes] = []
         while not frames:
             data = await stream.receive()
             try:
-                frames = decoder.feed(data if tls is None else tls.open(data))
+                frames = decoder.feed(data if layers is None else layers.open(data))
             finally:
-                if tls is not None and (step := tls.output()):
+                if layers is not None and (step := layers.output()):
                     await stream.send(step)
-        return self._owner.greeted_by(self.endpoint, frames[0], tls)
+        return self._owner.greeted_by(self.endpoint, frames[0], layers)
 
     async def _serve(self, stream: ByteStream, host: int, tier: int) -> None:
         channel = self._owner.channel(stream)
@@ -358,10 +359,13 @@ class AsyncConnection:
     async def _read(self, channel: Channel) -> None:
         """Hand over replies until the connection fails or the host sends what no host sends."""
         decoder = FrameDecoder(CLIENT_FRAME_BYTES_MAX)
+        websocket = self._layers.websocket if isinstance(self._layers, TunnelSession) else None
         try:
             while True:
                 data = await channel.receive()
-                frames = decoder.feed(data if self._tls is None else self._tls.open(data))
+                frames = decoder.feed(data if self._layers is None else self._layers.open(data))
+                if websocket is not None and websocket.has_output and self._outbox is not None:
+                    self.send(b"", now_us())  # Answers a ping.
                 if frames:
                     self._owner.received(self, [decode_reply(frame) for frame in frames])
                 else:

@@ -19,11 +19,11 @@ import attrs
 from shardraft.errors import Applied, DeadlineExceeded, InvalidArgument, ProtocolError, Unavailable
 from shardraft.requests import ClientReply
 from shardraft.tls.credentials import Credentials
-from shardraft.tls.session import TlsSession
 from shardraft.wire.client import CapnpBatchCodec, encode_requests
 from shardraft.wire.hello import Hello, Role, decode_hello_reply, encode_hello
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
 from shardraft_router.core.renewals import KeyRenewal
+from shardraft_router.dialing import Destinations, Session, TunnelSession
 from shardraft_router.dispatcher import Dispatcher, now_us
 from shardraft_router.waiting import Awaited, Child, Signal, Waiting
 
@@ -113,12 +113,13 @@ class Driver(ABC):
 
     def __init__(self, settings: Settings, waiting: Waiting, flush: Callable[[], object]) -> None:
         self._random = Random()
+        self.destinations = Destinations(settings.endpoints, settings.credentials)
         self.core = RouterCore(
             session=os.urandom(16),
             random=Random(),
             limits=settings.limits,
             codec=CapnpBatchCodec(),
-            endpoints=settings.endpoints,
+            endpoints=self.destinations.seeds,
         )
         self.dispatcher = Dispatcher(
             self.core,
@@ -129,7 +130,6 @@ class Driver(ABC):
         )
         self._waiting = waiting
         self._endpoints = settings.endpoints
-        self._credentials = settings.credentials
         self._stale_reads_under_way = 0
         self._tick_us = NEVER_US
         self._look_us = self.limits.silence_ms_max * 1000 // _LOOKS
@@ -372,19 +372,20 @@ class Driver(ABC):
         shard_map = self.core.shard_map
         return b"" if shard_map is None else shard_map.cluster_id
 
-    def begin_tls(self) -> TlsSession | None:
-        """For a new connection; None where the router has no certificates."""
-        return None if self._credentials is None else TlsSession(self._credentials)
+    def is_unreachable(self, endpoint: str) -> bool:
+        """Whether an outage of this endpoint has been logged and has not ended."""
+        return endpoint in self._unreachable_since_us
 
     def hello(self) -> bytes:
         """What a connection says first."""
         return encode_hello(Hello(role=Role.CLIENT, cluster_id=self.cluster_id, founding_id=self.core.founding_id))
 
-    def greeted_by(self, endpoint: str, frame: bytes, tls: TlsSession | None) -> tuple[int, int]:
+    def greeted_by(self, endpoint: str, frame: bytes, session: Session | None) -> tuple[int, int]:
         """The host and tier that answered a hello so. Raises ``ProtocolError`` for a refusal."""
         reply = decode_hello_reply(frame)
         if reply.error is not None:
             raise ProtocolError(reply.error.code, reply.error.text)
+        tls = session.tls if isinstance(session, TunnelSession) else session
         if tls is not None:
             tls.principal.check_answer(reply)
         self.core.check_founding(endpoint, reply.founding_id)
@@ -402,6 +403,7 @@ class Driver(ABC):
         now = now_us()
         if (since_us := self._unreachable_since_us.pop(connection.endpoint, None)) is not None:
             self.log(logging.INFO, "reconnected to %s after %.1f s", connection.endpoint, (now - since_us) / 1e6)
+        self.destinations.connected(connection.endpoint)
         self.core.host_connected(connection.endpoint, host, tier, now)
         self._pump(now)
 
@@ -424,6 +426,7 @@ class Driver(ABC):
 
     def disconnected(self, connection: Connection, reason: str) -> None:
         """It is gone, or could not be made."""
+        reason = self.destinations.describe(connection.endpoint, reason)
         self._log_outage(connection.endpoint, reason)
         self.core.host_disconnected(connection.endpoint, now_us(), reason)
         self.pump()

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from shardraft.errors import InvalidArgument
-from shardraft.types import Endpoint
+from shardraft.tunnel.urls import HOST_PLACEHOLDER, TunnelUrl
+from shardraft.types import Endpoint, is_url
 
 if TYPE_CHECKING:
     from shardraft.tls.credentials import Credentials
@@ -70,7 +71,7 @@ def local_endpoints() -> tuple[str, ...]:
 
 
 def parse_endpoints(given: str | Sequence[str]) -> tuple[str, ...]:
-    """``"shardraft://h1:7001,h2:7001"``, ``"h1:7001,h2:7001"`` or a sequence of such, as "HOST:PORT" each.
+    """``"shardraft://h1:7001,h2:7001"``, ``"h1:7001,h2:7001"``, ``"https://kv.example.org"`` or a sequence of these.
 
     Raises ``InvalidArgument`` with what is wrong, TypeError for anything but text.
     """
@@ -79,11 +80,16 @@ def parse_endpoints(given: str | Sequence[str]) -> tuple[str, ...]:
     for text in texts:
         if not isinstance(text, str):
             raise TypeError(f"an endpoint must be a str, not {type(text).__name__}")
-        parts += [part.strip() for part in text.strip().removeprefix(SCHEME).rstrip("/").split(",")]
+        if is_url(text) and "@" in text:  # Checked before splitting, so that no error repeats part of a password.
+            TunnelUrl.parse(text.replace(SCHEME, "http://"))
+        parts += [part.strip().removeprefix(SCHEME).rstrip("/") for part in text.split(",")]
     named = [part for part in parts if part]
     if not named:
         raise InvalidArgument("no endpoint is given: name at least one host as HOST:PORT")
-    return tuple(dict.fromkeys(str(parse_endpoint(part)) for part in named))
+    parsed = [str(TunnelUrl.parse(part) if is_url(part) else parse_endpoint(part)) for part in named]
+    if all(HOST_PLACEHOLDER in each for each in parsed):
+        raise InvalidArgument("a URL with {host} cannot discover the cluster: add an endpoint without {host}")
+    return tuple(dict.fromkeys(parsed))
 
 
 def parse_endpoint(text: str) -> Endpoint:

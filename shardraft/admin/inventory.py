@@ -13,7 +13,7 @@ from shardraft.errors import Conflict, Unavailable, Unimplemented
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
 from shardraft.requests.recovery import FetchRequest, Holding, InventoryRequest, RescueReply
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import HostId, Index, ShardId, is_endpoint
+from shardraft.types import HostId, Index, ShardId, is_endpoint, is_url
 
 CHUNKS_IN_FLIGHT_MAX: Final = 4
 _QUESTIONS: Final = (MapRequest(0), StatusRequest(0), InventoryRequest(0))
@@ -93,11 +93,12 @@ def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
                 continue
             theirs = node.map_reply.shard_map
             shard_map = theirs if shard_map is None else shard_map.joined_with(theirs)
-            nodes.setdefault(node.host, node)
+            if not is_url(endpoint):  # The next connection to a URL may reach another host.
+                nodes.setdefault(node.host, node)
             discovered.update(each.endpoint for each in theirs.hosts)
             discovered.update(each.endpoint for each in node.map_reply.learners)
         queue = sorted(filter(is_endpoint, discovered - queried))
-    if shard_map is None:
+    if shard_map is None or not nodes:
         raise Unavailable(f"no host can be reached ({'; '.join(failures)})")
     return Inventory(shard_map, nodes)
 

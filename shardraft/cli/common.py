@@ -15,9 +15,10 @@ import attrs
 import click
 
 from shardraft.cli.failures import discard_output, leaf_of
+from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import check_host_count
 from shardraft.types import Endpoint, HostId
-from shardraft_router.endpoints import CERTIFICATES_VARIABLE, local_endpoints
+from shardraft_router.endpoints import CERTIFICATES_VARIABLE, local_endpoints, parse_endpoints
 
 if TYPE_CHECKING:
     from shardraft_router import Router
@@ -113,8 +114,9 @@ def target_options(command: Decorated) -> Decorated:
             "endpoints",
             multiple=True,
             envvar="SHARDRAFT_ENDPOINT",
-            metavar="HOST:PORT[,...]",
+            metavar="HOST:PORT|URL[,...]",
             help="Where the cluster listens; any of its hosts will do, and several are safer. "
+            "With the URL of a gateway that has --http-tunnel, all connections go through that URL. "
             "[env: SHARDRAFT_ENDPOINT; default: the cluster of shardraft dev]",
         ),
     ):
@@ -128,8 +130,8 @@ def target_of(endpoints: tuple[str, ...], timeout_seconds: float) -> Target:
     if endpoints and not parts:
         raise click.UsageError("--endpoint names no host")
     try:
-        named = tuple(str(parse_endpoint(part)) for part in parts)
-    except ValueError as error:
+        named = parse_endpoints(endpoints) if parts else ()
+    except InvalidArgument as error:
         raise click.UsageError(f"--endpoint: {error}") from None
     named = named or local_endpoints()
     if not named:

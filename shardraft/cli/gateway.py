@@ -7,13 +7,17 @@ import signal
 import socket
 import sys
 import threading
+from typing import TYPE_CHECKING
 
 import click
 
 from shardraft.cli.common import endpoint, target_of, target_options
-from shardraft.cli.serve import allowed_hosts_option, insecure_option
+from shardraft.cli.serve import allowed_hosts_option, insecure_option, tunnel_options
 from shardraft.types import Endpoint
 from shardraft_router.endpoints import find_credentials
+
+if TYPE_CHECKING:
+    from shardraft.gateway import Gateway
 
 
 @click.command("gateway")
@@ -21,6 +25,7 @@ from shardraft_router.endpoints import find_credentials
     "--http", type=endpoint, default="127.0.0.1:7480", show_default=True, metavar="HOST:PORT", help="Where to listen."
 )
 @allowed_hosts_option
+@tunnel_options
 @click.option(
     "--near",
     type=endpoint,
@@ -37,10 +42,14 @@ from shardraft_router.endpoints import find_credentials
 @click.option("--log-format", type=click.Choice(["text", "json"]), default="text", show_default=True)
 @click.option("--socket", "inherited", type=int, hidden=True, help="Serve on this descriptor until the input ends.")
 @click.option("--founding-id", default="", hidden=True, help="The founding id of the --near process, in hex.")
+@click.option("--member", "members", multiple=True, hidden=True, help="An address in the options of --near.")
 @target_options
 def gateway_command(
     http: Endpoint,
     http_allowed_hosts: tuple[str, ...],
+    http_tunnel: bool,
+    http_tunnel_allowed: tuple[str, ...],
+    members: tuple[str, ...],
     near: Endpoint | None,
     insecure: bool,
     tls: str | None,
@@ -63,6 +72,8 @@ def gateway_command(
     has_tls = find_credentials() is not None
     if tls and not has_tls:
         raise click.UsageError("--tls needs --certificates")
+    if http_tunnel_allowed and not http_tunnel:
+        raise click.UsageError("--http-tunnel-allow needs --http-tunnel")
     signal.signal(signal.SIGHUP, lambda *_: None)  # Each new connection already uses the current certificate files.
     if inherited is None:
         listener = _listen(http, insecure or (has_tls and tls != "allow"), "https" if has_tls else "http")
@@ -71,7 +82,6 @@ def gateway_command(
         threading.Thread(target=_stop_with_parent, name="exit-with-parent", daemon=True).start()
 
     from shardraft.gateway import Gateway
-    from shardraft.gateway.serving import GatewayServer
     from shardraft.server.telemetry import log_to_stderr
     from shardraft_router.shared_router import pin_founding
 
@@ -82,9 +92,19 @@ def gateway_command(
         allowed_hosts=(http.host, *http_allowed_hosts),
         timeout_seconds=timeout_seconds,
         takes_plain=tls == "allow",
+        tunnel=http_tunnel,
+        tunnel_allow=http_tunnel_allowed,
     )
+    if gateway.tunnel is not None:
+        gateway.tunnel.add_configured(members)
     if founding_id:
         pin_founding(gateway.router, str(near), bytes.fromhex(founding_id))
+    return _run(gateway, listener)
+
+
+def _run(gateway: Gateway, listener: socket.socket) -> int:
+    from shardraft.gateway.serving import GatewayServer
+
     server = GatewayServer(gateway)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, server.handle_exit)  # uvicorn raises the signal again once it has stopped.

@@ -18,6 +18,8 @@ from shardraft.cli.environment import EnvironmentCommand
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import SHARDS_MAX, check_host_count
 from shardraft.shards.shard_map import Partitioning
+from shardraft.tunnel.allow_list import AllowList
+from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import LEVEL_NOT_HELD, Endpoint, HostId
 
 if TYPE_CHECKING:
@@ -51,6 +53,40 @@ _TLS_OPTIONS = (
 )
 
 
+def tunnel_options(command: Decorated) -> Decorated:
+    """The options of a gateway's tunnel."""
+    allow = click.option(
+        "--http-tunnel-allow",
+        "http_tunnel_allowed",
+        type=_allow_list_entry,
+        multiple=True,
+        metavar="ADDRESS",
+        help="Unless TLS is required, the tunnel reaches only members named in other options or here, as HOST:PORT "
+        "or like 10.0.0.0/24:7400; may be repeated.",
+    )
+    enable = click.option(
+        "--http-tunnel",
+        is_flag=True,
+        help="Let clients reach the whole cluster through the gateway's URL. Without TLS this includes administration.",
+    )
+    return enable(allow(command))
+
+
+def _allow_list_entry(text: str) -> str:
+    try:
+        AllowList(text)
+    except InvalidArgument as error:
+        raise click.BadParameter(str(error)) from None
+    return text
+
+
+def _tunnel_url(text: str) -> TunnelUrl:
+    try:
+        return TunnelUrl.parse(text)
+    except InvalidArgument as error:
+        raise click.BadParameter(str(error)) from None
+
+
 def serve_options(command: Decorated) -> Decorated:
     """The options that a host and a learner have in common."""
     for option in (
@@ -79,6 +115,14 @@ def serve_options(command: Decorated) -> Decorated:
             default="info",
             show_default=True,
         ),
+        click.option(
+            "--via",
+            type=_tunnel_url,
+            metavar="URL",
+            help="Connect to other hosts and learners over WebSocket, through this proxy or gateway. {host} in the "
+            "URL stands for the host name of each.",
+        ),
+        tunnel_options,
         allowed_hosts_option,
         click.option("--http", type=endpoint, metavar="HOST:PORT", help="Serve keys, health and metrics over HTTP."),
         *_TLS_OPTIONS,
@@ -255,6 +299,10 @@ def _serve(
     from shardraft.tls.credentials import Credentials
 
     _warn_of_unknown_variables(options["host"], options["log_level"], options["log_format"])
+    if options["http_tunnel"] and options["http"] is None:
+        raise click.UsageError("--http-tunnel needs --http")
+    if options["http_tunnel_allowed"] and not options["http_tunnel"]:
+        raise click.UsageError("--http-tunnel-allow needs --http-tunnel")
     if certificates is not None:
         options |= {"credentials": Credentials(certificates), "tls": tls or "require"}
     elif tls or options["http_certificates"]:

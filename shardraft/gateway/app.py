@@ -14,9 +14,10 @@ from shardraft.gateway.admission import DoorPolicy
 from shardraft.gateway.exchange import Backend, CallerLeft, HttpRequest, HttpResponse, Problem, Receive, Scope, Send
 from shardraft.gateway.limits import GatewayLimits, Usage
 from shardraft.gateway.routes import Access, HttpRoute, find_route
+from shardraft.gateway.tunnel import Tunnel, refuse_websocket, tunnel_refusal
 from shardraft.gateway.unsupported import check_no_streamed_body
 from shardraft_router import open_router
-from shardraft_router.endpoints import Certificates, find_credentials
+from shardraft_router.endpoints import Certificates, find_credentials, parse_endpoints
 from shardraft_router.shared_router import SharedRouter
 
 
@@ -29,6 +30,8 @@ class Gateway:
 
     With ``certificates``, as for ``open_router``, callers need theirs too, which only ``shardraft gateway`` can see.
     A program that mounts it checks its callers itself, and says ``takes_plain``: they then have the gateway's rights.
+
+    ``tunnel`` and ``tunnel_allow`` are ``--http-tunnel`` and ``--http-tunnel-allow`` (docs/tunnel.md).
 
     It connects at the first request in each event loop. A mounted app gets no lifespan events, so for a graceful
     shutdown put ``async with gateway:`` into the program's lifespan.
@@ -44,6 +47,8 @@ class Gateway:
         limits: GatewayLimits | None = None,
         certificates: Certificates = None,
         takes_plain: bool = False,
+        tunnel: bool = False,
+        tunnel_allow: Iterable[str] = (),
     ) -> None:
         self.limits = limits or GatewayLimits()
         self.usage = Usage(self.limits)
@@ -51,6 +56,10 @@ class Gateway:
         self._near = near
         self._timeout_seconds = timeout_seconds
         self.policy = DoorPolicy(allowed_hosts, find_credentials(certificates, for_http=True), takes_plain)
+        requires_tls = self.policy.credentials is not None and not takes_plain
+        self.tunnel = Tunnel(tunnel_allow, self.limits, requires_tls=requires_tls) if tunnel else None
+        if self.tunnel is not None and endpoints is not None:
+            self.tunnel.add_configured(parse_endpoints(endpoints))
         self._router: SharedRouter | None = None
         self._backends: RunVar[Backend | None] = RunVar("shardraft gateway", None)
         self._streams: set[anyio.CancelScope] = set()
@@ -103,11 +112,22 @@ class Gateway:
                 await receive()
             await send({"type": "lifespan.shutdown.complete"})
         else:
-            await send({"type": "websocket.close"})
+            await self._serve_websocket(scope, receive, send)
+
+    async def _serve_websocket(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await receive()
+        try:
+            if self.tunnel is None:
+                raise tunnel_refusal(403, "the tunnel is disabled: start the gateway with --http-tunnel")
+            await self.tunnel.serve(self.router, _path_of(scope), scope, receive, send)
+        except Problem as problem:
+            if problem.status != 502:  # The gateway's router reports hosts that are down.
+                self.policy.refusals.record(scope.get("client"), str(problem))
+            await refuse_websocket(scope, send, problem)
 
     async def _serve(self, request: HttpRequest) -> None:
         try:
-            route, tail = find_route(request.method, _path_of(request), request.scope["query_string"])
+            route, tail = find_route(request.method, _path_of(request.scope), request.scope["query_string"])
             route.bind(request, tail)
             self.policy.check(request, route)
             if route.access is Access.PROBE:
@@ -172,13 +192,13 @@ class Gateway:
         return outcome
 
 
-def _path_of(request: HttpRequest) -> bytes:
+def _path_of(scope: Scope) -> bytes:
     """The path below the mount point as it was sent: decoded, %FE and %FF would be the same character."""
-    path: bytes = (request.scope.get("raw_path") or quote(request.scope["path"]).encode()).partition(b"?")[0]
-    if not request.root:
+    path: bytes = (scope.get("raw_path") or quote(scope["path"]).encode()).partition(b"?")[0]
+    if not scope.get("root_path"):
         return path
     # A proxy may have taken off the beginning of the root already.
-    root, parts = request.root.strip("/").split("/"), path.split(b"/")[1:]
+    root, parts = scope["root_path"].strip("/").split("/"), path.split(b"/")[1:]
     for length in range(len(root), 0, -1):
         if [unquote(part) for part in parts[:length]] == root[-length:]:
             return b"/" + b"/".join(parts[length:])

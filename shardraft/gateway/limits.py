@@ -23,6 +23,8 @@ class GatewayLimits:
     """Requests under way, probes aside; more get 503."""
     streams_max: int = 4096
     """Watches, and callers that wait for a lock; more get 503."""
+    tunnels_max: int = 2048
+    """Tunnel connections, of which a client needs one for each host or learner that it uses; more get 503."""
     held_bytes_max: int = 64 << 20
     """Large bodies that are being received or sent, together; a further one gets 503."""
     body_silence_ms_max: int = 5_000

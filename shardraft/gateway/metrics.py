@@ -43,6 +43,7 @@ TLS_GAUGES: Final = {
     "certificate_end_timestamp_seconds": "When the certificate of this process ends.",
     "certificate_warning": "1 when it ends soon, or its new files cannot be used.",
     "plain_connections": "Connections to this process without TLS.",
+    "tls_required": "1 if this process refuses connections without TLS.",
 }
 
 _OF_CLUSTER: Final[dict[str, tuple[str, Callable[[ShardView], int]]]] = {

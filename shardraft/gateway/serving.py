@@ -7,10 +7,11 @@ not stop while a stream is open. ``BoundedProtocol`` rests on its internals, so 
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import httptools
 import uvicorn
@@ -24,12 +25,18 @@ from shardraft.gateway.https import TlsTransport
 from shardraft.gateway.limits import GatewayLimits
 from shardraft.platform.files import raise_open_files_limit
 from shardraft.platform.tcp import set_tcp_option
+from shardraft.tunnel.urls import TUNNEL_PATH
+
+if TYPE_CHECKING:
+    from shardraft.gateway.upgraded import UpgradedConnection
 
 STOP_SECONDS_MAX: Final = 3
 """Requests that are under way when the gateway is told to stop get this long."""
 _LINGER_SECONDS: Final = 1.0
 _TICKS_PER_LOOK: Final = 50
 """uvicorn ticks ten times a second; so often certificates are looked at."""
+_TICKS_PER_PING: Final = 150
+_ROOT: Final = re.compile(rb"(?:/[\w~-][\w.~-]*)+")
 _ACCEPTED_AT_ONCE: Final = 64
 _OTHER_FILES_MAX: Final = 128 + 4 * _ACCEPTED_AT_ONCE
 """The router's connections, and those of callers that are accepted and not counted yet."""
@@ -65,6 +72,7 @@ class BoundedProtocol(HttpToolsProtocol):
         self._active: RequestResponseCycle | None = None
         self._head_timer: asyncio.TimerHandle | None = None
         self._unread_timer: asyncio.TimerHandle | None = None
+        self.upgraded: UpgradedConnection | None = None
         self._head_bytes = 0
         self._unparsed_bytes = 0
         self._wants_keep_alive = False
@@ -86,6 +94,8 @@ class BoundedProtocol(HttpToolsProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._idle.pop(self, None)
+        if self.upgraded is not None:
+            self.upgraded.close()
         self._abandon_request()  # uvicorn tells only the last of pipelined requests.
         self._unset_keepalive_if_required()
         self._stop_head_timer()
@@ -94,6 +104,9 @@ class BoundedProtocol(HttpToolsProtocol):
 
     def data_received(self, data: bytes) -> None:
         if self._is_deaf:
+            return
+        if self.upgraded is not None:
+            self.upgraded.data_received(data)
             return
         self._unset_keepalive_if_required()
         self._unparsed_bytes += len(data)
@@ -107,7 +120,7 @@ class BoundedProtocol(HttpToolsProtocol):
             reason = f"this is not valid HTTP/1.1 ({str(cause)[:100]}); percent-encode keys, and use http, not https"
             self._refuse(cause if isinstance(cause, Problem) else Problem(400, "malformed", reason))
         else:
-            if self._active is None and self._head_timer is None:
+            if self._active is None and self._head_timer is None and self.upgraded is None:
                 self._start_head_timer()
 
     def _parse(self, data: bytes) -> None:
@@ -115,6 +128,8 @@ class BoundedProtocol(HttpToolsProtocol):
             try:
                 return self.parser.feed_data(data)
             except httptools.HttpParserUpgrade as upgrade:
+                if self._get_upgrade() == b"websocket" and self._active is None and TUNNEL_PATH.search(self.url):
+                    return self._upgrade(data[upgrade.args[0] :])
                 # Java and "curl --http2" offer HTTP/2, and the parser then skips the body: an empty value would be
                 # stored. So the request is parsed again without the offer.
                 method = self.parser.get_method()
@@ -123,6 +138,19 @@ class BoundedProtocol(HttpToolsProtocol):
                     raise Problem(400, "malformed", "this gateway is no proxy") from None
                 data = b"".join([method, b" ", self.url, b" HTTP/1.1\r\n", *lines, b"\r\n", data[upgrade.args[0] :]])
                 self.parser = httptools.HttpRequestParser(self)
+
+    def _upgrade(self, rest: bytes) -> None:
+        from shardraft.gateway.upgraded import UpgradedConnection
+
+        lines = [b"%s: %s\r\n" % header for header in self.headers]
+        request = b"".join([self.parser.get_method(), b" ", self.url, b" HTTP/1.1\r\n", *lines, b"\r\n", rest])
+        self.upgraded = UpgradedConnection(request, self.transport, self.flow)
+        self._unparsed_bytes = 0
+        self._stop_head_timer()
+        self._idle.pop(self, None)
+        task = self.loop.create_task(self.upgraded.run(self.app, {**self.scope, "raw_path": self.url}))
+        task.add_done_callback(self.tasks.discard)
+        self.tasks.add(task)
 
     def on_message_begin(self) -> None:
         if len(self.pipeline) >= self._limits.pipelined_max:
@@ -139,6 +167,11 @@ class BoundedProtocol(HttpToolsProtocol):
         self._head_bytes += len(name) + len(value) + _HEADER_OVERHEAD_BYTES
         self._check_head(self._head_bytes)
         super().on_header(name, value)
+        # A proxy that removes its sub-path also normalizes keys. With this header it can pass the path unchanged.
+        if self.headers[-1][0] == b"shardraft-root" and self.scope.get("raw_path") is None:
+            if not _ROOT.fullmatch(root := value.rstrip(b"/ ")):
+                raise Problem(400, "malformed", "the Shardraft-Root header must be a path, such as /store")
+            self.scope["root_path"] = root.decode()
 
     def _check_head(self, size: int) -> None:
         if size > self._limits.head_bytes_max:
@@ -178,6 +211,8 @@ class BoundedProtocol(HttpToolsProtocol):
 
     def shutdown(self) -> None:
         self._wants_keep_alive = False
+        if self.upgraded is not None:
+            self.upgraded.close("the gateway is stopping")
         super().shutdown()
 
     def pause_writing(self) -> None:
@@ -270,7 +305,8 @@ class GatewayServer(uvicorn.Server):
     def __init__(self, gateway: Gateway) -> None:
         limits = gateway.limits
         kind: Any = BoundedProtocol if gateway.policy.credentials is None else partial(TlsProtocol, gateway.policy)
-        protocol: Any = partial(kind, limits, _fit_open_files(limits.connections_max), {})
+        tunnels_max = 0 if gateway.tunnel is None else limits.tunnels_max
+        protocol: Any = partial(kind, limits, _fit_open_files(limits.connections_max, tunnels_max), {})
         # Loop and protocols are named, since uvicorn otherwise takes whatever else is installed.
         config = uvicorn.Config(
             gateway,
@@ -304,6 +340,10 @@ class GatewayServer(uvicorn.Server):
             credentials.refresh()
             for connection in list(self.server_state.connections):
                 cast("TlsProtocol", connection).end_if_outdated()
+        if self._gateway.tunnel is not None and not counter % _TICKS_PER_PING:
+            for connection in list(self.server_state.connections):
+                if (upgraded := cast("BoundedProtocol", connection).upgraded) is not None:
+                    upgraded.ping()
         return await super().on_tick(counter)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
@@ -311,10 +351,10 @@ class GatewayServer(uvicorn.Server):
         await super().shutdown(sockets)
 
 
-def _fit_open_files(connections_max: int) -> int:
+def _fit_open_files(connections_max: int, tunnels_max: int) -> int:
     """Raise the limit on open files as far as needed and allowed; how many connections fit below it."""
-    wanted = connections_max + _OTHER_FILES_MAX
+    wanted = connections_max + tunnels_max + _OTHER_FILES_MAX  # Each tunnel has a second socket.
     soft = raise_open_files_limit(wanted)
     if soft >= wanted:
         return connections_max
-    return max(soft // 4, soft - _OTHER_FILES_MAX)
+    return max(soft // 4, soft - tunnels_max - _OTHER_FILES_MAX)

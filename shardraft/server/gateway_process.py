@@ -57,7 +57,11 @@ def gateway_arguments(options: ServerOptions) -> list[str]:
         near = Endpoint("::1" if ":" in near.host else "127.0.0.1", near.port)
     others = [*(place for host, place in options.peers if host != options.host), *options.join, *options.parents]
     arguments = ["--http", str(options.http), "--near", str(near), "--log-format", options.log_format]
-    arguments += ["--endpoint", ",".join(map(str, [near, *others]))]
+    arguments += ["--endpoint", ",".join(map(str, [near, *others] if options.via is None else [near, options.via]))]
+    if options.http_tunnel:
+        arguments += ["--http-tunnel", *(f"--http-tunnel-allow={entry}" for entry in options.http_tunnel_allowed)]
+        own = dict(options.peers).get(options.host, "")
+        arguments += [f"--member={address}" for address in (options.told, own, *others) if address]
     # The others may answer first, and may have founded another cluster on emptied volumes.
     arguments += [f"--founding-id={_stored_founding_id(options.data_dir).hex()}"]
     if options.dialing is not None:

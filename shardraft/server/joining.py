@@ -20,6 +20,8 @@ from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import shake_hands_as_client
 from shardraft.transport.notes import ConnectFailed, ConnectionRefused
 from shardraft.transport.sockets import connect_tcp, why_not_connected
+from shardraft.transport.via import dial
+from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import Endpoint, Identity, is_endpoint
 from shardraft.wire.client import decode_reply, encode_request
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, HelloReply, Role
@@ -85,7 +87,7 @@ async def _ask_in_turn(
         attempt += 1
         for endpoint in endpoints:
             try:
-                return await converse_once(endpoint, frame_bytes_max, ask, options.config, options.dialing)
+                return await converse_once(endpoint, frame_bytes_max, ask, options.config, options.dialing, options.via)
             except ProtocolError as error:
                 telemetry.record_transport(ConnectionRefused(str(endpoint), error.code, str(error)))
             except (OSError, trio.TooSlowError) as error:
@@ -100,6 +102,7 @@ async def converse_once(
     ask: Callable[[Connection], Awaitable[Heard]],
     config: HostConfig,
     credentials: Credentials | None,
+    via: TunnelUrl | None = None,
 ) -> Heard:
     """What ``ask`` learns on a connection of its own.
 
@@ -112,7 +115,7 @@ async def converse_once(
         heard.append(await ask(connection))
 
     with trio.fail_after(timing.handshake_timeout_ms / 1000):
-        stream = await connect_tcp(endpoint)
+        stream, websocket = await dial(endpoint, via, credentials, connect_tcp)
         connection = Connection(
             stream,
             frame_bytes_max=frame_bytes_max,
@@ -120,6 +123,7 @@ async def converse_once(
             timing=timing,
             remote=str(endpoint),
             dialing=credentials,
+            websocket=websocket,
         )
         await connection.run(converse)
     if not heard:
@@ -142,7 +146,9 @@ class PlaceChecks:
         put: Callable[[Event], None],
         credentials: Credentials | None = None,
         founding_id: Callable[[], bytes] = bytes,
+        via: TunnelUrl | None = None,
     ) -> None:
+        self._via = via
         self._founding_id = founding_id
         self._credentials = credentials
         self._identity = identity
@@ -187,7 +193,7 @@ class PlaceChecks:
 
         try:
             with trio.fail_after(ANSWER_SECONDS_MAX):
-                reply = await converse_once(endpoint, HELLO_BYTES_MAX, ask, self._config, self._credentials)
+                reply = await converse_once(endpoint, HELLO_BYTES_MAX, ask, self._config, self._credentials, self._via)
         except ProtocolError as error:
             raise Conflict(f"no host of this cluster answers at {endpoint}: {error}") from error
         except (OSError, trio.TooSlowError) as error:

@@ -28,6 +28,7 @@ from shardraft.transport.connection import Connection, Readers
 from shardraft.transport.dialer import Caller, Dialer
 from shardraft.transport.flow import nothing
 from shardraft.transport.notes import ConnectFailed, ConnectionRefused, Record, TransportNote
+from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import NO_HOST, Endpoint, HostId
 from shardraft.wire.hello import Hello, HelloReply
 from shardraft.wire.peer import SIGN_OF_LIFE, encode_peer_frame
@@ -50,6 +51,7 @@ class Surroundings:
     credentials: Credentials | None = None
     refusals: dict[str, str] = attrs.Factory(dict)
     """The endpoints that rejected the latest attempt for a lasting reason; see ``host.readiness``."""
+    via: TunnelUrl | None = None
 
     def _note(self, record: Record, note: TransportNote) -> None:
         if isinstance(note, ConnectionRefused) and note.code in _LASTING_REFUSALS:
@@ -73,6 +75,7 @@ class Surroundings:
             record=partial(self._note, record),
             readers=readers,
             credentials=self.credentials,
+            via=self.via,
         )
 
 

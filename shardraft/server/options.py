@@ -9,6 +9,7 @@ import attrs
 from shardraft.config import HostConfig
 from shardraft.shards.shard_map import Partitioning
 from shardraft.tls.credentials import Credentials
+from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import LEVEL_NOT_HELD, Endpoint, HostId
 
 
@@ -24,7 +25,8 @@ class ServerOptions:
     ``cluster_token`` matter when a cluster is made and must not differ between its hosts: the
     cluster's id comes from the token. ``insecure`` allows to listen off loopback without TLS.
     With ``credentials``, ``tls`` is "allow" (takes both, dials plain), "prefer" (dials TLS) or "require".
-    ``http`` is where the process's HTTP gateway listens, if it has one.
+    ``http`` is where the process's HTTP gateway listens, if it has one; ``http_tunnel`` enables its tunnel.
+    ``via`` is the proxy or gateway through which this process connects to the others.
     ``domain`` names what this host fails together with; without one, that is its address.
     ``level_hold`` is the feature level above which this process does not raise its data directory.
     ``no_bootstrap`` and ``rejoin_if_empty`` say what a voter host does on an empty directory (``host.identity``).
@@ -44,6 +46,9 @@ class ServerOptions:
     cluster_token: str = "shardraft"
     http: Endpoint | None = None
     http_allowed_hosts: tuple[str, ...] = ()
+    http_tunnel: bool = False
+    http_tunnel_allowed: tuple[str, ...] = ()
+    via: TunnelUrl | None = None
     domain: str = ""
     insecure: bool = False
     credentials: Credentials | None = None

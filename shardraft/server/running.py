@@ -109,7 +109,7 @@ class Running:
         book = PeerBook(options.data_dir)
         self._guard = open_guard(options, recovered, book, secrets.SystemRandom())
         self._place_checks = PlaceChecks(
-            self._identity, config, self._inbox.put, options.dialing, self._guard.expected_founding_id
+            self._identity, config, self._inbox.put, options.dialing, self._guard.expected_founding_id, options.via
         )
         self._connections = Connections(
             self._host, self._identity, book, self._inbox, self._network, self._place_checks, self._guard, self._record
@@ -223,6 +223,7 @@ class Running:
             random=self._random,
             telemetry=self._telemetry,
             credentials=self._options.dialing,
+            via=self._options.via,
             refusals=self._host.readiness.refusals,
         )
 
@@ -255,7 +256,8 @@ class Running:
         due_us = now_us()
         while self._look_at_disk():
             if self._certificates is not None:
-                self._host.outbox.counters.of_tls = self._certificates.look(self._listener.plain_connections)
+                gauges = self._certificates.look(self._listener.plain_connections)
+                self._host.outbox.counters.of_tls = gauges | {"tls_required": int(not self._options.takes_plain)}
             self._peer_links.look()
             self._parent_links.look()
             self._stewardship.look()

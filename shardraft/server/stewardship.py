@@ -45,6 +45,7 @@ class Stewardship:
         self._host = host
         self._listen = options.listen
         self._credentials = options.dialing
+        self._via = options.via
         host.surveys.domain = options.domain
         host.surveys.disk_bytes = shutil.disk_usage(options.data_dir).total
         self._telemetry = telemetry
@@ -123,9 +124,9 @@ class Stewardship:
             return bytes(frames[0]) if frames else b""
 
         # What a host advertises may be out of its own reach.
-        endpoint = self._listen if host == self._host.host else Endpoint.of(place.endpoint)
+        endpoint, via = (self._listen, None) if host == self._host.host else (Endpoint.of(place.endpoint), self._via)
         try:
-            return await converse_once(endpoint, config.limits.frame_bytes_max, ask, config, self._credentials)
+            return await converse_once(endpoint, config.limits.frame_bytes_max, ask, config, self._credentials, via)
         except (ProtocolError, OSError, trio.TooSlowError):
             return b""
 

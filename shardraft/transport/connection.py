@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import outcome
 import trio
@@ -19,7 +20,12 @@ from shardraft.transport.at_once import read_at_once
 from shardraft.transport.flow import NO_SOCKET, RECEIVE_BYTES, Flow, Reading, nothing
 from shardraft.transport.sockets import is_cut_off
 
+if TYPE_CHECKING:
+    from shardraft.tunnel.websocket import WebSocket
+
 _DRAIN_BYTES_MAX: Final = 1 << 20
+_REQUEST_LINE_BYTES_MAX: Final = 8 << 10
+_TUNNEL_REQUEST: Final = re.compile(rb"GET \S*/raft[/ ]")
 
 _GONE: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
 
@@ -44,7 +50,7 @@ class Connection:
     """Frames over any stream. One task receives, ``run`` sends; any task may ``send`` and ``close``.
 
     ``remote`` names the other side for a person. ``send`` queues whole frames and never waits: see ``Flow.send``.
-    With ``dialing`` it speaks TLS, as the side that connected.
+    With ``dialing`` it speaks TLS, as the side that connected. ``websocket`` has completed its handshake on ``stream``.
     """
 
     def __init__(
@@ -56,6 +62,7 @@ class Connection:
         timing: TransportConfig | None = None,
         remote: str = "",
         dialing: Credentials | None = None,
+        websocket: WebSocket | None = None,
     ) -> None:
         self.remote = remote
         self._stream = stream
@@ -65,6 +72,9 @@ class Connection:
         self._flow = Flow(fd, frame_bytes_max, outbox_bytes_max, trio.current_time, self._wakeup.unpark)
         if dialing is not None:
             self._flow.tls = TlsSession(dialing)
+        self._flow.websocket = websocket
+        self._peeked = b""
+        self._may_begin_tls = False
         self.send = self._flow.send
         self.timing = timing or TransportConfig()
         self._linger_seconds = self.timing.linger_ms / 1000
@@ -101,29 +111,62 @@ class Connection:
         return self._flow.is_closing
 
     @property
+    def is_plain(self) -> bool:
+        """Whether the other side has begun to send without TLS."""
+        return self._flow.tls is None and self._flow.bytes_received > 0 and not self._may_begin_tls
+
+    @property
     def tls(self) -> TlsSession | None:
         """None on a plain connection."""
         return self._flow.tls
+
+    async def accept_websocket(self) -> None:
+        """Switch to WebSocket if the other side begins with a request for the tunnel. Raises ``ProtocolError``."""
+        first = await self._receive_more()
+        while b"GET ".startswith(first[:4]) and b"\n" not in first and len(first) < _REQUEST_LINE_BYTES_MAX:
+            first += await self._receive_more()
+        if _TUNNEL_REQUEST.match(first):
+            from shardraft.tunnel.websocket import ServerWebSocket
+
+            self._flow.websocket = ServerWebSocket()
+        self._peeked = first
+
+    def ping(self) -> None:
+        """Keep an idle WebSocket open at proxies."""
+        if (websocket := self._flow.websocket) is not None:
+            websocket.ping()
+            self.send(b"")
 
     async def accept_tls(self, credentials: Credentials, turn: Callable[[bytes, bool], Awaitable[None]]) -> None:
         """Shake hands if the other side begins so. Raises ``ProtocolError``.
 
         Before each step ``turn`` is awaited, with the first bytes and whether these were answered already.
         """
-        first = data = await self._receive_more()
+        self._may_begin_tls = True
+        first = data = await self._receive_payload()
+        sent_before = self.bytes_sent
         if begins_tls(first):
             await turn(first, False)
             more = None if self._socket is None else read_at_once(self._socket.fileno())
             if more == b"":
                 self._flow.has_ended = self._flow.is_closing = True  # Nobody to tell, or to wait for.
                 raise ProtocolError(ErrorCode.UNAVAILABLE, "closed while its TLS handshake waited")
-            data += more or b""
+            self._flow.bytes_received += len(more or b"")
+            data += self._flow.unwrap(more or b"")
             self._flow.tls = TlsSession(credentials, accepts=True)
-        self._unread = self._flow.complete(data) or []
+        self._may_begin_tls = False
+        self._unread = self._flow.decode(data)
         while self.tls is not None and not self.tls.is_established:
+            data = await self._receive_payload()
+            await turn(first, self.bytes_sent > sent_before)
+            self._unread = self._flow.decode(data)
+
+    async def _receive_payload(self) -> bytes:
+        while True:
             data = await self._receive_more()
-            await turn(first, self.bytes_sent > 0)
-            self._unread = self._flow.complete(data) or []
+            self._flow.bytes_received += len(data)
+            if payload := self._flow.unwrap(data):
+                return payload
 
     async def _receive_more(self) -> bytes:
         with suppress(*_GONE):
@@ -189,6 +232,9 @@ class Connection:
         trio tries to read before it waits, and a connection that waits for the next frame has nothing to read
         yet: that attempt, and what handles its failure, cost as much as the receive itself.
         """
+        if self._peeked:
+            first, self._peeked = self._peeked, b""
+            return first
         socket = self._socket
         if socket is None:
             return bytes(await self._stream.receive_some(RECEIVE_BYTES))

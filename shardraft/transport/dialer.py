@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from random import Random
-from typing import NoReturn, Protocol, TypeAlias
+from typing import NoReturn, Protocol
 
 import trio
 
@@ -15,11 +15,10 @@ from shardraft.transport.connection import Connection, Readers
 from shardraft.transport.handshake import shake_hands_as_client
 from shardraft.transport.notes import ConnectFailed, ConnectionRefused, HandlerFailed, Record
 from shardraft.transport.sockets import connect_tcp, why_not_connected
+from shardraft.transport.via import Connect, Dialed, dial
+from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import Endpoint
 from shardraft.wire.hello import Hello, HelloReply
-
-Connect: TypeAlias = Callable[[Endpoint], Awaitable[trio.abc.Stream]]
-"""Opens a stream or raises ``OSError``; resolves the endpoint's name each time."""
 
 
 class Caller(Protocol):
@@ -63,6 +62,7 @@ class Dialer:
         readers: Readers,
         connect: Connect = connect_tcp,
         credentials: Credentials | None = None,
+        via: TunnelUrl | None = None,
     ) -> None:
         self.endpoint = endpoint
         self._greeting = greeting
@@ -73,6 +73,7 @@ class Dialer:
         self._record = record
         self._readers = readers
         self._connect = connect
+        self._via = via
         self._credentials = credentials
         self._connection: Connection | None = None
         self._failures = 0
@@ -103,21 +104,22 @@ class Dialer:
 
     async def run_once(self) -> bool:
         """Make one attempt, and serve the connection until it ends; whether anybody listened there."""
-        stream = await self._open()
-        if stream is not None:
-            await self._serve(stream)
-        return stream is not None
+        dialed = await self._open()
+        if dialed is not None:
+            await self._serve(dialed)
+        return dialed is not None
 
-    async def _open(self) -> trio.abc.Stream | None:
+    async def _open(self) -> Dialed | None:
         try:
             with trio.fail_after(self._timing.connect_timeout_ms / 1000):
-                return await self._connect(self.endpoint)
+                return await dial(self.endpoint, self._via, self._credentials, self._connect)
         except (OSError, trio.TooSlowError) as error:
             self._failures += 1
             self._record(ConnectFailed(str(self.endpoint), self._failures, why_not_connected(error)))
             return None
 
-    async def _serve(self, stream: trio.abc.Stream) -> None:
+    async def _serve(self, dialed: Dialed) -> None:
+        stream, websocket = dialed
         remote = str(self.endpoint)
         connection = Connection(
             stream,
@@ -126,6 +128,7 @@ class Dialer:
             timing=self._timing,
             remote=remote,
             dialing=self._credentials,
+            websocket=websocket,
         )
         self._failures += 1
         try:

@@ -6,11 +6,14 @@ This module is compiled, so nothing in it waits; ``Connection`` is what waits.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from shardraft.tls.session import TlsSession
 from shardraft.transport.at_once import read_at_once, write_at_once
 from shardraft.wire.framing import FrameDecoder
+
+if TYPE_CHECKING:
+    from shardraft.tunnel.websocket import WebSocket
 
 RECEIVE_BYTES: Final = 64 << 10
 """What one receive of a stream that is no socket takes at most."""
@@ -39,6 +42,8 @@ class Flow:
         self._on_queued = on_queued
         self.decoder = FrameDecoder(frame_bytes_max)
         self.tls: TlsSession | None = None
+        self.websocket: WebSocket | None = None
+        """The layer outside TLS, if the connection passes through an HTTP proxy."""
         self.bytes_received = 0
         self.bytes_sent = 0
         self.incomplete_since: float | None = None
@@ -58,11 +63,32 @@ class Flow:
 
         Raises ``ProtocolError`` for bytes that are no frames.
         """
+        self.bytes_received += len(data)
+        websocket = self.websocket
+        if websocket is not None and data:
+            data = self.unwrap(data)
+            if not data and not websocket.close_reason:
+                return []
         if not data:
             self.has_ended = True
             self.incomplete_since = None
             return None
-        self.bytes_received += len(data)
+        return self.decode(data)
+
+    def unwrap(self, data: bytes) -> bytes:
+        """Remove the WebSocket layer, if there is one, and answer its handshake, pings and close."""
+        websocket = self.websocket
+        if websocket is None:
+            return data
+        try:
+            data = websocket.open(data)
+        finally:
+            if websocket.has_output:
+                self.send(b"")
+        return data
+
+    def decode(self, data: bytes) -> list[bytes]:
+        """The frames that unwrapped ``data`` completes."""
         tls = self.tls
         frames = self.decoder.feed(data if tls is None else self._open(tls, data))
         if not self.decoder.pending_bytes:
@@ -96,6 +122,9 @@ class Flow:
         tls = self.tls
         if tls is not None:
             data = tls.seal(data)  # Only now that there is room: what is sealed cannot be dropped.
+        websocket = self.websocket
+        if websocket is not None:
+            data = websocket.seal(data)
         if not self.outbox_bytes and self._fd != NO_SOCKET:
             sent = self._send_at_once(data)
             if sent == len(data):

@@ -83,6 +83,7 @@ async def shake_hands_as_server(connection: Connection, admit: Admission, tls: T
     then been queued for it.
     """
     try:
+        await connection.accept_websocket()
         if tls is not None:
             await tls.accept(connection)
         frames = await connection.receive_frames()

@@ -63,7 +63,7 @@ class Listener:
     @property
     def plain_connections(self) -> int:
         """Those of them that speak without TLS."""
-        return sum(each.tls is None and each.bytes_received > 0 for each in self._connections.values())
+        return sum(each.is_plain for each in self._connections.values())
 
     async def serve(
         self,
@@ -185,6 +185,7 @@ class Listener:
         else:
             connection.end_if_cut_off()
             connection.end_if_outdated()
+            connection.ping()
 
 
 def _last_words(fault: ProtocolError) -> bytes:

@@ -130,6 +130,7 @@ def test_the_error_says_that_only_the_given_address_answers():
         assert f"{SERVICE} answers, but the addresses that the cluster advertises are unreachable" in text
         assert f"{at(2)}: connection refused" in text
         assert "majority" not in text
+        assert "--http-tunnel" in text
 
 
 def test_a_lost_majority_is_not_blamed_on_an_alias():

@@ -16,12 +16,12 @@ from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ProtocolError
 from shardraft.platform.polling import READABLE, WRITABLE, unpatched
 from shardraft.platform.tcp import CONNECT_STARTED, NO_SIGPIPE, unsent_bytes
-from shardraft.tls.session import TlsSession
 from shardraft.types import NEVER_US, Endpoint
 from shardraft.wire.client import decode_reply
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
+from shardraft_router.dialing import Destination, Session
 from shardraft_router.dispatcher import now_us
 from shardraft_router.driver import CONNECT_SECONDS_MAX, RECEIVE_BYTES, why_failed
 
@@ -39,9 +39,10 @@ class _Progress(Enum):
 class _NameLookup:
     """The addresses of an endpoint. A name server may take any time, so a thread asks it, and then calls ``done``."""
 
-    def __init__(self, endpoint: str, driver: BlockingDriver, done: Callable[[], None]) -> None:
+    def __init__(self, destination: Destination, driver: BlockingDriver, done: Callable[[], None]) -> None:
         self.found: list[Any] | OSError | None = None
-        is_local = endpoint.startswith("localhost:")
+        endpoint = destination.address
+        is_local = endpoint.host == "localhost"
         found = self._ask(unpatched(socket, "getaddrinfo"), endpoint, 0 if is_local else socket.AI_NUMERICHOST)
         if is_local or not isinstance(found, socket.gaierror):
             self.found = found
@@ -53,9 +54,8 @@ class _NameLookup:
 
         driver.start_thread("shardraft-lookup", look_up, otherwise=look_up)
 
-    def _ask(self, resolve: Callable[..., list[Any]], endpoint: str, flags: int) -> list[Any] | OSError:
+    def _ask(self, resolve: Callable[..., list[Any]], place: Endpoint, flags: int) -> list[Any] | OSError:
         try:
-            place = Endpoint.of(endpoint)
             return resolve(place.host, place.port, type=socket.SOCK_STREAM, flags=flags)
         except OSError as error:
             return error
@@ -75,8 +75,9 @@ class PolledConnection:
         self._wake = wake
         self._progress = _Progress.DOWN
         self._failures = 0
-        self._tls: TlsSession | None = None
+        self._layers: Session | None = None
         self._lookup: _NameLookup | None = None
+        self._destination: Destination | None = None
         self._addresses: list[Any] = []
         self._unsent = bytearray()
         self._queue = SendQueue()
@@ -94,8 +95,8 @@ class PolledConnection:
 
     def send(self, frames: bytes, now_us: int) -> None:
         assert self._progress is _Progress.UP, f"{self.endpoint} is not connected"
-        if self._tls is not None:
-            frames = self._tls.seal(frames)
+        if self._layers is not None:
+            frames = self._layers.seal(frames)
         self._unsent += frames
         self._queue.sent(len(frames), now_us)
         try:
@@ -137,7 +138,12 @@ class PolledConnection:
                 return
             self._progress, self.due_us = _Progress.RESOLVING, now + round(CONNECT_SECONDS_MAX * 1e6)
             if self._lookup is None:  # A slow lookup is not restarted.
-                self._lookup = _NameLookup(self.endpoint, self._driver, self._wake)
+                try:
+                    self._destination = self._driver.destinations.of(self.endpoint)
+                except OSError as error:
+                    self._fail(why_failed(error))
+                    return
+                self._lookup = _NameLookup(self._destination, self._driver, self._wake)
         if self._progress is _Progress.RESOLVING and self._lookup is not None and self._lookup.found is not None:
             found, self._lookup = self._lookup.found, None
             if isinstance(found, OSError):
@@ -168,25 +174,25 @@ class PolledConnection:
             raise ConnectionError("the host closed the connection")
         return bytes(self._buffer[:size])
 
-    def _open(self, tls: TlsSession, data: bytes) -> bytes:
+    def _open(self, layers: Session, data: bytes) -> bytes:
         self._addresses = []  # This one answers; that the next does not would hide why a certificate was refused.
         try:
-            return tls.open(data)
+            return layers.open(data)
         finally:
-            if step := tls.output():
+            if step := layers.output():
                 self._unsent += step
                 with suppress(OSError):
                     self._write()
 
     def _heard(self, data: bytes) -> None:
-        frames = self._decoder.feed(data if self._tls is None else self._open(self._tls, data))
+        frames = self._decoder.feed(data if self._layers is None else self._open(self._layers, data))
         if self._progress is _Progress.UP:
             if frames:
                 self._driver.received(self, [decode_reply(frame) for frame in frames])
             else:
                 self._driver.heard(self)
         elif frames:
-            host, tier = self._driver.greeted_by(self.endpoint, frames[0], self._tls)
+            host, tier = self._driver.greeted_by(self.endpoint, frames[0], self._layers)
             self._progress, self.due_us, self._failures = _Progress.UP, NEVER_US, 0
             self._decoder, self._queue = FrameDecoder(CLIENT_FRAME_BYTES_MAX), SendQueue()
             self._driver.connected(self, host, tier)
@@ -196,9 +202,10 @@ class PolledConnection:
         self.close()
         self._progress, self.due_us = _Progress.GREETING, now_us() + round(CONNECT_SECONDS_MAX * 1e6)
         self._decoder = FrameDecoder(HELLO_BYTES_MAX)
-        tls = self._tls = self._driver.begin_tls()
-        self._unsent += self._driver.hello() if tls is None else tls.seal(self._driver.hello())
+        assert self._destination is not None
         try:
+            layers = self._layers = self._destination.begin_session()
+            self._unsent += self._driver.hello() if layers is None else layers.seal(self._driver.hello())
             self.socket = socket.socket(family, kind, protocol)
             self.socket.setblocking(False)
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -11,7 +11,7 @@ import attrs
 from shardraft.errors import ShardraftError, Unavailable
 from shardraft.requests import ClientReply
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import HostId, is_endpoint
+from shardraft.types import HostId, is_endpoint, is_url
 
 
 class Attempt(Protocol):
@@ -118,7 +118,8 @@ class Links:
         link.state, link.reason, link.heard_us = LinkState.UP, "", now_us
         best = self.of(host)
         # An endpoint given by the user and the one in the map may be the same host under two names.
-        if best is None or not best.up:
+        # A URL is only used for discovery, because the next connection to it may reach another host.
+        if (best is None or not best.up) and not is_url(endpoint):
             self.by_host[host] = link
         self.changed = True
         return link
@@ -127,7 +128,8 @@ class Links:
         link.state, link.reason, link.surveyed = LinkState.DOWN, reason, True
         self.changed = True
         if self.by_host.get(link.host) is link:
-            twins = (other for other in self.by_endpoint.values() if other.host == link.host and other.up)
+            addressed = [other for other in self.by_endpoint.values() if not is_url(other.endpoint)]
+            twins = (other for other in addressed if other.host == link.host and other.up)
             self.by_host[link.host] = next(twins, self._places.get(link.host, link))
 
     def obstacle(self) -> Unavailable | None:
@@ -144,19 +146,29 @@ class Links:
                 return None
             return Unavailable("no majority of the hosts can be reached: " + "; ".join(down))
         reasons = [f"{link.endpoint}: {link.reason or 'not connected yet'}" for link in links]
+        if learners := [seed.endpoint for seed in self.seeds if seed.up and seed.tier]:
+            reasons.append(f"only a learner answers, at {learners[0]}")
         return Unavailable("no host can be reached: " + "; ".join(reasons))
 
     def address_problem(self) -> Unavailable | None:
         """The error for a client that reaches a given endpoint but no advertised one, as behind a forwarded port."""
-        answering = next((seed for seed in self.seeds if seed.up), None)
+        # A learner keeps answering while all voters are down, so it proves nothing about their addresses.
+        answering = next((seed for seed in self.seeds if seed.up and not seed.tier), None)
         advertised = [self._places[host] for host in self.voters]
         if answering is None or len(self.up_voters()) == len(self.voters) or any(link.up for link in advertised):
             return None
         reasons = "; ".join(f"{link.endpoint}: {link.reason or 'not connected yet'}" for link in advertised)
+        if is_url(answering.endpoint):
+            if any(link.state is not LinkState.DOWN for link in advertised):
+                return None
+            return Unavailable(
+                f"{answering.endpoint} answers, but its tunnel reaches no advertised address ({reasons})"
+            )
         return Unavailable(
             f"{answering.endpoint} answers, but the addresses that the cluster advertises are unreachable from here "
             f"({reasons}). Clients connect to every host directly, so one forwarded port is not enough: check that "
-            "the hosts are running and advertise addresses that this client can reach, or use the HTTP gateway"
+            "the hosts are running and advertise addresses that this client can reach, or start a gateway with "
+            "--http-tunnel and use its URL as the endpoint (docs/tunnel.md)"
         )
 
     def merge(self, known: ShardMap, source: Link, told: ShardMap) -> ShardMap:

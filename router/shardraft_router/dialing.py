@@ -1,0 +1,90 @@
+"""How a router reaches an endpoint: directly or through a tunnel, with or without TLS."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, TypeAlias
+
+import attrs
+
+from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.tls.credentials import Credentials
+from shardraft.tls.session import TlsSession
+from shardraft.tunnel.urls import HOST_PLACEHOLDER, TunnelUrl
+from shardraft.types import Endpoint, is_url
+
+if TYPE_CHECKING:
+    from shardraft.tunnel.websocket import WebSocket
+
+
+class TunnelSession:
+    """A WebSocket with optional mutual TLS inside. It is used like a ``TlsSession``."""
+
+    def __init__(self, websocket: WebSocket, tls: TlsSession | None) -> None:
+        self.websocket = websocket
+        self.tls = tls
+
+    def seal(self, data: bytes) -> bytes:
+        return self.websocket.seal(data if self.tls is None else self.tls.seal(data))
+
+    def open(self, data: bytes) -> bytes:
+        data = self.websocket.open(data)
+        # Data before a close frame is delivered first. The server then closes the TCP connection.
+        if not data and self.websocket.close_reason:
+            raise ProtocolError(ErrorCode.UNAVAILABLE, self.websocket.close_reason)
+        return self.tls.open(data) if data and self.tls is not None else data
+
+    def output(self) -> bytes:
+        return self.seal(b"")
+
+
+Session: TypeAlias = TlsSession | TunnelSession
+
+
+@attrs.frozen(slots=True)
+class Destination:
+    """One attempt to connect. ``address`` is where TCP goes; ``member`` is None to reach any host behind ``url``."""
+
+    address: Endpoint
+    member: Endpoint | None
+    url: TunnelUrl | None
+    credentials: Credentials | None
+
+    def begin_session(self) -> Session | None:
+        """None for a direct connection without TLS. Raises ``OSError``."""
+        tls = None if self.credentials is None else TlsSession(self.credentials)
+        return tls if self.url is None else TunnelSession(self.url.websocket_to(self.member, self.credentials), tls)
+
+
+class Destinations:
+    """If the endpoints include a URL, all connections use it, except to addresses that were given beside it."""
+
+    def __init__(self, endpoints: Sequence[str], credentials: Credentials | None) -> None:
+        self.seeds = tuple(each for each in endpoints if HOST_PLACEHOLDER not in each)
+        self._credentials = credentials
+        self._urls = {each: TunnelUrl.parse(each) for each in endpoints if is_url(each)}
+        self._current = next(iter(self._urls.values()), None)
+        self._template = next((url for text, url in self._urls.items() if HOST_PLACEHOLDER in text), None)
+
+    def of(self, endpoint: str) -> Destination:
+        """Raises ``OSError`` for an invalid address, which must not affect the connections to other hosts."""
+        if (url := self._urls.get(endpoint)) is not None:
+            return Destination(url.proxy_for(None), None, url, self._credentials)
+        try:
+            member = Endpoint.of(endpoint)
+        except ValueError:
+            raise OSError("this is no address that can be used") from None
+        url = self._url_for(endpoint)
+        return Destination(member if url is None else url.proxy_for(member), member, url, self._credentials)
+
+    def _url_for(self, endpoint: str) -> TunnelUrl | None:
+        return None if endpoint in self.seeds else self._template or self._current
+
+    def describe(self, endpoint: str, reason: str) -> str:
+        """A failure of the proxy must not look like a failure of the host behind it."""
+        url = self._url_for(endpoint)
+        return reason if url is None or url.authority in reason else f"{reason} (via {url})"
+
+    def connected(self, endpoint: str) -> None:
+        """Use the URL that answered last. The core tries all of them again when it has lost every host."""
+        self._current = self._urls.get(endpoint, self._current)

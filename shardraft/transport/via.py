@@ -1,0 +1,48 @@
+"""Opens a stream to another host or learner, directly or through the URL given with ``--via``."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, TypeAlias
+
+import trio
+
+from shardraft.errors import ProtocolError
+from shardraft.tls.credentials import Credentials
+from shardraft.transport.sockets import why_not_connected
+from shardraft.tunnel.urls import TunnelUrl
+from shardraft.types import Endpoint
+
+if TYPE_CHECKING:
+    from shardraft.tunnel.websocket import WebSocket
+
+Connect: TypeAlias = Callable[[Endpoint], Awaitable[trio.abc.Stream]]
+"""Opens a stream or raises ``OSError``; resolves the endpoint's name each time."""
+Dialed: TypeAlias = tuple[trio.abc.Stream, "WebSocket | None"]
+
+
+async def dial(endpoint: Endpoint, via: TunnelUrl | None, credentials: Credentials | None, connect: Connect) -> Dialed:
+    """Raises ``OSError``, also if the proxy refuses: the member has then not been reached, and has refused nothing."""
+    if via is None:
+        return await connect(endpoint), None
+    try:
+        websocket = via.websocket_to(endpoint, credentials)
+        stream = await connect(via.proxy_for(endpoint))
+        try:
+            await _upgrade(stream, websocket)
+        except BaseException:
+            await trio.aclose_forcefully(stream)
+            raise
+    except (OSError, ProtocolError, trio.BrokenResourceError) as error:
+        raise OSError(f"{why_not_connected(error)} (via {via})") from None
+    return stream, websocket
+
+
+async def _upgrade(stream: trio.abc.Stream, websocket: WebSocket) -> None:
+    while not websocket.is_established:
+        await stream.send_all(websocket.seal(b""))
+        data = await stream.receive_some()
+        if not data:
+            raise OSError("the connection was closed during the WebSocket handshake")
+        if websocket.open(bytes(data)):
+            raise OSError("the host refused the connection before the hello: it may have too many connections")

@@ -1,0 +1,83 @@
+"""Ordinary HTTPS to a proxy or gateway. The cluster's mutual TLS is a separate layer inside the WebSocket."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from contextlib import suppress
+from functools import lru_cache
+from typing import Final
+
+from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.tls.credentials import Credentials
+from shardraft.types import Endpoint
+
+_RECORD_BYTES: Final = 16 << 10
+
+
+@lru_cache(maxsize=8)
+def _context(cluster_cas: frozenset[bytes], *_variables: str | None) -> ssl.SSLContext:
+    """Cached, because loading the system's CAs takes tens of milliseconds. OpenSSL reads the variables itself."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.options |= ssl.OP_NO_RENEGOTIATION  # So that a write never has to wait for a read.
+    context.load_default_certs()
+    for certificate in cluster_cas:
+        context.load_verify_locations(cadata=certificate)
+    context.set_alpn_protocols(["http/1.1"])
+    return context
+
+
+class HttpsSession:
+    """The client side, in memory. It verifies the server's name and presents no certificate."""
+
+    def __init__(self, server: Endpoint, credentials: Credentials | None) -> None:
+        if credentials is not None:
+            credentials.refresh()
+        trusted = frozenset() if credentials is None else credentials.trusted
+        context = _context(trusted, os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
+        self._server = server
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_hostname=server.host.removesuffix("."))
+        self._is_established = self._is_over = False
+        self._held = b""
+        with suppress(ssl.SSLWantReadError):
+            self._ssl.do_handshake()
+
+    def seal(self, data: bytes) -> bytes:
+        """The bytes to send, including any step of the handshake."""
+        if not self._is_established:
+            self._held += data
+        elif data and not self._is_over:
+            self._ssl.write(data)
+        return self._outgoing.read()
+
+    def open(self, data: bytes) -> bytes:
+        """The plain text that ``data`` completes. Raises ``ProtocolError``."""
+        if self._is_over:
+            return b""
+        self._incoming.write(data)
+        pieces = []
+        try:
+            if not self._is_established:
+                self._ssl.do_handshake()
+                self._is_established = True
+                self._ssl.write(self._held)
+            while self._incoming.pending and not self._is_over:
+                pieces.append(self._ssl.read(_RECORD_BYTES))
+                self._is_over = not pieces[-1]
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLError as error:
+            self._is_over = True
+            raise ProtocolError(ErrorCode.UNAVAILABLE, self._explain(error)) from None
+        return b"".join(pieces)
+
+    def _explain(self, error: ssl.SSLError) -> str:
+        if isinstance(error, ssl.SSLCertVerificationError):
+            return (
+                f"the HTTPS certificate of {self._server} was rejected ({error.verify_message}): "
+                "check the name in the URL, and set SSL_CERT_FILE if it comes from a private CA"
+            )
+        hint = "" if self._is_established else ": if it serves plain HTTP, use http://"
+        return f"HTTPS to {self._server} failed ({(error.reason or str(error)).lower().replace('_', ' ')}){hint}"

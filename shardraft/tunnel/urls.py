@@ -1,0 +1,75 @@
+"""Tunnel URLs: ``URL/raft/HOST:PORT`` reaches that member of a cluster, and ``URL/raft`` reaches any."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote
+
+import attrs
+
+from shardraft.errors import InvalidArgument
+from shardraft.types import Endpoint
+
+if TYPE_CHECKING:
+    from shardraft.tls.credentials import Credentials
+    from shardraft.tunnel.websocket import ClientWebSocket
+
+HOST_PLACEHOLDER: Final = "{host}"
+TUNNEL_PATH: Final = re.compile(rb"/raft(?:/([^/ ]*))?")
+_DEFAULT_PORTS: Final = {"http": 80, "https": 443}
+
+
+@attrs.frozen(slots=True)
+class TunnelUrl:
+    """The base URL of a gateway or proxy. ``{host}`` in ``authority`` stands for the host name of each member."""
+
+    scheme: str
+    authority: str
+    path: str
+
+    @classmethod
+    def parse(cls, text: str) -> TunnelUrl:
+        """Raises ``InvalidArgument``. The message never repeats a password or a query."""
+        found = re.fullmatch(r"([A-Za-z][\w+.-]*)://([^/]*)(.*)", text.strip(), re.DOTALL)
+        if found is None:
+            raise InvalidArgument("a tunnel URL must start with http:// or https://")
+        url = cls(found[1].lower(), found[2], quote(found[3].rstrip("/"), safe="/%", errors="surrogateescape"))
+        if url.scheme not in _DEFAULT_PORTS:
+            raise InvalidArgument(
+                f"unsupported URL scheme {url.scheme}://: an endpoint is HOST:PORT, shardraft://HOST:PORT, or the "
+                "http:// or https:// URL of a gateway started with --http-tunnel"
+            )
+        if set(text) & set("@?#"):
+            raise InvalidArgument("a tunnel URL cannot contain a user name, password, query or fragment")
+        try:
+            url.proxy_for(Endpoint("localhost", 1))
+        except OSError:
+            raise InvalidArgument(f"the URL {str(url)!r} has an invalid host name or port") from None
+        return url
+
+    def __str__(self) -> str:
+        return f"{self.scheme}://{self.authority}{self.path}"
+
+    def proxy_for(self, member: Endpoint | None) -> Endpoint:
+        """Where to open the TCP connection. Raises ``OSError`` if the member's name does not fit into the URL."""
+        authority = self.authority
+        if member is not None:
+            authority = authority.replace(HOST_PLACEHOLDER, str(member).rpartition(":")[0])
+        has_port = ":" in authority.rpartition("]")[2]
+        try:
+            return Endpoint.of(authority if has_port else f"{authority}:{_DEFAULT_PORTS[self.scheme]}")
+        except ValueError as error:
+            raise OSError(str(error)) from None
+
+    def websocket_to(self, member: Endpoint | None, credentials: Credentials | None) -> ClientWebSocket:
+        """Start a handshake. HTTPS trusts the system's CAs and those in ``credentials``."""
+        from shardraft.tunnel.https import HttpsSession
+        from shardraft.tunnel.websocket import ClientWebSocket
+
+        proxy = self.proxy_for(member)
+        path = f"{self.path}/raft" if member is None else f"{self.path}/raft/{quote(str(member), safe=':')}"
+        try:
+            return ClientWebSocket(proxy, path, HttpsSession(proxy, credentials) if self.scheme == "https" else None)
+        except ValueError as error:  # A name that IDNA cannot encode.
+            raise OSError(f"{proxy} cannot be used in a URL: {error}") from None
