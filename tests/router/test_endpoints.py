@@ -42,7 +42,7 @@ def test_endpoints_are_a_url_a_list_in_text_or_a_sequence(given: str | list[str]
         ("h1:-1", "names no port"),
         ("h1:\u0661", "names no port"),
         ("::1", "HOST:PORT"),
-        ("http://h1:7001", "HOST:PORT"),
+        ("redis://h1:7001", "HOST:PORT"),
         ("user@h1:7001", "HOST:PORT"),
     ],
 )
