@@ -65,6 +65,7 @@ class DevOptions:
     http: Endpoint | None
     serves_http: bool
     tls: bool = False
+    http_tunnel: bool = False
 
     def certificates_of(self, name: str) -> Path:
         return self.data_dir / "certificates" / name
@@ -103,6 +104,7 @@ class DevOptions:
     metavar="HOST:PORT",
     help=f"Where to serve HTTP.  [default: {LOOPBACK}:{HTTP_PORT}, or a port that is free]",
 )
+@click.option("--http-tunnel", is_flag=True, help="Let clients reach the whole cluster through the gateway's URL.")
 @click.option("--tls", is_flag=True, help="Require mutual TLS, with certificates made in the data directory.")
 @click.option("--no-http", is_flag=True, help="Serve no HTTP.")
 @click.option(
@@ -139,6 +141,8 @@ def dev_command(
     options = DevOptions(data_dir.absolute(), wish, restart=not no_restart, serves_http=not no_http, **given)
     if no_http and options.http is not None:
         raise click.UsageError("give either --http or --no-http")
+    if no_http and options.http_tunnel:
+        raise click.UsageError("give either --http-tunnel or --no-http")
     if options.config is not None:
         config_of(options.config)
     return trio.run(_dev, options)
@@ -235,6 +239,8 @@ class Dev:
         self.endpoints = ",".join(str(place.endpoint) for place in layout.hosts)
         self.admin: Certificates = options.certificates_of("admin") if options.tls else False
         arguments = ["--endpoint", self.endpoints, *options.tls_arguments("gateway")]
+        if options.http_tunnel:
+            arguments += ["--http-tunnel", *(f"--http-tunnel-allow={place.endpoint}" for place in layout.places)]
         self.gateway = None if listener is None else GatewayProcess(listener, arguments, say)
         self.ready = False
         self.exit_code = 0

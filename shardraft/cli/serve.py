@@ -87,6 +87,15 @@ def _tunnel_url(text: str) -> TunnelUrl:
         raise click.BadParameter(str(error)) from None
 
 
+_via_option = click.option(
+    "--via",
+    type=_tunnel_url,
+    metavar="URL",
+    help="Connect to other hosts and learners over WebSocket, through this proxy or gateway. {host} in the "
+    "URL stands for the host name of each.",
+)
+
+
 def serve_options(command: Decorated) -> Decorated:
     """The options that a host and a learner have in common."""
     for option in (
@@ -115,13 +124,7 @@ def serve_options(command: Decorated) -> Decorated:
             default="info",
             show_default=True,
         ),
-        click.option(
-            "--via",
-            type=_tunnel_url,
-            metavar="URL",
-            help="Connect to other hosts and learners over WebSocket, through this proxy or gateway. {host} in the "
-            "URL stands for the host name of each.",
-        ),
+        _via_option,
         tunnel_options,
         allowed_hosts_option,
         click.option("--http", type=endpoint, metavar="HOST:PORT", help="Serve keys, health and metrics over HTTP."),
