@@ -207,7 +207,7 @@ class Enrollment:
             return await shake_hands_as_client(connection, hello)
 
         endpoint = Endpoint.of(place.endpoint)
-        reply = await converse_once(endpoint, HELLO_BYTES_MAX, ask, around.config, around.credentials)
+        reply = await converse_once(endpoint, HELLO_BYTES_MAX, ask, around.config, around.credentials, around.via)
         if reply.host != place.host:
             text = f"host {place.host} was expected there and host {reply.host} answered: a wrong address?"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
