@@ -11,6 +11,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -24,6 +25,9 @@ from shardraft.local.layout import LOOPBACK, free_ports, port_is_free
 from shardraft.platform.processes import child_environment
 from shardraft.storage.directory import DataDirectory, sync_directory
 from shardraft.types import Endpoint, is_endpoint
+
+CHECK_SECONDS: Final = 1.0
+"""How often a user checks that the host or its supervisor is still there."""
 
 _HIDDEN_VARIABLES: Final = ("PYTHONOPTIMIZE", "PYTHONINSPECT", "NOTIFY_SOCKET", "SHARDRAFT_HOST_", "SHARDRAFT_LEARNER_")
 """A host needs its assertions, must not report to systemd as the application, and takes only the given options."""
@@ -79,6 +83,19 @@ class Attachment:
             with locked(self._directory.start_lock) as start:
                 if start is not None:
                     self._ensure_supervisor()
+
+    def check_in_background(self) -> None:
+        """Repeat ``check`` until ``detach``. Only a user can restart a host that was killed with its supervisor."""
+
+        def run() -> None:
+            while not self._is_detached:
+                time.sleep(CHECK_SECONDS)
+                # A failed host stays stopped, and taking the start lock could hide the failure from another check.
+                with suppress(ShardraftError):
+                    if self._directory.read_status().state not in ("failed", "invalid"):
+                        self.check()
+
+        threading.Thread(target=run, name="shardraft host check", daemon=True).start()
 
     def detach(self) -> None:
         with _NO_FORK:

@@ -130,6 +130,10 @@ class EmbeddedHost:
 
     def start(self) -> Self:
         """Start the host, or share the running one, until ``close`` or the end of this process."""
+        self._attach().check_in_background()
+        return self
+
+    def _attach(self) -> Attachment:
         attachment = self._new_attachment()
         try:
             if not _poll(attachment.try_attach, self._start_timeout_seconds):
@@ -137,7 +141,7 @@ class EmbeddedHost:
         except BaseException:
             self.close()
             raise
-        return self
+        return attachment
 
     def close(self) -> None:
         """Stop using the host. The last user waits until it has stopped. Closing twice does nothing."""
@@ -169,6 +173,7 @@ class EmbeddedHost:
         except BaseException:
             await self.aclose()
             raise
+        attachment.check_in_background()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:

@@ -10,7 +10,7 @@ from typing import Any, Final, Self
 
 import attrs
 
-from shardraft.embedding.attachment import HostFailed
+from shardraft.embedding.attachment import CHECK_SECONDS, HostFailed
 from shardraft.embedding.directory import Directory
 from shardraft.embedding.host import EmbeddedHost, StrPath, absolute
 from shardraft.tls.credentials import Credentials
@@ -18,9 +18,6 @@ from shardraft_router import Router, open_router
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.twins import BlockingRouter, _Opened
 from shardraft_router.driver import Settings
-
-CHECK_SECONDS: Final = 1.0
-"""A blocking call first checks for a failed host if the last check is older than this."""
 
 
 def open_local(
@@ -76,7 +73,7 @@ class _OpenedWithHost(_Opened):
             raise RuntimeError("this store was opened with `async with`: use the router that it returned")
         if self._at_exit is None:
             self._host.close()  # An earlier attempt may have been interrupted by an exception or a fork.
-            self._host.start()
+            self._host._attach()  # Calls do the checking, so that a server that forks has no extra thread.
             credentials = Credentials(Directory(self._host.path).certificates / "admin")
             self.settings = attrs.evolve(self.settings, endpoints=(self._host.endpoint,), credentials=credentials)
             # Unlike an atexit handler, this is sure to run after the router's own finalizer, which needs the host.

@@ -150,6 +150,26 @@ def test_a_killed_supervisor_is_replaced(tmp_path):
     assert status(tmp_path).state == "stopped"
 
 
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_an_async_store_restarts_a_killed_host_and_supervisor(tmp_path, backend):
+    async def main():
+        async with open_local(tmp_path, timeout_seconds=60) as router:
+            await router.add("count")
+            kill_host_and_supervisor(tmp_path)
+            assert await router.add("count") == 2
+
+    anyio.run(main, backend=backend)
+    assert status(tmp_path).state == "stopped"
+
+
+def test_an_idle_application_restarts_a_killed_voter_and_supervisor(tmp_path):
+    (address,) = addresses(1)
+    with open_host(tmp_path, id=1, listen=address, peers={1: address}) as host:
+        pid = host.pid
+        kill_host_and_supervisor(tmp_path)
+        wait_for_new_host(tmp_path, pid)
+
+
 def test_calls_of_a_machine_restart_a_killed_host_and_supervisor(tmp_path):
     with open_local(tmp_path, timeout_seconds=60) as store, store.machine("table", Table) as table:
 
