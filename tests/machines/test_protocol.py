@@ -10,7 +10,7 @@ from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft_router import Compacted, DeadlineExceeded, Diverged, InvalidArgument, Outdated, TooLarge, command
 from shardraft_router.core.freshness import Demand
-from tests.machines.simulated import EVERY_TYPE, KEYS, Copy, Table, stored
+from tests.machines.simulated import EVERY_TYPE, KEYS, TIMEOUT_US, Copy, Table, stored
 
 CLOCK = count()
 
@@ -239,3 +239,22 @@ def test_damaged_or_newer_records_are_refused(cluster, prefix, value, error):
 def test_machines_among_faults(seed):
     report = simulate(SimulationOptions(seed=seed, seconds=6.0, machines=True))
     assert all(report.checked[f"machine_{kind}"] for kind in ("commands", "queries", "snapshots"))
+
+
+def test_a_snapshot_is_stored_even_if_encoding_takes_longer_than_the_timeout(cluster):
+    class Slow(Table):
+        def snapshot(self):
+            if self.writes:
+                copy.client.clock._origin_us += TIMEOUT_US
+                copy.client._wake_us = None  # Its timer was set before the clock jumped.
+            return vars(self)
+
+        def restore(self, data):
+            vars(self).update(data)
+
+    copy = Copy(cluster, Slow)
+    for _ in range(12):
+        copy.do(Table.set, 1, "x" * 2000, timeout_us=4 * TIMEOUT_US)
+        copy.state()
+        assert copy.local.state.manifest.position == copy.local.state.checkpoint
+    assert copy.local.state.checkpoint > 0

@@ -9,8 +9,16 @@ from shardraft_router import Diverged, InvalidArgument, command
 from shardraft_router.core.machines.definition import CALL_ID_CHARACTERS_MAX, Definition
 from shardraft_router.core.machines.format import NAME_BYTES_MAX, LogEntry, MachineKeys, Manifest, decode_entry
 from shardraft_router.core.machines.state import CALL_IDS_MAX, WRITERS_MAX, MachineState
-from shardraft_router.core.machines.values import NESTING_MAX, pack, pack_exception, unpack, unpack_exception
-from tests.machines.simulated import Table
+from shardraft_router.core.machines.values import (
+    NESTING_MAX,
+    encode_state,
+    pack,
+    pack_exception,
+    to_json,
+    unpack,
+    unpack_exception,
+)
+from tests.machines.simulated import EVERY_TYPE, Table
 
 TABLE = Definition(Table)
 
@@ -97,3 +105,16 @@ def test_a_dataclass_with_slots_is_restored():
 
     definition = Definition(Slotted)
     assert definition.restore(definition.save(Slotted([1]))[0]) == Slotted([1])
+
+
+def test_a_state_is_encoded_and_refused_exactly_as_by_pack():
+    shared, cycle, deep, seen = [], [], [], set()
+    cycle += [cycle, cycle]
+    for _ in range(NESTING_MAX - 1):
+        deep = [deep]
+    for value in (*EVERY_TYPE, *({"a": [each, {"b": 1}]} for each in EVERY_TYPE), deep, [shared, shared]):
+        assert encode_state(value) == to_json(pack(value))
+    assert encode_state({"a": shared}, seen) == '{"a":[]}'
+    for value in ([shared], [[]] * 2, cycle, [deep], [defaultdict(int)]):
+        with pytest.raises(TypeError):
+            encode_state(value, set(seen))

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 from zlib import crc32
 
 from shardraft.errors import InvalidArgument
-from shardraft_router.core.machines.values import from_json, pack, to_json
+from shardraft_router.core.machines.values import encode_state, from_json, pack, to_json
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -73,7 +73,7 @@ class Definition:
         if self._has_hooks:
             data = instance.snapshot()
             try:
-                text = to_json(pack(data))
+                text = encode_state(data)
             except TypeError as error:
                 raise TypeError(f"the result of {self.cls.__name__}.snapshot() cannot be encoded: {error}") from None
             return text, {"snapshot()": crc32(text.encode())}
@@ -81,7 +81,7 @@ class Definition:
         seen: set[int] = set()
         for name, value in _attributes(instance).items():
             try:
-                parts[name] = to_json(pack(value, seen))
+                parts[name] = encode_state(value, seen)
             except TypeError as error:
                 remedy = "define snapshot() and restore() to convert it"
                 raise TypeError(f"{self.cls.__name__}.{name} cannot be encoded: {error}; {remedy}") from None

@@ -9,6 +9,7 @@ import json
 from base64 import b64decode, b64encode
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final
 
 NESTING_MAX: Final = 64
@@ -68,6 +69,39 @@ def pack(value: Any, seen: set[int] | None = None, depth: int = 0) -> Any:
     if kind is list:
         return items
     return {f"${kind.__name__}": items if kind is tuple else sorted(items, key=to_json)}
+
+
+def encode_state(value: Any, seen: set[int] | None = None) -> str:
+    """The same as ``to_json(pack(value, seen))``. Every copy pauses for this, so it avoids copying where it can."""
+    return to_json(value if _is_plain_json(value, set() if seen is None else seen) else pack(value, seen))
+
+
+def _is_plain_json(value: Any, seen: set[int]) -> bool:
+    """Whether ``pack`` would accept the value and change nothing. If so, its containers are added to ``seen``.
+
+    It checks a whole level of nesting at a time, which needs no Python call per item.
+    """
+    level, found = [value], set[int]()
+    for _ in range(NESTING_MAX):
+        if not set(map(type, level)) <= _UNCHANGED | {int, list, dict}:
+            return False
+        integers = [item for item in level if type(item) is int]
+        lists = [item for item in level if type(item) is list]
+        dicts = [item for item in level if type(item) is dict]
+        expected = len(found) + len(lists) + len(dicts)
+        found.update(map(id, lists), map(id, dicts))
+        if (
+            len(found) != expected
+            or max(map(int.bit_length, integers), default=0) > _DECIMAL_BITS_MAX
+            or not set(map(type, chain.from_iterable(dicts))) <= {str}
+            or not frozenset(_TAGS).isdisjoint(chain.from_iterable(dicts))
+        ):
+            return False
+        level = [*chain.from_iterable(lists), *chain.from_iterable(map(dict.values, dicts))]
+        if not level and seen.isdisjoint(found):
+            seen.update(found)
+            return True
+    return False
 
 
 def unpack(packed: Any) -> Any:

@@ -192,6 +192,7 @@ class LogWriter:
                 f"commands are refused because the state has {manifest.size} bytes: "
                 f"reopen it with a higher state_bytes_max (now {self._state_bytes_max})"
             )
+        yield self._tasks.sleep(1)  # Updates the core's time, so that encoding does not count towards timeouts.
         yield from local.storage.store_snapshot(manifest, snapshot)
         trimmed = self._tasks.sleep(_TRIM_WAIT_US)
         local.spawn(self._trim(manifest, trimmed))
