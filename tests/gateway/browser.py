@@ -20,6 +20,7 @@ from playwright.sync_api import expect, sync_playwright
 from shardraft import testing
 from shardraft.gateway import Gateway
 from shardraft.gateway.ui.survey import SharedSurvey
+from shardraft.local.layout import free_ports
 from shardraft.tls.authority import Authority
 from shardraft_router import blocking
 from tests.dev_cluster import dev_cluster
@@ -80,7 +81,7 @@ def tab_to(page, target):
 
 def test_the_page_follows_failures(browser, tmp_path):
     with (
-        dev_cluster(tmp_path, "--no-restart") as cluster,
+        dev_cluster(tmp_path, "--no-restart", f"--http=127.0.0.1:{next(free_ports(()))}") as cluster,
         page_of(browser, f"http://{cluster.places['http']}/") as page,
     ):
         pids = {each["id"]: each["pid"] for each in cluster.places["hosts"] + cluster.places["learners"]}
@@ -97,6 +98,7 @@ def test_the_page_follows_failures(browser, tmp_path):
         os.kill(pids[parent], signal.SIGKILL)
         expect(page.locator(f'.edge.healthy[data-child="201"]:not([data-parent="{parent}"])').first).to_be_visible()
         expect(page.locator(f'.node.healthy[data-node="{parent}"]')).to_have_count(0)
+        expect(page.locator("#departed")).to_contain_text(f"learner {parent}")
 
         os.kill(pids[3], signal.SIGKILL)
         expect(page.locator('[data-host="3"] .missing')).to_have_count(8)
@@ -191,6 +193,9 @@ def test_keys_and_locks_by_keyboard_under_a_sub_path(browser, cluster):
             audit(page, "locks")
         expect(page.locator("#lock-list")).to_have_text("No locks found.")
         eventually(lambda: gateway.usage.streams == 0)
+        router.put("a&b/meanwhile", b"")
+        page.go_back()
+        expect(page.locator("#changes li").first).to_contain_text("meanwhile")
         page.get_by_role("button", name="Dark theme").press("Space")
         page.reload()
         expect(page.locator("html")).to_have_attribute("data-theme", "dark")

@@ -1,6 +1,7 @@
 """Constructed host reports, for clusters that are too large to start. The real view, verdict and planner read them."""
 
 import math
+import random
 from collections import Counter
 
 import anyio.lowlevel
@@ -54,7 +55,7 @@ class ReportedCluster:
     def _map(self):
         hosts = tuple(HostPlace(host, f"host-{host}.test:7400") for host in range(1, self.hosts + 1))
         shards = tuple(
-            Shard(n + 1, keys, Membership.of({i + 1: (n + n // 7 + i) % self.hosts + 1 for i in range(3)}))
+            Shard(n + 1, keys, Membership.of(dict(enumerate(random.Random(n).sample(range(1, self.hosts + 1), 3), 1))))
             for n, keys in enumerate(split_evenly(self.shards, 1024))
         )
         return ShardMap(bytes(16), 1, Partitioning.HASH, 1024, hosts, shards)

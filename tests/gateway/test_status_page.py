@@ -148,5 +148,14 @@ async def test_a_gateway_without_the_admin_role_rarely_asks_again():
 
 
 @pytest.mark.trio
+async def test_a_learner_that_disconnects_is_remembered_for_a_while():
+    cluster = Surveyed(learners=2)
+    assert (await cluster.after(0))["departed_learners"] == []
+    cluster.learners = 1
+    assert (await cluster.after(4))["departed_learners"] == [{"id": 102, "age_seconds": 4}]
+    assert (await cluster.after(HISTORY_SECONDS_MAX))["departed_learners"] == []
+
+
+@pytest.mark.trio
 async def test_a_large_cluster_is_surveyed_less_often():
     assert (await Surveyed(shards=300, learners=97).after(0))["interval_seconds"] == 3

@@ -11,7 +11,8 @@ from shardraft.admin.view import ClusterView, ShardView, change_of
 from shardraft.gateway.ui.rates import Rates
 from shardraft.placement.planner import Action, describe, plan
 from shardraft.placement.state import ClusterState
-from shardraft.types import NO_HOST, HostId
+from shardraft.requests.admin import named
+from shardraft.types import NO_HOST, HostId, ShardId
 
 
 def overview_of(view: ClusterView, rates: Rates) -> dict[str, Any]:
@@ -31,11 +32,23 @@ def placement_of(state: ClusterState) -> dict[str, Any]:
     return {
         "is_on": not state.is_off,
         "coordinator": state.steward or None,
-        "steps": [{"is_waiting": step.action is Action.WAIT, "text": describe(step)} for step in plan(state)],
+        "steps": _steps(state),
         "sizes": {shard.shard: shard.size_bytes for shard in state.shards if answering & set(shard.voters)},
         "draining": [host for host, each in state.hosts.items() if each.drain],
         "in_maintenance": [host for host, each in state.hosts.items() if each.away_ms],
     }
+
+
+def _steps(state: ClusterState) -> list[dict[str, Any]]:
+    """Shards that wait for the same reason share a line."""
+    steps = []
+    waiting: dict[str, list[ShardId]] = {}
+    for step in plan(state):
+        if step.action is Action.WAIT and step.shard:
+            waiting.setdefault(step.reason, []).append(step.shard)
+        else:
+            steps.append({"is_waiting": step.action is Action.WAIT, "text": describe(step)})
+    return steps + [{"is_waiting": True, "text": f"{named('shard', ids)}: {reason}"} for reason, ids in waiting.items()]
 
 
 def _hosts(view: ClusterView) -> list[dict[str, Any]]:

@@ -18,6 +18,7 @@ from shardraft.errors import PermissionDenied, ShardraftError
 from shardraft.gateway.ui.overview import overview_of, placement_of
 from shardraft.gateway.ui.rates import Rates, rates_between
 from shardraft.placement.state import state_of
+from shardraft.types import HostId
 from shardraft_router import Router
 
 INTERVAL_SECONDS_MIN: Final = 2.0
@@ -42,6 +43,8 @@ class SharedSurvey:
         self._overview: dict[str, Any] = {}
         self._placement: dict[str, Any] = {}
         self._history: deque[tuple[float, dict[str, object]]] = deque()
+        self._learners_seen_at: dict[HostId, float] = {}
+        """The cluster forgets a learner once it disconnects, so a crashed one would vanish from the page unnoticed."""
         self._finished_at = self._denied_at = float("-inf")
         self._interval_seconds = INTERVAL_SECONDS_MIN
 
@@ -59,6 +62,11 @@ class SharedSurvey:
             **self._overview,
             "placement": self._placement if with_placement else {"error": "your certificate needs the admin role"},
             "history": [{"age_seconds": round(self._finished_at - at, 2), **point} for at, point in self._history],
+            "departed_learners": [
+                {"id": host, "age_seconds": self._clock() - at}
+                for host, at in self._learners_seen_at.items()
+                if at < self._finished_at
+            ],
             "age_seconds": self._clock() - self._finished_at,
             "interval_seconds": self._interval_seconds,
             "timeout_seconds": self._timeout_seconds,
@@ -82,7 +90,12 @@ class SharedSurvey:
         self._interval_seconds = max(INTERVAL_SECONDS_MIN, replicas / REPLICAS_PER_SECOND_MAX)
         self._finished_at = self._clock()
         self._history.append((self._finished_at, rates.totals(view)))
-        while self._finished_at - self._history[0][0] > HISTORY_SECONDS_MAX:
+        self._learners_seen_at |= {each["id"]: self._finished_at for each in self._overview["learners"]}
+        self._forget_before(self._finished_at - HISTORY_SECONDS_MAX)
+
+    def _forget_before(self, oldest: float) -> None:
+        self._learners_seen_at = {host: at for host, at in self._learners_seen_at.items() if at >= oldest}
+        while self._history[0][0] < oldest:
             self._history.popleft()
 
     async def _refresh_placement(self) -> None:

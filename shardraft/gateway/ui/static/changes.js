@@ -20,10 +20,14 @@ export class ChangeFeed {
   #isPaused = false;
   #isReady = false;
   #connectedAt;
+  #token = null;
 
-  /** Calls `onChange` at most once a second. */
-  constructor(prefix, onChange) {
+  constructor(prefix) {
     this.#url = `../v1/watch?prefix=${prefix}`;
+  }
+
+  /** Calls `onChange` at most once a second. After `close`, it continues where it stopped. */
+  open(onChange) {
     this.#timer = setInterval(() => {
       if (this.#thisSecond.changes) onChange();
       this.#thisSecond = { changes: 0, bytes: 0 };
@@ -32,7 +36,7 @@ export class ChangeFeed {
       this.#render();
     }, 1000);
     byId("pause").onclick = () => (this.#isPaused ? this.#connect() : this.#interrupt("Paused", true));
-    this.#connect();
+    if (!this.#isPaused) this.#connect();
   }
 
   close() {
@@ -43,8 +47,9 @@ export class ChangeFeed {
   #connect() {
     this.#isPaused = false;
     this.#connectedAt = Date.now();
-    this.#source = new EventSource(this.#url);
-    this.#source.addEventListener("ready", () => {
+    this.#source = new EventSource(this.#token ? `${this.#url}&token=${this.#token}` : this.#url);
+    this.#source.addEventListener("ready", ({ lastEventId }) => {
+      this.#token = lastEventId;
       if (this.#interruption) this.#add(badge("unknown", "Gap"), "Changes before this point may be missing.");
       this.#interruption = null;
       this.#isReady = true;
@@ -58,12 +63,14 @@ export class ChangeFeed {
 
   #interrupt(reason, isPaused) {
     this.#source.close();
+    this.#token = null; // It may be the cause of the error, or lead back into the same burst.
     this.#isPaused = isPaused;
     this.#interruption = { reason, since: this.#interruption?.since ?? Date.now() };
     this.#render();
   }
 
-  #receive({ type, data }) {
+  #receive({ type, data, lastEventId }) {
+    this.#token = lastEventId;
     const change = parse(data);
     this.#add(type === "put" ? badge("moving", "Put") : badge("unavailable", "Delete"),
       html("strong", { class: "data" }, bytesAsText(change, "key")),

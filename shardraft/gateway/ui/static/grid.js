@@ -33,7 +33,7 @@ export function renderGrid(data = latest) {
   byId("grid-tools").hidden = !isPaged;
   if (!shards.length) return render("grid", empty("Hosts and shards are unknown until a host answers."));
   const shown = isPaged ? renderPager(shards, columns) : shards;
-  const headings = ["Leaders", "Size", "Writes/s", "Disk free"];
+  const headings = ["Leaders", "Size", "Writes/s", "Free space"];
   const footer = (name, text) =>
     html("tr", {}, html("th", { scope: "row", colspan: 2 + headings.length, class: "number" }, name),
       shown.map((shard) => html("td", { class: "shard" }, text(shard))));

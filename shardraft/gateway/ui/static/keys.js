@@ -8,14 +8,17 @@ import { bytesAsQuery, bytesAsText, duration } from "./format.js";
 const PAGE_KEYS = 50;
 const PREVIEW_LENGTH_MAX = 120;
 const VALUE_LENGTH_MAX = 65536;
-let prefix, cursors, list;
+let prefix, cursors, list, feed;
 
 /** Shows the keys under a percent-encoded prefix. Returns a function that stops all requests. */
 export function openKeys(newPrefix) {
-  if (newPrefix !== prefix) cursors = [];
-  prefix = newPrefix;
+  if (newPrefix !== prefix) {
+    prefix = newPrefix;
+    cursors = [];
+    feed = new ChangeFeed(prefix);
+  }
   openPage();
-  const feed = new ChangeFeed(prefix, () => list.refresh());
+  feed.open(() => list.refresh());
   const timer = setInterval(renderList, 1000);
   return () => {
     clearInterval(timer);

@@ -20,7 +20,7 @@ export function renderPlanner({ placement, shards }) {
     steps.length > 0 && html("ul", { class: "feed" }, steps.slice(0, STEPS_SHOWN)),
     omitted > 0 && html("p", { class: "note padded" }, sentence(`${count(omitted)} more: see \`shardraft plan\`.`)),
     !steps.length && !placement.error &&
-      empty(html("strong", {}, "Nothing to do"), "Replicas and leaders are as balanced as they can be."));
+      empty(html("strong", {}, "Nothing to do"), "No move would improve the balance."));
 }
 
 function stateOf({ error, is_on, coordinator }) {

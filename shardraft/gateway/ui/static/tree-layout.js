@@ -2,7 +2,7 @@
 
 export const EDGE_SPACING = 20;
 export const LABELLED_EDGES_MAX = 4;
-const ROW_HEIGHT = 46;
+const ROW_HEIGHT = 50;
 const UNFOLDED_LEARNERS_MAX = 16;
 const SIBLINGS_SHOWN = 3;
 

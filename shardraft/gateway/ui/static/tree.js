@@ -1,6 +1,6 @@
 // The learner tree, drawn from left to right, with lag and proved age on each edge.
 
-import { byId, empty, onActivate, render, svg, table } from "./dom.js";
+import { byId, empty, notice, onActivate, render, svg, table } from "./dom.js";
 import { capitalize, compact, count, duration, plural, worst } from "./format.js";
 import { EDGE_SPACING, LABELLED_EDGES_MAX, layOut } from "./tree-layout.js";
 
@@ -10,21 +10,31 @@ const LABEL_WIDTH = 168;
 const COLUMN_WIDTH_MIN = 336;
 const COLUMN_WIDTH_MAX = 440;
 const MARGIN = 20;
+const DEPARTURES_SHOWN = 6;
 const unfolded = new Set();
 let latest;
 
 export function renderTree(data = latest) {
   latest = data;
   byId("edge-details").hidden = !data.edges.length;
+  render("departed", data.departed_learners.length > 0 && departures(data.departed_learners));
   render("edges", byId("edge-details").open && edgeTable(data.edges));
   if (data.learners.length) return render("tree", drawing(data));
   const isKnown = data.hosts.some((host) => host.is_reachable);
   render("tree", empty(isKnown ? "No learners (read replicas) are connected." : "Unknown until a host answers."));
 }
 
+function departures(learners) {
+  const named = learners.slice(0, DEPARTURES_SHOWN)
+    .map(({ id, age_seconds }) => `learner ${id} (last seen ${duration(age_seconds)} ago)`);
+  const omitted = learners.length - named.length;
+  return notice(`No longer in the tree: ${named.join(", ")}`, omitted > 0 && ` and ${omitted} more`, ".");
+}
+
 function drawing(data) {
   const { nodes, height } = layOut(data, unfolded);
   const depth = Math.max(...nodes.map((node) => node.column));
+  byId("tree").classList.toggle("deep", depth > 2);
   const fitting = Math.floor((byId("tree").clientWidth - NODE_WIDTH - 2 * MARGIN) / depth);
   const columnWidth = Math.min(COLUMN_WIDTH_MAX, Math.max(COLUMN_WIDTH_MIN, fitting));
   for (const node of nodes) node.x = MARGIN + node.column * columnWidth;
@@ -63,10 +73,14 @@ function connector(sources, node, offset, text) {
 }
 
 function toneOf(node) {
-  if (node.kind === "group") return node.members.some((member) => member.hasProblem) ? "degraded" : "healthy";
+  if (node.kind === "group") {
+    const tones = node.members.map(toneOf);
+    return ["unavailable", "degraded", "unknown", "healthy"].find((tone) => tones.includes(tone));
+  }
   if (node.kind === "detached" || node.edges[0]?.state === "not advertised") return "unknown";
   if (!node.is_reachable) return "unavailable";
-  return node.hasProblem ? "degraded" : "healthy";
+  if (node.hasProblem) return "degraded";
+  return node.lag_entries === null ? "unknown" : "healthy";
 }
 
 function captionOf(node) {
