@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics test-deploy check bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
+.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics test-deploy test-ui check bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
 
 help:
 	@echo "make demo        the main job: a real cluster, an import, a kill -9 in the middle, every byte compared"
@@ -23,6 +23,7 @@ help:
 	@echo "make test-mounts  hosts on small and on failing disks; as root, and what cannot be mounted is skipped"
 	@echo "make test-openapi  schemathesis and a validator against the HTTP gateway"
 	@echo "make test-metrics  promtool, which must be installed, against /metrics and the dashboard"
+	@echo "make test-ui     the status page in headless Chromium, with axe; screenshots go to build/screenshots"
 	@echo "make test-deploy  validate examples/deploy, and run its command lines as an unprivileged user"
 	@echo "make sim-soak    fresh seeds of the simulator on all cores, 30 minutes; MINUTES=N: so many"
 	@echo "make planted-bugs  known mistakes, each put into a copy of the code; the simulator must find every one"
@@ -67,6 +68,12 @@ test-openapi: $(VENV)/developing
 
 test-metrics: $(VENV)/developing
 	$(BIN)/python -m pytest -s tests/gateway/conformance.py -k promtool
+
+# CHROMIUM=PATH uses a browser that is already installed.
+test-ui: $(VENV)/developing
+	command -v "$${CHROMIUM:-chromium}" || { apt-get update && apt-get install --yes --no-install-recommends chromium fonts-inter openssl; }
+	$(BIN)/python -m pip install --quiet --group ui
+	$(BIN)/python -m pytest tests/gateway/browser.py
 
 test-deploy: $(VENV)/developing
 	command -v systemd-analyze || { apt-get update && apt-get install --yes --no-install-recommends systemd procps python3-venv; }

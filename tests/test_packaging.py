@@ -41,6 +41,11 @@ def test_the_wheel_holds_packages_types_and_schemas_and_nothing_else(installed: 
     assert {path.name for path in (installed / "shardraft" / "schema").iterdir()} == schemas
 
 
+def test_the_wheel_contains_the_status_page(installed: Path) -> None:
+    static = "shardraft/gateway/ui/static"
+    assert set(os.listdir(installed / static)) == set(os.listdir(ROOT / static))
+
+
 def test_the_installed_packages_find_their_schemas(installed: Path) -> None:
     code = (
         "import shardraft, shardraft_router; from shardraft_router import open_router; import shardraft.server.app; "

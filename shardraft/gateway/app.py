@@ -15,6 +15,7 @@ from shardraft.gateway.exchange import Backend, CallerLeft, HttpRequest, HttpRes
 from shardraft.gateway.limits import GatewayLimits, Usage
 from shardraft.gateway.routes import Access, HttpRoute, find_route
 from shardraft.gateway.tunnel import Tunnel, refuse_websocket, tunnel_refusal
+from shardraft.gateway.ui.survey import SharedSurvey
 from shardraft.gateway.unsupported import check_no_streamed_body
 from shardraft_router import open_router
 from shardraft_router.endpoints import Certificates, find_credentials, parse_endpoints
@@ -91,7 +92,8 @@ class Gateway:
         backend = self._backends.get()
         if backend is None:
             listings = anyio.Semaphore(self.limits.listings_max)
-            backend = Backend(self.router, self._near, self.limits, self.usage, listings)
+            survey = SharedSurvey(self.router, self.policy.credentials)
+            backend = Backend(self.router, self._near, self.limits, self.usage, listings, survey)
             self._backends.set(backend)
             self._is_stopping = False
         return backend

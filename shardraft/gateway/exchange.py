@@ -111,7 +111,7 @@ class Backend:
     limits: GatewayLimits
     usage: Usage
     listings: anyio.Semaphore
-    survey: SharedSurvey = attrs.Factory(lambda self: SharedSurvey(self.router), takes_self=True)
+    survey: SharedSurvey
 
 
 class HttpRequest:

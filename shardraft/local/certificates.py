@@ -13,5 +13,6 @@ def certify_local_cluster(folder: Path, layout: Layout) -> None:
     authority = Authority(folder) if (folder / CA_KEY).exists() else Authority.create(folder, "dev")
     for place in layout.places:
         authority.issue(place.name, "learner" if place.tier else "host", host=place.host)
-    authority.issue("gateway", "write", serves=(LOOPBACK, "::1", "localhost"))
+    # The status page needs the admin role for shard sizes and the planner. Callers keep their own roles.
+    authority.issue("gateway", "admin", serves=(LOOPBACK, "::1", "localhost"))
     authority.issue("admin", "admin")

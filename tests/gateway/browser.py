@@ -214,7 +214,7 @@ def test_a_cluster_that_never_answered(browser):
 
 def document_of(cluster):
     async def survey_for_a_minute():
-        survey = SharedSurvey(cluster, lambda: cluster.seconds)
+        survey = SharedSurvey(cluster, None, lambda: cluster.seconds)
         for _ in range(2):
             await survey.view()
             cluster.seconds += 30

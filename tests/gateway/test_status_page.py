@@ -6,10 +6,10 @@ import anyio
 import pytest
 
 from shardraft import testing
-from shardraft.errors import PermissionDenied, Unavailable
+from shardraft.errors import Unavailable
 from shardraft.gateway import Gateway
 from shardraft.gateway.ui import lock_list
-from shardraft.gateway.ui.survey import DENIED_RETRY_SECONDS, GAP_SECONDS_MAX, HISTORY_SECONDS_MAX, SharedSurvey
+from shardraft.gateway.ui.survey import GAP_SECONDS_MAX, HISTORY_SECONDS_MAX, SharedSurvey
 from shardraft_router import blocking
 from tests.eventually import eventually
 from tests.gateway.calling import served
@@ -83,7 +83,7 @@ class Surveyed(ReportedCluster):
     def __init__(self, **size):
         super().__init__(**size)
         self.now = 0
-        self.shared = SharedSurvey(self, lambda: self.now)
+        self.shared = SharedSurvey(self, None, lambda: self.now)
 
     async def after(self, seconds):
         self.now += seconds
@@ -135,16 +135,6 @@ async def test_what_a_lost_quorum_hides_is_unknown():
     assert data["shards"][0]["writes"] is data["edges"][0]["lag_entries"] is data["history"][-1]["writes"] is None
     assert "reads" in data["history"][-1]["partial"]
     assert data["placement"].keys() == {"error"}
-
-
-@pytest.mark.trio
-async def test_a_gateway_without_the_admin_role_rarely_asks_again():
-    cluster = Surveyed()
-    cluster.survey_error = PermissionDenied("may not plan")
-    await cluster.after(0)
-    cluster.survey_error = None
-    assert "gateway's certificate" in (await cluster.after(2))["placement"]["error"]
-    assert (await cluster.after(DENIED_RETRY_SECONDS))["placement"]["is_on"]
 
 
 @pytest.mark.trio

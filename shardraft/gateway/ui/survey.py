@@ -14,10 +14,13 @@ from typing import Any, Final
 import anyio
 
 from shardraft.admin.view import ClusterView, view_of
-from shardraft.errors import PermissionDenied, ShardraftError
+from shardraft.errors import ShardraftError
 from shardraft.gateway.ui.overview import overview_of, placement_of
 from shardraft.gateway.ui.rates import Rates, rates_between
 from shardraft.placement.state import state_of
+from shardraft.requests.kinds import Right
+from shardraft.tls.credentials import Credentials
+from shardraft.tls.roles import RIGHTS
 from shardraft.types import HostId
 from shardraft_router import Router
 
@@ -27,16 +30,17 @@ REPLICAS_PER_SECOND_MAX: Final = 10_000
 HISTORY_SECONDS_MAX: Final = 300
 GAP_SECONDS_MAX: Final = 75
 """A longer pause is a gap in the charts. Browsers wake a background tab about once a minute."""
-DENIED_RETRY_SECONDS: Final = 300
-"""Hosts log each denied request, so a gateway without the admin role rarely asks again."""
 _TIMEOUT_MARGIN_SECONDS: Final = 3.0
 
 
 class SharedSurvey:
     """The latest view of the cluster, and the history of its throughput."""
 
-    def __init__(self, router: Router, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, router: Router, credentials: Credentials | None, clock: Callable[[], float] = time.monotonic
+    ) -> None:
         self._router = router
+        self._credentials = credentials
         self._clock = clock
         self._lock = anyio.Lock()
         self._view = view_of([])
@@ -45,7 +49,7 @@ class SharedSurvey:
         self._history: deque[tuple[float, dict[str, object]]] = deque()
         self._learners_seen_at: dict[HostId, float] = {}
         """The cluster forgets a learner once it disconnects, so a crashed one would vanish from the page unnoticed."""
-        self._finished_at = self._denied_at = float("-inf")
+        self._finished_at = float("-inf")
         self._interval_seconds = INTERVAL_SECONDS_MIN
 
     async def view(self) -> ClusterView:
@@ -99,13 +103,12 @@ class SharedSurvey:
             self._history.popleft()
 
     async def _refresh_placement(self) -> None:
-        if self._clock() - self._denied_at < DENIED_RETRY_SECONDS:
+        # Checked here, because every host would log a warning for each denied request.
+        if self._credentials and Right.PLAN not in RIGHTS[self._credentials.certificate.principal.role]:
+            self._placement = {"error": "the gateway's certificate needs the admin role"}
             return
         try:
             reports = await self._router.admin.survey(timeout_seconds=self._timeout_seconds)
-        except PermissionDenied:
-            self._denied_at = self._clock()
-            self._placement = {"error": "the gateway's certificate needs the admin role"}
         except ShardraftError as error:
             self._placement = {"error": str(error)}
         else:

@@ -7,7 +7,7 @@ const short = new Intl.NumberFormat("en", { notation: "compact", maximumSignific
 const orUnknown = (format) => (value) => (value == null ? "unknown" : format(value));
 
 export const count = orUnknown(exact.format);
-export const compact = orUnknown((value) => short.format(value.toFixed(value < 10 ? 1 : 0)));
+export const compact = orUnknown((value) => (value < 10000 ? exact : short).format(value.toFixed(value < 10 ? 1 : 0)));
 export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 

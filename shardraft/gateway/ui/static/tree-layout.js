@@ -17,9 +17,11 @@ export function layOut(data, unfolded) {
     const children = isLarge ? fold(node, unfolded.has(node.id)) : node.children;
     const labels = node.edges.length > LABELLED_EDGES_MAX ? 1 : node.edges.length;
     const ownHeight = ROW_HEIGHT + Math.max(0, labels - 1) * EDGE_SPACING;
-    nodes.push(node);
+    const firstDescendant = nodes.push(node);
     for (const child of children) place(child, column + 1);
-    height = Math.max(height, top + ownHeight);
+    const padding = Math.max(0, top + ownHeight - height);
+    for (const descendant of nodes.slice(firstDescendant)) descendant.y += padding / 2;
+    height += padding;
     Object.assign(node, { column, y: (top + height) / 2 });
   }
 

@@ -84,7 +84,7 @@ function toneOf(node) {
 }
 
 function captionOf(node) {
-  if (node.kind === "detached") return ["No parent", "or an unknown one"];
+  if (node.kind === "detached") return ["No parent", "or not reported"];
   if (node.kind === "group") {
     const problems = node.members.filter((member) => member.hasProblem).length;
     const summary = problems ? `${problems} with problems` : "Show all";
