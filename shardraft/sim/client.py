@@ -137,11 +137,20 @@ class SimClient:
         """Who may call, where not all tasks may at a time."""
         self.receives_from_us = 0
         """Replies wait until this world time, as they do in the socket of a paused program."""
+        self._is_dead = False
         self.given_up = 0
         """How often the core gave up a host that was connected."""
 
+    def kill(self) -> None:
+        """End like a killed process: what it has sent still arrives, and nothing is cleaned up."""
+        self._is_dead = True
+        self._streams.clear()
+        self._network.node_died(self.node)
+
     def pump(self) -> None:
         """Let the core say what it wants, and do it. Call it after any input."""
+        if self._is_dead:
+            return
         core = self.core
         now_us = self.clock.now_us()
         core.flush(now_us)

@@ -109,13 +109,18 @@ class StagedCopy:
         self, shard: ShardId, index: Index, term: Term
     ) -> tuple[MachineState, dict[bytes, Stored], set[Expiry]]:
         """The snapshot; raises ``CopyRefused`` unless all chunks are there and are that shard's state at that entry."""
+        state, items, expiries = self.decode()
+        if (state.shard, state.last_applied, state.last_applied_term) != (shard, index, term):
+            raise CopyRefused(f"a copy is of shard {state.shard} at {state.last_applied}, not what was announced")
+        return state, items, expiries
+
+    def decode(self) -> tuple[MachineState, dict[bytes, Stored], set[Expiry]]:
+        """Raises ``CopyRefused`` if a chunk is missing."""
         whole = b"".join(self._pieces)
         if not self._pieces or len(self._pieces) != self._count or zlib.crc32(whole) != self._whole_checksum:
             raise CopyRefused(f"{len(self._pieces)} chunks of {self._count} are no whole copy")
         fields, sessions, items, *later = marshal.loads(whole)
         state = _state(fields, sessions)
-        if (state.shard, state.last_applied, state.last_applied_term) != (shard, index, term):
-            raise CopyRefused(f"a copy is of shard {state.shard} at {state.last_applied}, not what was announced")
         expiries = {(expires_ms, key) for expires_ms, key in later[0]} if later else set()
         found = {key: Expiring(*stored) if len(stored) > 2 else Stored(*stored) for key, *stored in items}
         return state, found, expiries

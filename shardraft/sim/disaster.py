@@ -95,6 +95,8 @@ class Disaster:
         self._check_fencing()
         self._clients.await_progress(self._wait)
         self._clients.finish(self._wait, [shard for shard in self._shards if self._was_recovered(shard)])
+        if world.options.transactions:
+            self._wait(lambda: not world.unfinished_transactions(), "a transaction stays open or keeps its keys")
         compared = 0
         for shard in self._shards:
             self._probe(shard)

@@ -27,6 +27,7 @@ class SimulationOptions:
     None let the seed choose: limits small enough that logs are compacted and copies sent within seconds.
     ``locks``: further clients contend for a lock, keep keys alive, and close their sessions.
     ``contention``: further clients compete for keys with transactions, counters and prefix deletions.
+    ``transactions``: further clients run transactions across shards while backups are taken (``sim.cross_shard``).
     ``machines``: further clients share a replicated object, and have every result and query checked.
     ``local_replicas``: further clients keep prefixes in memory, and have their states and ages checked.
     ``planner``: the real stewards run, the spares join, and hosts are drained and lost for good.
@@ -47,6 +48,7 @@ class SimulationOptions:
     upgrades: bool = False
     locks: bool = False
     contention: bool = False
+    transactions: bool = False
     machines: bool = False
     local_replicas: bool = False
     disaster: bool = False

@@ -7,13 +7,56 @@ from typing import Any, Final
 
 from shardraft.admin.procedure import Effect, GetDeadline, GetMap, Procedure, Receive, Send, Sleep
 from shardraft.errors import ShardraftError
+from shardraft.sim.client import SimClient
 from shardraft.sim.world import World
 from shardraft.types import NEVER_US
 from shardraft_router.core import Call, HostCall, RouterLimits
+from shardraft_router.core.tasks import Steps
 
 _TIMEOUT_US: Final = 10_000_000
 _REPLY_US_MAX: Final = 60_000_000
 _STEP_US: Final = 2_000
+
+
+def run_as_task(client: SimClient, procedure: Procedure[object]) -> Steps:
+    """Run a procedure beside the other clients, as a task of ``client``. Raises the procedure's error."""
+    core, clock = client.core, client.clock
+    calls: dict[Send, HostCall] = {}
+    effect = _resume(procedure, None, None)
+    while effect is not None:
+        value: object = None
+        error: ShardraftError | None = None
+        if isinstance(effect, Send):
+            core.pin(effect.endpoint)
+            calls[effect] = _send(client, effect)
+        elif isinstance(effect, Receive):
+            awaited = [calls.pop(send) for send in effect.sent]
+            yield from awaited
+            value = [each.error or each.reply for each in awaited]
+        elif isinstance(effect, Sleep):
+            if effect.duration_us:
+                yield core.tasks.sleep(effect.duration_us)
+            value = clock.now_us()
+        elif isinstance(effect, GetMap):
+            known = core.await_map(effect.deadline_us)
+            yield known
+            value, error = core.shard_map, known.error
+        else:
+            value = clock.now_us() + _TIMEOUT_US if isinstance(effect, GetDeadline) else effect.function()
+        effect = _resume(procedure, value, error)
+
+
+def _resume(procedure: Procedure[object], value: object, error: ShardraftError | None) -> Effect | None:
+    try:
+        return procedure.send(value) if error is None else procedure.throw(error)
+    except StopIteration:
+        return None
+
+
+def _send(client: SimClient, effect: Send) -> HostCall:
+    call = client.core.ask_host(effect.endpoint, effect.with_id, effect.deadline_us, effect.changes)
+    call.patience_us = _TIMEOUT_US if effect.deadline_us == NEVER_US else 0
+    return call
 
 
 class SimAdmin:
@@ -43,10 +86,7 @@ class SimAdmin:
     def _perform(self, effect: Effect) -> object:
         core, clock = self._client.core, self._client.clock
         if isinstance(effect, Send):
-            call = self._calls[effect] = core.ask_host(
-                effect.endpoint, effect.with_id, effect.deadline_us, effect.changes
-            )
-            call.patience_us = _TIMEOUT_US if effect.deadline_us == NEVER_US else 0
+            self._calls[effect] = _send(self._client, effect)
             return None
         if isinstance(effect, Receive):
             calls = [self._calls.pop(send) for send in effect.sent]

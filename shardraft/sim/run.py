@@ -15,6 +15,7 @@ from shardraft.sim.checks.history import Operation, OperationKind
 from shardraft.sim.checks.linearizable import check
 from shardraft.sim.client import SimClient
 from shardraft.sim.contention import ContentionWorkload
+from shardraft.sim.cross_shard import CrossShardWorkload
 from shardraft.sim.disaster import Disaster
 from shardraft.sim.empty_disks import EmptyDisks
 from shardraft.sim.failure import SimulationFailure
@@ -74,13 +75,15 @@ class Simulation:
         self.world = World(options, listener)
         self.faults = Faults(self.world)
         self._identity_checks: dict[str, int] = {}
-        self._workloads: list[ContentionWorkload | MachineWorkload | ReplicaWorkload] = []
+        self._workloads: list[ContentionWorkload | MachineWorkload | ReplicaWorkload | CrossShardWorkload] = []
         if options.contention:
             self._workloads.append(ContentionWorkload(self.world))
         if options.machines:
             self._workloads.append(MachineWorkload(self.world))
         if options.local_replicas:
             self._workloads.append(ReplicaWorkload(self.world))
+        if options.transactions:
+            self._workloads.append(CrossShardWorkload(self.faults))
         self.probes = Probes(self.world)
 
     def run(self, progress: Progress | None = None) -> Report:

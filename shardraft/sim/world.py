@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import attrs
 
@@ -26,7 +26,7 @@ from shardraft.host.events import (
     ReplicaCreated,
     RequestReceived,
 )
-from shardraft.host.messages import LevelNotice, PeerMessage
+from shardraft.host.messages import LevelNotice, PeerMessage, TransactionMessage
 from shardraft.host.turn import Turn
 from shardraft.raft.ready import BecameLeader, Role
 from shardraft.shards.shard_map import HostPlace, ShardMap
@@ -60,6 +60,9 @@ LEARNERS_FROM: Final[HostId] = 101
 CLIENTS_FROM: Final[Node] = 1001
 """Voter hosts are numbered from 1, learners and clients from here."""
 
+StepFilter: TypeAlias = Callable[[TransactionMessage, Callable[[], None]], bool]
+"""Returns whether the message is sent now. The second argument sends it, at any later time."""
+
 
 class World:
     """One simulated cluster. The same options give the same world, event by event."""
@@ -80,6 +83,7 @@ class World:
         self.happened: dict[str, int] = {}
         """How often each of the ``HAPPENINGS`` came to pass."""
         self.on_elected: Callable[[Process], None] = lambda process: None
+        self.step_filters: list[StepFilter] = []
         self.copies_installed = 0
         self._standings = Standings()
         self.processes: dict[HostId, Process] = {}
@@ -107,6 +111,8 @@ class World:
         workload = options.workload or vary_workload(self.random)
         if options.crowded:
             workload = crowd(workload, options.seed)
+        if options.transactions and options.workload is None:
+            workload = attrs.evolve(workload, think_ms=5 * workload.think_ms)  # Spend the run's time on transactions.
         self.judge = Judge(self.shard_map, self.invariants)
         self.workload = Workload(self.agenda, self.random, workload, self.judge, self.config.limits)
         self.watchers = WatchingPrograms(self) if options.watchers else None
@@ -324,6 +330,7 @@ class World:
         self.network.special.clear()
         self.network.lines.clear()
         self.network.cut.clear()
+        self.step_filters.clear()
         if self.programs is not None:
             self.programs.finish()
         for node in sorted(self.processes):
@@ -372,6 +379,18 @@ class World:
         """Has every replica of the process applied everything that is committed?"""
         return process.node in self.absent or is_caught_up(process, self.shard_map, self.invariants)
 
+    def unfinished_transactions(self) -> str:
+        """Names a leader that still has a record, hold or receipt; empty if there is none."""
+        for shard in self.shard_map.shards:
+            leader = self.leader_of(shard.shard)
+            if leader is None or leader.host is None:
+                return f"shard {shard.shard} has no leader"
+            table = leader.host.voters[shard.shard].machine.transactions
+            if table.records or table.holds or table.receipts:
+                left = f"{len(table.records)} records, {len(table.holds)} holds and {len(table.receipts)} receipts"
+                return f"shard {shard.shard} still has {left}"
+        return ""
+
     def has_settled(self) -> bool:
         """Has every shard a leader and settled members, and has every process applied all that is committed?"""
         if self.levels is not None and not self.levels.has_risen(self.absent):
@@ -384,6 +403,19 @@ class World:
 
     def peer_frame(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> None:
         """One frame between voter hosts; it is dropped when they have no connection."""
+        if self.step_filters and messages:
+            messages = tuple([message for message in messages if self._passes_filters(source, target, message)])
+            if not messages:
+                return
+        self._send_frame(source, target, messages)
+
+    def _passes_filters(self, source: HostId, target: HostId, message: PeerMessage) -> bool:
+        if not isinstance(message, TransactionMessage):
+            return True
+        send = partial(self._send_frame, source, target, (message,))
+        return all(passes(message, send) for passes in self.step_filters)
+
+    def _send_frame(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> None:
         if not self.peers.passes_on(source, target):
             return
         network, take = self.network, self.processes[target].take

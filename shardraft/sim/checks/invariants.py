@@ -34,6 +34,7 @@ from shardraft.host.turn import Turn
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import BatchCodec, Stored
 from shardraft.kv.machine import MachineImage
+from shardraft.kv.transactions.steps import Begin, decode_steps
 from shardraft.raft.entry import Entry, EntryKind
 from shardraft.raft.messages import AppendEntriesReply, RequestVote, RequestVoteReply
 from shardraft.raft.ready import BecameLeader, Campaigned, HardState, LogWrite, Role, StateLost
@@ -144,7 +145,7 @@ class Invariants:
         self._hang_us_max = election_timeout_us * 1_010_000 // (1_000_000 - config.raft.rho_ppm)
         """A write that takes longer hangs, whatever a clock that drifts shows."""
         self._office_us_max = self._hang_us_max + 2_500 * config.raft.heartbeat_ms
-        self._shards = {shard.shard: _Shard(ShardOracle(codec, config.limits)) for shard in shard_map.shards}
+        self._shards = {each.shard: _Shard(ShardOracle(codec, config.limits, each.shard)) for each in shard_map.shards}
         self.members = Members(shard_map, self.stores)
         self._hard_states: dict[_Place, HardState] = {}
         self._seen: defaultdict[HostId, dict[ShardId, tuple[Index, Index]]] = defaultdict(dict)
@@ -166,9 +167,17 @@ class Invariants:
         return self._shards[shard].committed[index]
 
     def keys_named_after(self, shard: ShardId, index: Index, codec: BatchCodec) -> set[bytes]:
-        """The keys of all batches behind ``index`` that ever lay on a disk. Only asked for membership."""
+        """The keys of all batches after ``index`` that were ever on a disk, and of all transactions across shards.
+
+        A recovery may revive a transaction of any age. The order of the result is undefined.
+        """
         later = [entry for _, _, entry in self._shards[shard].written.values() if entry.index > index]
-        return {key for each in later if each.kind == EntryKind.BATCH for key in codec.decode_batch(each.payload).keys}
+        batches = [codec.decode_batch(each.payload) for each in later if each.kind == EntryKind.BATCH]
+        for coordinator in self._shards.values():
+            for _, _, entry in coordinator.written.values():
+                if entry.kind == EntryKind.TRANSACTION:
+                    batches += [step.batch for step in decode_steps(entry.payload) if isinstance(step, Begin)]
+        return {key for batch in batches for key in batch.keys}
 
     def _place(self, host: HostId, shard: ShardId) -> _Place:
         return host, shard, self.stores[host].replicas.get(shard, NO_REPLICA)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, TypeAlias
 
 import attrs
 
@@ -30,10 +30,16 @@ from shardraft.kv.commands import (
 )
 from shardraft.kv.counters import ADD_VALUE, parse_counter
 from shardraft.kv.expiries import EXPIRY_BUDGET
+from shardraft.kv.transactions.steps import TransactionId
+from shardraft.kv.transactions.table import EXPIRY_DELAY_MS
 from shardraft.raft.entry import Entry, EntryKind
-from shardraft.types import Index, Revision, SessionId
+from shardraft.sim.checks.steps import StepOracle
+from shardraft.types import Index, Revision, SessionId, ShardId
 
 _ABSENT: Final[tuple[Revision, bytes | None]] = (0, None)
+
+Origin: TypeAlias = tuple[str, ShardId, int]
+"""Equal for the changes of one atomic batch or transaction, in all shards."""
 
 
 @attrs.define(slots=True)
@@ -47,7 +53,10 @@ class _Session:
 class ShardOracle:
     """One shard's committed history. ``items`` is its state after ``applied_index``: key to (revision, value)."""
 
-    def __init__(self, codec: BatchCodec, limits: Limits) -> None:
+    def __init__(self, codec: BatchCodec, limits: Limits, shard: ShardId = 1) -> None:
+        self.transactions = StepOracle(shard, self)
+        self._shard = shard
+        self._origins: dict[Revision, Origin] = {}
         self.applied_index: Index = 0
         self.revision: Revision = 0
         self.operations = 0
@@ -81,6 +90,8 @@ class ShardOracle:
                 del self._sessions[name]
         elif entry.kind == EntryKind.KEY_EXPIRY:
             self._expire_keys(entry.payload)
+        elif entry.kind == EntryKind.TRANSACTION:
+            self.transactions.apply(entry)
         self._revisions.append(self.revision)
 
     def _expire_keys(self, budget: bytes) -> None:
@@ -91,7 +102,11 @@ class ShardOracle:
                 return
             self._rows.remove((expires_ms, key))
             bytes_left -= sizes.get(key, 0)
-            if self.expires_ms.get(key) == expires_ms:
+            if self.expires_ms.get(key) != expires_ms:
+                continue
+            if self.transactions.is_held(key, to_write=True):
+                self._set_expiry(KEEP, key, with_ttl(EXPIRY_DELAY_MS))
+            else:
                 del self.items[key], self.expires_ms[key]
                 self.revision += 1
                 self.expired.add(key)
@@ -107,6 +122,8 @@ class ShardOracle:
         applied = session.applied.setdefault(batch.sequence, set())
         positions = list(batch.positions) or list(range(len(batch.keys)))
         fresh = [place for place, position in enumerate(positions) if position not in applied]
+        if self.transactions.blocks(batch, fresh):
+            return
         self.duplicates += len(positions) - len(fresh)
         start = 0
         for size in batch.groups or ([len(positions)] if batch.atomic else [1] * len(positions)):
@@ -121,6 +138,7 @@ class ShardOracle:
         self.revision += len(places)
         if len(places) == 1 or self._all_hold(batch, places, first):
             for revision, place in enumerate(places, first):
+                self._origins[revision] = ("batch", self._shard, first)
                 self._apply_operation(batch, place, revision)
 
     def _admit(self, batch: Batch, time_us: int) -> _Session | None:
@@ -192,7 +210,32 @@ class ShardOracle:
         self._written[key, revision] = value
         self.changes.append((key, revision, value))
 
+    # For ``StepOracle``.
+
+    def is_new(self, batch: Batch) -> bool:
+        """Whether the session accepts the batch and has no result for it."""
+        session = self._admit(batch, self.time_us)
+        return session is not None and not session.applied.get(batch.sequence)
+
+    def store_result(self, batch: Batch) -> None:
+        session = self._admit(batch, self.time_us) if batch.session in self._sessions else None
+        if session is not None:
+            session.applied[batch.sequence] = set(range(len(batch.keys)))
+
+    def conditions_hold(self, batch: Batch, positions: list[int]) -> bool:
+        return self._all_hold(batch, positions, self.revision + 1)
+
+    def write_part(self, transaction: TransactionId, part: Batch) -> None:
+        for position in range(len(part.keys)):
+            self.operations += 1
+            self.revision += 1
+            self._origins[self.revision] = ("transaction", transaction[0], transaction[1])
+            self._apply_operation(part, position, self.revision)
+
     # What others compare with.
+
+    def origin_of(self, revision: Revision) -> Origin:
+        return self._origins.get(revision, ("expiry", self._shard, revision))
 
     def at(self, key: bytes, index: Index) -> tuple[Revision, bytes | None]:
         """Revision and value of ``key`` after the entry at ``index``; (0, None) when it is absent."""

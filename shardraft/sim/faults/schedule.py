@@ -20,6 +20,7 @@ from shardraft.sim.faults.links import LinkFaults
 from shardraft.sim.faults.members import MemberFaults
 from shardraft.sim.faults.moves import MoveFaults
 from shardraft.sim.faults.parents import ParentFaults
+from shardraft.sim.faults.transactions import TransactionFaults
 from shardraft.sim.network import LinkQuality, Node, bad_quality, both_ways, show_directions
 from shardraft.sim.process import Process
 from shardraft.sim.world import World
@@ -78,7 +79,11 @@ class Faults:
         if names is not None:
             return named(self.available(), names)
         chosen = self.random.sample(kinds, self.random.randint(_KINDS_MIN, len(kinds)))
+        chosen += self._of_transactions() * (len(chosen) // 5)
         return chosen + self._of_hosts() * (1 + len(chosen) // 8)  # Nearly every second fault gives the planner work.
+
+    def _of_transactions(self) -> list[Fault]:
+        return list(TransactionFaults(self).kinds) if self._world.options.transactions else []
 
     def _of_hosts(self) -> list[Fault]:
         stewards = self._world.stewards
@@ -111,6 +116,7 @@ class Faults:
             kinds += MemberFaults(self, self.leaders).kinds
         if self._world.locks is not None:
             kinds += self._world.locks.fault_kinds
+        kinds += self._of_transactions()
         if self._world.learners():
             kinds += [self._crash_learner, self._cut_learner]
         return kinds

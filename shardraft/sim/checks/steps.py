@@ -1,0 +1,118 @@
+"""The oracle's rules for transaction entries. They share no logic with ``kv.transactions``.
+
+The limits on records and holds are left out, because simulated workloads stay far below them.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from shardraft.kv.commands import KEEP, Batch
+from shardraft.kv.transactions.steps import (
+    ENTRY_STEPS_MAX,
+    Abort,
+    Apply,
+    Begin,
+    Commit,
+    End,
+    OpenList,
+    Prepare,
+    TransactionId,
+    decode_steps,
+)
+from shardraft.raft.entry import Entry
+from shardraft.types import ShardId
+
+
+class ShardData(Protocol):
+    """The keys and sessions of a shard, as ``ShardOracle`` keeps them."""
+
+    def is_new(self, batch: Batch) -> bool: ...
+
+    def store_result(self, batch: Batch) -> None: ...
+
+    def conditions_hold(self, batch: Batch, positions: list[int]) -> bool: ...
+
+    def write_part(self, transaction: TransactionId, part: Batch) -> None: ...
+
+
+class StepOracle:
+    """One shard's records and holds. It never forgets an applied part or an open list."""
+
+    def __init__(self, shard: ShardId, data: ShardData) -> None:
+        self.commits = 0
+        self._shard = shard
+        self._data = data
+        self._records: dict[TransactionId, Begin] = {}
+        self._holds: dict[TransactionId, dict[bytes, bool]] = {}
+        """For each key, whether it is written."""
+        self._applied: set[TransactionId] = set()
+        self._open_lists: dict[ShardId, list[OpenList]] = {}
+
+    def is_held(self, key: bytes, to_write: bool) -> bool:
+        return any(key in keys and (to_write or keys[key]) for keys in self._holds.values())
+
+    def blocks(self, batch: Batch, positions: list[int]) -> bool:
+        return bool(self._holds) and any(self.is_held(batch.keys[at], batch.kinds[at] != KEEP) for at in positions)
+
+    def apply(self, entry: Entry) -> None:
+        for number, step in enumerate(decode_steps(entry.payload), entry.index * ENTRY_STEPS_MAX):
+            if isinstance(step, Begin):
+                self._begin((self._shard, number), step)
+            elif isinstance(step, Prepare):
+                self._prepare((step.coordinator, step.number), step.batch)
+            elif isinstance(step, Commit):
+                self.commits += int((self._shard, step.number) in self._holds)
+                self._write((self._shard, step.number), step.batch)
+            elif isinstance(step, Apply):
+                self._write((step.coordinator, step.number), step.batch)
+            elif isinstance(step, OpenList):
+                self._merge(step)
+            else:
+                self._finish((self._shard, step.number), step)
+
+    def _begin(self, transaction: TransactionId, step: Begin) -> None:
+        batch, batches = step.batch, [each.batch for each in self._records.values()]
+        is_open = any((each.session, each.sequence) == (batch.session, batch.sequence) for each in batches)
+        if not step.is_read and (not self._data.is_new(batch) or is_open):
+            return
+        positions = [position for position, shard in enumerate(step.shards) if shard == self._shard]
+        if self.blocks(batch, positions):
+            return
+        if not self._data.conditions_hold(batch, positions):
+            self._data.store_result(batch)
+        else:
+            self._hold(transaction, batch, positions)
+            self._records[transaction] = step
+
+    def _prepare(self, transaction: TransactionId, part: Batch) -> None:
+        if transaction in self._holds or transaction in self._applied or self._is_finished(transaction):
+            return
+        positions = list(range(len(part.keys)))
+        if not self.blocks(part, positions) and self._data.conditions_hold(part, positions):
+            self._hold(transaction, part, positions)
+
+    def _hold(self, transaction: TransactionId, batch: Batch, positions: list[int]) -> None:
+        written = {batch.keys[at] for at in positions if batch.kinds[at] != KEEP}
+        self._holds[transaction] = {batch.keys[at]: batch.keys[at] in written for at in positions}
+
+    def _write(self, transaction: TransactionId, part: Batch) -> None:
+        if self._holds.pop(transaction, None) is not None:
+            self._applied.add(transaction)
+            self._data.write_part(transaction, part)
+
+    def _finish(self, transaction: TransactionId, step: End | Abort) -> None:
+        if transaction not in self._records or (isinstance(step, Abort) and transaction in self._applied):
+            return
+        begin = self._records.pop(transaction)
+        self._holds.pop(transaction, None)
+        if step.result is not None:
+            self._data.store_result(begin.batch)
+
+    def _merge(self, received: OpenList) -> None:
+        self._open_lists.setdefault(received.coordinator, []).append(received)
+        self._holds = {name: keys for name, keys in self._holds.items() if not self._is_finished(name)}
+
+    def _is_finished(self, transaction: TransactionId) -> bool:
+        lists, number = self._open_lists.get(transaction[0], []), transaction[1]
+        return any(number // ENTRY_STEPS_MAX <= each.index and number not in each.numbers for each in lists)

@@ -1,0 +1,191 @@
+"""Compares what the clients of ``--transactions`` were told with the versions that the shards committed.
+
+Nothing here knows the commit protocol. Each attempt writes a value of its own, so a version identifies its writer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import attrs
+
+from shardraft.kv.commands import ABSENT
+from shardraft.shards.keyspace import user_key
+from shardraft.shards.shard_map import ShardMap
+from shardraft.sim.checks.oracle import Origin, ShardOracle
+from shardraft.sim.checks.serializable import Transaction, find_cycle
+from shardraft.sim.failure import SimulationFailure
+from shardraft.types import INTEGER_MAX, Revision, ShardId
+
+_VALUE_STEP: Final = 1_000_000
+"""Values are multiples of this, so that ``add`` works on them and its results differ from every value that is put."""
+
+
+@attrs.define(slots=True, eq=False)
+class Attempt:
+    """One atomic operation as its client saw it. ``applied`` is "yes", "no" or "unknown"."""
+
+    name: str
+    value: bytes
+    began: int
+    ended: int = INTEGER_MAX
+    applied: str = "unknown"
+    reads: dict[bytes, Revision] = attrs.field(factory=dict)
+    puts: list[bytes] = attrs.field(factory=list)
+    deletes: list[bytes] = attrs.field(factory=list)
+    origin: Origin | None = None
+
+
+@attrs.frozen(slots=True)
+class _Version:
+    revision: Revision
+    value: bytes | None
+    committed: int
+    """A position in time, like ``Attempt.began``."""
+
+
+class TransactionHistory:
+    """The history of the keys that contain ``marker``. Every method may raise ``SimulationFailure``."""
+
+    def __init__(self, shard_map: ShardMap, oracles: Mapping[ShardId, ShardOracle], marker: bytes) -> None:
+        self._shard_map = shard_map
+        self._oracles = oracles
+        self._marker = marker
+        self._position = 0
+        self._changes_seen = dict.fromkeys(oracles, 0)
+        self._attempts: dict[bytes, Attempt] = {}
+        self._versions: dict[bytes, list[_Version]] = {}
+        self._numbers: dict[tuple[bytes, Revision], int] = {}
+        self._writes: dict[Origin, dict[bytes, int]] = {}
+
+    # Recording.
+
+    def now(self) -> int:
+        """A new position in time, later than all that is committed so far."""
+        for shard, oracle in self._oracles.items():
+            for routing_key, revision, value in oracle.changes[self._changes_seen[shard] :]:
+                if self._marker in routing_key:
+                    key = user_key(routing_key, self._shard_map.partitioning)
+                    self._record(key, _Version(revision, value, self._position + 1), oracle.origin_of(revision))
+            self._changes_seen[shard] = len(oracle.changes)
+        self._position += 2
+        return self._position
+
+    def _record(self, key: bytes, version: _Version, origin: Origin) -> None:
+        versions, writes = self._versions_of(key), self._writes.setdefault(origin, {})
+        attempt = self._attempts.get(version.value or b"")
+        if attempt is not None:
+            if key in writes or attempt.origin not in (None, origin):
+                raise SimulationFailure(f"exactly once: {attempt.name} was applied twice")
+            attempt.origin = origin
+        writes[key] = self._numbers[key, version.revision] = len(versions)
+        versions.append(version)
+
+    def _versions_of(self, key: bytes) -> list[_Version]:
+        return self._versions.setdefault(key, [_Version(ABSENT, None, 0)])
+
+    def _written_by(self, attempt: Attempt) -> dict[bytes, int]:
+        return {} if attempt.origin is None else self._writes[attempt.origin]
+
+    def begin(self, kind: str) -> Attempt:
+        number = len(self._attempts) + 1
+        attempt = Attempt(f"{kind} {number}", b"%d" % (number * _VALUE_STEP), self.now())
+        self._attempts[attempt.value] = attempt
+        return attempt
+
+    def read(self, attempt: Attempt, key: bytes, revision: Revision, value: bytes | None) -> None:
+        self.now()
+        version = self._versions_of(key)[self._numbers.get((key, revision), 0)]
+        if (version.revision, version.value) != (revision, value):
+            raise SimulationFailure(f"{attempt.name} read a version of {key!r} that was never committed")
+        attempt.reads[key] = revision
+
+    def end(self, attempt: Attempt, applied: str) -> None:
+        attempt.applied = applied
+        if applied == "yes":
+            attempt.ended = self.now()
+            missing = [key for key in attempt.puts if key not in self._written_by(attempt)]
+            if missing:
+                raise SimulationFailure(f"{attempt.name} was acknowledged before it was applied to {missing}")
+
+    def end_with_conflict(self, attempt: Attempt, key: bytes, found: Revision) -> None:
+        """A conflict writes nothing, but it is a linearizable read of the key whose condition failed."""
+        if attempt.reads.get(key, found) == found:
+            raise SimulationFailure(f"{attempt.name} reports a conflict on {key!r}, whose condition held")
+        self.end(attempt, "no")
+        conflict = self.begin(f"conflict of {attempt.name}, read")
+        conflict.began, conflict.reads = attempt.began, {key: found}
+        self.end(conflict, "yes")
+
+    # Checks.
+
+    def _check_atomic(self) -> None:
+        for attempt in self._attempts.values():
+            written = self._written_by(attempt)
+            if written and not set(attempt.puts) <= written.keys() <= {*attempt.puts, *attempt.deletes}:
+                raise SimulationFailure(f"atomicity: {attempt.name} put {attempt.puts}, but {list(written)} changed")
+
+    def check_serializable(self, is_complete: bool) -> int:
+        """Return how many operations were ordered. Unless ``is_complete``, some may still lack part of their writes."""
+        self.now()
+        if is_complete:
+            self._check_atomic()
+        history, unclaimed = [], dict(self._writes)
+        for attempt in self._attempts.values():
+            writes = {} if attempt.origin is None else unclaimed.pop(attempt.origin)
+            if writes and attempt.applied == "no":
+                raise SimulationFailure(f"{attempt.name} was reported as not applied, but it was applied")
+            if writes or attempt.applied == "yes":
+                history.append(self._transaction(attempt, writes, is_complete))
+        for writes in unclaimed.values():
+            name = f"expiry, delete or add {writes}"
+            history.append(Transaction(name, 0, self._visible_at(writes), {}, writes))
+        cycle = find_cycle(history)
+        if cycle is not None:
+            raise SimulationFailure(f"not strictly serializable: {cycle}")
+        return len(history)
+
+    def _visible_at(self, writes: dict[bytes, int]) -> int:
+        """Once one write is committed, a reader could see it, so all that begins later must see the others too."""
+        return min([self._versions[key][number].committed for key, number in writes.items()], default=INTEGER_MAX)
+
+    def _transaction(self, attempt: Attempt, writes: dict[bytes, int], is_complete: bool) -> Transaction:
+        ended = min(attempt.ended, self._visible_at(writes))
+        # A delete that changed nothing has found its key absent.
+        seen = {key: ABSENT for key in attempt.deletes if key not in writes and is_complete}
+        reads: dict[bytes, list[int]] = {}
+        for key, revision in attempt.reads.items():
+            if seen.setdefault(key, revision) != revision:
+                raise SimulationFailure(f"atomicity: {attempt.name} was applied without its delete of {key!r}")
+        for key, revision in seen.items():
+            if revision == ABSENT:
+                earlier = enumerate(self._versions_of(key)[: writes.get(key)])
+                reads[key] = [number for number, each in earlier if each.value is None and each.committed <= ended]
+            elif (key, revision) in self._numbers:
+                reads[key] = [self._numbers[key, revision]]
+            else:
+                raise SimulationFailure(f"{attempt.name} saw revision {revision} of {key!r}, which was never committed")
+        return Transaction(attempt.name, attempt.began, ended, reads, writes)
+
+    def total_added(self, keys: Sequence[bytes]) -> int:
+        """The sum of all that ``add`` has added to these keys."""
+        total = 0
+        for key in keys:
+            counts = [int(version.value or b"0") for version in self._versions_of(key)]
+            total += sum([count - counts[number - 1] for number, count in enumerate(counts) if count % _VALUE_STEP])
+        return total
+
+    def check_backup(self, began: int, revisions: Mapping[ShardId, Revision]) -> None:
+        """Check a backup that was started at ``began`` and holds each shard up to one of ``revisions``."""
+        for attempt in self._attempts.values():
+            written = self._written_by(attempt)
+            saved = [
+                key
+                for key, number in written.items()
+                if self._versions[key][number].revision <= revisions[self._shard_map.locate(key)[0].shard]
+            ]
+            if saved and len(saved) < len({*written, *attempt.puts}):
+                raise SimulationFailure(f"a backup holds only part of {attempt.name}: {saved}")
+            if written and not saved and attempt.ended < began:
+                raise SimulationFailure(f"a backup lacks {attempt.name}, which was acknowledged before it began")
