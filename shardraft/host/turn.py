@@ -254,6 +254,15 @@ class OutdatedBackup:
     advice: str = "this backup may contain partial transactions: upgrade the program that makes backups"
 
 
+@attrs.frozen(slots=True)
+class TransactionOutcomeLost:
+    """After a recovery, a transaction that ``shard`` coordinated may be applied in only some of ``participants``."""
+
+    shard: ShardId
+    number: int
+    participants: tuple[ShardId, ...]
+
+
 HostNote: TypeAlias = (
     RaftNote
     | LearnerNote
@@ -265,6 +274,7 @@ HostNote: TypeAlias = (
     | ReplicaLeft
     | LevelChanged
     | DiskSpaceNote
+    | TransactionOutcomeLost
 )
 
 

@@ -348,7 +348,7 @@ class Machine:
         evaluation = _Evaluation(self.get, self.time_us)
         evaluation.renew(key, found, EXPIRY_DELAY_MS)
         self._install(evaluation)
-        self.transactions.overdue_keys[key] = True
+        self.transactions.note_overdue(key, self.time_us)
 
     def revision_of(self, key: bytes) -> Revision:
         """What a condition on ``key`` is compared with; 0 if it is absent."""

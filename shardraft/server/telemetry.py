@@ -14,7 +14,14 @@ from typing import Final
 import attrs
 
 from shardraft.errors import ErrorCode
-from shardraft.host.turn import CopyImpossible, DiskSpaceNote, HostNote, OutdatedBackup, ReplicaStopped
+from shardraft.host.turn import (
+    CopyImpossible,
+    DiskSpaceNote,
+    HostNote,
+    OutdatedBackup,
+    ReplicaStopped,
+    TransactionOutcomeLost,
+)
 from shardraft.learner.ready import WHOLE_LINK, LearnerNote
 from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
 from shardraft.transport.notes import ConnectFailed, ConnectionRefused, HandlerFailed, TransportNote
@@ -173,7 +180,7 @@ class Telemetry:
     def _level_of(self, note: HostNote) -> int:
         if isinstance(note, Campaigned):
             return logging.DEBUG
-        if isinstance(note, ReplicaStopped | StateLost):
+        if isinstance(note, ReplicaStopped | StateLost | TransactionOutcomeLost):
             return logging.ERROR
         if isinstance(note, DiskSpaceNote):
             return logging.WARNING

@@ -13,7 +13,7 @@ from typing import Final
 from shardraft.kv.commands import BatchResult
 from shardraft.octets.plain import IN_BYTES
 from shardraft.requests import WriteReply, WriteRequest
-from shardraft.wire.schema import pack_numbers
+from shardraft.wire.schema import pack_numbers, unpack_numbers
 from shardraft.wire.words import PADDING
 
 _REQUEST: Final = struct.Struct("<2I 2I QIIQQ 2I")
@@ -105,7 +105,7 @@ def encode_write_reply(reply: WriteReply) -> bytes:
 
 
 def decode_write_reply(message: bytes) -> WriteReply | None:
-    """The reply in one framed message, None when it is not one of this layout or reports more than outcomes."""
+    """The reply in one framed message, None when it is not one of this layout or has found revisions."""
     if len(message) < _REPLY_BYTES:
         return None
     more: int
@@ -123,6 +123,15 @@ def decode_write_reply(message: bytes) -> WriteReply | None:
     if which != _WRITE or more or zero or near or root != _REPLY_ROOT or write != _REPLY_WRITE or place != 9:
         return None
     end = _REPLY_BYTES + (kind >> 3)
-    if found or revisions or kind & 7 != IN_BYTES or len(message) != 8 + 8 * words or (end + 7) >> 3 != words + 1:
+    if found or kind & 7 != IN_BYTES or len(message) != 8 + 8 * words:
+        return None
+    if revisions:
+        count, start = kind >> 3, (end + 7) & ~7
+        pointer = (count << 6 | IN_BYTES) << 32 | ((count + 7) >> 3) << 2 | 1
+        if revisions != pointer or len(message) != start + 8 * count:
+            return None
+        result = BatchResult(first, message[_REPLY_BYTES:end], (), unpack_numbers(message[start:]))
+        return WriteReply(request_id, result, index)
+    if (end + 7) >> 3 != words + 1:
         return None
     return WriteReply(request_id, BatchResult(first, message[_REPLY_BYTES:end]), index)

@@ -2,9 +2,34 @@
 
 from __future__ import annotations
 
+import attrs
 import pytest
 
-from shardraft.kv.commands import Outcome
+from shardraft.config import Limits
+from shardraft.errors import InvalidArgument, Overloaded, TooLarge, WrongShard
+from shardraft.host.events import DiskSpace, PeerFrameReceived
+from shardraft.host.messages import TransactionMessage
+from shardraft.host.transactions.messages import Receipt, Vote
+from shardraft.host.transactions.wait_queue import SNAPSHOT_READS_MAX
+from shardraft.host.turn import Room
+from shardraft.kv.commands import (
+    ADD,
+    ANY_REVISION,
+    DELETE,
+    KEEP,
+    KEY_HELD,
+    PUT_EXPIRING,
+    TRANSACTIONS_NOT_IN_USE,
+    Outcome,
+    with_ttl,
+)
+from shardraft.kv.counters import ADD_VALUE
+from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
+from shardraft.kv.transactions.table import RECORDS_MAX
+from shardraft.raft.ready import Refused
+from shardraft.requests import Consistency, ReadRequest, ScanRequest, SnapshotRequest
+from shardraft.shards.keyspace import KeyRange
+from tests.host.cluster import Cluster, write_request
 from tests.host.transacting import TransactingCluster, batch_of, check, put
 
 
@@ -42,3 +67,252 @@ def test_a_conflict_in_any_shard_writes_nothing_and_is_final(cluster, failing):
     assert [cluster.read(key)().values for key in keys] == [[None]] * 3
     cluster.write(put(keys[failing]))
     assert cluster.send(batch)().result == result
+
+
+def test_concurrent_transactions_share_entries(cluster):
+    before = cluster.machine(1).last_applied + cluster.machine(2).last_applied
+    keys = [(cluster.key(1, b"%d" % n), cluster.key(2, b"%d" % n)) for n in range(20)]
+    replies = [cluster.transact(put(a), put(b), settle=False) for a, b in keys]
+    cluster.run(0)
+    assert all(reply().result.revisions for reply in replies)
+    assert cluster.machine(1).last_applied + cluster.machine(2).last_applied - before == 4
+
+
+def test_losers_on_a_hot_key_fail_in_one_entry(cluster):
+    before = cluster.machine(1).last_applied
+    replies = [cluster.transact(put(cluster.a, condition=0), put(cluster.b), settle=False) for _ in range(20)]
+    cluster.run(0)
+    assert [reply().result.outcomes[0] for reply in replies] == [Outcome.WRITTEN] + [Outcome.CONFLICT] * 19
+    assert cluster.machine(1).last_applied - before == 3
+
+
+@pytest.mark.parametrize("lost", [Prepare, Vote, Apply, Receipt, OpenList])
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_a_restart_at_any_stage_applies_the_transaction_once(cluster, lost, is_flushed):
+    batch = batch_of(100, [put(cluster.a), put(cluster.b)])
+    cluster.lose(lost)
+    cluster.send(batch)
+    cluster.run(0.1)
+    assert cluster.machine(1).transactions.is_active or cluster.machine(2).transactions.is_active
+    for process in cluster.processes.values() if is_flushed else ():
+        assert cluster.submit(SnapshotRequest(next(cluster.ids), shard=1, timeout_ms=1000), process)()
+    for host in cluster.processes:
+        cluster.crash(host).start(cluster.now_us)
+    for pair in ((1, 2), (1, 3), (2, 3)):
+        cluster.connect(*pair)
+    cluster.finish()
+    assert cluster.value(cluster.a) == cluster.value(cluster.b)
+    assert cluster.send(batch)().result.revisions == (1, 1)
+
+
+def test_leaders_without_a_link_reach_each_other_through_a_third_host(cluster):
+    pair = {cluster.leader_of(shard).host.host for shard in (1, 2)}
+    cluster.disconnect(*pair)
+    cluster.loses = lambda source, target, message: {source, target} == pair
+    assert cluster.transact(put(cluster.a), put(cluster.b))().result.revisions == (1, 1)
+    cluster.connect(*pair)
+
+
+def test_every_kind_of_write_waits_for_an_exclusive_hold(cluster):
+    b, free = cluster.b, cluster.key(2, b"free")
+    cluster.lose(Apply)
+    replies = [
+        cluster.transact(put(cluster.a), put(b, b"40")),
+        cluster.write((ADD, b, ADD_VALUE.pack(0, 2), ANY_REVISION)),
+        cluster.write((KEEP, b, with_ttl(60_000), 2)),
+        cluster.write(put(free), put(b, condition=2), groups=(1, 1)),
+        cluster.write((DELETE, b, b"", 5)),
+    ]
+    assert not any(reply() for reply in replies)
+    assert cluster.machine(2).revision == 0
+    cluster.finish()
+    outcomes = [reply().result.outcomes[-1] for reply in replies[1:]]
+    assert outcomes == [Outcome.ADDED, Outcome.KEPT, Outcome.WRITTEN, Outcome.DELETED]
+    assert replies[1]().result.found_revisions == (42,)
+
+
+def test_a_write_that_meets_the_hold_only_at_apply_is_proposed_again(cluster):
+    cluster.transact(put(cluster.a, b"first"), put(cluster.b), settle=False)
+    cluster.turn(cluster.leader_of(1))
+    assert not cluster.machine(1).transactions.holds
+    assert cluster.write(put(cluster.a, b"second"))().result.first_revision == 2
+    assert cluster.value(cluster.a) == b"second"
+
+
+def test_a_shared_hold_admits_renewals_and_reads_but_nothing_overtakes_a_release(cluster):
+    lock = cluster.b
+    cluster.write(put(lock))
+    cluster.lose(Apply)
+    cluster.transact(put(cluster.a), check(lock, 1))
+    assert cluster.write((KEEP, lock, with_ttl(60_000), 1))().result.outcomes[0] == Outcome.KEPT
+    assert cluster.read(lock)().revisions == cluster.snapshot(lock)().revisions == [1]
+    release = cluster.write((DELETE, lock, b"", 1))
+    later = cluster.transact(check(lock, 1), put(cluster.c))
+    assert not release()
+    cluster.finish()
+    assert (release().result.outcomes[0], later().result.outcomes[0]) == (Outcome.DELETED, Outcome.CONFLICT)
+
+
+def test_small_transactions_do_not_overtake_a_snapshot_read(cluster):
+    keys = [cluster.key(2, b"%d" % n) for n in range(1000)]
+    cluster.lose(Apply)
+    cluster.transact(put(cluster.a), put(keys[0]))
+    audit = cluster.snapshot(cluster.a, *keys)
+    later = cluster.transact(put(keys[1]), put(cluster.c))
+    cluster.finish()
+    assert audit().values == [b"new"] * 2 + [None] * 999
+    assert later().result.revisions
+
+
+@pytest.mark.parametrize("where", ["leader", "follower", "learner"])
+def test_linearizable_reads_wait_for_a_held_key_that_does_not_exist_yet(cluster, where):
+    at = cluster.add_learner(9, 1) if where == "learner" else cluster.leader_of(2 if where == "leader" else 1)
+    consistency = Consistency.LINEARIZABLE if where == "leader" else Consistency.BOUNDED
+    cluster.write(put(cluster.key(2, b"a")), put(cluster.key(2, b"b")))
+    cluster.run(1)
+    cluster.lose(Apply)
+    cluster.transact(put(cluster.a), put(cluster.b))
+
+    def scan(limit=10, within=None):
+        start, end = cluster.key(2, b""), cluster.key(2, b"z")
+        request = ScanRequest(next(cluster.ids), 2, 1, 5000, consistency, start, end, limit, within=within)
+        return cluster.submit(request, at)
+
+    get, whole = cluster.read(cluster.b, consistency=consistency, at=at), scan()
+    unaffected = [scan(limit=1), scan(within=KeyRange(b"a", b"b"))]
+    cluster.run(0.2)
+    assert (get(), whole()) == (None, None)
+    assert [len(page().keys) for page in unaffected] == [1, 1]
+    assert cluster.read(cluster.b, consistency=Consistency.STALE, at=at)().values == [None]
+    cluster.finish()
+    assert (get().values, whole().keys[-1]) == ([b"new"], cluster.b)
+
+
+def test_requests_behind_a_stuck_transaction_are_refused_and_it_is_listed(cluster):
+    cluster.lose(Apply)
+    cluster.transact(put(cluster.a), put(cluster.b))
+    waiting = [cluster.read(cluster.b), cluster.write(put(cluster.b)), cluster.snapshot(cluster.a, cluster.b)]
+    cluster.run(1.2)
+    for reply in [*waiting, cluster.read(cluster.b), cluster.write(put(cluster.b))]:
+        assert (type(reply().error), reply().error.applied) == (Overloaded, "no")
+        assert KEY_HELD in str(reply().error)
+    for shard, expected in ((1, ("committing", 2)), (2, ("prepared", 1))):
+        (listed,) = cluster.leader_of(shard).host.transactions.open_transactions(shard, cluster.now_us)
+        assert (listed.state, listed.waiting_for, listed.age_us) == (*expected, 1_200_000)
+    applied = cluster.machine(2).last_applied
+    cluster.run(2)
+    assert cluster.machine(2).last_applied == applied
+
+
+def test_a_silent_participant_does_not_keep_other_shards_blocked(cluster):
+    batch = batch_of(100, [put(cluster.a), put(cluster.b), put(cluster.c)])
+    cluster.lose(object, to=3)
+    first = cluster.send(batch)
+    cluster.run(1.2)
+    for reply in (first, cluster.send(batch)):
+        assert "shard 3 did not answer" in str(reply().error)
+    assert cluster.snapshot(cluster.a, cluster.b)().values == [None, None]
+    cluster.lose()
+    cluster.send(batch)  # Refused, but its probe is answered.
+    assert cluster.send(batch)().result.revisions == (1, 1, 1)
+
+
+def test_a_held_key_expires_after_the_hold_and_before_the_next(cluster):
+    cluster.write((PUT_EXPIRING, cluster.b, with_ttl(100, b"lease"), 0))
+    cluster.lose(Apply)
+    cluster.transact(put(cluster.a), check(cluster.b, 1))
+    cluster.run(0.5)
+    assert cluster.value(cluster.b) == b"lease"
+    later = cluster.snapshot(cluster.b)
+    cluster.finish()
+    assert later().values == [None]
+
+
+def test_watches_see_what_each_shard_wrote(cluster):
+    gone, absent = cluster.key(2, b"gone"), cluster.key(2, b"absent")
+    cluster.write(put(gone))
+    expiring = (PUT_EXPIRING, cluster.b, with_ttl(60_000, b"v"), 0)
+    cluster.transact(put(cluster.a), (DELETE, absent, b"", 0), expiring, settle=False)
+    cluster.transact(check(cluster.key(1, b"x")), (DELETE, gone, b"", 1))
+    cluster.finish()
+    for process in cluster.processes.values():
+        own, other = (process.host.voters[shard].history.changes_after(shard - 1) for shard in (1, 2))
+        assert (own.keys, own.values, own.reached) == ([cluster.a], [b"new"], 2)
+        assert (other.keys, other.values, other.revisions) == ([cluster.b, gone], [b"v", None], [3, 4])
+
+
+def test_low_disk_space_refuses_new_puts_but_lets_a_prepared_transaction_finish():
+    cluster = TransactingCluster(voters_max=1)
+    cluster.lose(Apply)
+    prepared = cluster.transact(put(cluster.a), put(cluster.b))
+    cluster.leader_of(2).host.step(DiskSpace(cluster.now_us, Room(100 << 20)))
+    cluster.finish()
+    assert prepared().result.revisions == (1, 1)
+    assert "shard 2 are low on disk space" in str(cluster.transact(put(cluster.a), put(cluster.b))().error)
+    assert isinstance(cluster.transact(put(cluster.b), put(cluster.c))().error, Overloaded)
+    assert cluster.transact(put(cluster.a), (DELETE, cluster.b, b"", 1))().result.revisions == (2, 2)
+
+
+def test_a_pause_delays_only_writing_transactions(cluster):
+    cluster.leader_of(1).host.transactions.pause(1, cluster.now_us + 500_000)
+    paused = cluster.transact(put(cluster.a), put(cluster.b))
+    assert cluster.write(put(cluster.a))().result
+    assert cluster.snapshot(cluster.a, cluster.b)().revisions == [1, 0]
+    assert not cluster.machine(1).transactions.last_step_index
+    cluster.run(0.6)
+    assert paused().result.revisions == (2, 1)
+
+
+def test_transactions_beyond_the_limit_of_records_wait_and_are_then_refused():
+    cluster = TransactingCluster(voters_max=1)
+    cluster.lose(Apply)
+    names = [b"%d" % n for n in range(RECORDS_MAX + 1)]
+    replies = [cluster.transact(put(cluster.key(1, n)), put(cluster.key(2, n)), settle=False) for n in names]
+    cluster.run(1.1)
+    assert "too many open or waiting transactions" in str(replies.pop()().error)
+    cluster.finish()
+    assert all(reply().result.revisions for reply in replies)
+
+
+def test_snapshot_reads_beyond_the_limit_take_turns(cluster):
+    cluster.lose(Prepare)
+    replies = [cluster.snapshot(cluster.a, cluster.b) for _ in range(SNAPSHOT_READS_MAX + 1)]
+    assert len(cluster.machine(1).transactions.records) == SNAPSHOT_READS_MAX
+    cluster.finish()
+    assert all(reply().values == [None, None] for reply in replies)
+
+
+def test_a_snapshot_read_that_exceeds_one_reply_is_refused():
+    cluster = TransactingCluster(1)
+    keys = [cluster.key(1 + n % 2, b"%d" % n) for n in range(5)]
+    for key in keys:
+        cluster.write(put(key, bytes(Limits().page_bytes_max // 4)))
+    assert len(cluster.snapshot(*keys[:4])().values) == 4
+    assert isinstance(cluster.snapshot(*keys)().error, TooLarge)
+    cluster.finish()
+
+
+def test_invalid_requests_and_messages_are_refused(cluster):
+    batch = batch_of(100, [put(cluster.a), put(cluster.b)])
+    assert isinstance(cluster.submit(write_request(1000, 2, batch))().error, WrongShard)
+    for reply in (
+        cluster.send(attrs.evolve(batch, atomic=False)),
+        cluster.transact(put(cluster.a), (ADD, cluster.b, ADD_VALUE.pack(0, 1), ANY_REVISION)),
+        cluster.snapshot(cluster.a, cluster.b + bytes(500)),
+        cluster.submit(ScanRequest(1001, 1, 1, 5000, Consistency.SNAPSHOT, b"", b"", 1)),
+    ):
+        assert isinstance(reply().error, InvalidArgument)
+    leader = cluster.leader_of(1)
+    leader.host.step(PeerFrameReceived(cluster.now_us, 2, (TransactionMessage(1, 2, 2, 0, b"truncated"),)))
+    assert cluster.send(batch)().result.revisions == (1, 1)
+    assert any(isinstance(note, Refused) for note in leader.notes)
+
+
+def test_below_the_feature_level_transactions_are_refused_with_that_reason():
+    cluster = Cluster(raised=1)  # The hosts never exchange their levels.
+    cluster.run(2)
+    leader, keys = cluster.leader_of(1), [b"\0\0a", b"\3\0b"]
+    cluster.ask(leader, write_request(1, 1, batch_of(1, [put(key) for key in keys])))
+    cluster.ask(leader, ReadRequest(2, 1, 1, 5000, Consistency.SNAPSHOT, keys))
+    cluster.run(0)
+    assert [str(reply.error) for reply in leader.replies] == [TRANSACTIONS_NOT_IN_USE] * 2

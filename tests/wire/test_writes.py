@@ -142,7 +142,7 @@ def test_a_request_is_written_as_the_library_writes_it(request: WriteRequest) ->
 def test_a_reply_is_written_as_the_library_writes_it(reply: WriteReply) -> None:
     assert encode_reply(reply) == reply_of(reply)
     assert decode_reply(encode_reply(reply)) == reply
-    plain = not (reply.result.found_revisions or reply.result.revisions)
+    plain = not reply.result.found_revisions
     assert (decode_write_reply(encode_reply(reply)) == reply) is plain
 
 

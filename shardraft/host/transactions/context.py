@@ -8,6 +8,7 @@ from shardraft.host.disk_space import RoomWatch
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.transactions.messenger import Messenger
+from shardraft.types import ShardId
 
 
 class Context:
@@ -28,6 +29,8 @@ class Context:
         self.places = places
         self.disk = disk
         self.messenger = messenger
+        self.silent_since_us: dict[ShardId, int] = {}
+        """When a transaction last failed because a shard did not answer. Any message from the shard clears it."""
         self.committed = 0
         self.conflicted = 0
         self.aborted = 0

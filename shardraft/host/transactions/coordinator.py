@@ -9,9 +9,10 @@ from shardraft.host.disk_space import RETRY_MS
 from shardraft.host.pending import Pending
 from shardraft.host.transactions.context import Context
 from shardraft.host.transactions.held_keys import HELD_RETRY_MS
-from shardraft.host.transactions.messages import Receipt, Vote
+from shardraft.host.transactions.messages import OpenListRequest, Receipt, Vote
 from shardraft.host.transactions.participant import read_part
 from shardraft.host.transactions.proposals import Proposals
+from shardraft.host.turn import TransactionOutcomeLost
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import KEY_HELD, OUTCOME_LOST, BatchResult
 from shardraft.kv.transactions.apply import whole_conflict
@@ -19,6 +20,7 @@ from shardraft.kv.transactions.steps import (
     LOST_RESULT,
     Abort,
     Apply,
+    Begin,
     Commit,
     End,
     OpenList,
@@ -37,7 +39,10 @@ SILENCE_ELECTIONS_MAX: Final = 2
 """An uncommitted transaction is aborted once a participant has been silent for this many election timeouts."""
 _US_PER_BYTE: Final = 2
 """Both times grow with the size of the step, so that repeats do not congest a slow link."""
+_READ_TRANSFER_US: Final = 300_000
+"""The same allowance for the values of a snapshot read, whose size is unknown."""
 _UNREACHABLE_RETRY_MS: Final = 250
+_SILENCE_MEMORY_US: Final = 2_000_000
 
 
 def refusal_error(status: Status, participant: ShardId, voter: Voter) -> ShardraftError:
@@ -152,6 +157,8 @@ class Coordinator:
             return
         for client in progress.clients:
             self._answer_finished(progress, step, client)
+        if step.result is not None and not step.result.outcomes:
+            context.outbox.notes.append(TransactionOutcomeLost(self._shard, step.number, tuple(progress.shards)))
         if progress.record.is_committed:
             self._to_notify.update(dict.fromkeys(progress.shards[1:]))
             return
@@ -163,6 +170,18 @@ class Coordinator:
             context.aborted += 1
 
     # Clients.
+
+    def silent_participant_error(self, step: Begin, now_us: int) -> ShardraftError | None:
+        """Refuse a transaction that needs a silent shard, or its retries would keep healthy shards' keys held."""
+        silent = self._context.silent_since_us
+        if not silent or self._machine.sessions.result_of(step.batch) is not None:
+            return None
+        for shard, since_us in silent.items():
+            if now_us - since_us < _SILENCE_MEMORY_US and shard != self._shard and shard in step.shards:
+                silent[shard] = now_us
+                self._context.messenger.send(self._shard, shard, OpenListRequest(), is_retry=True)  # As a probe.
+                return refusal_error(Status.WAITING, shard, self._voter)
+        return None
 
     def attach(self, number: int, client: Pending) -> bool:
         """Answer ``client`` when the transaction ends. Returns False if it is not open."""
@@ -214,6 +233,8 @@ class Coordinator:
         shard = progress.shards[progress.prepared]
         part = part_to_prepare(progress.batch, progress.positions[shard])
         progress.transfer_us = _US_PER_BYTE * sum([len(key) for key in part.keys])
+        if progress.is_read:
+            progress.transfer_us += _READ_TRANSFER_US
         progress.resend_us = now_us + RESEND_US + progress.transfer_us
         step = Prepare(self._shard, progress.number, part, progress.is_read)
         self._context.messenger.send(self._shard, shard, step, is_retry=is_retry)
@@ -298,4 +319,5 @@ class Coordinator:
             elif now_us - progress.heard_us < self._silence_us_max + progress.transfer_us:
                 self._send_prepare(progress, now_us, is_retry=True)
             else:
+                self._context.silent_since_us[progress.waiting_for] = now_us
                 self._abort(progress, None, refusal_error(Status.WAITING, progress.waiting_for, self._voter))

@@ -95,7 +95,11 @@ class TransactionLeader:
             self._fail(client, Status.NO_DISK_SPACE)
         else:
             step = Begin(batch, [shard_map.shard_of(key).shard for key in batch.keys], is_read)
-            self._enqueue(Waiter(step, part_to_prepare(batch, positions_in(step, shard)), client, now_us))
+            error = self.coordinator.silent_participant_error(step, now_us)
+            if error is not None:
+                self._context.pending.fail(client, error)
+            else:
+                self._enqueue(Waiter(step, part_to_prepare(batch, positions_in(step, shard)), client, now_us))
 
     def _enqueue(self, waiter: Waiter) -> None:
         if not self._queue.add(waiter):

@@ -32,11 +32,8 @@ class Receipt:
     result: BatchResult
 
 
-@attrs.frozen(slots=True)
 class OpenListRequest:
-    """A participant asks whether its old holds and receipts are still needed. ``number`` is one of them."""
-
-    number: int
+    """A participant asks whether its old holds and receipts are still needed."""
 
 
 Item: TypeAlias = Prepare | Apply | OpenList | Vote | Receipt | OpenListRequest
@@ -58,7 +55,7 @@ def encode_item(item: Item) -> bytes:
         writer.header(_RECEIPT, 0, 0, item.number)
         writer.result(item.result)
     elif isinstance(item, OpenListRequest):
-        writer.header(_OPEN_LIST_REQUEST, 0, 0, item.number)
+        writer.header(_OPEN_LIST_REQUEST, 0, 0, 0)
     else:
         return encode_step(item)
     return writer.finish()
@@ -82,7 +79,7 @@ def _read_item(reader: Reader) -> Item:
     if kind == _RECEIPT:
         return Receipt(number, reader.result())
     if kind == _OPEN_LIST_REQUEST:
-        return OpenListRequest(number)
+        return OpenListRequest()
     step = read_step(reader, header)
     if isinstance(step, (Prepare, Apply, OpenList)):
         return step

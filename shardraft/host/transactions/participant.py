@@ -98,9 +98,9 @@ class Participant:
         self._inquiry_us = now_us + INQUIRY_US
         table, shard = self._machine.transactions, self._voter.shard
         earlier, self._seen = self._seen, dict.fromkeys([*table.holds, *table.receipts])
-        old = {each[0]: each[1] for each in self._seen if each in earlier and each[0] != shard}
-        for coordinator, number in old.items():
-            self._context.messenger.send(shard, coordinator, OpenListRequest(number), is_retry=True)
+        old = {each[0] for each in self._seen if each in earlier and each[0] != shard}
+        for coordinator in sorted(old):
+            self._context.messenger.send(shard, coordinator, OpenListRequest(), is_retry=True)
 
 
 def _finishes_any(step: OpenList, transactions: list[TransactionId]) -> bool:

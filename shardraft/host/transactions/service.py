@@ -101,6 +101,7 @@ class Transactions:
         while self._messenger.inbox:
             inbox, self._messenger.inbox = self._messenger.inbox, []
             for sender, receiver, item in inbox:
+                self._context.silent_since_us.pop(sender, None)
                 leader = self._leader(receiver, now_us)
                 if leader is not None:
                     leader.received(sender, item, now_us)

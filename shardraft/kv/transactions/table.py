@@ -10,14 +10,13 @@ from shardraft.kv.transactions.steps import Begin, OpenList, TransactionId, enco
 from shardraft.octets.functions import measure
 from shardraft.types import Index, SessionId, ShardId
 
-# These decide the outcome of entries, so they are not settings. Every flush stores the table, and it must fit in
-# one frame of a snapshot together with the sessions.
+# These decide the outcome of entries, so they are not settings. They are small because every flush stores the table.
 RECORDS_MAX: Final = 256
 """Open transactions that one shard coordinates."""
-RECORDS_BYTES_MAX: Final = 5 << 20
+RECORDS_BYTES_MAX: Final = 16 << 20
 """Their stored size."""
-HOLDS_BYTES_MAX: Final = 2304 << 10
-"""The stored size of all holds of one shard: about 50,000 short keys, or a full batch of the longest ones."""
+HOLDS_BYTES_MAX: Final = 8 << 20
+"""The stored size of all holds of one shard."""
 EXPIRY_DELAY_MS: Final = 100
 """A held key that is due to expire lives this much longer."""
 
@@ -89,8 +88,9 @@ class TransactionTable:
         """The last entry that began a writing transaction or applied a part of one. Backups compare it."""
         self.holders: dict[bytes, list[Hold]] = {}
         """By key, oldest first: one exclusive hold, or any number of shared ones."""
-        self.overdue_keys: KeyModes = {}
+        self.overdue_keys: dict[bytes, None] = {}
         """Not replicated: held keys whose expiry was delayed. The leader takes them and keeps new holds off them."""
+        self._overdue_since_us = 0
         self._numbers: dict[tuple[SessionId, int], int] = {}
         self.records_bytes = 0
         self._holds_bytes = 0
@@ -164,9 +164,14 @@ class TransactionTable:
             holders = self.holders[key]
             if len(holders) == 1:
                 del self.holders[key]
-                self.overdue_keys.pop(key, None)
             else:
                 holders.remove(hold)
+
+    def note_overdue(self, key: bytes, time_us: int) -> None:
+        if time_us - self._overdue_since_us >= 1000 * EXPIRY_DELAY_MS:
+            self._overdue_since_us = time_us
+            self.overdue_keys.clear()  # On a follower nothing takes them.
+        self.overdue_keys[key] = None
 
     # Open lists.
 
