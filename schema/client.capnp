@@ -450,6 +450,19 @@ struct ShardStatus {
   # On a learner, who feeds this shard; 0: nobody.
   following @19 :Text;
   # On a learner: "detached", "attaching", "streaming", "parked", "copying", "unknown" or "diverged".
+  stuckTransactions @20 :List(StuckTransactions);
+  # On the leader: the transactions that have held keys here for too long.
+}
+
+struct StuckTransactions {
+  # Transactions that wait for the same shard.
+
+  waitingFor @0 :UInt32;
+  # That shard.
+  count @1 :UInt32;
+  # How many there are.
+  ageMs @2 :UInt64;
+  # The age of the oldest.
 }
 
 struct ChildStatus {

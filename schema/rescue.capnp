@@ -24,7 +24,22 @@ struct RescueRequest {
     # Never let hosts in again.
     revive @6 :Revive;
     # Begin a new life of the shard, with this host as its only voter.
+    pin @7 :List(Pin);
+    # Replace this connection's snapshots. A `fetch` with the same shard and index reads one.
+    pause @8 :UInt32;
+    # Delay new cross-shard writes for so many milliseconds; 0 resumes them.
   }
+  knowsTransactions @9 :Bool;
+  # With `fetch`: the client checks `transactionIndex`, or warns its user.
+}
+
+struct Pin {
+  # A snapshot whose contents are fixed now, and fetched later.
+
+  shard @0 :UInt32;
+  # The shard.
+  indexMin @1 :UInt64;
+  # The snapshot is at this index or later.
 }
 
 struct Bar {
@@ -80,6 +95,12 @@ struct Holding {
   # The configuration in effect.
   mayStand @10 :Bool;
   # Whether this replica may stand for election.
+  appliedIndex @11 :UInt64;
+  # The last entry applied.
+  transactionIndex @12 :UInt64;
+  # The last entry that began or applied a cross-shard write; 0 if none has.
+  openTransactions @13 :UInt32;
+  # Unfinished cross-shard writes that this shard coordinates.
 }
 
 struct RescueReply {
@@ -95,4 +116,6 @@ struct RescueReply {
   # How many chunks it has.
   data @4 :Data;
   # The chunk.
+  transactionIndex @5 :UInt64;
+  # The replica's `Holding.transactionIndex` when the snapshot was taken.
 }

@@ -98,3 +98,18 @@ groups:
         annotations:
           summary: "The certificate of process {{ $labels.host }} expires soon or failed to reload."
           description: "Renew it. The log of that process has the details."
+
+      - alert: ShardraftTransactionsStuck
+        expr: max by (job, shard) (shardraft_transactions_waiting_seconds) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Transactions of {{ $labels.job }} are stuck waiting for shard {{ $labels.shard }}."
+          description: "Their keys are blocked, also in healthy shards. `shardraft health` says what to repair."
+
+      - alert: ShardraftOutdatedBackup
+        expr: max by (job) (shardraft_outdated_backup) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "An older version took a backup of {{ $labels.job }}, which may contain partial transactions."
+          description: "Upgrade the program that makes backups, and take a new one."

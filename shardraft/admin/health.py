@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, TypeAlias
 import attrs
 
 from shardraft.admin.view import ClusterView, ShardView
-from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, StatusReply, named
+from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, StatusReply, StuckTransactions, named
 from shardraft.types import NO_HOST, HostId, ShardId
 
 Verdict: TypeAlias = Literal["healthy", "degraded", "unavailable"]
@@ -29,6 +29,8 @@ _REMEDIES: Final = {
     "host-unreachable": "start it; if it is gone for good, see `shardraft member --help`",
     "learner-unreachable": "start it, or check the address that it advertises",
     "learner-stale": "find the slow or broken link with `shardraft tree`",
+    "transactions-stuck": "repair the shard that they wait for, or the network between the leaders; they then finish",
+    "outdated-backup": "upgrade the program that makes backups, and take a new one",
     "disk-space": "free disk space on that machine, delete keys, or add a host",
     "certificate": "renew the certificate; the log of that process has the details",
     "domain-majority": "run hosts in at least three failure domains; `shardraft plan` shows pending moves",
@@ -91,6 +93,7 @@ def health_of(view: ClusterView, can_stop: HostId | None = None) -> Health:
     findings += [finding for reply in view.processes for finding in _of_process(reply)]
     findings += [*conflict_findings(view), *domain_warnings(view)]
     # A conflict is the cause of unreachable hosts and missing replicas, so it comes before them.
+    findings += _stuck_transactions(view)
     findings.sort(key=lambda finding: (_WORST_FIRST.index(finding.severity), finding.code != _CONFLICT))
     worst: Severity = findings[0].severity if findings else "warning"
     return Health("healthy" if worst == "warning" else worst, tuple(findings), stop)
@@ -192,6 +195,23 @@ def _stale_learners(view: ClusterView) -> Iterator[Finding]:
             yield _finding("degraded", "learner-stale", reason, [learner.host])
 
 
+def _stuck_transactions(view: ClusterView) -> Iterator[Finding]:
+    """One finding per awaited shard. Leaderless shards come first, since the others probably wait for them in turn."""
+    leaders = {shard.shard: shard.leader for shard in view.shards}
+    waits: dict[ShardId, dict[ShardId, StuckTransactions]] = {}
+    for reply in view.hosts:
+        for status in reply.shards:
+            for stuck in status.stuck_transactions if leaders.get(status.shard) == reply.host else ():
+                waits.setdefault(stuck.waiting_for, {})[status.shard] = stuck
+    for awaited in sorted(waits, key=lambda shard: (bool(leaders.get(shard)), shard)):
+        seconds = max(each.age_ms for each in waits[awaited].values()) // 1000
+        reason = (
+            f"transactions have blocked keys in {named('shard', sorted(waits[awaited]))} for up to {seconds:,} s, "
+            f"waiting for shard {awaited}{'' if leaders.get(awaited) else ', which has no leader'}"
+        )
+        yield _finding("degraded", "transactions-stuck", reason, (), [awaited])
+
+
 def _of_process(reply: StatusReply) -> Iterator[Finding]:
     name, hosts, readiness = f"{'learner' if reply.tier else 'host'} {reply.host}", [reply.host], reply.readiness
     if readiness.ready is None:
@@ -204,6 +224,9 @@ def _of_process(reply: StatusReply) -> Iterator[Finding]:
     if reply.room.reason:
         reason = f"{name} is low on disk space: {reply.room.reason}"
         yield _finding("degraded" if reply.room.refused else "warning", "disk-space", reason, hosts)
+    if dict(reply.counters).get("outdated_backup"):
+        reason = f"an older version took a backup from {name} in the last day; it may contain partial transactions"
+        yield _finding("warning", "outdated-backup", reason, hosts)
     if dict(reply.counters).get("certificate_warning"):
         yield _finding("warning", "certificate", f"the certificate of {name} expires soon or failed to reload", hosts)
 

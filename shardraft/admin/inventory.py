@@ -27,6 +27,7 @@ class Node:
     endpoint: str
     map_reply: MapReply
     holdings: tuple[Holding, ...] | None
+    leads: frozenset[ShardId] = frozenset()
 
     @property
     def is_learner(self) -> bool:
@@ -118,7 +119,9 @@ def _query(endpoints: Sequence[str]) -> Procedure[dict[str, list[Outcome]]]:
 def _node_of(endpoint: str, outcomes: list[Outcome]) -> Node:
     map_reply, status, inventory = outcomes
     holdings = None if isinstance(inventory, Unimplemented) else expect(inventory, RescueReply).holdings
-    return Node(expect(status, StatusReply).host, endpoint, expect(map_reply, MapReply), holdings)
+    reply = expect(status, StatusReply)
+    leads = frozenset(each.shard for each in reply.shards if each.role == "leader")
+    return Node(reply.host, endpoint, expect(map_reply, MapReply), holdings, leads)
 
 
 def _is_other_cluster(error: Unavailable) -> bool:
@@ -127,13 +130,18 @@ def _is_other_cluster(error: Unavailable) -> bool:
 
 
 def fetch_snapshot(
-    endpoint: str, shard: ShardId, index_min: Index, take: Callable[[int, bytes], Procedure[None]]
+    endpoint: str,
+    shard: ShardId,
+    index_min: Index,
+    take: Callable[[int, bytes], Procedure[None]],
+    check: Callable[[RescueReply], None] = lambda first: None,
 ) -> Procedure[RescueReply]:
     """Download a snapshot at ``index_min`` or later, and pass each chunk and its number to ``take``.
 
-    Returns the first reply, which has the snapshot's index and term.
+    Returns the first reply, which has the snapshot's index and term. ``check`` may reject it before the download.
     """
-    first = yield from ask(endpoint, FetchRequest(0, shard, 0, index_min), RescueReply)
+    first = yield from ask(endpoint, FetchRequest(0, shard, 0, index_min, knows_transactions=True), RescueReply)
+    check(first)
     yield from take(0, first.data)
     in_flight: deque[Send] = deque()
     for number in range(1, first.chunks):

@@ -8,10 +8,11 @@ from typing import Protocol
 import attrs
 
 from shardraft.admin.inventory import Inventory, fetch_snapshot, take_inventory
-from shardraft.admin.procedure import OnProgress, Procedure, ask, ask_all, expect, invoke, listed, report
+from shardraft.admin.procedure import OnProgress, Procedure, Sleep, ask, ask_all, expect, invoke, listed, report
+from shardraft.config import CLIENT_TIMEOUT_MS_MAX
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable, Unimplemented
 from shardraft.requests import PlaceReply, PlaceRequest
-from shardraft.requests.placement import TellMapRequest
+from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest
 from shardraft.requests.recovery import FenceRequest, ForceRecoverRequest, Holding, RescueReply, StageRequest
 from shardraft.shards.founding import may_match
 from shardraft.shards.lineage import SMALL_GAP, first_number
@@ -19,6 +20,10 @@ from shardraft.shards.marks import DRAIN_LOST, Mark, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Member, ShardId
 
+TRANSACTIONS_WARNING = (
+    "warning: a cross-shard transaction may be lost in a recovered shard and remain applied in the others; "
+    "check your data afterwards, or restore a backup instead"
+)
 _FOREIGN_BACKUP = "the backup is from another cluster: use one of this cluster, or shardraft restore"
 
 
@@ -85,12 +90,18 @@ def recover(
         yield from report(
             on_progress, f"learners {learners} are unreachable and may have newer data: try to start them"
         )
+    if plan.shards and len(before.shard_map.shards) > 1:
+        yield from report(on_progress, TRANSACTIONS_WARNING)
     if not plan.shards or not lost:
         return plan
     _check_lost(before, plan, lost, allow_empty)
+    wait_ms = yield from _retry_window_ms(before, lost)
     yield from _fence(before, lost)
     yield from report(on_progress, f"permanently fenced: hosts {listed(lost, ',')}")
     is_marked = yield from _mark_lost(before, lost)
+    if wait_ms:
+        yield from report(on_progress, f"waiting {wait_ms // 1000 + 1} s until clients stop retrying lost transactions")
+        yield Sleep(1000 * wait_ms)
 
     # Plan again: until they were fenced, the lost hosts could still have sent entries.
     after = yield from take_inventory(before.endpoints)
@@ -140,6 +151,21 @@ def _check_lost(found: Inventory, plan: RecoveryPlan, lost: Sequence[HostId], al
             f"no data is left for shards {listed(empty, ',')}: add a learner with --endpoint, or use --backup or "
             "--allow-empty"
         )
+
+
+def _retry_window_ms(found: Inventory, lost: Sequence[HostId]) -> Procedure[int]:
+    """How much longer a client may resend a transaction that the lost hosts coordinated.
+
+    A recovered coordinator may have no trace of it, and would apply it a second time in the other shards.
+    """
+    if not any(each.transaction_index for each in found.holdings):
+        return 0
+    silent_ms = [CLIENT_TIMEOUT_MS_MAX]
+    for reply in (yield from ask_all(_host_endpoints(found), SurveyRequest(0))):
+        if not isinstance(reply, SurveyReply):
+            return CLIENT_TIMEOUT_MS_MAX
+        silent_ms += [reply.uptime_ms, *[each.silent_ms for each in reply.heard if each.host in lost]]
+    return CLIENT_TIMEOUT_MS_MAX - min(silent_ms)
 
 
 def _fence(found: Inventory, lost: Sequence[HostId]) -> Procedure[None]:

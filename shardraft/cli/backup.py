@@ -64,7 +64,12 @@ def taken_at(backup: Backup) -> str:
 @click.command("backup")
 @click.argument("path", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path), metavar="FILE")
 @click.option("--check", is_flag=True, help="Verify an existing FILE and summarize its contents.")
-@click.option("--stale", is_flag=True, help="Work without leaders: save what reachable replicas know is committed.")
+@click.option(
+    "--stale",
+    is_flag=True,
+    help="Work without leaders: save what reachable replicas know is committed. "
+    "The backup may contain only part of a cross-shard transaction.",
+)
 @json_option
 @target_options
 def backup_command(
@@ -77,8 +82,9 @@ def backup_command(
     shardraft backup --check monday.backup
     shardraft backup - | gzip > monday.backup.gz
 
-    Each shard is saved at a single index, with every write acknowledged before the command started. Reads and writes
-    continue meanwhile. FILE is replaced only after the new backup has been read back and verified.
+    The backup has every write acknowledged before the command started, and each transaction entirely or not at all.
+    Reads and writes continue, except that cross-shard writes wait briefly at the start.
+    FILE is replaced only after the new backup has been read back and verified.
 
     If FILE is -, the backup is verified in TMPDIR and then written to standard output, and the summary goes to
     standard error. With --check, - reads standard input.

@@ -64,6 +64,8 @@ def recover_command(
     All surviving hosts must be running. Each shard without a quorum continues from its newest replica, which may be a
     learner's. Other shards are left alone. The lost hosts are fenced and can never rejoin, so if one can still be
     started, start it instead: that loses nothing. After an interruption, run the command again.
+
+    A cross-shard transaction may be lost in a recovered shard and remain applied in the others.
     """
     target, report = target_of(endpoints, timeout_seconds), Report(as_json=as_json)
     named = [host for hosts in lost for host in hosts]

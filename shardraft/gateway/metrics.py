@@ -37,6 +37,10 @@ COUNTERS: Final = {
     "copies_received_total": "Full copies of a shard received.",
     "copy_chunks_received_total": "Chunks of full copies received.",
     "copies_failed_total": "Full copies that could not be made or stored here.",
+    "transactions_committed_total": "Cross-shard transactions that this host coordinated and committed.",
+    "transactions_conflicted_total": "Cross-shard transactions coordinated here in which a condition failed.",
+    "transactions_aborted_total": "Cross-shard transactions that this host aborted for the client to retry.",
+    "outdated_backup": "1 for a day after an older version took a backup, which may contain partial transactions.",
 }
 """What the named counters of a status reply mean (``host.counters``)."""
 TLS_GAUGES: Final = {
@@ -91,6 +95,10 @@ _OF_SHARDS: Final[dict[str, tuple[str, Callable[[ShardStatus], float | None]]]] 
         "1 for a replica that has diverged.",
         lambda shard: shard.role == "stopped" or shard.following == "diverged",
     ),
+    "transactions_stuck": (
+        "Transactions that have held keys of this shard for over 5 seconds, as its leader reports.",
+        lambda shard: sum(each.count for each in shard.stuck_transactions) if shard.role == "leader" else None,
+    ),
     "log_bytes": ("The size of the shard's log.", lambda shard: shard.log_bytes),
     "state_applied_index": ("The last entry applied.", lambda shard: shard.applied_index),
     "state_flushed_index": ("The last entry that the state on disk holds.", lambda shard: shard.flushed_index),
@@ -139,6 +147,13 @@ def _of_processes(replies: Sequence[StatusReply], unreachable: int) -> Iterator[
     shards = [(reply.host, shard) for reply in replies for shard in reply.shards]
     for name, (text, of_shard) in _OF_SHARDS.items():
         yield _family(name, text, {(host, shard.shard): of_shard(shard) for host, shard in shards})
+    waits: dict[tuple[int, ...], float | None] = {}
+    for host, shard in shards:
+        for stuck in shard.stuck_transactions:
+            waits[host, stuck.waiting_for] = max(waits.get((host, stuck.waiting_for)) or 0, stuck.age_ms / 1000)
+    yield _family(
+        "transactions_waiting_seconds", "Age of the oldest stuck transaction that waits for this shard.", waits
+    )
     counters = {reply.host: dict(reply.counters) for reply in replies}
     has_tls = any(TLS_GAUGES.keys() & named.keys() for named in counters.values())
     for name, text in (COUNTERS | TLS_GAUGES if has_tls else COUNTERS).items():

@@ -21,6 +21,8 @@ from shardraft.host.reads.polls import Polls
 from shardraft.host.reads.proofs import Proofs, lineage_refusal
 from shardraft.host.replica import Replica
 from shardraft.host.reservations import Reservations
+from shardraft.host.transactions.service import Transactions
+from shardraft.host.transactions.status import stuck_transactions, transaction_counters
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter, followers_of
 from shardraft.kv.commands import LEVEL_NOT_IN_USE, TRANSACTIONS_LEVEL, TRANSACTIONS_NOT_IN_USE, Batch, level_of
@@ -105,6 +107,7 @@ class Clients:
         room: RoomWatch,
         surveys: Surveys,
         readiness: ReadinessCheck,
+        transactions: Transactions,
         reservations: Reservations,
         touch: Callable[[Voter], None],
         value_bytes_max: int,
@@ -125,6 +128,7 @@ class Clients:
         self._room = room
         self._surveys = surveys
         self._readiness = readiness
+        self._transactions = transactions
         self._reservations = reservations
         self._touch = touch
         self._started_us = now_us
@@ -265,8 +269,16 @@ class Clients:
 
     def _answer_status(self, connection: int, request: StatusRequest, now_us: int) -> None:
         tree, replicas = self._tree, self._replicas
-        shards = [_shard_status(replicas[shard], self._proofs, now_us) for shard in sorted(replicas)]
+        shards = [
+            _shard_status(replicas[shard], self._proofs, self._transactions, now_us) for shard in sorted(replicas)
+        ]
         buffered = sum(replica.machine.buffer_bytes for replica in replicas.values())
+        gauges = {
+            "requests_waiting": self._pending.count,
+            "state_buffer_bytes": buffered,
+            "outdated_backup": 1 if self._outbox.counters.had_outdated_backup(now_us) else 0,
+            **transaction_counters(self._transactions),
+        }
         reply = StatusReply(
             request.request_id,
             self._host,
@@ -278,7 +290,7 @@ class Clients:
             tree.children(),
             self._levels.status(),
             self._room.status(),
-            self._outbox.counters.named({"requests_waiting": self._pending.count, "state_buffer_bytes": buffered}),
+            self._outbox.counters.named(gauges),
             _BUILD,
             self._readiness.probe(now_us),
             self._surveys.domain,
@@ -292,7 +304,7 @@ def _role_of(replica: Replica) -> str:
     return "stopped" if replica.stopped else replica.raft.role.value
 
 
-def _shard_status(replica: Replica, proofs: Proofs, now_us: int) -> ShardStatus:
+def _shard_status(replica: Replica, proofs: Proofs, transactions: Transactions, now_us: int) -> ShardStatus:
     machine, log = replica.machine, replica.log
     voter = replica if isinstance(replica, Voter) else None
     raft = voter.raft if voter else None
@@ -314,4 +326,5 @@ def _shard_status(replica: Replica, proofs: Proofs, now_us: int) -> ShardStatus:
         membership_index=raft.membership_index if raft else 0,
         followers=followers_of(voter, now_us) if voter else (),
         age_us=proofs.age_us(replica, now_us),
+        stuck_transactions=stuck_transactions(transactions, replica.shard, now_us) if raft and raft.leading else (),
     )

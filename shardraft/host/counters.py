@@ -17,6 +17,9 @@ SYNC_BUCKETS: Final = 18
 SYNC_US_FIRST: Final = 125
 """Syncs of the log are counted by how long they took; each bucket ends at twice the time of the one before it."""
 
+OUTDATED_BACKUP_US: Final = 24 * 3600 * 1_000_000
+"""How long a backup by an older version is reported."""
+
 _EVENTS: Final[dict[type, str]] = {
     Campaigned: "raft_campaigns_total",
     BecameLeader: "raft_elections_won_total",
@@ -45,6 +48,7 @@ class Counters:
         self.write_requests = 0
         self.read_requests = 0
         self.flushes = 0
+        self.outdated_backup_us: int | None = None
         self.of_tls: dict[str, int] = {}
         """Gauges that the server sets, where it has certificates."""
         self._sync_us = 0
@@ -67,6 +71,9 @@ class Counters:
 
     def refused(self, error: ShardraftError) -> None:
         self._rare[_REFUSALS.get(error.code, _OTHER_REFUSAL)] += 1
+
+    def had_outdated_backup(self, now_us: int) -> bool:
+        return self.outdated_backup_us is not None and now_us - self.outdated_backup_us < OUTDATED_BACKUP_US
 
     def named(self, gauges: dict[str, int]) -> tuple[tuple[str, int], ...]:
         """All counters and ``gauges``. A bucket, ``log_sync_us_le_N``, holds every sync of at most N microseconds."""

@@ -58,7 +58,15 @@ from shardraft.learner.learner import Learner
 from shardraft.raft.messages import RequestPreVote, ShardMessage
 from shardraft.raft.ready import HardState, LogSummary, Role
 from shardraft.requests.locks import LockRequest
-from shardraft.requests.recovery import FenceRequest, FetchRequest, ForceRecoverRequest, InventoryRequest, StageRequest
+from shardraft.requests.recovery import (
+    FenceRequest,
+    FetchRequest,
+    ForceRecoverRequest,
+    InventoryRequest,
+    PauseRequest,
+    PinRequest,
+    StageRequest,
+)
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, NO_HOST, HostId, Index, ShardId
 
@@ -174,9 +182,19 @@ class Host:
         )  # fmt: skip
 
     def _make_rescue(self, store: Store, first_number: int) -> tuple[Backups, Recovery]:
-        backups = Backups(first_number + (1 << 31), self.replicas, self.flushing, self.outbox, store.read_chunk)
+        backups = Backups(
+            first_number + (1 << 31),
+            self.replicas,
+            self.flushing,
+            self.outbox,
+            store,
+            self.room,
+            self.transactions.pause,
+        )
         recovery = Recovery(self.host, self.replicas, self.lifecycle, self.outbox)
         self.clients.route(FetchRequest, backups.fetch)
+        self.clients.route(PinRequest, backups.pin)
+        self.clients.route(PauseRequest, backups.pause)
         self.clients.route(InventoryRequest, recovery.inventory)
         self.clients.route(StageRequest, recovery.stage)
         self.clients.route(ForceRecoverRequest, recovery.force_recover)
@@ -217,6 +235,7 @@ class Host:
             self.room,
             self.surveys,
             self.readiness,
+            self.transactions,
             self.reservations,
             self.touch,
             self.config.limits.value_bytes_max,
@@ -356,7 +375,7 @@ class Host:
         self.levels.link_closed(event.connection)
         self.tree.connection_closed(event.connection, event.now_us)
         self.copying.connection_closed(event.connection, event.now_us)
-        self.backups.drop(event.connection)
+        self.backups.connection_closed(event.connection)
         self.reads.connection_closed(event.connection)
         self.proofs.connection_closed(event.connection)
         self.polls.connection_closed(event.connection)

@@ -124,6 +124,15 @@ class FollowerStatus:
 
 
 @attrs.frozen(slots=True)
+class StuckTransactions:
+    """``count`` transactions hold keys in a shard and wait for the shard ``waiting_for``, the oldest for ``age_ms``."""
+
+    waiting_for: ShardId
+    count: int
+    age_ms: int
+
+
+@attrs.frozen(slots=True)
 class ShardStatus:
     """One shard on one host. ``leader`` is a host id (0: none known).
 
@@ -131,7 +140,7 @@ class ShardStatus:
     ``membership`` is the configuration in effect there, with no members where it is not known, and
     ``membership_index`` that of its entry. ``followers`` are the other replicas; only a leader knows them.
     ``age_us`` is how old the applied state is at most, if that was ever proved. On a learner, ``parent`` feeds the
-    shard (0: nobody) and ``following`` says how.
+    shard (0: nobody) and ``following`` says how. Only a leader reports ``stuck_transactions``.
     """
 
     shard: ShardId
@@ -153,6 +162,7 @@ class ShardStatus:
     age_us: int | None = None
     parent: HostId = 0
     following: str = ""
+    stuck_transactions: tuple[StuckTransactions, ...] = ()
 
 
 @attrs.frozen(slots=True)

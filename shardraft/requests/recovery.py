@@ -10,6 +10,7 @@ from shardraft.requests.admin import AdminReply, AdminRequest
 from shardraft.requests.kinds import RequestKind, Right
 from shardraft.types import NO_REPLICA, HostId, Index, Member, Membership, ReplicaId, Revision, ShardId, Term
 
+PAUSE_MS_MAX: Final = 16_000
 _UNKNOWN = Membership((), ())
 
 
@@ -19,6 +20,9 @@ class Holding:
 
     ``lineage`` is the index at which the current recovery epoch began, 0 in the first. ``membership`` is the
     configuration in effect there; the replica ``may_stand`` for election by it, or by one that may still count.
+
+    As of ``applied_index``, the shard coordinates ``open_transactions`` that write, and last began or applied one at
+    ``transaction_index`` (0: never).
     """
 
     host: HostId
@@ -32,6 +36,9 @@ class Holding:
     replica: ReplicaId = NO_REPLICA
     membership: Membership = _UNKNOWN
     may_stand: bool = False
+    applied_index: Index = 0
+    transaction_index: Index = 0
+    open_transactions: int = 0
 
     @property
     def rank(self) -> tuple[Index, Term, Index]:
@@ -53,12 +60,31 @@ class InventoryRequest(RescueRequest):
 class FetchRequest(RescueRequest):
     """Chunk ``number`` of a snapshot of the shard. Number 0 makes one, at ``index_min`` or later.
 
-    A connection has one snapshot at a time, which goes with its last chunk.
+    A snapshot that this connection pinned with the same ``index_min`` is used instead; otherwise its other snapshots
+    are dropped. A snapshot is dropped after its last chunk. Older versions do not set ``knows_transactions``.
     """
 
     shard: ShardId
     number: int
     index_min: Index = 0
+    knows_transactions: bool = False
+
+
+@attrs.frozen(slots=True)
+class PinRequest(RescueRequest):
+    """Replace this connection's snapshots by one of each shard, at the given index or later, to be fetched in order."""
+
+    shards: tuple[tuple[ShardId, Index], ...] = ()
+
+
+@attrs.frozen(slots=True)
+class PauseRequest(RescueRequest):
+    """Delay new cross-shard writes on this host for so long, or until the connection closes.
+
+    A duration of 0 ends this connection's pause. Any duration keeps its snapshots from expiring.
+    """
+
+    duration_ms: int = 0
 
 
 @attrs.frozen(slots=True)
@@ -109,11 +135,15 @@ class RescueReply(AdminReply):
     term: Term = 0
     chunks: int = 0
     data: bytes = b""
+    transaction_index: Index = 0
+    """The snapshot contains no transaction step above this index."""
 
 
 KINDS: Final[list[RequestKind]] = [
     RequestKind("rescue", InventoryRequest, RescueReply, Right.COPY),
     RequestKind("rescue", FetchRequest, RescueReply, Right.COPY),
+    RequestKind("rescue", PinRequest, RescueReply, Right.COPY),
+    RequestKind("rescue", PauseRequest, RescueReply, Right.COPY),
     RequestKind("rescue", FenceRequest, RescueReply, Right.COPY),
     RequestKind("rescue", StageRequest, RescueReply, Right.COPY),
     RequestKind("rescue", ForceRecoverRequest, RescueReply, Right.COPY),

@@ -111,6 +111,7 @@ class BackupFile:
         self._cleanup = ExitStack()
 
     def begin(self, shard_map: ShardMap, taken_us: int, founding_id: bytes = b"") -> None:
+        self.close()
         descriptor, name = tempfile.mkstemp(".partial", f"{self._path.name}.", self._path.parent)
         self._partial = Path(name)
         self._cleanup.callback(self._partial.unlink, missing_ok=True)

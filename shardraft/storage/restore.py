@@ -147,7 +147,7 @@ class Restore:
                 store.stage_chunk(shard.shard, number, chunk)
                 advance(len(chunk))
             store.install_copy(shard.shard, saved.state.last_applied, saved.state.last_applied_term)
-            image = MachineImage(attrs.evolve(saved.state, splits=b""), {})
+            image = MachineImage(attrs.evolve(saved.state, splits=b"", transactions=b""), {})
             last_replica = shard.membership.members[-1].replica
             begin_life(store, image, start, _FIRST_TERM, encode_membership(shard.membership), last_replica)
             store.reset_log(shard.shard, start, _FIRST_TERM)

@@ -47,6 +47,7 @@ from shardraft.requests import (
     StatusReply,
     WriteReply,
 )
+from shardraft.requests.admin import StuckTransactions
 from shardraft.requests.placement import SurveyReply
 from shardraft.requests.recovery import RescueReply
 from shardraft.requests.table import REPLY_NAMES
@@ -260,6 +261,9 @@ def _write_shard_status(builder: Any, status: ShardStatus) -> None:
     builder.ageUs = status.age_us or 0
     builder.parent = status.parent
     builder.following = status.following
+    if stuck := status.stuck_transactions:
+        for place, each in zip(builder.init("stuckTransactions", len(stuck)), stuck, strict=True):
+            place.waitingFor, place.count, place.ageMs = each.waiting_for, each.count, each.age_ms
     for place, follower in zip(builder.init("followers", len(status.followers)), status.followers, strict=True):
         place.replica = follower.replica
         place.matchIndex = follower.match_index
@@ -322,6 +326,9 @@ def _read_shard_status(reader: Any) -> ShardStatus:
         age_us=reader.ageUs if reader.hasAge else None,
         parent=reader.parent,
         following=reader.following,
+        stuck_transactions=tuple(
+            StuckTransactions(place.waitingFor, place.count, place.ageMs) for place in reader.stuckTransactions
+        ),
         followers=tuple(
             FollowerStatus(place.replica, place.matchIndex, place.silentMs, place.copying) for place in reader.followers
         ),

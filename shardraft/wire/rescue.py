@@ -12,6 +12,8 @@ from shardraft.requests.recovery import (
     ForceRecoverRequest,
     Holding,
     InventoryRequest,
+    PauseRequest,
+    PinRequest,
     RescueReply,
     RescueRequest,
     StageRequest,
@@ -26,11 +28,18 @@ _FIXED_WORDS: Final = 64
 def encode_rescue_request(request: RescueRequest) -> bytes:
     """One framed message."""
     words = len(request.data) // 8 if isinstance(request, StageRequest) else 0
+    words += 2 * len(request.shards) if isinstance(request, PinRequest) else 0
     message = load("client").Request.new_message(_FIXED_WORDS + words)
     message.requestId = request.request_id
     rescue = message.init("rescue")
     if isinstance(request, FetchRequest):
         rescue.shard, rescue.number, rescue.fetch = request.shard, request.number, request.index_min
+        rescue.knowsTransactions = request.knows_transactions
+    elif isinstance(request, PinRequest):
+        for pin, wanted in zip(rescue.init("pin", len(request.shards)), request.shards, strict=True):
+            pin.shard, pin.indexMin = wanted
+    elif isinstance(request, PauseRequest):
+        rescue.pause = request.duration_ms
     elif isinstance(request, StageRequest):
         rescue.shard, rescue.number, rescue.stage = request.shard, request.number, request.data
     elif isinstance(request, FenceRequest):
@@ -57,7 +66,11 @@ def decode_rescue_request(request_id: int, message: Any) -> ClientRequest:
     if which == "inventory":
         return InventoryRequest(request_id)
     if which == "fetch":
-        return FetchRequest(request_id, rescue.shard, rescue.number, rescue.fetch)
+        return FetchRequest(request_id, rescue.shard, rescue.number, rescue.fetch, rescue.knowsTransactions)
+    if which == "pin":
+        return PinRequest(request_id, tuple([(pin.shard, pin.indexMin) for pin in rescue.pin]))
+    if which == "pause":
+        return PauseRequest(request_id, rescue.pause)
     if which == "stage":
         return StageRequest(request_id, rescue.shard, rescue.number, rescue.stage)
     if which == "bar":
@@ -82,12 +95,14 @@ def encode_rescue_reply(reply: RescueReply) -> bytes:
     message.requestId = reply.request_id
     rescue = message.init("rescue")
     rescue.index, rescue.term, rescue.chunks, rescue.data = reply.index, reply.term, reply.chunks, reply.data
+    rescue.transactionIndex = reply.transaction_index
     for place, held in zip(rescue.init("holdings", len(reply.holdings)), reply.holdings, strict=True):
         place.host, place.shard, place.lineage = held.host, held.shard, held.lineage
         place.lastTerm, place.lastIndex, place.commitIndex = held.last_term, held.last_index, held.commit_index
         place.revision, place.lastReplica, place.replica = held.revision, held.last_replica, held.replica
         write_membership(place.init("membership"), held.membership)
-        place.mayStand = held.may_stand
+        place.mayStand, place.appliedIndex = held.may_stand, held.applied_index
+        place.transactionIndex, place.openTransactions = held.transaction_index, held.open_transactions
     framed: bytes = message.to_bytes()
     return framed
 
@@ -107,7 +122,12 @@ def decode_rescue_reply(request_id: int, rescue: Any) -> ClientReply:
             held.replica,
             read_membership(held.membership),
             held.mayStand,
+            held.appliedIndex,
+            held.transactionIndex,
+            held.openTransactions,
         )
         for held in rescue.holdings
     ]
-    return RescueReply(request_id, tuple(holdings), rescue.index, rescue.term, rescue.chunks, rescue.data)
+    return RescueReply(
+        request_id, tuple(holdings), rescue.index, rescue.term, rescue.chunks, rescue.data, rescue.transactionIndex
+    )

@@ -40,6 +40,8 @@ ALERTS = {
     "DiskFull": ("shardraft_disk_refusing{}", "0x40", "1x40"),
     "SlowDisk": ('shardraft_log_sync_duration_seconds_bucket{le="0.1"}', "0+9x40", "0x40"),
     "LearnerStale": ("shardraft_replica_age_seconds{}", "1x40", "60x40"),
+    "TransactionsStuck": ("shardraft_transactions_waiting_seconds{}", "6 stale", "6+60x40"),
+    "OutdatedBackup": ("shardraft_outdated_backup{}", "0x40", "1x40"),
     "CertificateExpiring": ("shardraft_certificate_warning{}", "0x40", "1x40"),
 }
 

@@ -46,6 +46,8 @@ TABLE: list[tuple[Any, str]] = [
     (r.PlaceRequest(1, 7, ""), "admin"),
     (r.HoldLevelRequest(1, LEVEL_NOT_HELD), "admin"),
     (recovery.InventoryRequest(1), "admin"),
+    (recovery.PinRequest(1), "admin"),
+    (recovery.PauseRequest(1), "admin"),
     (recovery.FetchRequest(1, NOWHERE, 0), "admin"),
     (recovery.FenceRequest(1, (9,), True), "admin"),
     (recovery.StageRequest(1, NOWHERE, 0, b"x"), "admin"),

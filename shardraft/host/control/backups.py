@@ -1,6 +1,8 @@
-"""Snapshots that a client fetches chunk by chunk: for a backup, or to bring a shard back on another host.
+"""Serves snapshots to clients, chunk by chunk, for a backup or to recover a shard on another host.
 
-They are made like those for replicas that fell behind, but no log is held for them and the client sets the pace.
+A snapshot is first *pinned*, which fixes its contents and takes constant time, and then *spooled* to a file. A backup
+pins many shards at once while transactions are paused (``admin.cut``). The store cannot reuse pages while anything is
+pinned, so snapshots are spooled ahead of the client as far as disk space allows.
 """
 
 from __future__ import annotations
@@ -10,36 +12,50 @@ from typing import Final
 
 import attrs
 
-from shardraft.errors import Conflict, CopyFailed, Overloaded, ShardraftError, Unavailable
+from shardraft.errors import Conflict, CopyFailed, InvalidArgument, Overloaded, ShardraftError, Unavailable
+from shardraft.host.disk_space import RoomWatch
 from shardraft.host.events import CopyNotSpooled, CopySpooled
 from shardraft.host.flushing import Flushing
 from shardraft.host.outbox import Outbox
+from shardraft.host.ports import Store
 from shardraft.host.replica import Replica
-from shardraft.host.turn import DropCopy, SpoolCopy
+from shardraft.host.turn import DropCopy, OutdatedBackup, SpoolCopy
 from shardraft.requests import ErrorReply
-from shardraft.requests.recovery import FetchRequest, RescueReply
-from shardraft.types import FEATURE_LEVEL, ShardId
+from shardraft.requests.recovery import PAUSE_MS_MAX, FetchRequest, PauseRequest, PinRequest, RescueReply
+from shardraft.types import FEATURE_LEVEL, Index, ShardId
 
 FETCHES_MAX: Final = 4
-"""Snapshots that clients fetch from one host at a time; one more is refused as Overloaded."""
+"""Connections that fetch snapshots from one host at a time; one more is refused as Overloaded."""
 FETCH_IDLE_US_MAX: Final = 600_000_000
-"""A snapshot of which nothing was asked for so long is dropped: it takes as much room as its shard."""
+"""The snapshots of a connection that is silent for this long are dropped, to free their disk space."""
 APPLY_US_MAX: Final = 10_000_000
-"""A replica that has not applied the index that is asked for by then answers Unavailable."""
+"""A replica that has not applied the requested index by then answers Unavailable."""
+SPOOLED_AHEAD_MAX: Final = 64
+"""Spooled snapshots per connection. Each keeps a file open."""
+
+
+@attrs.define(slots=True)
+class _Snapshot:
+    index_min: Index
+    copy_id: int = 0
+    transaction_index: Index = 0
+    spooled: CopySpooled | None = None
 
 
 @attrs.define(slots=True)
 class _Fetch:
-    """One connection's snapshot: it waits for a flush, has a ``copy_id`` while it is made, and then is ``spooled``."""
+    """One connection's snapshots. ``queued`` are pinned but not spooled, and ``waiting`` has no reply yet."""
 
-    request: FetchRequest
-    asked_us: int
-    copy_id: int = 0
-    spooled: CopySpooled | None = None
+    snapshots: dict[ShardId, _Snapshot]
+    waiting: FetchRequest | PinRequest | None
+    active_us: int
+    is_pinned: bool = False
+    queued: list[ShardId] = attrs.Factory(list)
+    spooling_id: int = 0
 
 
 class Backups:
-    """Answers ``FetchRequest``. Its copy ids are above ``first_copy_id``, and those of all other copies below."""
+    """Answers fetch, pin and pause requests. Its copy ids are above ``first_copy_id``, and all others are below."""
 
     def __init__(
         self,
@@ -47,86 +63,175 @@ class Backups:
         replicas: dict[ShardId, Replica],
         flushing: Flushing,
         outbox: Outbox,
-        read_chunk: Callable[[int, int], bytes],
+        store: Store,
+        disk: RoomWatch,
+        pause_shard: Callable[[ShardId, int], None],
     ) -> None:
         self._first_copy_id = self._last_copy_id = first_copy_id
         self._replicas = replicas
         self._flushing = flushing
         self._outbox = outbox
-        self._read_chunk = read_chunk
+        self._store = store
+        self._disk = disk
+        self._pause_shard = pause_shard
+        self._pauses_us: dict[int, int] = {}
+        """When each connection's pause ends, so that one backup does not end the pause of another."""
         self.fetches: dict[int, _Fetch] = {}
         """By connection; ``turn`` is needed only while there are any."""
 
+    def pause(self, connection: int, request: PauseRequest, now_us: int) -> None:
+        if request.duration_ms > PAUSE_MS_MAX:
+            error = InvalidArgument(f"transactions can be paused for at most {PAUSE_MS_MAX} ms")
+            self._outbox.reply(connection, ErrorReply(request.request_id, error))
+            return
+        self._pauses_us[connection] = now_us + 1000 * request.duration_ms
+        self._apply_pauses()
+        if connection in self.fetches:
+            self.fetches[connection].active_us = now_us
+        self._outbox.reply(connection, RescueReply(request.request_id))
+
+    def _apply_pauses(self) -> None:
+        """Followers are paused too, so that the pause survives an election."""
+        until_us = max(self._pauses_us.values(), default=0)
+        for shard in self._replicas:
+            self._pause_shard(shard, until_us)
+
+    def pin(self, connection: int, request: PinRequest, now_us: int) -> None:
+        snapshots = {shard: _Snapshot(index) for shard, index in request.shards}
+        self._begin(connection, _Fetch(snapshots, request, now_us))
+
     def fetch(self, connection: int, request: FetchRequest, now_us: int) -> None:
-        """Begin a snapshot, or send a further chunk of it."""
+        """Send a chunk. For chunk 0, use this connection's pinned snapshot or make a new one."""
+        fetch = self.fetches.get(connection)
+        snapshot = None if fetch is None else fetch.snapshots.get(request.shard)
         if request.number:
             self._send(connection, request, now_us)
-            return
-        self.drop(connection)
-        if len(self.fetches) >= FETCHES_MAX:
-            self._refuse(connection, request, Overloaded(f"this host gives {FETCHES_MAX} backups at a time"))
+        elif fetch is None or fetch.waiting is not None or snapshot is None or snapshot.index_min != request.index_min:
+            self._begin(connection, _Fetch({request.shard: _Snapshot(request.index_min)}, request, now_us))
         else:
-            self.fetches[connection] = _Fetch(request, now_us)
+            fetch.waiting = request
+
+    def _begin(self, connection: int, fetch: _Fetch) -> None:
+        self._drop(connection, Conflict("another backup or recovery started on this connection"))
+        self.fetches[connection] = fetch
+        if fetch.snapshots and len(self.fetches) > FETCHES_MAX:
+            self._drop(connection, Overloaded(f"this host serves at most {FETCHES_MAX} backups at a time"))
+
+    def connection_closed(self, connection: int) -> None:
+        self._drop(connection)
+        if self._pauses_us.pop(connection, 0):
+            self._apply_pauses()
 
     def turn(self, now_us: int) -> None:
-        """Have the snapshots made whose state is on disk, and drop those that nobody asks for."""
         for connection, fetch in list(self.fetches.items()):
-            if not fetch.copy_id:
-                self._spool_once_flushed(connection, fetch, now_us)
-            elif fetch.spooled is not None and now_us - fetch.asked_us > FETCH_IDLE_US_MAX:
-                self.drop(connection)
+            if not fetch.is_pinned:
+                self._pin_once_flushed(connection, fetch, now_us)
+            if not fetch.is_pinned:
+                continue
+            request = fetch.waiting
+            if fetch.queued and not fetch.spooling_id:
+                self._spool_next(fetch)
+            if fetch.queued and self._disk.spare_bytes() <= 0:
+                # Pinned pages make the state file grow. Writes matter more than this backup.
+                self._drop(connection, Overloaded("not enough disk space to keep the snapshots"))
+            elif isinstance(request, FetchRequest):
+                if fetch.snapshots[request.shard].spooled is not None:
+                    fetch.waiting = None
+                    self._send(connection, request, now_us)
+            elif not fetch.snapshots or now_us - fetch.active_us > FETCH_IDLE_US_MAX:
+                self._drop(connection)
 
-    def _spool_once_flushed(self, connection: int, fetch: _Fetch, now_us: int) -> None:
-        request = fetch.request
-        replica = self._replicas.get(request.shard)
-        if replica is None or not replica.serving:
-            self._refuse(connection, request, Unavailable("this host does not serve the shard"))
-        elif replica.machine.flushed_index >= request.index_min:
+    def _pin_once_flushed(self, connection: int, fetch: _Fetch, now_us: int) -> None:
+        unflushed = None
+        for shard, snapshot in fetch.snapshots.items():
+            replica = self._replicas.get(shard)
+            if replica is None or not replica.serving:
+                self._drop(connection, Unavailable(f"this host does not serve shard {shard}"))
+                return
+            if replica.machine.last_applied < snapshot.index_min:
+                if now_us - fetch.active_us > APPLY_US_MAX:
+                    self._drop(connection, Unavailable(f"this replica of shard {shard} lags behind its leader"))
+                return
+            if replica.machine.flushed_index < snapshot.index_min:
+                unflushed = replica
+        if unflushed is None:
+            self._pin(connection, fetch)
+        elif not self._flushing.is_flushing(unflushed):
+            self._flushing.want()
+
+    def _pin(self, connection: int, fetch: _Fetch) -> None:
+        for shard, snapshot in fetch.snapshots.items():
             self._last_copy_id += 1
-            fetch.copy_id = self._last_copy_id
-            self._outbox.copies.append(SpoolCopy(request.shard, fetch.copy_id, FEATURE_LEVEL))
-        elif replica.machine.last_applied >= request.index_min:
-            if not self._flushing.is_flushing(replica):
-                self._flushing.want()
-        elif now_us - fetch.asked_us > APPLY_US_MAX:
-            self._refuse(connection, request, Unavailable("this replica lags behind its leader"))
+            snapshot.copy_id = self._last_copy_id
+            snapshot.transaction_index = self._replicas[shard].machine.transactions.last_step_index
+        self._store.pin_copies({snapshot.copy_id: shard for shard, snapshot in fetch.snapshots.items()})
+        fetch.is_pinned, fetch.queued = True, list(fetch.snapshots)
+        if isinstance(fetch.waiting, PinRequest):
+            self._outbox.reply(connection, RescueReply(fetch.waiting.request_id))
+            fetch.waiting = None
+
+    def _spool_next(self, fetch: _Fetch) -> None:
+        """One at a time, so that snapshots for lagging replicas get their turn on the same thread."""
+        request, space = fetch.waiting, self._disk.room
+        has_space = space is None or self._disk.spare_bytes() > 2 * space.state_bytes
+        if isinstance(request, FetchRequest) and request.shard in fetch.queued:
+            shard = request.shard
+        elif has_space and len(fetch.snapshots) - len(fetch.queued) < SPOOLED_AHEAD_MAX:
+            shard = fetch.queued[0]
+        else:
+            return
+        fetch.queued.remove(shard)
+        fetch.spooling_id = fetch.snapshots[shard].copy_id
+        self._outbox.copies.append(SpoolCopy(shard, fetch.spooling_id, FEATURE_LEVEL))
 
     def takes(self, event: CopySpooled | CopyNotSpooled) -> bool:
-        """Whether the store speaks of a snapshot that was asked for here."""
-        if event.copy_id <= self._first_copy_id:
-            return False
+        """Handle the result of spooling. False if the event is about a snapshot for another replica."""
         for connection, fetch in list(self.fetches.items()):
-            if fetch.copy_id != event.copy_id:
+            if fetch.spooling_id != event.copy_id or not fetch.spooling_id:
                 continue
             if isinstance(event, CopySpooled):
-                fetch.spooled = event
-                self._send(connection, fetch.request, event.now_us)
+                fetch.snapshots[event.shard].spooled = event
+                fetch.spooling_id, fetch.active_us = 0, event.now_us
             else:
-                self._refuse(connection, fetch.request, Overloaded(event.reason))
-        return True
+                self._drop(connection, Overloaded(event.reason))
+        return event.copy_id > self._first_copy_id
 
     def _send(self, connection: int, request: FetchRequest, now_us: int) -> None:
         fetch = self.fetches.get(connection)
-        copy = None if fetch is None else fetch.spooled
-        if fetch is None or copy is None or copy.shard != request.shard or request.number >= copy.chunks:
+        snapshot = None if fetch is None or fetch.waiting is not None else fetch.snapshots.get(request.shard)
+        copy = None if snapshot is None else snapshot.spooled
+        if fetch is None or snapshot is None or copy is None or request.number >= copy.chunks:
             self._refuse(connection, request, Conflict(f"this connection has no snapshot with chunk {request.number}"))
             return
         try:
-            data = self._read_chunk(copy.copy_id, request.number)
+            data = self._store.read_chunk(copy.copy_id, request.number)
         except CopyFailed as failed:
             self._refuse(connection, request, Unavailable(str(failed)))
             return
-        fetch.asked_us = now_us
-        self._outbox.reply(connection, RescueReply(request.request_id, (), copy.index, copy.term, copy.chunks, data))
+        fetch.active_us = now_us
+        if not request.number and snapshot.transaction_index and not request.knows_transactions:
+            self._outbox.notes.append(OutdatedBackup(request.shard))
+            self._outbox.counters.outdated_backup_us = now_us
+        reply = RescueReply(
+            request.request_id, (), copy.index, copy.term, copy.chunks, data, snapshot.transaction_index
+        )
+        self._outbox.reply(connection, reply)
         if request.number == copy.chunks - 1:
-            self.drop(connection)
+            del fetch.snapshots[request.shard]
+            self._outbox.copies.append(DropCopy(copy.copy_id))
+            if not fetch.snapshots:
+                self._drop(connection)
 
     def _refuse(self, connection: int, request: FetchRequest, error: ShardraftError) -> None:
         self._outbox.reply(connection, ErrorReply(request.request_id, error))
-        self.drop(connection)
+        self._drop(connection, error)
 
-    def drop(self, connection: int) -> None:
-        """The snapshot of that connection, if it has one, is not needed any more."""
+    def _drop(self, connection: int, error: ShardraftError | None = None) -> None:
+        """Release a connection's snapshots, and fail its waiting request with ``error``."""
         fetch = self.fetches.pop(connection, None)
-        if fetch is not None and fetch.copy_id:
-            self._outbox.copies.append(DropCopy(fetch.copy_id))
+        if fetch is None:
+            return
+        if error is not None and fetch.waiting is not None:
+            self._outbox.reply(connection, ErrorReply(fetch.waiting.request_id, error))
+        if fetch.is_pinned:
+            self._outbox.copies.extend([DropCopy(snapshot.copy_id) for snapshot in fetch.snapshots.values()])

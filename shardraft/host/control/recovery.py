@@ -90,6 +90,9 @@ class Recovery:
             replica.commit_index,
             machine.revision,
             machine.last_replica,
+            applied_index=machine.last_applied,
+            transaction_index=machine.transactions.last_step_index,
+            open_transactions=machine.transactions.open_writes,
         )
         if not isinstance(replica, Voter):
             return held

@@ -1,0 +1,166 @@
+"""Finds a *cut*: one snapshot per shard, such that every transaction is in all of its shards or in none.
+
+Each shard has a *transaction index*, the last log index at which it began or applied a transaction. We read all shards
+linearizably until none coordinates an open transaction, pin snapshots, and read them all again. If no transaction index
+moved, there was a moment between the two rounds with no transaction in flight, and every snapshot holds exactly the
+transactions that had finished by then. Pausing new transactions only makes that likely: safety does not depend on it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import attrs
+
+from shardraft.admin.inventory import Inventory
+from shardraft.admin.procedure import Procedure, Receive, Send, Sleep, ask_all, expect, now
+from shardraft.errors import ShardraftError, Unavailable
+from shardraft.requests import Consistency, ReadReply, ReadRequest
+from shardraft.requests.admin import named
+from shardraft.requests.recovery import Holding, InventoryRequest, PauseRequest, PinRequest, RescueReply
+from shardraft.shards.shard_map import Shard
+from shardraft.types import HostId, Index, ShardId
+
+READS_IN_FLIGHT_MAX: Final = 128
+_READ_TIMEOUT_MS: Final = 2_000
+_REPLY_US: Final = 2_000_000
+_POLL_US: Final = 10_000
+_LAG_ENTRIES_MAX: Final = 1_000
+
+
+@attrs.frozen(slots=True)
+class CutPoint:
+    """A snapshot belongs to the cut if it is at ``index`` or later and has this ``transaction_index``."""
+
+    index: Index
+    transaction_index: Index
+    pinned_on: HostId
+
+
+def pin_cut(found: Inventory, pause_ms: int, failures: Counter[HostId]) -> Procedure[dict[ShardId, CutPoint]]:
+    """Make one attempt. Prefers the hosts with the fewest ``failures``, and counts new ones there."""
+    deadline_us = (yield from now()) + 1000 * pause_ms
+    yield from notify(found, found.hosts, PauseRequest(0, pause_ms))
+    try:
+        before = yield from _drain(found, deadline_us)
+        cut = _choose_sources(found, before, failures)
+        yield from _pin(found, cut, deadline_us + _REPLY_US, failures)
+        after = yield from _read_states(found)
+    except ShardraftError:
+        yield from notify(found, found.hosts, PauseRequest(0, 0))
+        raise
+    yield from notify(found, found.hosts, PauseRequest(0, 0))
+    moved = [each.shard for each in after if each.transaction_index != cut[each.shard].transaction_index]
+    if moved:
+        raise Unavailable(f"transactions continued in {named('shard', moved)} while the snapshots were taken")
+    return cut
+
+
+def notify(found: Inventory, hosts: Iterable[HostId], request: PauseRequest | PinRequest) -> Procedure[None]:
+    """Send a request whose loss is harmless, since pauses and pins expire."""
+    endpoints = [found.nodes[host].endpoint for host in sorted(hosts) if host in found.nodes]
+    yield from ask_all(endpoints, request, (yield from now()) + _REPLY_US)
+
+
+def _drain(found: Inventory, deadline_us: int) -> Procedure[list[Holding]]:
+    """Wait for two equal rounds without open transactions: one round can miss a step that is still being committed."""
+    previous = None
+    while True:
+        states = yield from _read_states(found)
+        busy = [each.shard for each in states if each.open_transactions]
+        indexes = [each.transaction_index for each in states]
+        is_late = (yield from now()) >= deadline_us
+        if not busy and (indexes == previous or is_late):
+            return states
+        if is_late:
+            raise Unavailable(f"transactions in {named('shard', busy)} did not finish")
+        previous = indexes
+        yield Sleep(_POLL_US)
+
+
+def _choose_sources(found: Inventory, states: Sequence[Holding], failures: Counter[HostId]) -> dict[ShardId, CutPoint]:
+    """Spread the snapshots over followers that are caught up."""
+    replicas: dict[ShardId, list[Holding]] = {}
+    for each in found.holdings:
+        replicas.setdefault(each.shard, []).append(each)
+    assigned: Counter[HostId] = Counter()
+    cut = {}
+    for leader in states:
+        caught_up = max(each.commit_index for each in replicas[leader.shard]) - _LAG_ENTRIES_MAX
+        *_, host = min(
+            (
+                failures[each.host],
+                each.commit_index < caught_up,
+                not each.replica,
+                each.host == leader.host,
+                assigned[each.host],
+                each.host,
+            )
+            for each in replicas[leader.shard]
+        )
+        assigned[host] += 1
+        cut[leader.shard] = CutPoint(leader.commit_index, leader.transaction_index, host)
+    return cut
+
+
+def _pin(
+    found: Inventory, cut: dict[ShardId, CutPoint], deadline_us: int, failures: Counter[HostId]
+) -> Procedure[None]:
+    hosts = sorted({point.pinned_on for point in cut.values()})
+    sent = []
+    for host in hosts:
+        wanted = tuple((shard, point.index) for shard, point in cut.items() if point.pinned_on == host)
+        sent.append(Send(found.nodes[host].endpoint, PinRequest(0, wanted), deadline_us))
+        yield sent[-1]
+    errors = []
+    for host, outcome in zip(hosts, (yield Receive(sent)), strict=True):
+        if isinstance(outcome, ShardraftError):
+            failures[host] += 1
+            errors.append(f"{found.nodes[host].name}: {outcome}")
+    if errors:
+        raise Unavailable("; ".join(errors))
+
+
+def _read_states(found: Inventory) -> Procedure[list[Holding]]:
+    """Every shard's state, in map order. A host that has served a linearizable read is at least that recent."""
+    leaders = yield from read_indexes(found, found.shard_map.shards)
+    endpoints = sorted({found.nodes[host].endpoint for host, _ in leaders.values()})
+    outcomes = yield from ask_all(endpoints, InventoryRequest(0))
+    held = {(each.shard, each.host): each for outcome in outcomes for each in expect(outcome, RescueReply).holdings}
+    states = []
+    for shard in found.shard_map.shards:
+        host, index = leaders[shard.shard]
+        state = held.get((shard.shard, host))
+        if state is None or state.applied_index < index:  # The replica was removed, or its host restarted.
+            raise Unavailable(f"the leader of shard {shard.shard} changed")
+        states.append(state)
+    return states
+
+
+def read_indexes(found: Inventory, shards: Sequence[Shard]) -> Procedure[dict[ShardId, tuple[HostId, Index]]]:
+    """Each shard's leader, and the index of a linearizable read there, which covers every acknowledged write."""
+    candidates = {shard.shard: found.outdated for shard in shards}
+    for each in found.holdings:
+        if each.replica and each.shard in candidates:
+            hosts = candidates[each.shard]
+            hosts.insert(len(hosts) if each.shard in found.nodes[each.host].leads else 0, each.host)
+    leaders: dict[ShardId, tuple[HostId, Index]] = {}
+    while unread := [shard for shard in shards if shard.shard not in leaders][:READS_IN_FLIGHT_MAX]:
+        for shard in unread:
+            if not candidates[shard.shard]:
+                raise Unavailable(
+                    f"shard {shard.shard} has no leader: use --stale to back up what its remaining replicas hold"
+                )
+        sent = []
+        for shard in unread:
+            keys = [shard.key_range.start or b"\0"]
+            read = ReadRequest(0, shard.shard, found.shard_map.epoch, _READ_TIMEOUT_MS, Consistency.LINEARIZABLE, keys)
+            sent.append(Send(found.nodes[candidates[shard.shard][-1]].endpoint, read))
+            yield sent[-1]
+        for shard, outcome in zip(unread, (yield Receive(sent)), strict=True):
+            host = candidates[shard.shard].pop()
+            if isinstance(outcome, ReadReply):
+                leaders[shard.shard] = host, outcome.applied_index
+    return leaders

@@ -1,0 +1,29 @@
+"""What a host's status reply says about transactions."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.host.transactions.service import Transactions
+from shardraft.requests.admin import StuckTransactions
+from shardraft.types import ShardId
+
+STUCK_US: Final = 5_000_000
+"""A transaction is reported once it is this old, so that an ordinary failover raises no alarm."""
+
+
+def stuck_transactions(transactions: Transactions, shard: ShardId, now_us: int) -> tuple[StuckTransactions, ...]:
+    """The stuck transactions of a shard that this host leads, grouped by the shard that they wait for."""
+    ages_ms: dict[ShardId, list[int]] = {}
+    for each in transactions.open_transactions(shard, now_us):
+        if each.age_us > STUCK_US:
+            ages_ms.setdefault(each.waiting_for, []).append(each.age_us // 1000)
+    return tuple([StuckTransactions(awaited, len(ages), max(ages)) for awaited, ages in sorted(ages_ms.items())])
+
+
+def transaction_counters(transactions: Transactions) -> dict[str, int]:
+    return {
+        "transactions_committed_total": transactions.committed,
+        "transactions_conflicted_total": transactions.conflicted,
+        "transactions_aborted_total": transactions.aborted,
+    }

@@ -1,0 +1,149 @@
+"""A bank keeps its total in every audit and every restored backup, while leaders and workers are killed.
+
+``make test-bank`` runs this. Each round takes one backup and kills one leader.
+"""
+
+import os
+import random
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+from shardraft.testing import cluster
+from shardraft_router.blocking import open_router
+from tests.dev_cluster import SHARDRAFT
+from tests.eventually import eventually
+from tests.process.test_backup import run
+
+ROUNDS = int(os.environ.get("BANK_ROUNDS", "10"))
+ACCOUNTS, SHARDS, WORKERS = 1000, 8, 32
+KEYS = [b"account/%d" % number for number in range(ACCOUNTS)]
+BALANCE = 1000
+PATIENCE = 60.0
+
+WORKER = f"""
+import os, random, sys
+from shardraft_router.blocking import open_router
+
+def transfer(transaction):
+    balances = transaction.get_many([source, target])
+    transaction.put(source, b"%d" % (int(balances[source]) - amount))
+    transaction.put(target, b"%d" % (int(balances[target]) + amount))
+
+with open_router(sys.argv[1], timeout_seconds={PATIENCE}) as router:
+    while True:
+        source, target = (b"account/%d" % number for number in random.sample(range({ACCOUNTS}), 2))
+        amount = random.randint(1, 1000)
+        router.transact(transfer)
+        os.write(1, b".")
+"""
+
+
+class Workers:
+    """Processes that transfer money. Each appends a byte to one file per transfer."""
+
+    def __init__(self, endpoint, tally):
+        self._endpoint, self._tally = endpoint, tally
+        self._processes = [self._start() for _ in range(WORKERS)]
+
+    def _start(self):
+        with self._tally.open("ab") as tally:
+            return subprocess.Popen([sys.executable, "-c", WORKER, self._endpoint], stdout=tally)
+
+    @property
+    def transfers(self):
+        assert all(each.poll() is None for each in self._processes), "a transfer failed"
+        return self._tally.stat().st_size
+
+    def replace_some(self):
+        for number in random.sample(range(WORKERS), 4):
+            self._processes[number].kill()
+            assert self._processes[number].wait() < 0, "a transfer failed"
+            self._processes[number] = self._start()
+
+    def close(self):
+        for process in self._processes:
+            process.kill()
+            process.wait()
+
+
+def audit(router):
+    balances = router.transact(lambda transaction: transaction.get_many(KEYS))
+    assert (len(balances), sum(map(int, balances.values()))) == (ACCOUNTS, ACCOUNTS * BALANCE)
+    return balances
+
+
+def check_no_key_is_held(router):
+    balances = audit(router)
+    router.transact(lambda transaction: [transaction.put(*each) for each in transaction.get_many(KEYS).items()])
+    return balances
+
+
+def back_up(hosts, file, *, piped):
+    target = ["--endpoint", hosts.endpoint, "--timeout", str(PATIENCE)]
+    done = subprocess.run([*SHARDRAFT, "backup", "-" if piped else file, *target], capture_output=True, check=False)
+    assert done.returncode == 0, done.stderr.decode()
+    print(*[line for line in done.stderr.decode().splitlines() if "MB from" not in line], sep="\n")
+    if piped:
+        file.write_bytes(done.stdout)
+
+
+def run_bank(hosts, router, workers, files):
+    audit_seconds, stop = [], threading.Event()
+
+    def keep_auditing():
+        while not stop.wait(0.2):
+            started = time.monotonic()
+            audit(router)
+            audit_seconds.append(time.monotonic() - started)
+
+    def wait_for_progress():
+        transfers, audits = workers.transfers + 10 * WORKERS, len(audit_seconds)
+        eventually(
+            lambda: auditor.done() or (workers.transfers > transfers and len(audit_seconds) > audits),
+            within_seconds=PATIENCE,
+        )
+
+    with ThreadPoolExecutor() as pool:
+        auditor = pool.submit(keep_auditing)
+        try:
+            for number, file in enumerate(files):
+                wait_for_progress()
+                backup = pool.submit(back_up, hosts, file, piped=number % 2 == 0)
+                if number % 2:  # Kill the leader once this backup has opened its file.
+                    eventually(lambda: any(files[0].parent.glob("*.partial")) or backup.done())  # noqa: B023
+                    stop.wait(random.uniform(0, 0.5))
+                killed = hosts.kill_leader(random.choice(KEYS))
+                workers.replace_some()
+                wait_for_progress()
+                hosts.restart(killed)
+                backup.result()
+        finally:
+            stop.set()
+        auditor.result()
+    print(f"{workers.transfers:,} transfers, {len(audit_seconds)} audits, the slowest in {max(audit_seconds):.1f} s")
+
+
+def test_the_total_never_changes(tmp_path):
+    files = [tmp_path / f"{number}.backup" for number in range(ROUNDS)]
+    with cluster(shards=SHARDS) as hosts, open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+        router.put_many(dict.fromkeys(KEYS, b"%d" % BALANCE))
+        previous = audit(router)
+        with closing(Workers(hosts.endpoint, tmp_path / "tally")) as workers:
+            run_bank(hosts, router, workers, files)
+        check_no_key_is_held(router)
+    with cluster(hosts=1, shards=SHARDS) as restored:
+        directory = restored.data_dir / "host-1"
+        for file in files:
+            restored.kill(1)
+            shutil.rmtree(directory)
+            run("restore", file, "--id", 1, "--peer", f"1={restored.endpoint}", "--data-dir", directory)
+            restored._launch(1)
+            with open_router(restored.endpoints, timeout_seconds=PATIENCE) as router:
+                balances = check_no_key_is_held(router)
+            assert balances != previous, "each backup has newer transfers"
+            previous = balances
