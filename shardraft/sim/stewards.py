@@ -81,10 +81,25 @@ class Stewards:
             world.run_until(self._acted_us + _QUIET_US)
             if self._acted_us > began_us + SILENT_WITHIN_US:
                 raise world.failure("the planner does not fall silent")
+        # The planner counts on a handover to the preferred replica, which follows a late election by some seconds.
+        deadline_us = world.agenda.now_us + _QUIET_US
+        while self._is_handover_pending() and world.agenda.now_us < deadline_us:
+            world.run(0.5)
         try:
             self.placement.check_end()
         except SimulationFailure as failure:
             raise world.failure(failure.reason) from failure
+
+    def _is_handover_pending(self) -> bool:
+        world = self._world
+        for shard in world.shard_map.shards:
+            leader = world.leader_of(shard.shard)
+            if leader is None or leader.host is None:
+                return True
+            raft = leader.host.voters[shard.shard].raft
+            if raft.awaited in raft.membership.voters and raft.membership.host_of(raft.awaited) not in world.absent:
+                return True
+        return False
 
     def _unblock_planner(self) -> None:
         """Remove absent members by hand while they hold the feature level below the planner's, as the manual says."""

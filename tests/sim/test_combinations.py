@@ -49,3 +49,8 @@ def test_watchers_run_without_faults():
 )
 def test_faults_of_the_read_tree_combine_with_other_flags(flags):
     assert main.run(["sim", "--shards=1", "--seconds=10", "--kinds=kill parent,cut off parent", *flags.split()]) == 0
+
+
+@pytest.mark.seeds
+def test_leaders_are_judged_after_a_late_handover_to_the_preferred_replica():
+    assert "lose host" in simulate(SimulationOptions(seed=30, planner=True, upgrades=True)).faults_by_kind
