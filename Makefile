@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics test-deploy test-ui check bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
+.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
 
 help:
 	@echo "make demo        the main job: a real cluster, an import, a kill -9 in the middle, every byte compared"
@@ -25,6 +25,7 @@ help:
 	@echo "make test-metrics  promtool, which must be installed, against /metrics and the dashboard"
 	@echo "make test-ui     the status page in headless Chromium, with axe; screenshots go to build/screenshots"
 	@echo "make test-deploy  validate examples/deploy, and run its command lines as an unprivileged user"
+	@echo "make test-nginx  clusters, clients, REST and the status page behind examples/deploy/nginx.conf; as root"
 	@echo "make sim-soak    fresh seeds of the simulator on all cores, 30 minutes; MINUTES=N: so many"
 	@echo "make planted-bugs  known mistakes, each put into a copy of the code; the simulator must find every one"
 	@echo "make upgrade     a cluster of each earlier version goes to this program and back, host by host; ROUNDS=N: so often"
@@ -79,6 +80,10 @@ test-deploy: $(VENV)/developing
 	command -v systemd-analyze || { apt-get update && apt-get install --yes --no-install-recommends systemd procps python3-venv; }
 	$(BIN)/python -m pip install --quiet --group deploy
 	$(BIN)/python -m pytest tests/deploying.py
+
+test-nginx: $(VENV)/developing
+	test -e /usr/lib/nginx/modules/ngx_stream_module.so || { apt-get update && apt-get install --yes --no-install-recommends nginx libnginx-mod-stream; }
+	$(BIN)/python -m pytest tests/tunnel/with_nginx.py
 
 check: $(VENV)/developing
 	$(BIN)/ruff check .

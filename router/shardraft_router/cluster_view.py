@@ -45,7 +45,12 @@ async def ask_statuses(
     maps = await discover(driver, (now_us() + deadline_us) // 2)  # A hung host must leave time to ask the others.
     endpoints = dict.fromkeys([*driver.core.voters, *(each.endpoint for each in driver.core.learners if learners)])
     question = partial(StatusRequest, timeout_ms=PROVE_AGES_MS if prove_ages else 0)
-    return maps, await ask_hosts(driver, endpoints, question, deadline_us)
+    had_map = driver.core.shard_map is not None
+    calls = await ask_hosts(driver, endpoints, question, deadline_us)
+    if not had_map and driver.core.shard_map is not None and now_us() < deadline_us:
+        # The first connection was slow, so only the given endpoints were asked. The other hosts would look dead.
+        return await ask_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
+    return maps, calls
 
 
 async def collect_view(driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool) -> ClusterView:

@@ -18,7 +18,7 @@ from shardraft.cli.status import status_command
 from shardraft.gateway import Gateway, GatewayLimits
 from shardraft.requests import StatusReply
 from shardraft.types import Endpoint
-from shardraft_router import blocking, open_router
+from shardraft_router import blocking, cluster_view, open_router
 from tests.eventually import eventually
 from tests.gateway.calling import Caller, answer_on, head, served
 
@@ -91,6 +91,19 @@ def test_commands_take_a_url(call, tmp_path):
     for command, arguments in ((status_command, []), (backup_command, [str(tmp_path / "backup")])):
         result = CliRunner().invoke(command, [*arguments, "--endpoint", url_of(call)], standalone_mode=False)
         assert result.return_value == 0, (result.output, result.exception)
+
+
+def test_status_covers_all_members_when_the_first_connection_is_slow(call, monkeypatch):
+    async def time_out_once(*_):
+        monkeypatch.undo()
+        return []
+
+    def members():
+        monkeypatch.setattr(cluster_view, "discover", time_out_once)
+        with blocking.open_router(url_of(call)) as router:
+            return len(router.status())
+
+    eventually(lambda: members() == 2)
 
 
 def test_the_tunnel_is_off_by_default(cluster):
