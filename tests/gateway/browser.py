@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 
@@ -151,6 +152,7 @@ def test_keys_and_locks_by_keyboard_under_a_sub_path(browser, cluster):
     with blocking.open_router(cluster.endpoints) as router, mounted(gateway) as base, page_of(browser, base) as page:
         router.put_many({b"many/%02d" % n: b"" for n in range(60)} | {b"a&b/\xff": b"\0\xfe", "a&b/\u202ex": b"1\n2"})
         revision = router.put(f"a&b/{MARKUP}", MARKUP.encode(), ttl_seconds=36_000)
+        page.clock.install()
         page.goto("ui")
         tab_to(page, page.get_by_role("link", name="Keys"))
         page.keyboard.press("Enter")
@@ -181,8 +183,10 @@ def test_keys_and_locks_by_keyboard_under_a_sub_path(browser, cluster):
             page.get_by_role("link", name="Download").press("Enter")
         assert download.value.path().read_text() == MARKUP
         page.keyboard.press("Escape")
-        router.put_many({b"a&b/bulk/%d" % n: b"" for n in range(10_000)})
+        page.clock.pause_at(time.time() + 600)  # On any machine, the burst then falls into one second of the page.
+        router.put_many({b"a&b/bulk/%d" % n: b"" for n in range(1001)})
         expect(page.locator("#changes")).to_contain_text("too many changes")
+        page.clock.resume()
         page.get_by_role("button", name="Resume").press("Enter")
         expect(page.locator("#changes li").first).to_contain_text("Gap")
 
