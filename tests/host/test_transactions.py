@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 from shardraft.config import Limits
-from shardraft.errors import InvalidArgument, Overloaded, TooLarge, WrongShard
+from shardraft.errors import InvalidArgument, Overloaded, PermissionDenied, TooLarge, WrongShard
 from shardraft.host.events import DiskSpace, PeerFrameReceived
 from shardraft.host.messages import TransactionMessage
 from shardraft.host.transactions.messages import Receipt, Vote
@@ -27,8 +27,10 @@ from shardraft.kv.counters import ADD_VALUE
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
 from shardraft.kv.transactions.table import RECORDS_MAX
 from shardraft.raft.ready import Refused
-from shardraft.requests import Consistency, ReadRequest, ScanRequest, SnapshotRequest
+from shardraft.requests import Consistency, ReadRequest, ScanRequest, SnapshotRequest, WriteRequest
 from shardraft.shards.keyspace import KeyRange
+from shardraft.tls.roles import Principal
+from shardraft.wire.batch import CapnpBatchCodec
 from tests.host.cluster import Cluster, write_request
 from tests.host.transacting import TransactingCluster, batch_of, check, put
 
@@ -316,3 +318,19 @@ def test_below_the_feature_level_transactions_are_refused_with_that_reason():
     cluster.ask(leader, ReadRequest(2, 1, 1, 5000, Consistency.SNAPSHOT, keys))
     cluster.run(0)
     assert [str(reply.error) for reply in leader.replies] == [TRANSACTIONS_NOT_IN_USE] * 2
+
+
+def test_a_role_must_cover_the_keys_in_all_shards():
+    inside, outside = [b"\0\0app/a", b"\3\0app/b"], [b"\0\0app/a", b"\3\0other"]
+
+    def write(keys):
+        return WriteRequest(1, 1, 1, 5000, CapnpBatchCodec().encode_batch(batch_of(1, [put(key) for key in keys])))
+
+    def read(keys):
+        return ReadRequest(1, 1, 1, 5000, Consistency.SNAPSHOT, keys)
+
+    for role, request in (("write", write), ("read", read)):
+        principal = Principal("cluster", role, prefix=b"app/")
+        principal.check_request(request(inside), 2)
+        with pytest.raises(PermissionDenied):
+            principal.check_request(request(outside), 2)
