@@ -9,8 +9,9 @@ import pytest
 
 from shardraft.admin.recover import can_elect
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, Unavailable
-from shardraft.host.control.backups import APPLY_US_MAX, FETCH_IDLE_US_MAX, FETCHES_MAX
-from shardraft.host.events import ConnectionClosed, HostsFenced, RequestReceived
+from shardraft.host.control.backups import APPLY_US_MAX, FETCH_IDLE_US_MAX, FETCHES_MAX, SPOOLED_AHEAD_MAX
+from shardraft.host.events import ConnectionClosed, DiskSpace, HostsFenced, RequestReceived
+from shardraft.host.turn import Room
 from shardraft.requests import ClientRequest, ErrorReply
 from shardraft.requests.recovery import (
     FenceRequest,
@@ -18,6 +19,8 @@ from shardraft.requests.recovery import (
     ForceRecoverRequest,
     Holding,
     InventoryRequest,
+    PauseRequest,
+    PinRequest,
     RescueReply,
     StageRequest,
 )
@@ -63,6 +66,32 @@ def test_snapshots_are_few_and_go_with_their_connection_or_in_time(cluster: Clus
     cluster.run(1)
     assert not process.store._spooled
     assert ask(cluster, FetchRequest(1, 1, 1), 9) is Conflict
+
+
+def test_pinned_snapshots_are_spooled_ahead_up_to_a_limit() -> None:
+    hosts = Cluster(shards=SPOOLED_AHEAD_MAX + 1)
+    store = hosts.processes[1].store
+    del hosts.processes[2], hosts.processes[3]
+    ask(hosts, PinRequest(1, tuple((shard, 0) for shard in store.states)), seconds=1)
+    assert (len(store._spooled), len(store._pinned)) == (SPOOLED_AHEAD_MAX, 1)
+    ask(hosts, PinRequest(1))
+    assert store._spooled == store._pinned == {}
+
+
+def test_a_pin_stays_while_it_is_kept_alive_and_disk_space_lasts(cluster: Cluster) -> None:
+    host, store = cluster.processes[1].host, cluster.processes[1].store
+    reserve = host.config.limits.disk_free_bytes_min
+    host.step(DiskSpace(cluster.now_us, Room(reserve + 1000, state_bytes=1000)))
+    ask(cluster, PinRequest(1, ((1, 2),)))
+    for _ in range(3):
+        cluster.now_us += FETCH_IDLE_US_MAX // 2
+        ask(cluster, PauseRequest(1))
+    assert (len(store._spooled), len(store._pinned)) == (0, 1)
+    assert ask(cluster, FetchRequest(1, 1, 0, index_min=2)).index == 2
+    ask(cluster, PinRequest(1, ((1, 2),)))
+    host.step(DiskSpace(cluster.now_us, Room(reserve)))
+    cluster.run(0.1)
+    assert store._spooled == store._pinned == {}
 
 
 def test_a_snapshot_that_cannot_be_made_is_refused(cluster: Cluster) -> None:

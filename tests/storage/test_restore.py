@@ -14,6 +14,7 @@ from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiring, Stored
 from shardraft.kv.machine import MachineImage
 from shardraft.kv.records import encode_record
+from shardraft.kv.transactions.table import Hold, TransactionTable
 from shardraft.server.boot import is_first_start
 from shardraft.shards.marks import DRAIN_LOST, Mark, MarkKind
 from shardraft.shards.shard_map import HostPlace, ShardMap
@@ -45,9 +46,15 @@ def backup(tmp_path: Path) -> Backup:
         store.raise_level(1)
         store.save_shard_map(MAP)
         state = attrs.evolve(store.recover().shards[0].state, last_applied=3, last_applied_term=1, time_us=7)
+        table = TransactionTable()
+        table.add_hold(Hold((2, 256), {b"\0\0key": True}, 3, 7))
+        state = attrs.evolve(state, transactions=table.encode())
         records = {key: encode_record(key, stored) for key, stored in ITEMS.items()}
         store.commit_state(StateBatch(1, (MachineImage(state, records, {(9000, b"\0\0lease"): True}),)))
         chunks = store.spool_copy(1, 1, 1)[2]
+        writer.begin(MAP, NOW_US)
+        writer.write(b"of an abandoned attempt")
+        writer.commit_shard()
         writer.begin(MAP, NOW_US)
         writer.write(store.read_chunk(1, 0))
         writer.discard_shard()
@@ -91,6 +98,7 @@ def test_an_interrupted_restore_starts_no_host_and_the_next_keeps_all(backup: Ba
         assert store.identity.cluster_id == second.cluster_id != first.cluster_id
         assert state.last_applied == state.revision == int.from_bytes(state.lineage, "big") == second.start
         assert {key: store.get(1, key) for key in ITEMS} == ITEMS
+        assert backup.shards[0].state.transactions != state.transactions == b""
         assert (state.time_us, store.due(1, 9000, 10)) == (7, [(9000, b"\0\0lease")])
 
 

@@ -1,0 +1,250 @@
+"""Backup, health and recovery on simulated hosts that run cross-shard transactions."""
+
+from itertools import count
+
+import pytest
+
+from shardraft.admin import backup, cut
+from shardraft.admin.backup import PAUSES_MS, STALE_WARNING, back_up
+from shardraft.admin.health import health_of
+from shardraft.admin.procedure import ask, ask_all
+from shardraft.admin.recover import TRANSACTIONS_WARNING, recover
+from shardraft.admin.view import view_of
+from shardraft.errors import InvalidArgument, Unavailable
+from shardraft.gateway.metrics import _of_processes
+from shardraft.host.counters import OUTDATED_BACKUP_US
+from shardraft.host.transactions.status import STUCK_US
+from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.requests import StatusRequest
+from shardraft.requests.recovery import PAUSE_MS_MAX, FetchRequest, PauseRequest, RescueReply
+from shardraft.sim.cluster import Cluster
+from shardraft.sim.copies import StagedCopy
+from shardraft.sim.disaster import _Aftermath
+from shardraft.sim.procedures import SimAdmin
+
+
+class Story:
+    """Each transaction writes its number to one key in each of two shards. Shard 1 coordinates."""
+
+    def __init__(self, **options):
+        self.cluster = Cluster(shards=2, **options)
+        self.world = self.cluster.world
+        self.cluster.settle()
+        self.cluster.run(seconds=0.5)
+        by_shard = {self.world.shard_map.locate(b"%d" % n)[0].shard: b"%d" % n for n in range(20)}
+        self.keys = [by_shard[1], by_shard[2]]
+        self.admin = SimAdmin(self.world, self.endpoints)
+        self.messages, self._numbers = [], count()
+
+    @property
+    def endpoints(self):
+        return [each.endpoint for each in self.world.voters() if each.is_up]
+
+    def start(self):
+        client, value = self.cluster.client(), b"%d" % next(self._numbers)
+        writes = [(PUT, key, value, ANY_REVISION) for key in self.keys]
+        call = client.core.write_atomic(writes, client.clock.now_us() + 60_000_000)
+        call.waiter = None
+        client.pump()
+        return call
+
+    def transact(self):
+        self.cluster.wait(call := self.start())
+        assert call.error is None
+
+    def step_until(self, condition):
+        """In steps that are shorter than a commit."""
+        assert any(self.cluster.run(seconds=0.0001) or condition() for _ in range(20_000))
+
+    def keep_transacting(self, call=None):
+        self.world.agenda.after(2_000, self.keep_transacting, self.start() if call is None or call.done else call)
+
+    def back_up(self, after_first_shard=lambda: None, *, stale=False):
+        """The saved value of each key."""
+
+        def on_progress(event):
+            self.messages.append(event.message)
+            if event.message.startswith("shard 1 of"):
+                after_first_shard()
+
+        return self.admin.run(back_up(self.endpoints, Sink(), 0, stale=stale, on_progress=on_progress))
+
+    @property
+    def restarts(self):
+        return sum(each.startswith("starting again") for each in self.messages)
+
+    def view(self):
+        return view_of(self.admin.run(ask_all(self.endpoints, StatusRequest(0))), self.world.shard_map)
+
+    def findings(self, code):
+        return [each for each in health_of(self.view()).findings if each.code == code]
+
+    def sources(self):
+        return [each.node for each in self.world.voters() if each.is_up and each.host.backups.fetches]
+
+
+class Sink:
+    def begin(self, *_):
+        self.values, self.chunks = [], []
+
+    def write(self, chunk):
+        self.chunks.append(chunk)
+
+    def discard_shard(self):
+        self.chunks = []
+
+    def commit_shard(self):
+        copy = StagedCopy()
+        for number, chunk in enumerate(self.chunks):
+            copy.add(number, chunk)
+        self.values.append([stored.value for stored in copy.decode()[1].values()])
+        self.chunks = []
+
+    def finish(self):
+        return self.values
+
+
+def flush(story):
+    """A snapshot that is not pinned then has the latest transaction."""
+    story.cluster.run(seconds=0.1)
+    for process in story.world.voters():
+        if process.is_up:
+            process.host.flushing.want()
+    story.cluster.run(seconds=0.5)
+
+
+def test_transactions_continue_during_the_download_and_stay_out_of_the_backup(monkeypatch):
+    monkeypatch.setattr(cut, "READS_IN_FLIGHT_MAX", 1)
+    story = Story()
+    story.transact()
+    story.keep_transacting()
+    first, second = story.back_up(lambda: flush(story))
+    assert first == second
+    assert int(first[0]) < int(story.cluster.read(story.keys[1]))
+    assert (story.restarts, story.sources()) == (0, [])
+
+
+def test_a_backup_starts_again_at_the_first_transaction_of_a_cluster():
+    story = Story()
+    assert (story.back_up(story.transact), story.restarts) == ([[b"0"], [b"0"]], 1)
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_a_lost_pin_restarts_the_backup_only_if_transactions_ran_since(is_busy):
+    story = Story()
+    story.transact()
+
+    def crash_the_source():
+        if not story.restarts:
+            if is_busy:
+                story.transact()
+                flush(story)
+            story.cluster.crash(*story.sources())
+
+    assert (story.back_up(crash_the_source), story.restarts) == ([[b"%d" % is_busy]] * 2, is_busy)
+
+
+def test_a_backup_fails_rather_than_trust_its_pause(monkeypatch):
+    story, pin = Story(), cut._pin
+    story.transact()
+    monkeypatch.setattr(backup, "PAUSES_MS", [200] * len(PAUSES_MS))
+    monkeypatch.setattr(cut, "_pin", lambda *arguments: story.transact() or pin(*arguments))
+    with pytest.raises(Unavailable, match=r"no consistent backup after 6 attempts \(transactions continued"):
+        story.back_up()
+    assert not story.sources()
+
+
+def test_a_pause_delays_only_cross_shard_writes_and_expires():
+    story = Story()
+    with pytest.raises(InvalidArgument, match="at most"):
+        story.admin.run(ask(story.endpoints[0], PauseRequest(0, PAUSE_MS_MAX + 1), RescueReply))
+    story.admin.run(ask_all(story.endpoints, PauseRequest(0, 2_000)))
+    SimAdmin(story.world, story.endpoints).run(ask_all(story.endpoints, PauseRequest(0, 0)))
+    call = story.start()
+    story.cluster.run(seconds=1)
+    story.cluster.write(story.keys[0], b"plain")
+    assert not call.done
+    story.cluster.run(seconds=1.5)
+    assert (call.done, call.error) == (True, None)
+
+
+def test_stale_and_outdated_backups_cause_warnings():
+    story = Story()
+    story.admin.run(ask(story.endpoints[0], FetchRequest(0, 1, 0), RescueReply))
+    story.transact()
+    story.back_up(stale=True)
+    assert STALE_WARNING in story.messages
+    assert not story.findings("outdated-backup")
+    story.admin.run(ask(story.endpoints[0], FetchRequest(0, 1, 0), RescueReply))
+    assert [(each.severity, each.hosts) for each in story.findings("outdated-backup")] == [("warning", (1,))]
+    story.cluster.host(1).outbox.counters.outdated_backup_us -= OUTDATED_BACKUP_US
+    assert not story.findings("outdated-backup")
+
+
+def with_one_shard_at_risk(shard):
+    """The other shard lives on host 1 alone, so it survives the loss of hosts 2 and 3."""
+    story = Story()
+    for host in (2, 3):
+        story.cluster.change_members(remove=host, shard=3 - shard)
+    story.cluster.answer(story.cluster.transfer(2, shard))
+    story.transact()
+    story.cluster.run(seconds=1)
+    return story
+
+
+def test_health_and_metrics_name_the_shard_that_a_stuck_transaction_waits_for():
+    story = with_one_shard_at_risk(1)
+    call, table = story.start(), story.cluster.host(1).replicas[2].machine.transactions
+    story.step_until(lambda: table.holds)
+    story.cluster.crash(2, 3)
+    story.cluster.run(seconds=STUCK_US / 1e6 - 1)
+    assert not story.findings("transactions-stuck")
+    story.cluster.run(seconds=2.5)
+    (finding,) = story.findings("transactions-stuck")
+    assert finding.shards == (1,)
+    assert finding.reason.endswith("keys in shard 2 for up to 6 s, waiting for shard 1, which has no leader")
+    samples = [each for family in _of_processes(story.view().hosts, 0) for each in family.samples]
+    metrics = {(each.name, each.labels.get("shard")): int(each.value) for each in samples}
+    assert metrics["shardraft_transactions_stuck", "2"] == 1
+    assert metrics["shardraft_transactions_waiting_seconds", "1"] == 6
+    story.cluster.restart(2)
+    story.cluster.wait(call)
+    assert call.error is None
+    assert not story.findings("transactions-stuck")
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("received", range(3))
+@pytest.mark.parametrize("is_answered", [False, True])
+@pytest.mark.parametrize("shard", [1, 2])
+def test_recovery_frees_all_keys_and_applies_nothing_twice(shard, is_answered, received):
+    """The survivor gets only the first ``received`` entries of a transaction that the healthy shard applies."""
+    story = with_one_shard_at_risk(shard)
+    cluster, survivor = story.cluster, story.cluster.host(1)
+    healthy, replica = survivor.replicas[3 - shard].machine, survivor.voters[shard]
+    revision, last_index, step = healthy.revision, replica.log.last_index + received, survivor._peer_message
+    story.world.invariants = _Aftermath(story.world)
+
+    def step_unless_lost(host, message, now_us):
+        if not (getattr(message, "entries", None) and replica.log.last_index >= last_index):
+            step(host, message, now_us)
+
+    survivor._peer_message = step_unless_lost
+    call = story.start()
+    story.step_until(lambda: healthy.revision > revision)
+    if is_answered:
+        cluster.run(seconds=0.5)
+        assert call.done
+    cluster.crash(2, 3)
+    cluster.run(seconds=3)
+    events = []
+    story.admin.run(recover(story.endpoints, [2, 3], 1_800_000_000_000_000, on_progress=events.append))
+    assert TRANSACTIONS_WARNING in [each.message for each in events]
+    cluster.run(seconds=5)
+    assert call.done
+    assert call.error is None or call.error.applied == "unknown"
+    assert healthy.revision == revision + 1
+    for each in survivor.replicas.values():
+        table = each.machine.transactions
+        assert table.records == table.holds == table.receipts == {}
+    story.transact()

@@ -1,0 +1,21 @@
+"""The transaction fields of backup and status messages survive the wire."""
+
+import attrs
+
+from shardraft.requests.admin import StuckTransactions
+from shardraft.requests.recovery import FetchRequest, Holding, PauseRequest, PinRequest, RescueReply
+from shardraft.wire.client import decode_reply, decode_request, encode_reply, encode_request
+from tests.wire.samples import REPLIES
+
+
+def test_requests():
+    pins = tuple((shard, 2**60 + shard) for shard in range(1, 1025))
+    for request in (PinRequest(1), PinRequest(1, pins), PauseRequest(1, 2), FetchRequest(1, 2, 0, 3, True)):
+        assert decode_request(encode_request(request)) == request
+
+
+def test_replies():
+    holding = Holding(*range(1, 9), applied_index=9, transaction_index=10, open_transactions=11)
+    shard = attrs.evolve(REPLIES["status"].shards[0], stuck_transactions=(StuckTransactions(1, 2, 3),) * 500)
+    for reply in (RescueReply(1, (holding,), transaction_index=12), attrs.evolve(REPLIES["status"], shards=(shard,))):
+        assert decode_reply(encode_reply(reply)) == reply
