@@ -3,15 +3,16 @@
 ``make test-bank`` runs this. Each round takes one backup and kills one leader.
 """
 
+import multiprocessing
 import os
 import random
 import shutil
 import subprocess
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 
 from shardraft.testing import cluster
 from shardraft_router.blocking import open_router
@@ -25,50 +26,51 @@ KEYS = [b"account/%d" % number for number in range(ACCOUNTS)]
 BALANCE = 1000
 PATIENCE = 60.0
 
-WORKER = f"""
-import os, random, sys
-from shardraft_router.blocking import open_router
 
-def transfer(transaction):
+def transfer(source, target, amount, transaction):
     balances = transaction.get_many([source, target])
     transaction.put(source, b"%d" % (int(balances[source]) - amount))
     transaction.put(target, b"%d" % (int(balances[target]) + amount))
 
-with open_router(sys.argv[1], timeout_seconds={PATIENCE}) as router:
-    while True:
-        source, target = (b"account/%d" % number for number in random.sample(range({ACCOUNTS}), 2))
-        amount = random.randint(1, 1000)
-        router.transact(transfer)
-        os.write(1, b".")
-"""
+
+def work(endpoint, counts, number):
+    with open_router(endpoint, timeout_seconds=PATIENCE) as router:
+        while True:
+            router.transact(partial(transfer, *random.sample(KEYS, 2), random.randint(1, 1000)))
+            counts[number] += 1
 
 
 class Workers:
-    """Processes that transfer money. Each appends a byte to one file per transfer."""
+    """Processes that transfer money. They share no lock, since any of them may be killed."""
 
-    def __init__(self, endpoint, tally):
-        self._endpoint, self._tally = endpoint, tally
-        self._processes = [self._start() for _ in range(WORKERS)]
+    def __init__(self, endpoint):
+        self._context = multiprocessing.get_context("forkserver")
+        self._context.set_forkserver_preload([__name__])
+        self._endpoint, self._counts = endpoint, self._context.RawArray("q", WORKERS)
+        self._processes = [self._start(number) for number in range(WORKERS)]
 
-    def _start(self):
-        with self._tally.open("ab") as tally:
-            return subprocess.Popen([sys.executable, "-c", WORKER, self._endpoint], stdout=tally)
+    def _start(self, number):
+        process = self._context.Process(target=work, args=(self._endpoint, self._counts, number), daemon=True)
+        process.start()
+        return process
 
     @property
     def transfers(self):
-        assert all(each.poll() is None for each in self._processes), "a transfer failed"
-        return self._tally.stat().st_size
+        assert all(each.is_alive() for each in self._processes), "a transfer failed"
+        return sum(self._counts)
 
     def replace_some(self):
         for number in random.sample(range(WORKERS), 4):
-            self._processes[number].kill()
-            assert self._processes[number].wait() < 0, "a transfer failed"
-            self._processes[number] = self._start()
+            process = self._processes[number]
+            process.kill()
+            process.join()
+            assert process.exitcode < 0, "a transfer failed"
+            self._processes[number] = self._start(number)
 
     def close(self):
         for process in self._processes:
             process.kill()
-            process.wait()
+            process.join()
 
 
 def audit(router):
@@ -133,7 +135,7 @@ def test_the_total_never_changes(tmp_path):
     with cluster(shards=SHARDS) as hosts, open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
         router.put_many(dict.fromkeys(KEYS, b"%d" % BALANCE))
         previous = audit(router)
-        with closing(Workers(hosts.endpoint, tmp_path / "tally")) as workers:
+        with closing(Workers(hosts.endpoint)) as workers:
             run_bank(hosts, router, workers, files)
         check_no_key_is_held(router)
     with cluster(hosts=1, shards=SHARDS) as restored:
