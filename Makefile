@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-seeds test-planted test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
+.PHONY: help venv demo test test-seeds test-planted test-bank test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
 
 help:
 	@echo "make demo        the main job: a real cluster, an import, a kill -9 in the middle, every byte compared"
@@ -20,6 +20,7 @@ help:
 	@echo
 	@echo "make test-seeds  hundreds of simulated worlds, compiled; PLAIN=1: without a C compiler"
 	@echo "make test-planted  each known mistake is still found by its kept seed"
+	@echo "make test-bank   1,000 accounts keep their total in audits and backups while processes are killed; ROUNDS=N"
 	@echo "make test-mounts  hosts on small and on failing disks; as root, and what cannot be mounted is skipped"
 	@echo "make test-openapi  schemathesis and a validator against the HTTP gateway"
 	@echo "make test-metrics  promtool, which must be installed, against /metrics and the dashboard"
@@ -108,6 +109,9 @@ test-compiled: $(VENV)/developing
 
 test-seeds: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m pytest -n 2 --dist worksteal $(if $(COMPILE),-o pythonpath=) -m seeds tests/sim
+
+test-bank: $(VENV)/developing $(COMPILE)
+	BANK_ROUNDS=$(ROUNDS) $(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/bank.py
 
 client-wheel: $(VENV)/developing
 	$(BIN)/python -m compiling.client dist

@@ -11,10 +11,8 @@ from typing import Final
 
 from shardraft.errors import Conflict, InvalidArgument, LockHeld
 from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_response, text_field
-from shardraft.shards.keyspace import slot_of
 from shardraft_router import Delete, Keep, Put
 
-_SLOTS_MAX: Final = 1 << 16
 _RENEW_AFTER_TTL_SHARE: Final = 0.01
 """A lock acquired within this share of its TTL is still fresh, and a renewal would only cost a round trip."""
 _NOT_HELD: Final = "the lock is not held under this fencing number: it has expired, or was released"
@@ -75,8 +73,6 @@ async def apply_batch(request: HttpRequest, writes: Sequence[Put | Delete | Keep
     if lock is None or fencing is None:
         raise InvalidArgument("lock and fencing go together")
     key = await _key_of_holder(request, lock)
-    if any(slot_of(key, _SLOTS_MAX) != slot_of(write.key, _SLOTS_MAX) for write in writes):
-        raise InvalidArgument("a lock guards only keys with its tag: the lock reports guards {reports}/last")
     try:
         guard = Keep(key, if_revision=fencing)
         return (await request.router.batch([guard, *writes], timeout_seconds=request.timeout_seconds))[1:]

@@ -107,7 +107,7 @@ BY: Final = Parameter("by", _whole(-INTEGER_MAX, INTEGER_MAX), "What to add, 1 b
 CAN_STOP: Final = Parameter("can_stop", _whole(1, 2**32 - 1), "Also check whether this host can be stopped now.")
 WAIT: Final = Parameter("wait", _seconds(0, 86_400), "Seconds to wait in line; by default not at all.")
 HOLDER: Final = Parameter("holder", _BYTES, "What others are told of who holds the lock.")
-LOCK: Final = Parameter("lock", _NAME, "Only while this lock is held under `fencing`; the key needs the lock's tag.")
+LOCK: Final = Parameter("lock", _NAME, "Only while this lock is held under `fencing`.")
 FENCING: Final = Parameter("fencing", _whole(1, INTEGER_MAX), "The number under which the lock was taken.")
 OWN_FENCING: Final = attrs.evolve(FENCING, is_required=True)
 IF_REVISION: Final = Parameter("if_revision", _whole(0, INTEGER_MAX), "Only if the key is at this revision; 0: absent.")

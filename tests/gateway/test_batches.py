@@ -21,7 +21,7 @@ def batch(call, *operations, query="", **headers):
 
 
 def test_a_batch_applies_entirely_or_names_the_failed_condition(call):
-    keys = [f"{{batch}}/{number}" for number in range(8)]
+    keys = [f"batch/{number}" for number in range(8)]
     revisions = batch(call, *[put(key, if_absent=True) for key in keys]).json["revisions"]
     operations = [
         {"op": "delete", "key": keys[0], "if_revision": revisions[0]},
@@ -30,9 +30,9 @@ def test_a_batch_applies_entirely_or_names_the_failed_condition(call):
     ]
     conflict = batch(call, *operations, {"op": "check", "key": keys[7], "if_absent": True}).problem(412)
     assert (conflict["key"], conflict["found_revision"]) == (keys[7], revisions[7])
-    assert [each["revision"] for each in call("GET", "/v1/kv?prefix={batch}/").json["items"]] == revisions
+    assert [each["revision"] for each in call("GET", "/v1/kv?prefix=batch/").json["items"]] == revisions
     done = batch(call, *operations, {"op": "check", "key": keys[7], "if_revision": revisions[7]})
-    items = call("GET", f"/v1/kv?prefix={{batch}}/&at_least={done.headers['shardraft-token']}").json["items"]
+    items = call("GET", f"/v1/kv?prefix=batch/&at_least={done.headers['shardraft-token']}").json["items"]
     assert [(each["value"], "ttl_seconds" in each) for each in items] == [("1", True), *[("é", True)] * 5, ("1", False)]
     assert [each["revision"] for each in items[1:]] == done.json["revisions"][2:]
 
@@ -46,8 +46,11 @@ def test_binary_keys_and_values(call):
 
 def test_a_lock_guards_a_batch(call):
     fencing = call("POST", "/v1/locks/batcher?ttl=500").json["fencing"]
-    query, writes = f"?lock=batcher&fencing={fencing}", [put(f"{{batcher}}/{number}") for number in range(8)]
+    query, writes = f"?lock=batcher&fencing={fencing}", [put(f"guarded/{number}") for number in range(8)]
     assert len(batch(call, *writes, query=query).json["revisions"]) == len(writes)
+    for write in writes:
+        deleted = [call("DELETE", f"/v1/kv/{write['key']}{query}").json["deleted"] for _ in range(2)]
+        assert deleted == [True, False]
     batch(call, *writes, query="?lock=batcher").problem(400)
     call("DELETE", f"/v1/locks/batcher?fencing={fencing}")
     assert batch(call, *writes, query=query).problem(409)["code"] == "lease_lost"
@@ -75,8 +78,8 @@ def test_a_lock_guards_a_batch(call):
     ],
 )
 def test_an_invalid_operation_fails_the_batch(call, operation, detail):
-    assert detail in batch(call, put("{k}untouched"), operation).problem(400)["detail"]
-    assert call("GET", "/v1/kv/{k}untouched").status == 404
+    assert detail in batch(call, put("untouched"), operation).problem(400)["detail"]
+    assert call("GET", "/v1/kv/untouched").status == 404
 
 
 def test_the_body_and_its_headers_are_checked(call):
@@ -94,7 +97,7 @@ def test_the_body_and_its_headers_are_checked(call):
 
 
 def test_limits(call):
-    checks = [{"op": "check", "key": f"{{none}}/{n}", "if_absent": True} for n in range(CLIENT_OPERATIONS_MAX + 1)]
+    checks = [{"op": "check", "key": f"none/{n}", "if_absent": True} for n in range(CLIENT_OPERATIONS_MAX + 1)]
     assert batch(call, *checks[1:]).status == 200
     batch(call, *checks).problem(413)
     batch(call, *[put(f"big/{number}", "x" * 900_000) for number in range(5)]).problem(413)

@@ -87,7 +87,7 @@ def test_a_lock_passes_on_and_its_former_holder_is_refused(call: Caller) -> None
     assert call("POST", "/v1/locks/job").problem(409)["code"] == "lock_held"
     assert call("PUT", guarded, b"one").status == 200
     assert call("PUT", f"{guarded}&if_absent", b"again").status == 412
-    assert "tag" in call("PUT", f"/v1/kv/state?lock=job&fencing={first}").problem(400)["detail"]
+    assert call("PUT", f"/v1/kv/state?lock=job&fencing={first}").status == 200
     with call.connect(head("POST", "/v1/locks/job?ttl=600&wait=60")) as waiter:
         eventually(lambda: call("GET", "/v1/locks/job").json == {"holder": "one", "fencing": first, "waiting": 1})
         assert call("PUT", f"/v1/locks/job?fencing={first}&ttl=0.01").status == 200
