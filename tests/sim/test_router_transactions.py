@@ -1,0 +1,137 @@
+"""The router's side of transactions across shards, against real hosts in simulated time."""
+
+from functools import partial
+from itertools import count
+from random import Random
+
+import pytest
+
+from shardraft.errors import Conflict, DeadlineExceeded
+from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEY_HELD, PUT
+from shardraft.requests import Consistency
+from shardraft.sim.cluster import Cluster
+from shardraft_router.core import RouterLimits
+from shardraft_router.core.blocked_calls import PROBES_MAX, RETRY_US
+from shardraft_router.core.freshness import UNKNOWN_INDEX, Demand, decode_token
+from shardraft_router.core.transaction_runs import SNAPSHOT_AFTER_LOSSES
+from tests.sim.test_contention import finish, start
+from tests.sim.test_reservations import cost_per_commit, repeat, routers
+
+
+@pytest.fixture
+def cluster():
+    cluster = Cluster(hosts=1, shards=3, router=RouterLimits(session_window_max=16, transactions_in_flight_max=4))
+    cluster.settle()
+    return cluster
+
+
+def key_in(cluster, shard, name=b"k"):
+    keys = (b"%s/%d" % (name, number) for number in count())
+    return next(key for key in keys if cluster.world.shard_map.locate(key)[0].shard == shard)
+
+
+def batch(cluster, keys, condition=ANY_REVISION):
+    client = cluster.client()
+    call = client.core.write_atomic([(PUT, key, b"new", condition) for key in keys], client.clock.now_us() + 10_000_000)
+    client.pump()
+    return call
+
+
+def transfer(keys, run):
+    yield from run.read(run.workspace, keys)
+    for key, amount in zip(keys, [1 - len(keys), *[1] * (len(keys) - 1)], strict=True):
+        run.workspace.put(key, b"%d" % (int(run.workspace.value_of(key) or 0) + amount), 0)
+
+
+def test_a_batch_reports_revisions_and_conflicts_and_its_token_covers_every_shard(cluster):
+    first, second, third = (key_in(cluster, shard) for shard in (1, 2, 3))
+    cluster.wait(written := batch(cluster, [third, first]))
+    indexes = decode_token(cluster.client().core.token(Demand(is_causal=True), None)).indexes
+    assert 0 < indexes[1] < indexes[3] == UNKNOWN_INDEX
+    cluster.wait(read := cluster.get(third), refused := batch(cluster, [second, third], ABSENT))
+    assert read.revisions[0] == written.revisions[0]
+    assert (type(refused.error), refused.error.key, cluster.read(second)) == (Conflict, third, None)
+
+
+def test_transactions_wait_in_their_own_queue(cluster):
+    keys = [key_in(cluster, 1), key_in(cluster, 2)]
+    calls = [batch(cluster, keys) for _ in range(20)]
+    cluster.write(key_in(cluster, 1, b"plain"), b"")
+    assert sum(call.sent for call in calls) == 4
+    cluster.wait(*calls)
+    assert not any(call.error for call in calls)
+
+
+def test_a_blocked_key_delays_no_other_key(cluster):
+    client, host, stuck = cluster.client(), cluster.host(1), key_in(cluster, 2)
+    batch(cluster, [key_in(cluster, 1), stuck])
+    while not host.voters[2].machine.transactions.holds:
+        cluster.run(seconds=0.0001)
+    host.voters[1]._stop(host.voters[1].raft.now_us)
+    cluster.run(seconds=1.5)
+
+    def calls_for(key):
+        deadline_us, other = client.clock.now_us() + 2_000_000, key_in(cluster, 3)
+        return [
+            client.core.write(PUT, key, b"v", ANY_REVISION, deadline_us),
+            client.core.read(key, Consistency.LINEARIZABLE, deadline_us),
+            client.core.write_atomic([(PUT, each, b"v", ANY_REVISION) for each in (key, other)], deadline_us),
+        ]
+
+    blocked = []
+    for _ in range(20):  # More than the session's window, and than the requests that may be in flight.
+        blocked += calls_for(stuck)
+        free, began_ms = calls_for(key_in(cluster, 2, b"free")), cluster.now_ms
+        client.pump()
+        cluster.wait(*free)
+        assert not any(call.error for call in free)
+        assert cluster.now_ms - began_ms < 50
+    before = host.outbox.counters.read_requests
+    cluster.run(seconds=10 * RETRY_US / 1e6)
+    assert 0 < host.outbox.counters.read_requests - before <= 11 * PROBES_MAX
+    cluster.wait(*blocked)
+    assert all(isinstance(call.error, DeadlineExceeded) and KEY_HELD in str(call.error) for call in blocked)
+    print(blocked[0].error)
+
+
+def test_work_per_commit_does_not_grow_with_the_number_of_routers(cluster):
+    accounts, random = [key_in(cluster, shard) for shard in (1, 2, 3)], Random(1)
+    pairs = {}
+
+    def function(run):
+        return transfer(pairs.setdefault(run, random.sample(accounts, 2)), run)
+
+    few, many = cost_per_commit(cluster, function, 10, 2), cost_per_commit(cluster, function, 60, 2)
+    assert many[0] < 1.3 * few[0]
+    assert many[1] < 1.3 * few[1]
+    assert sum(int(cluster.read(key)) for key in accounts) == 0
+
+
+def test_large_transactions_finish_while_small_ones_go_on(cluster, size=60, workers=6):
+    accounts, random, pairs, done = [b"account/%d" % number for number in range(size)], Random(1), {}, []
+    for client in routers(cluster, workers):
+        repeat(client, lambda run: transfer(pairs.setdefault(run, random.sample(accounts, 2)), run), 10**6, done)
+    cluster.run_until(lambda: len(done) > workers)
+    assert finish(cluster, start(cluster.client(), [partial(transfer, accounts)], seconds=2))
+    before = len(done)
+    cluster.run_until(lambda: len(done) > before + workers)
+    [audit] = start(cluster.client(), [lambda run: run.read(run.workspace, accounts)], seconds=2)
+    assert finish(cluster, [audit])
+    assert audit.run.attempts <= SNAPSHOT_AFTER_LOSSES + 1
+    assert sum(int(audit.run.workspace.value_of(key)) for key in accounts) == 0
+
+
+def test_keys_that_are_never_absent_together_are_never_seen_so(cluster):
+    here, there = key_in(cluster, 1), key_in(cluster, 2)
+    cluster.write(there, b"")
+    core, seen = cluster.client().core, []
+
+    def look(run):
+        yield from run.read(run.workspace, [here])
+        if run.attempts == 1:
+            yield core.write_atomic([(PUT, here, b"", ABSENT), (DELETE, there, b"", ANY_REVISION)], run.deadline_us)
+        yield from run.read(run.workspace, [there])
+        seen.append([run.workspace.value_of(here), run.workspace.value_of(there)])
+
+    assert finish(cluster, start(cluster.client(), [look]))
+    assert seen == [[None, None], [b"", None]]
