@@ -97,7 +97,8 @@ async def run_workers(stage: Stage, row: Row) -> tuple[Load, Usage, int, int]:
 
 
 def _accounts(row: Row) -> list[bytes]:
-    return [b"%s/%d" % (row.mix.encode(), number) for number in range(_ACCOUNTS.get(row.mix, 0))]
+    # The number comes first, because keys that differ only in their last digit hash to the same shard.
+    return [b"%d/%s" % (number, row.mix.encode()) for number in range(_ACCOUNTS.get(row.mix, 0))]
 
 
 def count_wrong(mix: str, results: list[Any]) -> int:

@@ -108,9 +108,6 @@ class LeaseScope:
 class Driver(ABC):
     """The shell around one ``RouterCore``. ``flush`` asks the face to ``pump`` soon."""
 
-    stack_level = 2
-    """Where a warning of a method of ``Router`` finds the program's own line."""
-
     def __init__(self, settings: Settings, waiting: Waiting, flush: Callable[[], object]) -> None:
         self._random = Random()
         self.destinations = Destinations(settings.endpoints, settings.credentials)

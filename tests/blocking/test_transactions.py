@@ -29,7 +29,11 @@ def test_a_token_covers_a_batch_across_shards(cluster, router):
 
 def test_a_bucket_needs_no_tag(router):
     bucket = router.bucket("bucket/")
-    bucket.transact(lambda transaction: [transaction.put(name, transaction.get(name) or 1) for name in ("ann", "bob", "carol", "dave")])
+    bucket.transact(
+        lambda transaction: [
+            transaction.put(name, transaction.get(name) or 1) for name in ("ann", "bob", "carol", "dave")
+        ]
+    )
     assert [bucket.get(name) for name in ("ann", "bob", "carol", "dave")] == [1] * 4
 
 

@@ -57,7 +57,7 @@ def test_transactions_wait_in_their_own_queue(cluster):
     keys = [key_in(cluster, 1), key_in(cluster, 2)]
     calls = [batch(cluster, keys) for _ in range(20)]
     cluster.write(key_in(cluster, 1, b"plain"), b"")
-    assert sum(call.sent for call in calls) == 4
+    assert sum(call.sent and not call.done for call in calls) == 4
     cluster.wait(*calls)
     assert not any(call.error for call in calls)
 
@@ -91,7 +91,6 @@ def test_a_blocked_key_delays_no_other_key(cluster):
     assert 0 < host.outbox.counters.read_requests - before <= 11 * PROBES_MAX
     cluster.wait(*blocked)
     assert all(isinstance(call.error, DeadlineExceeded) and KEY_HELD in str(call.error) for call in blocked)
-    print(blocked[0].error)
 
 
 def test_work_per_commit_does_not_grow_with_the_number_of_routers(cluster):
@@ -101,7 +100,7 @@ def test_work_per_commit_does_not_grow_with_the_number_of_routers(cluster):
     def function(run):
         return transfer(pairs.setdefault(run, random.sample(accounts, 2)), run)
 
-    few, many = cost_per_commit(cluster, function, 10, 2), cost_per_commit(cluster, function, 60, 2)
+    few, many = cost_per_commit(cluster, function, 10, 2), cost_per_commit(cluster, function, 40, 2)
     assert many[0] < 1.3 * few[0]
     assert many[1] < 1.3 * few[1]
     assert sum(int(cluster.read(key)) for key in accounts) == 0

@@ -93,7 +93,6 @@ class _ThreadWaiting:
 class BlockingDriver(Driver):
     """The driver of one process. Everything is done through ``run`` or ``call``."""
 
-    stack_level = 6
     _connections: dict[str, PolledConnection]  # type: ignore[assignment]  # Only ``_connect`` makes them.
 
     def __init__(self, settings: Settings) -> None:
