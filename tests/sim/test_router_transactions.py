@@ -106,7 +106,8 @@ def test_work_per_commit_does_not_grow_with_the_number_of_routers(cluster):
     assert sum(int(cluster.read(key)) for key in accounts) == 0
 
 
-def test_large_transactions_finish_while_small_ones_go_on(cluster, size=60, workers=6):
+def test_large_transactions_finish_while_small_ones_go_on(cluster):
+    size, workers = 60, 6
     accounts, random, pairs, done = [b"account/%d" % number for number in range(size)], Random(1), {}, []
     for client in routers(cluster, workers):
         repeat(client, lambda run: transfer(pairs.setdefault(run, random.sample(accounts, 2)), run), 10**6, done)
