@@ -135,3 +135,13 @@ def test_keys_that_are_never_absent_together_are_never_seen_so(cluster):
 
     assert finish(cluster, start(cluster.client(), [look]))
     assert seen == [[None, None], [b"", None]]
+
+
+def test_slow_commits_cause_no_extra_attempts():
+    cluster, done = Cluster(shards=4), []
+    cluster.settle()
+    cluster.world.network.quality.delay_us = 15_000
+    for client in routers(cluster, 4):
+        repeat(client, partial(transfer, [key_in(cluster, shard) for shard in (1, 2, 3, 4)]), 2, done)
+    cluster.run_until(lambda: len(done) == 8, seconds_max=60)
+    assert sum(each.run.attempts for each in done) <= 2.2 * len(done)
