@@ -127,7 +127,7 @@ class CrossShardWorkload:
                 yield client.core.tasks.sleep(1_000 + (wave_us - agenda.now_us) * 9 // 10)
             if random.random() < 0.02:
                 agenda.after(random.randrange(5_000), self._replace_client, client)
-            for _ in range(3 if operations is self._reads else 1):
+            for _ in range(2 if operations is self._reads else 1):
                 yield from random.choice(operations)(client)
 
     def _timeout_us(self) -> int:
@@ -193,7 +193,21 @@ class CrossShardWorkload:
         attempt = self._history.begin("batch")
         operations = self._operations(attempt, self._some_keys())
         call = client.core.write_atomic(operations, self._deadline_us(client))
+        if self._random.random() < 0.5:
+            self._spawn(client, self._race(client, call, attempt.puts))
         yield from self._await_batch("atomic_batches", attempt, call, [each[1] for each in operations])
+
+    def _race(self, client: SimClient, call: AtomicCall, keys: list[bytes]) -> Steps:
+        """Read the key that a batch writes last, as soon as some shard has committed a transaction."""
+        commits, nap_us = self._commits(), 300
+        while not call.done and self._commits() == commits:
+            nap_us += nap_us // 8
+            yield client.core.tasks.sleep(nap_us)
+        key = max(keys, key=self._world.shard_map.routing_key)
+        yield from (self._get(client, key) if self._random.random() < 0.5 else self._scan(client, key))
+
+    def _commits(self) -> int:
+        return sum([each.transactions.commits for each in self._oracles.values()])
 
     def _overwrite(self, client: SimClient, keys: list[bytes]) -> Steps:
         attempt = self._history.begin("batch")
@@ -215,11 +229,11 @@ class CrossShardWorkload:
             return
         attempt = self._history.begin("guarded batch")
         attempt.reads[claim.key] = claim.fencing
-        operations = self._operations(attempt, self._some_keys()[1:])
-        call = claim.write(operations, self._deadline_us(client))
-        keys = [claim.key, *[each[1] for each in operations]]
+        attempt.puts = self._some_keys()[1:]
+        call = claim.write([(PUT, key, attempt.value, ANY_REVISION) for key in attempt.puts], self._deadline_us(client))
+        keys = [claim.key, *attempt.puts]
         self._spawn(client, self._await_batch("guarded_batches", attempt, call, keys))
-        yield core.tasks.sleep(random.randrange(1, 20_000))
+        yield core.tasks.sleep(random.randrange(1, random.choice((5_000, 100_000, 100_000))))
         if random.random() < 0.3:
             claim.detach()
         else:
@@ -303,8 +317,8 @@ class CrossShardWorkload:
         client.core.prefer(self._random.choice(self._world.voters() + 3 * self._world.learners()).endpoint)
         return Demand(0)
 
-    def _get(self, client: SimClient) -> Steps:
-        attempt, key = self._history.begin("get"), self._random.choice(self._keys)
+    def _get(self, client: SimClient, key: bytes = b"") -> Steps:
+        attempt, key = self._history.begin("get"), key or self._random.choice(self._keys)
         call = client.core.read(key, self._policy(client), self._deadline_us(client))
         yield call
         if call.error is None:
@@ -313,10 +327,10 @@ class CrossShardWorkload:
             self._history.end(attempt, "yes")
             self._count("gets_at_learners" if call.tier else "gets_at_voters")
 
-    def _scan(self, client: SimClient) -> Steps:
+    def _scan(self, client: SimClient, around: bytes = b"") -> Steps:
         """Each key in the range of a page counts as a read of its own, because scans are not snapshots."""
         shard_map, random = self._world.shard_map, self._random
-        span = shard_map.locate(random.choice(self._keys))[0].key_range
+        span = shard_map.locate(around or random.choice(self._keys))[0].key_range
         attempts = {key: self._history.begin("scan") for key in self._keys if span.holds(shard_map.routing_key(key))}
         policy = self._policy(client)
         page = PageCall(span.start, span.end, random.choice((1, 1_000)), False, policy, self._deadline_us(client))
@@ -350,8 +364,8 @@ class CrossShardWorkload:
             self._spawn(client, self._overwrite(client, keys))
         self._drain()  # Every router has found the leaders again.
         aborted = self._aborted()
-        for client in clients * 3:
-            self._spawn(client, self._overwrite(client, self._random.sample(self._keys, min(3, self._size_max))))
+        for number, client in enumerate(clients * 3):  # Different coordinators compete for the same participants.
+            self._spawn(client, self._overwrite(client, keys[number % 2 : 3]))
         self._drain()
         if self._aborted() > aborted and world.stewards is None:
             raise world.failure("transaction progress: batches that only compete for keys were aborted")
@@ -395,7 +409,7 @@ class CrossShardWorkload:
     def _check_history(self) -> None:
         is_complete = not self._world.options.disaster
         self.counts["operations_serialized"] = self._history.check_serializable(is_complete)
-        self.counts["cross_shard_commits"] = sum([each.transactions.commits for each in self._oracles.values()])
+        self.counts["cross_shard_commits"] = self._commits()
         self.counts["backups"] = self._backups.check()
         added, acknowledged = self._history.total_added(self._keys), self.counts.get("adds", 0)
         if not acknowledged <= added <= acknowledged + self._unknown_additions:

@@ -66,6 +66,7 @@ def search(bug: PlantedBug, tree: Path, seeds: Sequence[int], processes: int = 1
     order = {
         "tree": str(tree),
         "world": {name: world[name] for name in WORLD},
+        "scenario": bug.scenario,
         "seeds": list(seeds),
         "caught_by": bug.caught_by,
         "processes": processes,

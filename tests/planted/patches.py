@@ -14,6 +14,10 @@
 *Caught by* holds parts of the sentences with which the simulator may refuse it: anything else that happens
 in the patched world is an accident of the patch and proves nothing. *World* is optional: options of
 ``shardraft sim``. With the two or three kinds of faults that a mistake takes, what is rare becomes frequent.
+For an interleaving that stays rare, *Scenario* replaces it: a name from ``tests/sim/transaction_scenarios.py``.
+
+A mistake of design may be planted in the simulator's oracle as well. Comparing replicas with the oracle then shows
+nothing, and the checks of what clients saw must find it.
 
 The diff is applied by its text alone, whatever its line numbers: the lines that a hunk expects must stand
 in their file exactly once. So it survives changes elsewhere in the file, and fails loudly when its own
@@ -34,7 +38,7 @@ TREE = DIRECTORY.parents[1]
 ROOMS = ("shardraft", "router")
 """What a patch may change, and what a patched tree holds."""
 
-_FIELDS = ("Mistake", "Breaks", "Caught by", "World")
+_FIELDS = ("Mistake", "Breaks", "Caught by", "World", "Scenario")
 
 
 class PatchRefused(Exception):
@@ -60,6 +64,7 @@ class PlantedBug:
     caught_by: tuple[str, ...]
     world: str
     hunks: tuple[Hunk, ...]
+    scenario: str = ""
 
     def recognizes(self, reason: str) -> bool:
         """Whether a failure for that reason is this mistake, found."""
@@ -108,7 +113,7 @@ def read(path: Path) -> PlantedBug:
         raise PatchRefused(f"{path.name} lacks {', '.join(missing) or 'a diff'}")
     caught_by = tuple(part.strip() for part in said["Caught by"].split("|"))
     hunks = _hunks(mark.lstrip("\n") + diff)
-    return PlantedBug(path.stem, said["Mistake"], said["Breaks"], caught_by, said["World"], hunks)
+    return PlantedBug(path.stem, said["Mistake"], said["Breaks"], caught_by, said["World"], hunks, said["Scenario"])
 
 
 def _hunks(diff: str) -> tuple[Hunk, ...]:

@@ -9,18 +9,26 @@ from __future__ import annotations
 
 import json
 import multiprocessing
+import runpy
 import sys
 from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 
+SCENARIOS = Path(__file__).parents[1] / "sim" / "transaction_scenarios.py"
 
-def run(world: dict[str, Any]) -> str | None:
+
+def run(scenario: str, world: dict[str, Any]) -> str | None:
     """Why that world failed, or None."""
     try:
+        if scenario:
+            runpy.run_path(str(SCENARIOS))["SCENARIOS"][scenario](world["seed"])
+            return None
         kinds = world["kinds"] and tuple(world["kinds"])
         simulate(SimulationOptions(**{**world, "learners": tuple(world["learners"]), "kinds": kinds}))
     except SimulationFailure as failure:
@@ -32,10 +40,10 @@ def results(order: dict[str, Any]) -> Iterator[str | None]:
     """The result of each seed, in order."""
     worlds = [{**order["world"], "seed": seed} for seed in order["seeds"]]
     if order["processes"] == 1:
-        yield from map(run, worlds)
+        yield from map(partial(run, order["scenario"]), worlds)
         return
     with multiprocessing.Pool(order["processes"]) as pool:
-        yield from pool.imap(run, worlds)
+        yield from pool.imap(partial(run, order["scenario"]), worlds)
 
 
 def search(order: dict[str, Any]) -> dict[str, Any]:

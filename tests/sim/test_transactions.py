@@ -1,0 +1,38 @@
+"""Transactions across shards in simulated worlds."""
+
+import pytest
+
+from shardraft.sim.options import SimulationOptions
+from shardraft.sim.run import simulate
+from tests.sim.transaction_scenarios import SCENARIOS
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_scenario(name):
+    SCENARIOS[name](0)
+
+
+def test_the_workload_runs_every_kind_of_operation():
+    options = SimulationOptions(seed=1, shards=3, learners=(1,), seconds=3.0, transactions=True, only_faults=())
+    checked = simulate(options).checked
+    writes = {"atomic_batches", "guarded_batches", "updates", "plain_writes", "adds", "conflicts"}
+    reads = {"read_only_transactions", "large_reads", "gets_at_voters", "gets_at_learners", "scans", "backups"}
+    assert writes | reads <= {name for name, count in checked.items() if count}
+    assert checked["cross_shard_commits"] > 20
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize(
+    "flags",
+    [
+        {},
+        {"kinds": ("delay steps", "block steps", "interrupt commits")},
+        {"disaster": True},
+        {"locks": True, "watchers": 1, "planner": True, "spares": 1, "upgrades": True},
+    ],
+    ids=["all faults", "faults of steps", "disaster", "combined"],
+)
+def test_no_anomaly_among_faults(flags, seed):
+    options = SimulationOptions(seed=seed, shards=3, learners=(1,), seconds=6.0, transactions=True, **flags)
+    assert simulate(options).checked["cross_shard_commits"] > 0

@@ -1,0 +1,409 @@
+"""Interleavings of two-phase commit that random faults rarely produce.
+
+Each scenario ends with the checks of ``--transactions``. ``test_transactions`` runs them on the product, and
+``tests/planted`` on copies with a mistake, so this file imports nothing from ``tests``.
+"""
+
+from functools import partial
+from itertools import count
+
+import attrs
+
+from shardraft.errors import Conflict
+from shardraft.host.events import PeerFrameReceived
+from shardraft.host.transactions.messages import Vote, decode_items, encode_item
+from shardraft.kv.commands import ABSENT, ANY_REVISION, KEEP, PUT, PUT_EXPIRING, with_ttl
+from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
+from shardraft.requests import Consistency, SnapshotRequest
+from shardraft.sim.backups import BackupOperator
+from shardraft.sim.checks.transactions import TransactionHistory
+from shardraft.sim.cluster import Cluster
+from shardraft.sim.faults.transactions import carries
+from shardraft.sim.network import LinkQuality
+from shardraft_router.core import RouterLimits
+from shardraft_router.core.calls import PageCall
+
+SCENARIOS = {}
+PARTICIPANT_HOST = 4
+
+
+def scenario(function):
+    def run(seed):
+        function(Scene(seed))
+
+    SCENARIOS[function.__name__] = run
+    return function
+
+
+class Scene:
+    """Key ``a`` is in shard 1, which coordinates, and ``b`` in shard 2.
+
+    The leader of shard 2 has no replica of shard 1, so all steps cross the network, where they can be intercepted.
+    """
+
+    def __init__(self, seed):
+        cluster = self.cluster = Cluster(shards=2, spares=1, seed=seed)
+        world = self.world = cluster.world
+        cluster.settle()
+        cluster.change_members(add=PARTICIPANT_HOST, shard=2)
+        cluster.answer(cluster.transfer(PARTICIPANT_HOST, 2))
+        self.a, self.b = self.key_in(1), self.key_in(2)
+        oracles = {shard: world.invariants.oracle(shard) for shard in (1, 2)}
+        self.history = TransactionHistory(world.shard_map, oracles, b"txn-")
+        self.client = self.add_client()
+        self.calls = []
+        self.dropped = set()
+        self.sent = []
+        world.step_filters.append(self._filter)
+        self.wait(self.get(self.a), self.get(self.b))
+
+    def key_in(self, shard):
+        keys = (b"txn-%d" % number for number in count())
+        return next(key for key in keys if self.world.shard_map.locate(key)[0].shard == shard)
+
+    def add_client(self, **limits):
+        return self.world.add_client(RouterLimits(**limits), lambda call: call.waiter and call.waiter())
+
+    def _filter(self, message, send):
+        self.sent.append(message)
+        return not any(carries(message, kind) for kind in self.dropped)
+
+    def first(self, kind):
+        """Wait for the first message of this kind, and return it."""
+        self.cluster.run_until(lambda: any(carries(message, kind) for message in self.sent))
+        return next(message for message in self.sent if carries(message, kind))
+
+    def deliver(self, message):
+        self.world.leader_of(message.shard).take(PeerFrameReceived, message.from_host, (message,))
+
+    def bystander(self):
+        """A host that follows in both shards."""
+        return self.cluster.followers(1)[0]
+
+    def compact(self, host):
+        """Flush shard 2 and truncate its log."""
+        self.world.run(0.1)
+        self.cluster.answer(
+            self.world.operator.tell(self.cluster.process(host), lambda number: SnapshotRequest(number, 2, 5_000))
+        )
+
+    def isolate_at_first_apply(self):
+        """Followers then never hear what the coordinator did in the turn that sent the ``Apply``."""
+        leader = self.cluster.leader(1)
+
+        def isolate(message, send):
+            if message.from_host == leader and carries(message, Apply):
+                self.world.agenda.after(0, self.cluster.isolate, leader)
+            return True
+
+        self.world.step_filters.insert(0, isolate)
+
+    def write(self, *keys, conditions=(), ttl_ms=0, seconds=8.0, client=None):
+        """Start an atomic batch that puts ``keys``."""
+        client, attempt = client or self.client, self.history.begin("batch")
+        attempt.puts, attempt.reads = list(keys), dict(conditions)
+        kind, value = (PUT_EXPIRING, with_ttl(ttl_ms, attempt.value)) if ttl_ms else (PUT, attempt.value)
+        operations = [(kind, key, value, attempt.reads.get(key, ANY_REVISION)) for key in keys]
+        operations += [(KEEP, key, b"", revision) for key, revision in attempt.reads.items() if key not in keys]
+        call = client.core.write_atomic(operations, client.clock.now_us() + int(seconds * 1e6))
+        return self._start(client, call, partial(self._written, attempt, call, operations))
+
+    def _written(self, attempt, call, operations):
+        if isinstance(call.error, Conflict):
+            self.history.end_with_conflict(attempt, operations[call.conflict_at][1], call.error.found_revision)
+        else:
+            self.history.end(attempt, call.error.applied if call.error else "yes")
+
+    def get(self, key):
+        attempt = self.history.begin("get")
+        call = self.client.core.read(key, Consistency.LINEARIZABLE, self.client.clock.now_us() + 8_000_000)
+        return self._start(self.client, call, partial(self._read, attempt, call, key))
+
+    def _read(self, attempt, call, key):
+        assert call.error is None, call.error
+        self.history.read(attempt, key, call.revisions[0], call.values[0])
+        self.history.end(attempt, "yes")
+
+    def scan(self, key):
+        """Scan the shard of ``key``, which has no other keys."""
+        attempt, span = self.history.begin("scan"), self.world.shard_map.locate(key)[0].key_range
+        page = PageCall(
+            span.start, span.end, 9, False, Consistency.LINEARIZABLE, self.client.clock.now_us() + 8_000_000
+        )
+        self.client.core.submit_page(page)
+        return self._start(self.client, page, partial(self._scanned, attempt, page, key))
+
+    def _scanned(self, attempt, page, key):
+        assert page.error is None, page.error
+        rows = zip(page.found_revisions, page.found_values, strict=True)
+        self.history.read(attempt, key, *next(rows, (ABSENT, None)))
+        self.history.end(attempt, "yes")
+
+    def _start(self, client, call, on_done):
+        call.waiter = on_done
+        self.calls.append(call)
+        client.pump()
+        return call
+
+    def wait(self, *calls):
+        self.cluster.wait(*calls)
+        return calls[0]
+
+    def check(self):
+        """Heal, let everything finish, and check the history."""
+        self.cluster.heal()
+        self.wait(*self.calls)
+        for _ in range(50):
+            self.world.run(0.1)
+            if not (unfinished := self.world.unfinished_transactions()):
+                break
+        self.history.check_serializable(is_complete=not unfinished)
+        if unfinished:
+            raise self.world.failure(f"transaction progress: {unfinished}")
+
+
+def guard_changes(scene, ttl_ms, change):
+    """A write of ``b`` is guarded by ``a``, as by a lease. It must not apply after ``a`` was seen to change."""
+    revision = scene.wait(scene.write(scene.a, ttl_ms=ttl_ms)).revisions[0]
+    scene.dropped = {Prepare}
+    guarded = scene.write(scene.b, conditions={scene.a: revision})
+    scene.first(Prepare)
+    change()
+    scene.world.run(0.5)
+    scene.wait(scene.get(scene.a))
+    scene.wait(scene.get(scene.b))
+    scene.check()
+    assert guarded.error is None
+    scene.world.run(0.5)
+    if scene.wait(scene.get(scene.a)).revisions[0] == revision:
+        raise scene.world.failure("the guard never expires or changes after its hold has ended")
+
+
+@scenario
+def plain_write_meets_an_update(scene):
+    scene.dropped = {Vote}
+    scene.write(scene.a, scene.b, conditions={scene.b: ABSENT})
+    scene.first(Vote)
+    plain = scene.write(scene.b)
+    scene.world.run(0.2)
+    scene.check()
+    assert plain.error is None
+
+
+@scenario
+def guard_expires_while_held(scene):
+    guard_changes(scene, 100, lambda: None)
+
+
+@scenario
+def guard_is_overwritten_while_held(scene):
+    guard_changes(scene, 0, partial(scene.write, scene.a))
+
+
+@scenario
+def condition_meets_a_half_applied_transaction(scene):
+    scene.wait(scene.write(scene.b))
+    scene.dropped = {Apply}
+    scene.write(scene.a, scene.b)
+    scene.first(Apply)
+    scene.wait(scene.get(scene.a))
+    conditional = scene.write(scene.a, conditions={scene.b: ABSENT})
+    scene.world.run(0.3)
+    scene.check()
+    assert isinstance(conditional.error, Conflict)
+
+
+@scenario
+def scan_meets_a_key_that_is_being_created(scene):
+    scene.dropped = {Apply}
+    scene.write(scene.a, scene.b)
+    scene.first(Apply)
+    scene.wait(scene.get(scene.a))
+    page = scene.scan(scene.b)
+    scene.world.run(0.3)
+    scene.check()
+    assert len(page.found_keys) == 1
+
+
+@scenario
+def delayed_write_arrives_after_its_retry_was_refused(scene):
+    client = scene.add_client(silence_ms_max=200)
+    scene.wait(scene.write(scene.b, client=client))
+    scene.dropped = {Apply}
+    scene.write(scene.a, scene.b)
+    scene.world.run(1.2)  # From now on the hold is old enough for immediate refusals.
+    scene.world.network.special[client.node, PARTICIPANT_HOST] = LinkQuality(delay_us=2_500_000)
+    delayed = scene.write(scene.b, client=client, seconds=1.8)
+    scene.world.network.special.clear()
+    scene.wait(delayed)
+    scene.dropped = set()
+    scene.world.run(1.0)
+    scene.check()
+    assert delayed.error.applied == "unknown"
+
+
+@scenario
+def coordinator_is_isolated_as_it_sends_apply(scene):
+    scene.isolate_at_first_apply()
+    scene.write(scene.a, scene.b, seconds=0.2)
+    scene.deliver(scene.first(Apply))
+    scene.dropped = {Vote}  # The next leader aborts, unless it finds the transaction committed.
+    scene.world.run(4.0)
+    scene.check()
+
+
+def outdated_conflict(scene):
+    """Returns a call, and an undelivered vote against it. Its condition has become true since."""
+    scene.wait(scene.write(scene.b))
+    scene.dropped = {Vote}
+    call = scene.write(scene.a, scene.b, conditions={scene.b: ABSENT})
+    vote = scene.first(Vote)
+    scene.wait(scene.cluster.delete(scene.b))
+    return call, vote
+
+
+@scenario
+def abort_is_lost_with_its_leader(scene):
+    call, vote = outdated_conflict(scene)
+    leader = scene.cluster.leader(1)
+    scene.cluster.isolate(leader)
+    scene.deliver(vote)
+    scene.dropped = set()
+    scene.cluster.elect_other_than(leader)
+    scene.check()
+    assert call.error is None
+
+
+@scenario
+def new_leader_aborts_behind_a_commit(scene):
+    call, vote = outdated_conflict(scene)
+    leader = scene.cluster.leader(1)
+    scene.isolate_at_first_apply()
+    scene.dropped = {Apply}
+    scene.world.on_elected = lambda process: scene.deliver(vote)
+    scene.cluster.elect_other_than(leader)
+    scene.world.run(0.3)
+    scene.check()
+    assert call.error is None
+
+
+@scenario
+def retry_meets_its_open_transaction(scene):
+    scene.dropped = {Apply}
+    call = scene.write(scene.a, scene.b)
+    scene.first(Apply)
+    scene.cluster.transfer(scene.cluster.followers(1)[0], 1)
+    scene.world.run(0.5)
+    scene.check()
+    assert call.error is None
+
+
+@scenario
+def open_list_is_lost_after_an_abort(scene):
+    scene.dropped = {Vote, OpenList}
+    scene.write(scene.a, scene.b, seconds=0.2)
+    scene.world.run(2.0)
+    assert scene.world.unfinished_transactions().startswith("shard 2 still has 0 records, 1 holds")
+    scene.check()
+
+
+def repeat_steps(scene, steps):
+    for message in steps:
+        scene.deliver(message)
+        scene.world.run(0.1)
+    scene.check()
+
+
+def finished_transaction(scene):
+    """Returns its ``Prepare`` and ``Apply``, once both shards have forgotten it."""
+    scene.wait(scene.write(scene.a, scene.b))
+    scene.cluster.run_until(lambda: not scene.world.unfinished_transactions())
+    return [scene.first(Prepare), scene.first(Apply)]
+
+
+@scenario
+def steps_are_repeated_after_the_end(scene):
+    repeat_steps(scene, finished_transaction(scene))
+
+
+@scenario
+def coordinator_lists_a_finished_transaction_again(scene):
+    """These are the messages of a coordinator that lost its ``End`` entry in a forced recovery."""
+    steps = finished_transaction(scene)
+    scene.sent, scene.dropped = [], {OpenList}
+    scene.write(scene.a, scene.b)
+    message = scene.first(OpenList)
+    revived = attrs.evolve(decode_items(message.payload)[0], numbers=(decode_items(steps[0].payload)[0].number,))
+    repeat_steps(scene, [attrs.evolve(message, payload=encode_item(revived)), *steps])
+
+
+@scenario
+def apply_is_delayed_for_seconds(scene):
+    scene.dropped = {Apply}
+    call = scene.write(scene.a, scene.b)
+    scene.world.run(3.0)
+    scene.check()
+    assert call.error is None
+
+
+@scenario
+def follower_restarts_with_a_flushed_hold(scene):
+    scene.dropped = {Apply}
+    scene.write(scene.a, scene.b)
+    scene.first(Apply)
+    follower = scene.bystander()
+    scene.compact(follower)
+    scene.cluster.crash(follower)
+    scene.cluster.restart(follower)
+    scene.world.run(0.5)
+    scene.check()
+    scene.cluster.settle()
+
+
+@scenario
+def follower_receives_a_hold_in_a_snapshot(scene):
+    follower = scene.bystander()
+    scene.cluster.crash(follower)
+    scene.dropped = {Apply}
+    scene.write(scene.a, scene.b)
+    scene.world.run(3.0)
+    scene.compact(PARTICIPANT_HOST)
+    installed = scene.world.copies_installed
+    scene.cluster.restart(follower)
+    scene.cluster.run_until(lambda: scene.world.copies_installed > installed)
+    scene.check()
+    scene.cluster.settle()
+
+
+def finish_backup(scene, backups):
+    scene.world.run(4.0)
+    scene.check()
+    scene.cluster.run_until(lambda: backups.client is None)
+    assert backups.check() == 1
+
+
+@scenario
+def backup_meets_a_half_applied_transaction(scene):
+    scene.dropped = {Apply}
+    scene.write(scene.a, scene.b)
+    scene.first(Apply)
+    backups = BackupOperator(scene.world, scene.history)
+    backups.begin()
+    finish_backup(scene, backups)
+
+
+@scenario
+def pause_of_a_backup_expires(scene):
+    """The operator is so far away that the pause ends after the shards were read, but before they are pinned."""
+    finished_transaction(scene)
+    backups = BackupOperator(scene.world, scene.history)
+    backups.begin()
+    transactions = scene.cluster.host(scene.cluster.leader(1)).transactions
+    while not transactions._paused_until_us:
+        assert backups.client is not None, "the backup ended without a pause"
+        scene.world.run(0.0001)
+    for host in scene.world.processes:
+        scene.world.network.special[backups.client.node, host] = LinkQuality(delay_us=450_000)
+    scene.dropped = {Apply}
+    scene.write(scene.a, scene.b)
+    finish_backup(scene, backups)
