@@ -34,6 +34,7 @@ def transfer(source, target, amount, transaction):
 
 
 def work(endpoint, counts, number):
+    os.nice(10)  # On few cores, 32 workers would otherwise starve the three hosts.
     with open_router(endpoint, timeout_seconds=PATIENCE) as router:
         while True:
             router.transact(partial(transfer, *random.sample(KEYS, 2), random.randint(1, 1000)))
