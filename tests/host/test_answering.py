@@ -54,7 +54,8 @@ def turns(cluster: Cluster, count: int) -> list[int]:
     return [after - before for before, after in pairwise(answered)]
 
 
-@pytest.mark.parametrize("consistency", list(Consistency))
+# Snapshot reads are transactions, which SNAPSHOT_READS_MAX limits instead (test_transactions.py).
+@pytest.mark.parametrize("consistency", [each for each in Consistency if each is not Consistency.SNAPSHOT])
 def test_what_does_not_fit_into_a_turn_is_answered_by_the_next_ones_in_order(
     cluster: Cluster, consistency: Consistency
 ) -> None:
