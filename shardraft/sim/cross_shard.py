@@ -267,7 +267,8 @@ class CrossShardWorkload:
 
     def _transact(self, client: SimClient) -> Steps:
         keys = self._some_keys()
-        yield from self._run(client, "updates", keys, keys[: self._random.randint(1, len(keys))], 0)
+        written = self._random.randint(1, len(keys))
+        yield from self._run(client, "updates", keys, keys[:written], 0)
 
     def _audit(self, client: SimClient) -> Steps:
         keys = self._random.sample(self._keys, self._random.choice((2, self._size_max)))

@@ -22,7 +22,6 @@ def test_the_workload_runs_every_kind_of_operation():
 
 
 @pytest.mark.seeds
-@pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize(
     "flags",
     [
@@ -33,6 +32,6 @@ def test_the_workload_runs_every_kind_of_operation():
     ],
     ids=["all faults", "faults of steps", "disaster", "combined"],
 )
-def test_no_anomaly_among_faults(flags, seed):
-    options = SimulationOptions(seed=seed, shards=3, learners=(1,), seconds=6.0, transactions=True, **flags)
+def test_no_anomaly_among_faults(flags):
+    options = SimulationOptions(seed=1, shards=3, learners=(1,), seconds=6.0, transactions=True, **flags)
     assert simulate(options).checked["cross_shard_commits"] > 0

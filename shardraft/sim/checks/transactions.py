@@ -160,7 +160,9 @@ class TransactionHistory:
                 raise SimulationFailure(f"atomicity: {attempt.name} was applied without its delete of {key!r}")
         for key, revision in seen.items():
             if revision == ABSENT:
-                earlier = enumerate(self._versions_of(key)[: writes.get(key)])
+                versions = self._versions_of(key)
+                end = writes.get(key, len(versions))
+                earlier = enumerate(versions[:end])
                 reads[key] = [number for number, each in earlier if each.value is None and each.committed <= ended]
             elif (key, revision) in self._numbers:
                 reads[key] = [self._numbers[key, revision]]

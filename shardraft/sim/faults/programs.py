@@ -29,6 +29,7 @@ class Programs:
         self._world = world
         self._random = Random(world.random.getrandbits(64))
         self._is_over = False
+        self._has_upgraded_all = False
         for process in world.processes.values():
             process.feature_level = self._random.choice((0, FEATURE_LEVEL))
 
@@ -41,13 +42,27 @@ class Programs:
             return
         process = self._random.choice(list(self._world.processes.values()))
         chance = self._random.random()
-        if chance < 0.2:
+        options = self._world.options
+        if (
+            options.transactions
+            and not self._has_upgraded_all
+            and self._world.agenda.now_us > options.seconds * 1e6 / 4
+        ):
+            self._upgrade_all()
+        elif chance < 0.2:
             self._hold(process, self._random.choice((0, LEVEL_NOT_HELD, LEVEL_NOT_HELD)))
         elif chance < 0.4:
             self._change(process, self._random.randrange(FEATURE_LEVEL), TAKEN_BACK)
         else:
             self._change(process, FEATURE_LEVEL, UPGRADED)
         self.start()
+
+    def _upgrade_all(self) -> None:
+        """Random steps rarely reach the newest feature level before healing, so no transaction would meet a fault."""
+        self._has_upgraded_all = True
+        for process in self._world.processes.values():
+            self._change(process, FEATURE_LEVEL, UPGRADED)
+        self._world.agenda.after(_DOWN_US[1], self.release)
 
     def _hold(self, process: Process, level: int) -> None:
         self._world.note(f"hold {process.node} at level {level}")
