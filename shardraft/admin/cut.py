@@ -25,7 +25,6 @@ from shardraft.types import HostId, Index, ShardId
 
 READS_IN_FLIGHT_MAX: Final = 128
 _READ_TIMEOUT_MS: Final = 2_000
-_REPLY_US: Final = 2_000_000
 _POLL_US: Final = 10_000
 _LAG_ENTRIES_MAX: Final = 1_000
 
@@ -46,7 +45,7 @@ def pin_cut(found: Inventory, pause_ms: int, failures: Counter[HostId]) -> Proce
     try:
         before = yield from _drain(found, deadline_us)
         cut = _choose_sources(found, before, failures)
-        yield from _pin(found, cut, deadline_us + _REPLY_US, failures)
+        yield from _pin(found, cut, failures)
         after = yield from _read_states(found)
     except ShardraftError:
         yield from notify(found, found.hosts, PauseRequest(0, 0))
@@ -61,7 +60,7 @@ def pin_cut(found: Inventory, pause_ms: int, failures: Counter[HostId]) -> Proce
 def notify(found: Inventory, hosts: Iterable[HostId], request: PauseRequest | PinRequest) -> Procedure[None]:
     """Send a request whose loss is harmless, since pauses and pins expire."""
     endpoints = [found.nodes[host].endpoint for host in sorted(hosts) if host in found.nodes]
-    yield from ask_all(endpoints, request, (yield from now()) + _REPLY_US)
+    yield from ask_all(endpoints, request)
 
 
 def _drain(found: Inventory, deadline_us: int) -> Procedure[list[Holding]]:
@@ -105,14 +104,13 @@ def _choose_sources(found: Inventory, states: Sequence[Holding], failures: Count
     return cut
 
 
-def _pin(
-    found: Inventory, cut: dict[ShardId, CutPoint], deadline_us: int, failures: Counter[HostId]
-) -> Procedure[None]:
+def _pin(found: Inventory, cut: dict[ShardId, CutPoint], failures: Counter[HostId]) -> Procedure[None]:
+    """The host limits the wait. With a deadline, the router would take a slow flush for a dead connection."""
     hosts = sorted({point.pinned_on for point in cut.values()})
     sent = []
     for host in hosts:
         wanted = tuple((shard, point.index) for shard, point in cut.items() if point.pinned_on == host)
-        sent.append(Send(found.nodes[host].endpoint, PinRequest(0, wanted), deadline_us))
+        sent.append(Send(found.nodes[host].endpoint, PinRequest(0, wanted)))
         yield sent[-1]
     errors = []
     for host, outcome in zip(hosts, (yield Receive(sent)), strict=True):

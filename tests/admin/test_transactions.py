@@ -144,6 +144,16 @@ def test_a_lost_pin_restarts_the_backup_only_if_transactions_ran_since(is_busy):
     assert (story.back_up(crash_the_source), story.restarts) == ([[b"%d" % is_busy]] * 2, is_busy)
 
 
+@pytest.mark.parametrize(("flush_us", "restarts"), [(3_000_000, 0), (1000 * PAUSE_MS_MAX + 3_000_000, 1)])
+def test_a_pin_waits_for_a_slow_flush_but_not_for_ever(flush_us, restarts):
+    story = Story()
+    story.transact()
+    for process in story.world.voters():
+        process.disk.hang(log=False, state=True)
+        story.world.agenda.after(flush_us, process.disk.release)
+    assert (story.back_up(), story.restarts) == ([[b"0"], [b"0"]], restarts)
+
+
 def test_a_backup_fails_rather_than_trust_its_pause(monkeypatch):
     story, pin = Story(), cut._pin
     story.transact()

@@ -50,7 +50,7 @@ class _Fetch:
     waiting: FetchRequest | PinRequest | None
     active_us: int
     is_pinned: bool = False
-    queued: list[ShardId] = attrs.Factory(list)
+    queued: list[ShardId] = attrs.field(factory=list)
     spooling_id: int = 0
 
 
@@ -156,6 +156,8 @@ class Backups:
                 unflushed = replica
         if unflushed is None:
             self._pin(connection, fetch)
+        elif isinstance(fetch.waiting, PinRequest) and now_us - fetch.active_us > 1000 * PAUSE_MS_MAX:
+            self._drop(connection, Unavailable("this host did not flush its state in time: check its disk"))
         elif not self._flushing.is_flushing(unflushed):
             self._flushing.want()
 
