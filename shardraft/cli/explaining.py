@@ -60,7 +60,7 @@ def why_unavailable(view: ClusterView) -> str:
         return view.address_problem
     places = ", ".join(map(str, view.unreachable))
     if not view.processes:
-        if "certificate" in places:
+        if any(cause in places for cause in ("certificate", "answered HTTP 4", "HTTPS to")):  # Something is running.
             return f"no host can be reached ({places})"
         return f"no host can be reached ({places}): is the cluster running? shardraft dev starts a local one"
     running = {host.host for host in view.hosts}

@@ -220,3 +220,14 @@ class TestWithoutTls:
         assert "while proxying upgraded connection" not in "".join(
             line for line in cluster.processes.log_path("nginx").read_text().splitlines() if "timed out" in line
         )
+
+    def test_a_lost_majority_is_recovered_through_the_url(self, cluster):
+        cluster.router.put("before", b"1")
+        cluster.router.prefer(cluster.addresses[1])
+        wait_for(lambda: cluster.router.read("before", Stale()).value)
+        for host in (2, 3):
+            cluster.processes.kill(f"host-{host}")
+        with blocking.open_router(cluster.url, certificates=False, timeout_seconds=60) as router:
+            wait_for(lambda: answering(router) == {1} and not any(each.leader for each in router.admin.view().shards))
+            router.admin.recover([2, 3])
+            assert router.get("before") == b"1"
