@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import SystemRandom
+
 from shardraft.requests import StatusReply
 from shardraft.types import is_endpoint
 from shardraft_router.cluster_view import ask_statuses, discover
@@ -13,7 +15,9 @@ def member_addresses(router: Router) -> list[str]:
     driver = router._driver
     if (shard_map := driver.core.shard_map) is None:
         return []
-    addresses = [each.endpoint for each in shard_map.hosts] + [each.endpoint for each in driver.core.learners]
+    addresses = [each.endpoint for each in shard_map.hosts]
+    SystemRandom().shuffle(addresses)  # A hung host still accepts connections, so a retry must get another.
+    addresses += [each.endpoint for each in driver.core.learners]
     return sorted(filter(is_endpoint, addresses), key=driver.is_unreachable)
 
 

@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import signal
 import ssl
 import subprocess
 import sys
@@ -220,6 +221,16 @@ class TestWithoutTls:
         assert "while proxying upgraded connection" not in "".join(
             line for line in cluster.processes.log_path("nginx").read_text().splitlines() if "timed out" in line
         )
+
+    def test_a_new_client_gets_past_a_hung_host(self, cluster):
+        pid = cluster.processes.pid_of("host-1")
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            with blocking.open_router(cluster.url, certificates=False, timeout_seconds=60) as router:
+                assert router.add("hung", 1) == 1
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        wait_for(lambda: answering(cluster.router) == set(HOSTS))
 
     def test_a_lost_majority_is_recovered_through_the_url(self, cluster):
         cluster.router.put("before", b"1")
