@@ -53,7 +53,10 @@ async def start(stack: AsyncExitStack, *, proxied: bool, https: bool) -> tuple[P
     assert cluster.authority is not None
     endpoint, folder = cluster.url if proxied else cluster.addresses[1], cluster.authority.issue("bench", "write")
     router = await stack.enter_async_context(open_router(endpoint, certificates=folder, timeout_seconds=60))
-    await router.put_many({b"key-%d" % number: bytes(100) for number in range(10_000)})
+    try:
+        await router.put_many({b"key-%d" % number: bytes(100) for number in range(10_000)})
+    finally:
+        cluster.processes.check()  # Reports why a process exited, before its log is deleted.
     return cluster, router
 
 
