@@ -145,7 +145,9 @@ def replacement_steps(guard: IdentityGuard, replies: Sequence[SurveyReply]) -> l
             led = reports[lost.shard][leader]
             replica, voters = led.membership.replica_on(host), led.membership.voters
             is_new = replica > lost.last_replica
-            if (is_new and replica in voters) or (not replica and len(voters) >= lost.voters):
+            # Round up to an odd count: another rejoining host may have been between its removal and its addition.
+            is_replaced_elsewhere = not replica and len(voters) >= (lost.voters | 1)
+            if (is_new and replica in voters) or is_replaced_elsewhere:
                 continue
             if is_new:
                 copying += 1
