@@ -35,15 +35,16 @@ async def run_contenders(stage: Stage, row: Row) -> tuple[Load, Usage, int, int]
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # Each router connects to every host.
     async with AsyncExitStack() as stack:
-        routers = [
-            await stack.enter_async_context(open_router(stage.servers.endpoints, timeout_seconds=_CALL_SECONDS_MAX))
-            for _ in range(row.routers)
-        ]
+        routers: list[Router] = []
         accounts = [tag + b"from", tag + b"to"]
-        if row.mix == "cross-shard":
-            accounts[1] = await _key_in_other_shard(routers[0], tag)
-        for router in routers:
+        # One at a time: thousands of simultaneous handshakes in one event loop would time out.
+        for _ in range(row.routers):
+            opening = open_router(stage.servers.endpoints, timeout_seconds=_CALL_SECONDS_MAX)
+            router = await stack.enter_async_context(opening)
+            if row.mix == "cross-shard" and not routers:
+                accounts[1] = await _key_in_other_shard(router, tag)
             await router.get_many(accounts)  # Connects, and finds the leaders.
+            routers.append(router)
         operation: Callable[[Router], Awaitable[object]] = partial(_transfer, accounts[0], accounts[1])
         if row.mix == "lock":
             operation = partial(_lock, tag)

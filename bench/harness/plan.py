@@ -182,10 +182,11 @@ def _workers(scale: Scale) -> list[Wish]:
 def _contenders(scale: Scale) -> list[Wish]:
     seconds = min(scale.seconds, CONTENTION_SECONDS_MAX)
     one = Row(key="", kind=Kind.CONTENDERS, seconds=seconds)
+    # All routers share one event loop, which 1,000 of them would nearly saturate even while idle.
     rows = [
         attrs.evolve(one, key=f"contenders-{mix}-{name}", mix=mix, in_flight=tasks, routers=routers)
         for mix in ("lock", "counter", "transfer", "cross-shard")
-        for name, tasks, routers in (("10", 10, 10), ("1000", 1_000, 10), ("1000-routers", 1_000, 1_000))
+        for name, tasks, routers in (("10", 10, 10), ("1000", 1_000, 10), ("200-routers", 200, 200))
     ]
     return [("shardraft", Cluster(), rows)]
 

@@ -145,7 +145,7 @@ TARGETS = (
     *(
         _against(f"contenders-{mix}-{many}", OWN, 0.5, "rate / that of 10 tasks", f"contenders-{mix}-10")
         for mix in ("lock", "counter", "transfer", "cross-shard")
-        for many in ("1000", "1000-routers")
+        for many in ("1000", "200-routers")
     ),
     Target("simulator-events", "events/s on one core", rate, 20_000, True, system="simulator"),
     Target("simulator-idle", "simulated s per s on one core", rate, 200, True, system="simulator"),
