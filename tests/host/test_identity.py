@@ -209,3 +209,16 @@ def test_the_majority_reports_a_conflict_until_the_stray_host_has_stopped(stray)
         assert f"host {stray} belong to different clusters" in one.current_conflict()
         one.age_conflicts()
     assert one.current_conflict() == ""
+
+
+def test_founding_finishes_when_probes_take_longer_than_a_first_ballot():
+    founders = (1, 2, 3, 4, 5)
+    guards = [member(host, b"", founders=founders) for host in founders]
+    for step in range(30):
+        answers = [(one, other.host, other.present_to(one.host)) for one in guards for other in guards]
+        for guard, peer, answer in answers:
+            if peer != guard.host:
+                guard.answers[peer] = answer
+                guard.decide((), step * 3_000_000)
+    (founding_id,) = {guard.record.founding_id for guard in guards}
+    assert is_complete(founding_id)

@@ -31,6 +31,8 @@ FOUNDING_LEVEL: Final = 2
 """The feature level at which an existing cluster commits its founding id."""
 BALLOT_US: Final = (1_000_000, 2_000_000)
 """A ballot that makes no progress for a random time in this range is replaced: its owner may have crashed."""
+_BALLOT_BACKOFF_MAX: Final = 16
+"""That time doubles with each ballot that this host replaces, up to this factor, so that slow probes can finish one."""
 CONFLICT_SECONDS: Final = 15
 """A conflict is reported for this long after it last occurred. Refused processes retry about once a second."""
 
@@ -87,6 +89,7 @@ class IdentityGuard:
         self._save = save
         self._random = random
         self._ballot_due_us = 0
+        self._ballot_backoff = 1
 
     @property
     def is_pending(self) -> bool:
@@ -365,7 +368,8 @@ class IdentityGuard:
             if now_us < self._ballot_due_us:
                 return
             vote = with_new_ballot(self.host, vote)
-        self._ballot_due_us = now_us + self._random.randrange(BALLOT_US[0], BALLOT_US[1])
+            self._ballot_backoff = min(2 * self._ballot_backoff, _BALLOT_BACKOFF_MAX)
+        self._ballot_due_us = now_us + self._ballot_backoff * self._random.randrange(BALLOT_US[0], BALLOT_US[1])
         self.store(attrs.evolve(self.record, vote=vote))
 
     def _become_member(self, founding_id: bytes, founders: dict[HostId, int]) -> None:
