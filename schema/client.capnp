@@ -255,6 +255,11 @@ struct Request {
     # Wait in the queue of a lock.
     reserve @21 :ReserveRequest;
     # Wait behind conflicting transactions.
+    split @22 :Data;
+    # Carry out an intent that shard 1 has stored: `ShardMap.splits` with the next split appended. `conflict` means
+    # that it was cancelled.
+    recordSplit @23 :RecordSplitRequest;
+    # Store the next intent in shard 1. Answered like `split`.
   }
 }
 
@@ -609,6 +614,15 @@ struct PlannerConfig {
   # The same while nothing does.
 }
 
+struct RecordSplitRequest {
+  # The first step of a split.
+
+  previousEpoch @0 :UInt64;
+  # The epoch of the intent that is stored now, or 0. Any other is a `conflict`.
+  intent @1 :Data;
+  # `ShardMap.splits` with the next split appended.
+}
+
 struct ReplicaReport {
   # One replica, for the planner.
 
@@ -642,6 +656,12 @@ struct ReplicaReport {
   # The other replicas; only the leader knows them.
   lastReplica @14 :UInt32;
   # From a leader: the highest replica number that the shard has given out. 0 before version 0.2.0.
+  epoch @15 :UInt64;
+  # The epoch of the last split that it has carried out or cancelled. 0 before version 0.2.0.
+  end @16 :Data;
+  # Where its range ends.
+  isSplitting @17 :Bool;
+  # From a leader: a split is in its log, and the new shard has not committed an entry yet.
 }
 
 struct SurveyReply {
@@ -669,6 +689,8 @@ struct SurveyReply {
   # The hosts that it has heard since it started.
   setbacks @10 :List(Setback);
   # Those that it met as the steward.
+  intent @11 :Data;
+  # The latest split that its replica of shard 1 has stored (see RecordSplitRequest); empty if there is none.
 }
 
 struct TransferReply {
@@ -773,5 +795,7 @@ struct Reply {
     # To a lock request.
     reserve @17 :ReserveReply;
     # To a reserve request.
+    split @18 :Void;
+    # To a step of a split: it is committed.
   }
 }

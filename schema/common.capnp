@@ -229,7 +229,7 @@ struct Mark {
   # An operator's last word on one matter.
 
   kind @0 :UInt8;
-  # 1 the host is drained, 2 it is away, 3 the planner is off.
+  # 1 the host is drained, 2 it is away, 3 the planner is off, 4 shards may be split.
   host @1 :UInt32;
   # The host; 0 for the planner's switch.
   version @2 :UInt64;
@@ -255,4 +255,9 @@ struct ShardMap {
   # All shards, ascending by range, without gap or overlap.
   marks @6 :List(Mark);
   # What operators told the planner; clients need not look.
+  laterMarks @7 :List(Mark);
+  # The marks of kinds above 3, which version 0.1.0 would refuse.
+  splits @8 :Data;
+  # Every split since the cluster was founded, in order, each a record followed by its boundary:
+  #     epoch u64 | parent u32 | child u32 | length of the boundary u16
 }

@@ -68,7 +68,7 @@ class Flushing:
         if machine.last_applied == applied:
             return
         self.buffer_bytes += machine.buffer_bytes - buffered
-        self._mark_dirty(replica, now_us)
+        self.mark_dirty(replica, now_us)
 
     def room_changed(self, is_low: bool) -> None:
         """Deletes make room only once they are flushed: where there is little, that is within two seconds."""
@@ -128,7 +128,7 @@ class Flushing:
     def take_back(self, replica: Replica, now_us: int) -> None:
         """The copy came to nothing: what ``replica`` has buffered is to be flushed after all."""
         if replica.machine.last_applied > replica.machine.flushed_index:
-            self._mark_dirty(replica, now_us)
+            self.mark_dirty(replica, now_us)
 
     def replaced(self, replica: Replica) -> None:
         """A copy replaced the state of ``replica``: what it has buffered is about to be dropped."""
@@ -139,7 +139,8 @@ class Flushing:
         self.set_aside(replica)
         self.replaced(replica)
 
-    def _mark_dirty(self, replica: Replica, now_us: int) -> None:
+    def mark_dirty(self, replica: Replica, now_us: int) -> None:
+        """``replica`` has applied something that the next flush must write."""
         if not self._dirty:
             self._oldest_us = now_us
         self._dirty[replica.shard] = replica

@@ -46,12 +46,14 @@ from shardraft.host.reservations import Reservations
 from shardraft.host.rounds import Rounds
 from shardraft.host.snapshots.outbound import OutboundCopies
 from shardraft.host.snapshots.transfers import Copying
+from shardraft.host.splits.leader import SplitLeader
+from shardraft.host.splits.local import LocalSplits
 from shardraft.host.timing import Deadlines, DiskWatch, Piggybacking, Timing
 from shardraft.host.transactions.context import Context
 from shardraft.host.transactions.messenger import Messenger
 from shardraft.host.transactions.service import Transactions
 from shardraft.host.tree import Tree
-from shardraft.host.turn import Outcome, Turn
+from shardraft.host.turn import LevelTurn, LogBatch, Outcome, StateBatch, Turn
 from shardraft.host.voter import Voter
 from shardraft.kv.expiries import NEVER_MS
 from shardraft.learner.learner import Learner
@@ -67,8 +69,9 @@ from shardraft.requests.recovery import (
     PinRequest,
     StageRequest,
 )
+from shardraft.requests.splits import RecordSplitRequest, SplitRequest
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, NO_HOST, HostId, Index, ShardId
+from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, NEVER_US, NO_HOST, HostId, Index, ShardId
 
 
 class Host:
@@ -126,6 +129,10 @@ class Host:
             self.host, self.voters, self.replicas, self._maker, self.outbox, self.flushing, self.tree, self.touch,
             self.places,
         )  # fmt: skip
+        self.splits = LocalSplits(
+            self._maker.noticed_splits, self.replicas, self.lifecycle, self.places, self.tree, self.flushing,
+            self.outbox, self.touch,
+        )  # fmt: skip
         self._begin(recovered, is_learner, now_us)
         self._make_services(recovered, store, disk_watch, feature_level, level_hold, now_us)
 
@@ -159,6 +166,9 @@ class Host:
         self.clients = self._open_door(now_us)
         self.lock_queues = LockQueues(self.voters, self.outbox, config.limits)
         self.clients.route(LockRequest, self.lock_queues.requested)
+        self.split_leader = SplitLeader(self.voters, self.pending, self.places, self.levels, self.touch)
+        self.clients.route(RecordSplitRequest, self.split_leader.record)
+        self.clients.route(SplitRequest, self.split_leader.split)
         self.departure = Departure(self.voters, self.touch)
         self.fencing = Fencing(self.host, self.outbox)
         self.backups, self.recovery = self._make_rescue(store, first_number)
@@ -247,12 +257,12 @@ class Host:
             self.lifecycle.begin(recovered, now_us)
             return
         for stored in recovered.shards:
-            self._add_followed(stored)
+            self._add_followed(stored, now_us)
 
-    def _add_followed(self, stored: RecoveredShard) -> None:
+    def _add_followed(self, stored: RecoveredShard, now_us: int) -> None:
         replica = self._maker.learner(stored)
         self.replicas[stored.shard] = replica
-        self.tree.add_followed(replica)
+        self.tree.add_followed(replica, self.splits.wait_until_us(replica, now_us) if replica.is_unfilled else 0)
 
     def _log_first_index(self, shard: ShardId) -> Index:
         return self.replicas[shard].log.first_index
@@ -338,6 +348,8 @@ class Host:
         if voter.stopped:
             return
         self._touched[message.shard] = voter
+        if not voter.serving and voter.is_unfilled and self.splits.intercepts(voter, message, now_us):
+            return
         if isinstance(message, CopyChunk):
             self.copying.chunk_for_follower(voter, host, message, now_us)
         elif isinstance(message, CopyReply):
@@ -389,8 +401,8 @@ class Host:
         self.places.followed_map = event.shard_map
         for shard in event.shard_map.shards:
             if shard.shard not in self.replicas:
-                state = first_state(shard, event.shard_map.epoch)
-                self._add_followed(RecoveredShard(shard.shard, HardState(), LogSummary(), state))
+                state = first_state(event.shard_map, shard)
+                self._add_followed(RecoveredShard(shard.shard, HardState(), LogSummary(), state), event.now_us)
 
     def _link_frame(self, event: events.LinkFrameReceived) -> None:
         if self.levels.has_to_wait(event):
@@ -444,7 +456,7 @@ class Host:
     def _copy_installed(self, event: events.CopyInstalled) -> None:
         if self.recovery.takes_installed(event):
             self.room.tell(self.voters[event.shard], event.now_us)
-        else:
+        elif not self.splits.takes_installed(event):
             self.copying.installed(event)
 
     def _disk_space(self, event: events.DiskSpace) -> None:
@@ -470,6 +482,8 @@ class Host:
             self.transactions.deadline_us,
             self.lock_queues.deadline_us,
             self.reservations.deadline_us,
+            self.splits.deadline_us,
+            self.split_leader.deadline_us,
         )
 
     def begin_turn(self, now_us: int) -> Turn:
@@ -480,6 +494,8 @@ class Host:
             self.copying.use_level(self.levels.in_use)
         self._timing.turn(now_us)
         self.proofs.ask(now_us)
+        if now_us >= self.splits.deadline_us:
+            self.splits.campaign(now_us)
         touched, self._touched = self._touched, {}
         for voter in touched.values():
             self._run_voter(voter, now_us)
@@ -499,13 +515,26 @@ class Host:
         self.administration.turn(now_us)
         if self.backups.fetches:
             self.backups.turn(now_us)
-        outbox = self.outbox
-        state_batch = self.flushing.take(now_us)
+        state_batch = self._flush_and_split(now_us)
         log_batch = self.commits.submit(self._turn, now_us)
         self.copying.begin_installs(self.commits.has_unsubmitted)
         self.lifecycle.turn(self.copying, self.commits.has_unsubmitted, now_us)
         if self.recovery.withdrawn:
             self.recovery.turn()
+        return self._take_turn(levels, log_batch, state_batch)
+
+    def _flush_and_split(self, now_us: int) -> StateBatch | None:
+        if self.splits.noticed:
+            self.splits.before_flush()
+        state_batch = self.flushing.take(now_us)
+        if self.splits.noticed:
+            self.splits.after_flush(now_us)
+        if self.split_leader.deadline_us != NEVER_US:
+            self.split_leader.turn(now_us)
+        return state_batch
+
+    def _take_turn(self, levels: LevelTurn | None, log_batch: LogBatch | None, state_batch: StateBatch | None) -> Turn:
+        outbox = self.outbox
         return Turn(
             number=self._turn,
             messages=outbox.take_peer_messages(),

@@ -22,7 +22,7 @@ from shardraft.host.flushing import Flushing
 from shardraft.host.messages import CopyChunk, RemovalNotice
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
-from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, with_membership
+from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, empty_state, with_membership
 from shardraft.host.replica import LearnerReplica, Replica
 from shardraft.host.rounds import Rounds
 from shardraft.host.snapshots.transfers import Copying
@@ -66,6 +66,7 @@ class ReplicaMaker:
         self._pending = pending
         self._outbox = outbox
         self._commits = commits
+        self.noticed_splits: dict[ShardId, Replica] = {}
 
     def voter(self, shard: Shard, stored: RecoveredShard, now_us: int, slot_bytes: int) -> Voter:
         """A member of the group of ``shard``, which is as the map says.
@@ -95,6 +96,7 @@ class ReplicaMaker:
             raft, machine, self._codec, config, self._pending, self._outbox, self._commits, now_us, slot_bytes
         )
         voter.history.load(state.history)
+        voter.noticed_splits = self.noticed_splits
         return voter
 
     def learner(self, stored: RecoveredShard) -> LearnerReplica:
@@ -103,6 +105,7 @@ class ReplicaMaker:
         machine = Machine(stored.state, self._store, limits)
         replica = LearnerReplica(stored.shard, self._log_of(stored), machine, self._codec, limits, self._pending)
         replica.history.load(stored.state.history)
+        replica.noticed_splits = self.noticed_splits
         return replica
 
     def _log_of(self, stored: RecoveredShard) -> RaftLog:
@@ -141,7 +144,7 @@ class ReplicaLifecycle:
         """Of shards that were removed from here: who led them then, or is likely to know."""
         self.may_be_lost: Callable[[ShardId, ReplicaId], bool] = lambda shard, replica: False
         """Set by the driver: whether a replica without a tombstone may have existed on this host's former disk."""
-        self._host = host
+        self.host = host
         self._voters = voters
         self._replicas = replicas
         self._maker = maker
@@ -164,7 +167,7 @@ class ReplicaLifecycle:
         for stored in recovered.shards:
             shard = self._shard_of(stored.shard)
             assert shard is not None, "a host holds shards of its map only"
-            if stored.replica or shard.membership.replica_on(self._host):
+            if stored.replica or shard.membership.replica_on(self.host):
                 self._settle(self._maker.voter(shard, stored, now_us, self._slot_bytes))
 
     @property
@@ -175,7 +178,7 @@ class ReplicaLifecycle:
     def _shard_of(self, shard: ShardId) -> Shard | None:
         if self._places.shard_map is None:
             return None
-        return next((found for found in self._places.shard_map.shards if found.shard == shard), None)
+        return self._places.shard_map.shard_by_id(shard)
 
     def _settle(self, voter: Voter) -> None:
         self._voters[voter.shard] = self._replicas[voter.shard] = voter
@@ -189,14 +192,15 @@ class ReplicaLifecycle:
             if not voter.stopped:
                 self.asked_for_vote(voter, host, message.from_replica)
             return
-        if shard in self._withdrawn or self.may_be_lost(shard, replica):
+        if not self._may_create(shard, replica):
             return
-        if shard in self._creating or shard in self._removing or replica <= self._tombstones.get(shard, NO_REPLICA):
-            return
-        place = self._shard_of(shard)
+        shard_map = self._places.shard_map
         is_of_leader = type(message) in (AppendEntries, Heartbeat, CopyChunk)
-        if place is None:
-            self._outbox.notes.append(Refused(shard, f"a message of host {host} for a shard that no map has"))
+        if shard_map is None or shard_map.shard_by_id(shard) is None:
+            if shard_map is None or not shard_map.is_reshaping:  # Otherwise the news of a split is on its way.
+                self._outbox.notes.append(Refused(shard, f"a message of host {host} for a shard that no map has"))
+        elif isinstance(message, RequestPreVote | RequestVote) and shard_map.ancestors_of(shard):
+            self.create(shard, replica)  # A member that missed the split may be needed to elect the first leader.
         elif not is_of_leader or (voter is not None and replica < voter.raft.replica):
             return  # A leader says more, or it is said to a replica that was here before.
         elif voter is not None:
@@ -207,9 +211,21 @@ class ReplicaLifecycle:
             else:
                 self._ask(voter, host, message.from_replica)
         else:
+            self.create(shard, replica)
+
+    def _may_create(self, shard: ShardId, replica: ReplicaId) -> bool:
+        """False while the store works on the shard, and for a number that has been or may have been here before."""
+        if shard in self._withdrawn or shard in self._creating or shard in self._removing:
+            return False
+        shard_map = self._places.shard_map
+        lineage = [shard] if shard_map is None else [shard, *shard_map.ancestors_of(shard)]
+        return replica > self.tombstone_of(shard) and not any(self.may_be_lost(each, replica) for each in lineage)
+
+    def create(self, shard: ShardId, replica: ReplicaId) -> None:
+        """Make an empty replica of a shard of the map, unless there is one or this number must not be used."""
+        if shard not in self._voters and self._may_create(shard, replica):
             assert self._places.shard_map is not None, "the shard is in the map"
-            state = MachineState(shard, place.key_range, self._places.shard_map.epoch)
-            self._creating[shard] = command = CreateReplica(replica, state)
+            self._creating[shard] = command = CreateReplica(replica, empty_state(self._places.shard_map, shard))
             self._commands.append(command)
 
     def created(self, event: ReplicaCreated) -> None:
@@ -219,7 +235,10 @@ class ReplicaLifecycle:
         assert shard is not None, "a shard leaves no map"
         self._tombstones.pop(event.shard, None)
         stored = RecoveredShard(event.shard, HardState(), LogSummary(), command.state, command.replica)
-        self._settle(self._maker.voter(shard, stored, event.now_us, self._slot_bytes))
+        voter = self._maker.voter(shard, stored, event.now_us, self._slot_bytes)
+        if voter.is_unfilled:
+            voter.raft.promised_until_us = 0  # No lease rests on a new replica, and writes wait for this election.
+        self._settle(voter)
         self._outbox.notes.append(ReplicaJoined(event.shard, command.replica))
 
     # Shards begin a new life (``host.control.recovery``).
@@ -227,9 +246,9 @@ class ReplicaLifecycle:
     def empty_state(self, shard: ShardId) -> MachineState | None:
         """What a new replica of ``shard`` begins with; None if there can be none here."""
         place, shard_map = self._shard_of(shard), self._places.shard_map
-        if place is None or shard_map is None or shard_map.host_by_id(self._host) is None:
+        if place is None or shard_map is None or shard_map.host_by_id(self.host) is None:
             return None
-        return MachineState(shard, place.key_range, shard_map.epoch)
+        return attrs.evolve(empty_state(shard_map, shard), key_range=place.key_range, epoch=shard_map.epoch)
 
     def is_changing(self, shard: ShardId) -> bool:
         """Whether a replica of ``shard`` is on its way in or out."""
@@ -260,7 +279,7 @@ class ReplicaLifecycle:
         It has when its own number was given out by then and is none of a member. A leader goes through
         with its retirement first (thesis 4.2.2).
         """
-        has_left = _has_left(voter, voter.raft.replica, self._host)
+        has_left = _has_left(voter, voter.raft.replica, self.host)
         if has_left and voter.raft.role is Role.LEADER:
             return
         voter.judged_membership = voter.machine.membership
@@ -315,7 +334,7 @@ class ReplicaLifecycle:
         """
         for voter in self._voters.values():
             shard = shard_map.shard_by_id(voter.shard)
-            if shard is None or not shard.membership_index or shard.membership.replica_on(self._host):
+            if shard is None or not shard.membership_index or shard.membership.replica_on(self.host):
                 continue
             is_past = shard.membership.members[-1].replica > voter.raft.replica
             if is_past and (voter.stopped or (voter.raft.leading is None and not voter.raft.may_stand())):
@@ -333,11 +352,11 @@ class ReplicaLifecycle:
     def _likely_leader(self, voter: Voter) -> HostId:
         """The leader that it followed; for one that led itself, a voter of the configuration without it."""
         raft, encoded = voter.raft, voter.machine.membership
-        if raft.leader_host not in (NO_HOST, self._host) or not encoded:
+        if raft.leader_host not in (NO_HOST, self.host) or not encoded:
             return raft.leader_host
         membership = decode_membership(encoded)
         hosts = [membership.host_of(replica) for replica in membership.voters]
-        return next((host for host in hosts if host != self._host), NO_HOST)
+        return next((host for host in hosts if host != self.host), NO_HOST)
 
     def turn(self, copying: Copying, has_unsubmitted: Callable[[ShardId], bool], now_us: int) -> None:
         """Let those go of whom nothing waits for the disk; called when the turn's batches are made."""

@@ -22,14 +22,30 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft.requests.placement import MoveRequest
+from shardraft.requests.splits import RecordSplitRequest, SplitRequest
 from shardraft.types import Index, Term
 
 WaitingRequest: TypeAlias = (
-    WriteRequest | ReadRequest | ScanRequest | TransferRequest | SnapshotRequest | ChangeMembersRequest | MoveRequest
+    WriteRequest
+    | ReadRequest
+    | ScanRequest
+    | TransferRequest
+    | SnapshotRequest
+    | ChangeMembersRequest
+    | MoveRequest
+    | RecordSplitRequest
+    | SplitRequest
 )
 
 
-_BEGUN_AT_ONCE: Final = (TransferRequest, SnapshotRequest, ChangeMembersRequest, MoveRequest)
+_BEGUN_AT_ONCE: Final = (
+    TransferRequest,
+    SnapshotRequest,
+    ChangeMembersRequest,
+    MoveRequest,
+    RecordSplitRequest,
+    SplitRequest,
+)
 
 
 class Pending:

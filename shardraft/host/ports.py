@@ -15,10 +15,12 @@ from shardraft.host.turn import InstallCopy, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, BatchCodec, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.scan import Scan
+from shardraft.kv.splits import SplitState, encode_split_state
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.ready import HardState, LogReader, LogSummary
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import Shard, ShardMap
+from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import LEVEL_NOT_HELD, NO_REPLICA, HostId, Identity, Index, ReplicaId, ShardId, Term
 
 
@@ -100,7 +102,7 @@ class Store(LogReader, Protocol):
     def save_shard_map(self, shard_map: ShardMap) -> None:
         """Keep the map (bootstrap, or a learner that heard a later one) and create the empty shards in it.
 
-        On a voter host those that it is a member of, under the map's replica number, but none that was removed.
+        Those are the ones of ``shards_kept_on``, under the map's replica number, but none that was removed.
         """
         ...
 
@@ -194,6 +196,14 @@ class Store(LogReader, Protocol):
         """
         ...
 
+    def split_shard(self, parent: MachineState, child: MachineState) -> None:
+        """Store both states in one synced transaction. The parent's keys in the child's range become the child's.
+
+        The parent is flushed up to the entry before the split, and the child is empty. No key is moved. This is the
+        first half of an install, like ``install_copy``.
+        """
+        ...
+
     def reset_log(self, shard: ShardId, index: Index, term: Term) -> None:
         """Make the log of ``shard`` empty with its next entry at ``index`` + 1: the second half of an install.
 
@@ -204,16 +214,30 @@ class Store(LogReader, Protocol):
     def close(self) -> None: ...
 
 
-def first_state(shard: Shard, epoch: int) -> MachineState:
-    """The state of a shard of the map before anything is applied; its configuration is the map's."""
-    return with_membership(MachineState(shard.shard, shard.key_range, epoch), shard)
+def empty_state(shard_map: ShardMap, shard: ShardId) -> MachineState:
+    """The state of a shard of the map before anything is applied, without a configuration.
+
+    It has the range that the shard began with: a replica that replays the log must get the original outcomes.
+    """
+    ancestors = shard_map.ancestors_of(shard)
+    splits = encode_split_state(SplitState(ancestors[0])) if ancestors else b""
+    return MachineState(shard, shard_map.first_range(shard), FIRST_EPOCH, splits=splits)
+
+
+def first_state(shard_map: ShardMap, shard: Shard) -> MachineState:
+    """The same with the map's configuration."""
+    return with_membership(empty_state(shard_map, shard.shard), shard)
 
 
 def shards_kept_on(shard_map: ShardMap, host: HostId) -> tuple[Shard, ...]:
-    """The shards of the map that belong on a host: on a voter host those it is a member of, on a learner all."""
+    """The shards that keeping the map creates: on a learner all, on a voter host the founding ones it is a member of.
+
+    An empty voter of a shard that came from a split must not know its configuration: it could be elected.
+    """
     if all(place.host != host for place in shard_map.hosts):
         return shard_map.shards
-    return shard_map.shards_on(host)
+    children = {split.child for split in shard_map.splits}
+    return tuple([shard for shard in shard_map.shards_on(host) if shard.shard not in children])
 
 
 def with_membership(state: MachineState, shard: Shard) -> MachineState:
@@ -230,7 +254,10 @@ def with_membership(state: MachineState, shard: Shard) -> MachineState:
 
 def install(store: Store, command: InstallCopy) -> MachineState:
     """The first half of an install, on the thread of the state. Raises like ``Store.install_copy``."""
-    life = command.life
+    life, split = command.life, command.split
+    if split is not None:
+        store.split_shard(split.parent, split.child)
+        return split.child
     if life is None:
         return store.install_copy(command.shard, command.index, command.term)
     image = life.image

@@ -43,6 +43,7 @@ class ReadinessCheck:
         self._recovered = {shard: voter.raft.replica for shard, voter in voters.items()}
         self._blocks: dict[str, str] = {}
         self._confirming: set[ShardId] = set()
+        self._had_all_shards = False
         self.refusals: dict[str, str] = {}
         """Set by the driver: the endpoints that reject this process for a lasting reason, and what each said."""
         self.conflict = ""
@@ -70,7 +71,8 @@ class ReadinessCheck:
             endpoint = min(self.refusals)
             return Readiness(False, REFUSED, f"it is rejected by {endpoint}: {self.refusals[endpoint]}")
         if self._learner is not None:
-            if min([shard.last_index for shard in self._learner.shards()], default=0):
+            # Once it has been ready, the empty child of a split does not take it out of service.
+            if self._had_all_shards or min([shard.last_index for shard in self._learner.shards()], default=0):
                 return _READY
             return Readiness(False, CATCHING_UP, "this learner has not received every shard yet")
         waiting = [voter for voter in self._voters.values() if self._is_awaited(voter, now_us)]
@@ -94,6 +96,7 @@ class ReadinessCheck:
                 self._confirming.add(shard)
                 self._proofs.wait(voter, 0, 0, _CONFIRM_TIMEOUT_MS, now_us, partial(self._confirmed, voter))
         status = self.status(now_us)
+        self._had_all_shards |= status.ready is True
         return Readiness(status.ready, status.code, status.reason, self.conflict)
 
     def _confirmed(self, voter: Voter, age_us: int | None, error: ShardraftError | None) -> None:

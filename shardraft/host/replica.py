@@ -26,6 +26,7 @@ from shardraft.host.transactions.held_keys import (
 )
 from shardraft.kv.commands import ApplyResult, Batch, BatchCodec, Expiring, Stored
 from shardraft.kv.machine import HASH_CHECKS_MAX, Machine, MachineImage, MachineState
+from shardraft.kv.splits import FLUSH, decode_split_step
 from shardraft.kv.transactions.apply import apply_steps, prefetch_steps
 from shardraft.kv.transactions.steps import Step, StepResult, decode_steps
 from shardraft.kv.transactions.table import Hold
@@ -72,8 +73,14 @@ class Replica:
         self.machine = machine
         self.history = ChangeHistory(log, machine, codec, limits.history_bytes_max)
         self.tier: Callable[[], int] = lambda: 0
-        self.serving = True
-        """Reads are answered; not while a copy is being installed, nor once a learner's log diverged."""
+        self.serving = not self.is_unfilled
+        """Reads are answered; not while it is unfilled or a copy is being installed, nor once its log diverged."""
+        self.split_entry: Entry | None = None
+        """The next entry, if it splits the shard. Nothing is applied until ``host.splits.local`` has carried it out."""
+        self.is_being_filled = False
+        """The store is giving this unfilled replica its part of the parent on this host."""
+        self.noticed_splits: dict[ShardId, Replica] = {}
+        """Shared with ``host.splits.local``, which looks after the replicas in it."""
         self.installing = False
         """A received copy is about to replace state and log: no entry is taken or applied."""
         self.compaction_due_us = 0
@@ -85,6 +92,11 @@ class Replica:
     @property
     def commit_index(self) -> Index:
         raise NotImplementedError
+
+    @property
+    def is_unfilled(self) -> bool:
+        """Whether the shard came from a split and this replica has no state yet. Its log never starts at index 1."""
+        return self.machine.last_applied == 0 and self.machine.splits.parent != 0
 
     def begin_flush(self) -> MachineImage:
         """The machine's image, with what lets watches resume after a restart."""
@@ -99,14 +111,14 @@ class Replica:
     @property
     def applied_behind(self) -> bool:
         """Committed entries wait to be applied."""
-        return self.machine.last_applied < self.commit_index
+        return self.machine.last_applied < self.commit_index and self.split_entry is None
 
     def apply_committed(self) -> None:
         """Apply what is committed, up to the limits of one turn (section 5.3, "apply")."""
         machine = self.machine
         low = machine.last_applied + 1
         high = min(self.commit_index + 1, low + self._limits.apply_entries_max)
-        if low >= high:
+        if low >= high or self.split_entry is not None:
             return
         lookups_max = machine.lookups + _APPLY_LOOKUPS_MAX
         for entry in self.log.entries(low, high, _APPLY_BYTES_MAX):
@@ -115,7 +127,10 @@ class Replica:
                 break
 
     def apply_entry(self, entry: Entry, *, may_defer: bool = False) -> None:
-        """Apply the next entry. With ``may_defer``, one that has much to read may need further calls."""
+        """Apply the next entry. With ``may_defer``, one that has much to read may need further calls.
+
+        One that splits the shard is never applied here: it becomes ``split_entry``.
+        """
         machine = self.machine
         if entry.kind == EntryKind.BATCH:
             batch = self.batch_of(entry)
@@ -139,11 +154,22 @@ class Replica:
             self.history.note_expiry(entry.index, ended.keys)
         elif entry.kind == EntryKind.FOUNDING:
             machine.apply_founding(entry.index, entry.term, entry.time_us, entry.checksum, entry.payload)
+        elif entry.kind == EntryKind.SPLIT:
+            self._apply_split_step(entry)
         else:
             raise UnknownEntryKind(
                 f"shard {self.shard}: entry {entry.index} is of kind {entry.kind}, which a newer program wrote; "
                 "upgrade this host and start it again"
             )
+
+    def _apply_split_step(self, entry: Entry) -> None:
+        step = decode_split_step(entry.payload)
+        if self.machine.will_divide(step):
+            self.split_entry = entry
+        else:
+            self.machine.apply_split_step(entry.index, entry.term, entry.time_us, entry.checksum, step)
+        if self.split_entry is not None or step.action == FLUSH:
+            self.noticed_splits[self.shard] = self
 
     def _apply_steps(self, entry: Entry, may_defer: bool) -> None:
         machine, steps = self.machine, self.steps_of(entry)

@@ -78,14 +78,14 @@ class Tree:
 
         self.feed.add_shard(replica.shard, replica.log, replica.commit_index, hash_at)
 
-    def add_followed(self, replica: LearnerReplica) -> None:
-        """Follow one more shard, and offer it to children in turn."""
+    def add_followed(self, replica: LearnerReplica, from_us: int = 0) -> None:
+        """Follow one more shard, from that time on, and offer it to children in turn."""
         assert self.learner is not None
         replica.tier = lambda: self.tier
         self.replicas[replica.shard] = replica
         self._behind[replica.shard] = replica
         self.add_fed(replica)
-        self.learner.add_shard(replica)
+        self.learner.add_shard(replica, from_us)
 
     @property
     def tier(self) -> int:
@@ -264,6 +264,22 @@ class Tree:
         self.feed.committed(replica.shard, replica.commit_index)
         self.learner.copy_installed(replica.shard)
         self._behind[replica.shard] = replica
+
+    def adopt_map(self, shard_map: ShardMap) -> None:
+        """A learner has reached a split before its parent told it the new map."""
+        assert self.learner is not None
+        self.learner.adopt_map(shard_map)
+        self._map_heard = shard_map
+
+    def resume(self, replica: LearnerReplica) -> None:
+        """``replica`` had stopped at a split, and may apply entries again."""
+        self._behind[replica.shard] = replica
+
+    def filled(self, replica: LearnerReplica) -> None:
+        """``replica`` has its state from a split on this host, so it need not wait any longer."""
+        assert self.learner is not None
+        self.learner.end_wait(replica.shard)
+        self.restored(replica)
 
     def copy_failed(self, shard: ShardId, now_us: int) -> None:
         """A copy came and could not be taken in: ask for another, but not again and again at once."""

@@ -103,12 +103,21 @@ class NewLife:
 
 
 @attrs.frozen(slots=True)
+class SplitStates:
+    """Both halves of a shard right after the entry that split it."""
+
+    parent: MachineState
+    child: MachineState
+
+
+@attrs.frozen(slots=True)
 class InstallCopy:
     """Replace the state of ``shard`` by the staged chunks, then reset its log to (``index``, ``term``).
 
     State first, then the log, hard state kept (docs/protocol.md, "Full copies"); answered with ``CopyInstalled(shard,
     number)``. The store refuses (StorageError) chunks that do not make up the state at ``index``. With a ``life``,
-    that begins at ``index``. ``host.ports.install`` does the first half.
+    that begins at ``index``. With a ``split`` there are no chunks: ``shard`` is its child. ``host.ports.install`` does
+    the first half.
     """
 
     shard: ShardId
@@ -116,6 +125,7 @@ class InstallCopy:
     index: Index
     term: Term
     life: NewLife | None = None
+    split: SplitStates | None = None
 
 
 CopyCommand: TypeAlias = SpoolCopy | DropCopy | StageChunk | InstallCopy
@@ -238,6 +248,16 @@ class ReplicaLeft:
 
 
 @attrs.frozen(slots=True)
+class ShardSplit:
+    """This host's replica of ``shard`` applied the entry at ``index``, which gives part of its keys to ``child``."""
+
+    shard: ShardId
+    child: ShardId
+    epoch: int
+    index: Index
+
+
+@attrs.frozen(slots=True)
 class DiskSpaceNote:
     """This host has little room for more, for that ``reason``, or has enough again."""
 
@@ -272,6 +292,7 @@ HostNote: TypeAlias = (
     | ReplicaStopped
     | ReplicaJoined
     | ReplicaLeft
+    | ShardSplit
     | LevelChanged
     | DiskSpaceNote
     | TransactionOutcomeLost

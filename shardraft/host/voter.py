@@ -156,6 +156,8 @@ class Voter(Replica):
         self.applied_steps: list[tuple[Index, list[Step], list[StepResult]]] = []
         """Likewise: the transaction entries that were applied while this replica led."""
         self.proposed_steps: dict[tuple[Term, Index], list[Step]] = {}
+        self.is_draining = False
+        """A split is waiting for open transactions to finish, so no new one takes a hold."""
 
     @property
     def has_transaction_work(self) -> bool:
@@ -169,7 +171,7 @@ class Voter(Replica):
 
     @property
     def applied_behind(self) -> bool:
-        return self.machine.last_applied < self.raft.commit_index
+        return self.machine.last_applied < self.raft.commit_index and self.split_entry is None
 
     @property
     def deadline_us(self) -> int:

@@ -43,6 +43,7 @@ from shardraft.kv.records import Record, encode_record, stored_in
 from shardraft.kv.renewals import RENEWALS_LEVEL, REWRITTEN_VALUE_BYTES_MAX, Renewal, RenewalBuffer, renewed
 from shardraft.kv.scan import Page, Scan, read_page
 from shardraft.kv.sessions import OperationResult, Session, SessionRecord, SessionTable, join_results, split_result
+from shardraft.kv.splits import DIVIDE, FLUSH, RECORD, SplitState, SplitStep, decode_split_state, encode_split_state
 from shardraft.kv.transactions.table import EXPIRY_DELAY_MS, TransactionTable
 from shardraft.octets.functions import crc32, is_all, mix
 from shardraft.shards.keyspace import KeyRange
@@ -84,8 +85,8 @@ class MachineState:
     empty means that none was ever applied, so it is the one that the shard began with. ``last_replica`` is the
     highest replica number in any configuration that was applied: no new replica gets it again.
 
-    ``lineage`` says of which life of the cluster the state is, ``splits`` what is to be known of the shard's splits.
-    Both are passed on as they are, and empty until something writes them.
+    ``lineage`` says of which life of the cluster the state is, and ``splits`` is an encoded ``SplitState``.
+    Both are empty until something writes them.
     """
 
     shard: ShardId
@@ -170,7 +171,7 @@ class Machine:
         self.membership = state.membership
         self.last_replica = state.last_replica
         self.lineage = state.lineage
-        self.splits = state.splits
+        self.splits = decode_split_state(state.splits)
         self.founding_id = state.founding_id
         self.transactions = TransactionTable(state.transactions)
         self.flushed_index = state.last_applied
@@ -219,7 +220,7 @@ class Machine:
             membership=self.membership,
             last_replica=self.last_replica,
             lineage=self.lineage,
-            splits=self.splits,
+            splits=encode_split_state(self.splits),
             founding_id=self.founding_id,
             transactions=self.transactions.encode(),
         )
@@ -294,6 +295,47 @@ class Machine:
         """Store the cluster's founding id, unless an earlier entry has set one."""
         self.apply_noop(index, term, time_us, checksum)
         self.founding_id = self.founding_id or founding_id
+
+    @property
+    def is_in_transaction(self) -> bool:
+        """Whether a transaction has keys or its record here. Receipts do not count: they name no key and no session."""
+        return bool(self.transactions.holds) or bool(self.transactions.records)
+
+    def will_divide(self, step: SplitStep) -> bool:
+        """Whether ``step``, the next entry, splits this shard. It is then applied by ``divide``."""
+        if step.action != DIVIDE:
+            return False
+        split = step.split
+        is_inside = split.boundary > self.key_range.start and self.key_range.holds(split.boundary)
+        return split.epoch > self.epoch and is_inside and not self.is_in_transaction
+
+    def apply_split_step(self, index: Index, term: Term, time_us: int, checksum: int, step: SplitStep) -> None:
+        """Apply a step that leaves the range as it is."""
+        self._advance(index, term, time_us, checksum)
+        if step.action == RECORD:
+            if step.previous_epoch == self.splits.intent_epoch:
+                self.splits = attrs.evolve(self.splits, intent_epoch=step.split.epoch, intent=step.intent)
+        elif step.action != FLUSH:
+            self.epoch = max(self.epoch, step.split.epoch)
+
+    def divide(self, index: Index, term: Term, time_us: int, checksum: int, step: SplitStep) -> MachineState:
+        """Give up the keys from the boundary on, which must all be flushed. Returns the first state of the child."""
+        split, end = step.split, self.key_range.end
+        # The hash tells this from a replica at which the same entry was cancelled.
+        self._advance(index, term, time_us, checksum ^ split.child)
+        self.epoch = split.epoch
+        self.key_range = KeyRange(self.key_range.start, split.boundary)
+        self.splits = attrs.evolve(self.splits, child=split.child, split_index=index)
+        return attrs.evolve(
+            self.state(),
+            shard=split.child,
+            key_range=KeyRange(split.boundary, end),
+            membership=step.membership,
+            last_replica=step.last_replica,
+            splits=encode_split_state(SplitState(self.shard, self.revision)),
+            founding_id=b"",
+            transactions=b"",
+        )
 
     def apply_noop(self, index: Index, term: Term, time_us: int, checksum: int) -> None:
         """Pass over a committed entry that changes nothing here."""

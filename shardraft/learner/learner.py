@@ -90,10 +90,18 @@ class Learner:
 
     # What the host holds and what became durable.
 
-    def add_shard(self, replica: LearnerShard) -> None:
-        """Follow one more shard, from the end of its log on."""
+    def add_shard(self, replica: LearnerShard, from_us: int = 0) -> None:
+        """Follow one more shard, from the end of its log on. No parent is asked before ``from_us``."""
         assert replica.shard not in self._shards, "a shard is followed once"
-        self._shards[replica.shard] = Followed(replica, persisted_index=replica.last_index)
+        self._shards[replica.shard] = Followed(replica, persisted_index=replica.last_index, waits_until_us=from_us)
+        self._sources.due_us = 0
+
+    def end_wait(self, shard: ShardId) -> None:
+        self._shards[shard].waits_until_us = self._sources.due_us = 0
+
+    def adopt_map(self, shard_map: ShardMap) -> None:
+        """Use a map of a later epoch, and tell it to children. The caller stores it."""
+        self._sources.shard_map, self._shard_map_heard = shard_map, None
         self._sources.due_us = 0
 
     def persisted(self, shard: ShardId, index: Index) -> None:

@@ -13,11 +13,13 @@ import attrs
 
 from shardraft.config import PlannerConfig
 from shardraft.placement.planner import Action, Step, plan
+from shardraft.placement.splits import finishing_request
 from shardraft.placement.state import DOUBLINGS_MAX, ClusterState, ShardState, state_of
 from shardraft.requests.placement import MoveRequest, Setback, SurveyReply, map_to_tell
+from shardraft.requests.splits import RecordSplitRequest, SplitRequest
 from shardraft.shards.marks import gist
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import HostId, Index, ShardId
+from shardraft.types import NO_HOST, HostId, Index, ShardId
 
 ANSWER_MS_MAX: Final = 2_000
 """A host that takes longer to answer the coordinator is left out of this round."""
@@ -46,6 +48,8 @@ class Decision:
     behind: tuple[HostId, ...] = ()
     moves: tuple[Move, ...] = ()
     waits: tuple[Step, ...] = ()
+    splits: tuple[tuple[HostId, RecordSplitRequest | SplitRequest], ...] = ()
+    """Steps of a split, each with the leader to ask."""
 
 
 class Coordinator:
@@ -87,7 +91,11 @@ class Coordinator:
             elif move.step.action is Action.LEAD:
                 self._targets[move.step.shard] = move.step.add[0]
         waits = tuple(step for step in steps if step.action is Action.WAIT)
-        return Decision(shard_map, self._config.look_ms if moves else self._pause_ms(state), behind, moves, waits)
+        unfinished = finishing_request(replies, ANSWER_MS_MAX)
+        leader = NO_HOST if unfinished is None else shards[unfinished.shard].leader
+        splits = ((leader, unfinished),) if leader and unfinished is not None else ()
+        pause_ms = self._config.look_ms if moves or splits else self._pause_ms(state)
+        return Decision(shard_map, pause_ms, behind, moves, waits, splits)
 
     def _with_stalls(self, state: ClusterState, now_us: int) -> ClusterState:
         """Only what goes beyond the best so far is progress: a snapshot may begin again and again."""
@@ -163,6 +171,8 @@ def _move(step: Step, shard: ShardState) -> Move:
 def _is_behind(reply: SurveyReply, shard_map: ShardMap) -> bool:
     """Whether the host lacks something that its own replicas will not bring it."""
     own = reply.shard_map
+    if own.epoch < shard_map.epoch:
+        return True
     if gist(own.marks) != gist(shard_map.marks) or any(own.host_by_id(each.host) is None for each in shard_map.hosts):
         return True
     elsewhere = {each.shard: each.membership for each in shard_map.shards if not each.membership.replica_on(reply.host)}

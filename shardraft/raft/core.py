@@ -163,6 +163,14 @@ class Raft(Group):
         self.advance(now_us)
         self._lead().handover.begin(replica, keep)
 
+    def campaign_early(self, now_us: int) -> bool:
+        """Ask for pre-votes without waiting for the timer. False if a leader is known or an election has begun."""
+        self.advance(now_us)
+        if self.leader != NO_REPLICA or self.voted_for != NO_REPLICA or self.has_promised or not self.may_campaign():
+            return False
+        self.become_pre_candidate(hint=False)
+        return True
+
     @property
     def transferee(self) -> ReplicaId:
         """To whom this leader is handing over, or ``NO_REPLICA``."""

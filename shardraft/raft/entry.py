@@ -45,6 +45,8 @@ class EntryKind(IntEnum):
     """Proposes the founding id of an upgraded cluster; only the first such entry has an effect. Level 2."""
     TRANSACTION = 7
     """Steps of transactions across shards (``kv.transactions.steps``). Level 2."""
+    SPLIT = 8
+    """A step of a split (``kv.splits``). Level 2."""
 
 
 class EntryError(ValueError):

@@ -12,6 +12,7 @@ from shardraft.requests.admin import AdminReply, AdminRequest, ChangeMembersRepl
 from shardraft.requests.kinds import RequestKind, Right
 from shardraft.shards.marks import Mark, MarkKind, newest
 from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.splits import Split
 from shardraft.types import HostId, Index, Membership, ReplicaId, Revision, ShardId, Term
 
 
@@ -90,6 +91,12 @@ class ReplicaReport:
     followers: tuple[Hearing, ...] = ()
     last_replica: ReplicaId = 0
     """From a leader: the highest replica number that the shard has given out."""
+    epoch: int = 0
+    """That of the last split which it has carried out or cancelled."""
+    end: bytes = b""
+    """Where its range ends."""
+    is_splitting: bool = False
+    """From a leader: a split is in its log, and the new shard has not committed an entry yet."""
 
 
 @attrs.frozen(slots=True)
@@ -111,6 +118,23 @@ class SurveyReply(AdminReply):
     replicas: tuple[ReplicaReport, ...]
     heard: tuple[Hearing, ...]
     setbacks: tuple[Setback, ...]
+    intent: tuple[Split, ...] = ()
+    """What its replica of the register shard has stored: all splits that have happened, then the latest intended."""
+
+
+def latest_intent(replies: Sequence[SurveyReply]) -> tuple[Split, ...]:
+    """The intent of the highest epoch; empty if no host reports one."""
+    intents = [reply.intent for reply in replies if reply.intent]
+    return max(intents, key=lambda intent: intent[-1].epoch) if intents else ()
+
+
+def _known_splits(replies: Sequence[SurveyReply]) -> tuple[Split, ...]:
+    """The splits that the register and the replicas prove. A replica that got a snapshot is ahead of its host's map."""
+    intent = latest_intent(replies)
+    if not intent:
+        return ()
+    reported = [(each.shard, each.epoch, each.end) for reply in replies for each in reply.replicas]
+    return intent if (intent[-1].parent, intent[-1].epoch, intent[-1].boundary) in reported else intent[:-1]
 
 
 def map_of(replies: Sequence[SurveyReply]) -> ShardMap:
@@ -118,6 +142,9 @@ def map_of(replies: Sequence[SurveyReply]) -> ShardMap:
     joined = replies[0].shard_map
     for reply in replies[1:]:
         joined = joined.joined_with(reply.shard_map)
+    splits = _known_splits(replies)
+    if splits and splits[-1].epoch > joined.epoch:
+        joined = joined.with_splits(splits)
     return attrs.evolve(joined, marks=newest(mark for reply in replies for mark in reply.shard_map.marks))
 
 

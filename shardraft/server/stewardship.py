@@ -86,6 +86,7 @@ class Stewardship:
     async def _carry_out(self, decision: Decision) -> None:
         shard_map, say = decision.shard_map, self._telemetry.say
         await self.ask_all(shard_map, [(host, TellMapRequest(1, shard_map)) for host in decision.behind])
+        await self.ask_all(shard_map, decision.splits)
         frames = await self.ask_all(shard_map, [(move.leader, move.request) for move in decision.moves])
         for move, reply in zip(decision.moves, map(reply_in, frames), strict=True):
             if isinstance(reply, ErrorReply) and reply.error.applied == "no":

@@ -24,11 +24,13 @@ class MarkKind(IntEnum):
     DRAIN = 1
     AWAY = 2
     PLANNER_OFF = 3
+    RESHAPE = 4
+    """Shards may be split."""
 
 
 @attrs.frozen(slots=True)
 class Mark:
-    """The last word on one matter; ``host`` is 0 for the planner's switch.
+    """The last word on one matter; ``host`` is 0 for a switch of the whole cluster.
 
     ``version`` is above that of every mark which its author saw. ``value`` is 0 for one that is taken back or over, the
     milliseconds that remain for ``AWAY``, and otherwise 1 or ``DRAIN_LOST``.

@@ -19,7 +19,8 @@ from shardraft.shards.keyspace import (
     slot_of,
     split_evenly,
 )
-from shardraft.shards.marks import Mark
+from shardraft.shards.marks import Mark, MarkKind
+from shardraft.shards.splits import FIRST_EPOCH, SHARDS_MAX, Split, outside_tags
 from shardraft.types import META_SHARD, NO_REPLICA, HostId, Index, Membership, ReplicaId, ShardId
 
 __all__ = ["HostPlace", "Partitioning", "Shard", "ShardMap", "SLOTS_DEFAULT", "VOTERS_ALLOWED"]
@@ -78,7 +79,9 @@ class HostPlace:
 
 @attrs.frozen(slots=True)
 class ShardMap:
-    """``shards`` are sorted by range and cover all keys without gap or overlap; ``epoch`` grows with each change.
+    """``shards`` are sorted by range and cover all keys without gap or overlap; ``epoch`` grows with each split.
+
+    ``splits`` are all that have happened since the cluster was founded, in order.
 
     Raises ``ValueError`` when that is not so, or when a shard names a host that the map does not.
     """
@@ -90,6 +93,7 @@ class ShardMap:
     hosts: tuple[HostPlace, ...]
     shards: tuple[Shard, ...]
     marks: tuple[Mark, ...] = ()
+    splits: tuple[Split, ...] = ()
     # Look-up tables, derived from the fields above once, because the router looks up every operation.
     _starts: list[bytes] = attrs.field(init=False, eq=False, repr=False)
     _by_slot: tuple[Shard, ...] = attrs.field(init=False, eq=False, repr=False)
@@ -104,6 +108,7 @@ class ShardMap:
         _check_slots(self)
         _check_hosts(self.hosts)
         _check_coverage(self.shards)
+        _check_splits(self)
         for shard in self.shards:
             _check_shard(shard, self._host_by_id)
         object.__setattr__(self, "_by_slot", self._slot_table())
@@ -145,7 +150,7 @@ class ShardMap:
         ranges = split_evenly(shards, slots if partitioning is Partitioning.HASH else SLOTS_MAX)
         return cls(
             cluster_id=cluster_id,
-            epoch=1,
+            epoch=FIRST_EPOCH,
             partitioning=partitioning,
             slots=slots,
             hosts=hosts,
@@ -156,16 +161,84 @@ class ShardMap:
         )
 
     def joined_with(self, other: ShardMap) -> ShardMap:
-        """The later of the two maps with the hosts of both; of equal epochs this one, with later configurations.
+        """The later of the two maps (of equal epochs this one), with the hosts and latest configurations of both.
 
         This very map when the other has nothing to add. A host is where this map says, if it does.
         """
-        if other.epoch != self.epoch:
-            return other.with_hosts(self.hosts) if other.epoch > self.epoch else self.with_hosts(other.hosts)
-        joined = self.with_hosts(other.hosts)
-        told = {shard.shard: shard for shard in other.shards}
-        shards = tuple(_later(shard, told.get(shard.shard, shard)) for shard in self.shards)
-        return joined if shards == self.shards else attrs.evolve(joined, shards=shards)
+        later, earlier = (other, self) if other.epoch > self.epoch else (self, other)
+        joined = later.with_hosts(earlier.hosts)
+        if later.epoch != earlier.epoch and not later.splits:
+            return joined
+        shards = tuple([_later(shard, earlier.shard_by_id(shard.shard) or shard) for shard in later.shards])
+        return joined if shards == later.shards else attrs.evolve(joined, shards=shards)
+
+    def with_splits(self, splits: tuple[Split, ...], epoch: int = 0) -> ShardMap:
+        """This cluster's map after exactly ``splits``, at ``epoch`` or else that of the last split.
+
+        A shard that this map lacks gets its parent's configuration, until a later one is heard. Raises ``ValueError``
+        for a split that is impossible.
+        """
+        founders = self._founders()
+        if splits and len(founders) + len(splits) > SHARDS_MAX:
+            raise ValueError(f"a cluster has at most {SHARDS_MAX} shards")
+        shards = {shard.shard: shard for shard in founders}
+        for split in splits:
+            parent = shards.get(split.parent)
+            if parent is None or split.child in shards:
+                raise ValueError(f"there is no shard {split.parent}, or there already is a shard {split.child}")
+            self._check_boundary(parent, split.boundary)
+            start, end = parent.key_range.start, parent.key_range.end
+            child = self._by_id.get(split.child) or Shard(split.child, parent.key_range, parent.membership)
+            shards[split.parent] = attrs.evolve(parent, key_range=KeyRange(start, split.boundary))
+            shards[split.child] = attrs.evolve(child, key_range=KeyRange(split.boundary, end))
+        ordered = tuple(sorted(shards.values(), key=lambda shard: shard.key_range.start))
+        last_epoch = splits[-1].epoch if splits else FIRST_EPOCH
+        return attrs.evolve(self, epoch=epoch or last_epoch, shards=ordered, splits=splits)
+
+    def _founders(self) -> list[Shard]:
+        """The shards that the cluster was founded with, each with the range that it had then."""
+        children = {split.child for split in self.splits}
+        founders = [shard for shard in self.shards if shard.shard not in children]
+        ends = [*[shard.key_range.start for shard in founders[1:]], b""]
+        return [
+            attrs.evolve(shard, key_range=KeyRange(shard.key_range.start, end))
+            for shard, end in zip(founders, ends, strict=True)
+        ]
+
+    def _check_boundary(self, parent: Shard, boundary: bytes) -> None:
+        if boundary == parent.key_range.start or not parent.key_range.holds(boundary):
+            raise ValueError(f"the boundary must be inside the range of shard {parent.shard}, after its first key")
+        if self.partitioning is Partitioning.RANGE and outside_tags(boundary) != boundary:
+            raise ValueError("a boundary ends at its first }, so that keys with one {tag} stay together")
+
+    def first_range(self, shard: ShardId) -> KeyRange:
+        """The range that a shard of this map had before any of its own splits. Its log starts with that range."""
+        last = self._by_id[shard]
+        descendants = {shard}
+        for split in self.splits:
+            if split.parent in descendants:
+                descendants.add(split.child)
+                child = self._by_id[split.child]
+                last = child if child.key_range.start > last.key_range.start else last
+        return KeyRange(self._by_id[shard].key_range.start, last.key_range.end)
+
+    def ancestors_of(self, shard: ShardId) -> list[ShardId]:
+        """The shard that ``shard`` was split from, the one that that was split from, and so on."""
+        ancestors: list[ShardId] = []
+        for split in reversed(self.splits):
+            if split.child == (ancestors[-1] if ancestors else shard):
+                ancestors.append(split.parent)
+        return ancestors
+
+    @property
+    def next_shard(self) -> ShardId:
+        """The id for the next child."""
+        return max(self._by_id) + 1
+
+    @property
+    def is_reshaping(self) -> bool:
+        """Whether new splits may be started."""
+        return any(mark.kind is MarkKind.RESHAPE and mark.value > 0 for mark in self.marks)
 
     def with_hosts(self, places: Iterable[HostPlace]) -> ShardMap:
         """The map with those of ``places`` whose hosts it lacks; this very one if there are none."""
@@ -212,7 +285,9 @@ class ShardMap:
 
 
 def _later(shard: Shard, other: Shard) -> Shard:
-    return other if other.membership_index > shard.membership_index else shard
+    if other.membership_index <= shard.membership_index:
+        return shard
+    return Shard(shard.shard, shard.key_range, other.membership, other.membership_index)
 
 
 def _round_robin(hosts: tuple[HostPlace, ...], first: int, voters: int) -> Membership:
@@ -252,6 +327,17 @@ def _check_coverage(shards: tuple[Shard, ...]) -> None:
         expected = end
     if not shards or expected:
         raise ValueError("the shards do not cover all keys")
+
+
+def _check_splits(shard_map: ShardMap) -> None:
+    epoch = FIRST_EPOCH
+    for split in shard_map.splits:
+        child = shard_map.shard_by_id(split.child)
+        if child is None or child.key_range.start != split.boundary or shard_map.shard_by_id(split.parent) is None:
+            raise ValueError(f"the split of shard {split.parent} into shard {split.child} does not match the ranges")
+        if not epoch < split.epoch <= shard_map.epoch:
+            raise ValueError("the epochs of splits must ascend, up to that of the map")
+        epoch = split.epoch
 
 
 def _check_shard(shard: Shard, hosts: dict[HostId, HostPlace]) -> None:

@@ -115,6 +115,12 @@ class KeptState:
         """The same state, which goes its own way from here."""
         return KeptState(self.state, dict(self.items), set(self.expiries))
 
+    def part(self, state: MachineState) -> KeptState:
+        """``state`` with those of the keys that are in its range."""
+        holds = state.key_range.holds
+        items = {key: stored for key, stored in self.items.items() if holds(key)}
+        return KeptState(state, items, {row for row in self.expiries if holds(row[1])})
+
 
 class SimStore:
     """The ``Store`` port in memory. Build it once per simulated disk; each ``recover`` is one start of a process."""
@@ -283,7 +289,7 @@ class SimStore:
         for shard in shards_kept_on(shard_map, self.identity.host):
             replica = shard.membership.replica_on(self.identity.host)
             if shard.shard not in self.states and shard.shard not in self.tombstones:
-                self._create(shard.shard, replica, first_state(shard, shard_map.epoch))
+                self._create(shard.shard, replica, first_state(shard_map, shard))
 
     def _create(self, shard: ShardId, replica: ReplicaId, state: MachineState) -> None:
         self.logs[shard] = KeptLog()
@@ -352,6 +358,8 @@ class SimStore:
         """Write one flush."""
         for image in batch.images:
             kept = self.states[image.state.shard]
+            if image.state.key_range != kept.state.key_range:
+                kept = self.states[image.state.shard] = kept.part(image.state)
             kept.state = image.state
             kept.ordered = None
             for key, record in image.changes.items():
@@ -457,6 +465,13 @@ class SimStore:
         self.states[shard] = KeptState(state, items, expiries)
         self.logs.setdefault(shard, KeptLog())
         return state
+
+    def split_shard(self, parent: MachineState, child: MachineState) -> None:
+        """Divide the parent's keys between both states: the first half of an install."""
+        whole = self.states[parent.shard]
+        assert whole.state.last_applied == parent.last_applied - 1, "the parent is flushed up to the split"
+        assert not self.states[child.shard].state.last_applied, "a child is filled once"
+        self.states[parent.shard], self.states[child.shard] = whole.part(parent), whole.part(child)
 
     def close(self) -> None:
         """Nothing is held open."""

@@ -229,6 +229,8 @@ class StateEnvironment(StateReader):
                 for image in images:
                     self._key_tree.put(transaction, _rows_of(image, self.homes[image.state.shard].prefix))
                     self._put_all_but_keys(transaction, image)
+        for image in images:
+            self._note_range(image.state)
         budget = records + records // 4
         while budget > 0 and self._has_to_merge():
             self._pace.begin_transaction()
@@ -236,6 +238,22 @@ class StateEnvironment(StateReader):
             if not self._check_one_of(run for run in self._merging if self._filled_at.get(run, 0) < cached_since):
                 budget -= self._merge(MERGED_UNDER_PRESSURE if self._pace.is_pressed else 1)
         self.sweep()
+
+    def _note_range(self, state: MachineState) -> None:
+        """``state`` is committed. If a split has narrowed it, the keys that it gave up may belong to nobody here."""
+        home = Home.of(self.homes[state.shard].number, state.key_range)
+        if home != self.homes[state.shard]:
+            self.homes[state.shard] = home
+            self._may_be_unowned = True
+
+    def split_shard(self, parent: MachineState, child: MachineState) -> None:
+        """Store both halves of a split, with the child in the parent's home."""
+        home = self.homes[parent.shard].number
+        with self._changing() as transaction:
+            self._put_machine(transaction, parent)
+            self._put_machine(transaction, child, home)
+        for state in (parent, child):
+            self.homes[state.shard] = Home.of(home, state.key_range)
 
     def _add_run(self, images: Sequence[MachineImage], *, is_small: bool) -> None:
         """Write a run that is known with the machine states. A small one takes in what the newest one has."""
@@ -404,14 +422,14 @@ class StateEnvironment(StateReader):
         with self._changing() as transaction:
             transaction.put(SHARD_MAP_KEY, encode_shard_map(shard_map), db=self.database(META))
             for shard in shards_kept_on(shard_map, host):
-                self._create_shard(transaction, shard, shard.membership.replica_on(host), shard_map.epoch)
+                self._create_shard(transaction, shard, shard.membership.replica_on(host), shard_map)
 
-    def _create_shard(self, transaction: Transaction, shard: Shard, replica: ReplicaId, epoch: int) -> None:
+    def _create_shard(self, transaction: Transaction, shard: Shard, replica: ReplicaId, shard_map: ShardMap) -> None:
         """Create an empty shard of the map, unless it is here or was removed from here."""
         if transaction.get(shard_key(shard.shard), db=self._machines) is not None:
             return
         if read_replica(transaction, self.database(META), shard.shard) is None:
-            self._put_machine(transaction, first_state(shard, epoch), self._home_for(transaction, shard.shard))
+            self._put_machine(transaction, first_state(shard_map, shard), self._home_for(transaction, shard.shard))
             if replica:
                 put_replica(transaction, self.database(META), shard.shard, replica, is_removed=False)
 

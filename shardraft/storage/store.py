@@ -320,6 +320,9 @@ class DiskStore:
     def install_copy(self, shard: ShardId, index: Index, term: Term) -> MachineState:
         return self._incoming.install(shard, index, term)
 
+    def split_shard(self, parent: MachineState, child: MachineState) -> None:
+        self._state.split_shard(parent, child)
+
     def reset_log(self, shard: ShardId, index: Index, term: Term) -> None:
         self._log.reset(shard, index, term)
 

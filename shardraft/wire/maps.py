@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from shardraft.shards.keyspace import KeyRange
-from shardraft.shards.marks import Mark, MarkKind
+from shardraft.shards.marks import Mark, MarkKind, newest
 from shardraft.shards.shard_map import HostPlace, Partitioning, Shard, ShardMap
+from shardraft.shards.splits import decode_splits, encode_splits
 from shardraft.types import Member, Membership
 
 
@@ -17,7 +18,8 @@ def shard_map_bytes(shard_map: ShardMap) -> int:
         176 + len(shard.key_range.start) + len(shard.key_range.end) + 32 * len(shard.membership.members)
         for shard in shard_map.shards
     )
-    return 144 + hosts + shards + 24 * len(shard_map.marks)
+    splits = sum(24 + len(split.boundary) for split in shard_map.splits)
+    return 176 + hosts + shards + splits + 24 * len(shard_map.marks)
 
 
 def write_shard_map(builder: Any, shard_map: ShardMap) -> None:
@@ -35,8 +37,15 @@ def write_shard_map(builder: Any, shard_map: ShardMap) -> None:
         place.end = shard.key_range.end
         write_membership(place.init("membership"), shard.membership)
         place.membershipIndex = shard.membership_index
-    if shard_map.marks:
-        for place, mark in zip(builder.init("marks", len(shard_map.marks)), shard_map.marks, strict=True):
+    _write_marks(builder, "marks", [mark for mark in shard_map.marks if mark.kind <= MarkKind.PLANNER_OFF])
+    _write_marks(builder, "laterMarks", [mark for mark in shard_map.marks if mark.kind > MarkKind.PLANNER_OFF])
+    if shard_map.splits:
+        builder.splits = encode_splits(shard_map.splits)
+
+
+def _write_marks(builder: Any, field: str, marks: list[Mark]) -> None:
+    if marks:
+        for place, mark in zip(builder.init(field, len(marks)), marks, strict=True):
             place.kind, place.host, place.version, place.value = int(mark.kind), mark.host, mark.version, mark.value
 
 
@@ -54,8 +63,15 @@ def read_shard_map(reader: Any) -> ShardMap:
             )
             for place in reader.shards
         ),
-        tuple(Mark(MarkKind(each.kind), each.host, each.version, each.value) for each in reader.marks),
+        _read_marks(reader),
+        decode_splits(reader.splits),
     )
+
+
+def _read_marks(reader: Any) -> tuple[Mark, ...]:
+    marks = [Mark(MarkKind(each.kind), each.host, each.version, each.value) for each in reader.marks]
+    later = [Mark(MarkKind(each.kind), each.host, each.version, each.value) for each in reader.laterMarks]
+    return newest([*marks, *later]) if later else tuple(marks)
 
 
 def write_membership(builder: Any, membership: Membership) -> None:

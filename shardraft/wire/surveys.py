@@ -12,6 +12,7 @@ from shardraft.requests.placement import (
     SurveyReply,
     TellMapRequest,
 )
+from shardraft.shards.splits import decode_splits, encode_splits
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
 from shardraft.wire.schema import load
 
@@ -33,11 +34,14 @@ def encode_survey(reply: SurveyReply) -> bytes:
     """One framed message of a single segment."""
     words = sum([32 + 4 * len(each.membership.members) + 3 * len(each.followers) for each in reply.replicas])
     words += 3 * (len(reply.heard) + len(reply.setbacks)) + len(reply.domain) + shard_map_bytes(reply.shard_map) // 8
-    message = load("client").Reply.new_message(64 + words)
+    intent = encode_splits(reply.intent)
+    words += len(intent) // 8 + sum([4 + len(each.end) // 8 for each in reply.replicas])
+    message = load("client").Reply.new_message(72 + words)
     message.requestId = reply.request_id
     survey = message.init("survey")
     survey.host, survey.uptimeMs, survey.domain = reply.host, reply.uptime_ms, reply.domain
     survey.diskBytes, survey.freeBytes, survey.manualMs = reply.disk_bytes, reply.free_bytes, reply.manual_ms
+    survey.intent = intent
     write_shard_map(survey.init("shardMap"), reply.shard_map)
     _write_config(survey.init("config"), reply.config)
     for builder, report in zip(survey.init("replicas", len(reply.replicas)), reply.replicas, strict=True):
@@ -64,6 +68,7 @@ def decode_survey(request_id: int, reader: Any) -> SurveyReply:
         tuple([_read_report(each) for each in reader.replicas]),
         _read_hearings(reader.heard),
         tuple([Setback(each.host, max(1, each.times), each.agoMs) for each in reader.setbacks]),
+        decode_splits(reader.intent),
     )
 
 
@@ -97,6 +102,7 @@ def _write_report(builder: Any, report: ReplicaReport) -> None:
     builder.revision, builder.sizeBytes = report.revision, report.size_bytes
     builder.chunks, builder.sendsCopy, builder.heir = report.chunks, report.sends_copy, report.heir
     builder.lastReplica = report.last_replica
+    builder.epoch, builder.end, builder.isSplitting = report.epoch, report.end, report.is_splitting
     _write_hearings(builder.init("followers", len(report.followers)), report.followers)
 
 
@@ -117,6 +123,9 @@ def _read_report(reader: Any) -> ReplicaReport:
         reader.heir,
         _read_hearings(reader.followers),
         reader.lastReplica,
+        reader.epoch,
+        reader.end,
+        reader.isSplitting,
     )
 
 

@@ -132,7 +132,7 @@ class StoreCopiesContract(StoreStories):
 
     def test_an_empty_shard_can_be_copied(self, world: StoreWorld, store: Store, target: Store) -> None:
         assert send_copy(store, 1, target) == (0, 0)
-        assert target.install_copy(1, 0, 0) == first_state(SHARD_MAP.shards[0], 1)
+        assert target.install_copy(1, 0, 0) == first_state(SHARD_MAP, SHARD_MAP.shards[0])
         assert scanned(target, 1) == []
 
     def test_a_copy_that_was_installed_can_be_copied_on(self, world: StoreWorld, filled: Store, target: Store) -> None:

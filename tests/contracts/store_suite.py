@@ -60,8 +60,8 @@ class StoreContract(
         found = world.crash(store).recover()
         assert found.shard_map == SHARD_MAP
         assert found.shards == (
-            RecoveredShard(1, HardState(), LogSummary(), first_state(SHARD_MAP.shards[0], 1), 1),
-            RecoveredShard(2, HardState(), LogSummary(), first_state(SHARD_MAP.shards[1], 1), 1),
+            RecoveredShard(1, HardState(), LogSummary(), first_state(SHARD_MAP, SHARD_MAP.shards[0]), 1),
+            RecoveredShard(2, HardState(), LogSummary(), first_state(SHARD_MAP, SHARD_MAP.shards[1]), 1),
         )
 
     def test_a_later_map_leaves_the_shards_that_exist_as_they_are(self, world: StoreWorld, store: Store) -> None:

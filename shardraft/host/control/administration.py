@@ -16,6 +16,7 @@ from shardraft.host.flushing import Flushing
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.replica import Replica
 from shardraft.host.snapshots.transfers import Copying
+from shardraft.host.splits.guards import is_splitting
 from shardraft.host.voter import Voter, held_by_live_followers, live_followers
 from shardraft.learner.feed import Feed
 from shardraft.learner.messages import AttachOutcome
@@ -197,6 +198,8 @@ class Administration:
             return
         try:
             voter = self._leader_of(request.shard)
+            if (request.add or request.remove) and is_splitting(voter, self._voters):
+                raise Overloaded("the shard is being split, and the new shard has no leader", retry_after_ms=_RETRY_MS)
             if isinstance(request, MoveRequest):
                 move(voter, request, now_us)
             else:

@@ -20,7 +20,7 @@ from shardraft.requests import ErrorReply, PlaceReply, PlaceRequest
 from shardraft.requests.placement import TellMapRequest
 from shardraft.shards.marks import Mark, MarkKind, gist, newest
 from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
-from shardraft.types import NO_HOST, Endpoint, HostId, Index, ShardId, is_endpoint
+from shardraft.types import NO_HOST, Endpoint, HostId, Index, Membership, ShardId, is_endpoint
 
 
 class Places:
@@ -115,9 +115,14 @@ class Places:
         """The steward or an operator tells a map: keep what is news. False when it is refused."""
         kept, told = self._map, request.shard_map
         assert kept is not None, "only voter hosts are told"
-        if (told.cluster_id, told.epoch) != (kept.cluster_id, kept.epoch):
-            error = InvalidArgument("the map is of another cluster, or of another epoch")
-            self._outbox.reply(connection, ErrorReply(request.request_id, error))
+        try:
+            if told.cluster_id != kept.cluster_id:
+                raise ValueError("it is of another cluster")
+            if told.epoch > kept.epoch:
+                kept = _with_ranges_of(told, kept, self.present or kept)
+        except ValueError as error:
+            refusal = InvalidArgument(f"host {self._host} refuses the map: {error}")
+            self._outbox.reply(connection, ErrorReply(request.request_id, refusal))
             return False
         new = [each for each in told.hosts if not self.knows(each.host) and self.welcomes(each.host, each.endpoint)]
         joined = kept.with_hosts(new[: self._hosts_max - len(kept.hosts)])
@@ -125,6 +130,18 @@ class Places:
         self._keep_news(attrs.evolve(joined, shards=shards), told.marks, now_us)
         self._answer_when_kept(connection, request.request_id)
         return True
+
+    def adopt_split(self, present: ShardMap, membership: Membership, index: Index) -> None:
+        """A replica here has reached the last split of ``present``. Its child has ``membership`` at ``index``."""
+        assert self._map is not None, "a voter host has a map"
+        shard_map, child = _with_ranges_of(present, self._map, present), present.splits[-1].child
+        if all(self.knows(member.host) for member in membership.members):
+            shards = [
+                Shard(child, each.key_range, membership, index) if each.shard == child else each
+                for each in shard_map.shards
+            ]
+            shard_map = attrs.evolve(shard_map, shards=tuple(shards))
+        self._adopt(shard_map)
 
     def _later(self, kept: Shard, told: Shard | None, shard_map: ShardMap) -> Shard:
         """Never a configuration that names this host: the store would take it for a first one, and make a voter."""
@@ -282,3 +299,16 @@ class Places:
         if not membership.voters or not all(self.knows(member.host) for member in membership.members):
             return shard
         return attrs.evolve(shard, membership=membership, membership_index=index)
+
+
+def _with_ranges_of(later: ShardMap, kept: ShardMap, present: ShardMap) -> ShardMap:
+    """``kept`` after the splits of ``later``. New shards get their parents' configurations from ``present``.
+
+    The others keep theirs: the store would take one that names this host for a first one, and make a voter.
+    Raises ``ValueError`` if the splits do not lead to the ranges of ``later``.
+    """
+    split = present.with_splits(later.splits, later.epoch)
+    if [each.key_range for each in split.shards] != [each.key_range for each in later.shards]:
+        raise ValueError("its splits do not explain its ranges")
+    shards = [attrs.evolve(kept.shard_by_id(each.shard) or each, key_range=each.key_range) for each in split.shards]
+    return attrs.evolve(split, shards=tuple(shards))

@@ -18,6 +18,7 @@ from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
 from shardraft.host.ports import Store
 from shardraft.host.snapshots.transfers import Copying
+from shardraft.host.splits.guards import is_splitting
 from shardraft.host.voter import Voter, followers_of, live_followers
 from shardraft.placement.coordinator import Coordinator
 from shardraft.requests import ErrorReply
@@ -30,6 +31,7 @@ from shardraft.requests.placement import (
     TellMapRequest,
 )
 from shardraft.shards.shard_map import Partitioning
+from shardraft.shards.splits import REGISTER_SHARD, decode_splits
 from shardraft.types import NO_HOST, HostId, Index, ShardId
 
 PLANNER_LEVEL: Final = 1
@@ -98,8 +100,9 @@ class Surveys:
 
     def _news(self) -> list[int]:
         """Differs after anything that the steward should look at soon."""
-        rafts = [voter.raft for voter in self._voters.values()]
-        return [self._link_changes, self._places.changes, sum([raft.term + raft.membership_index for raft in rafts])]
+        voters = self._voters.values()
+        terms = sum([each.raft.term + each.raft.membership_index + each.machine.splits.intent_epoch for each in voters])
+        return [self._link_changes, self._places.changes, terms]
 
     def is_due(self, now_us: int) -> bool:
         """Whether to survey the cluster now: this host may be the steward, and time is up or something has happened."""
@@ -149,6 +152,7 @@ class Surveys:
         free_bytes = 0 if self._room.is_low else self._room.status().free_bytes
         manual_us = self._administration.manual_us
         manual_ms = 0 if manual_us is None else self._config.planner.manual_ms - (now_us - manual_us) // 1000
+        register = self._voters.get(REGISTER_SHARD)
         reply = SurveyReply(
             request.request_id,
             self._host,
@@ -162,6 +166,7 @@ class Surveys:
             tuple([self._report(self._voters[shard], sizes[shard], now_us) for shard in sorted(self._voters)]),
             tuple([Hearing(host, max(0, now_us - at_us) // 1000) for host, at_us in sorted(self.heard_us.items())]),
             self.steward.setbacks(now_us),
+            () if register is None else decode_splits(register.machine.splits.intent),
         )
         self._outbox.reply(connection, reply)
 
@@ -184,6 +189,9 @@ class Surveys:
             _heir(voter, now_us),
             tuple([Hearing(voter.host_of(each.replica), each.silent_ms, each.match_index) for each in followers]),
             next_replica(voter) - 1 if _leads(voter) else 0,
+            voter.machine.epoch,
+            voter.machine.key_range.end,
+            _leads(voter) and is_splitting(voter, self._voters),
         )
 
 

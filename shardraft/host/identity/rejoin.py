@@ -14,8 +14,7 @@ import attrs
 from shardraft.errors import Unavailable
 from shardraft.host.identity.guard import IdentityGuard
 from shardraft.host.identity.record import IdentityRecord, LostReplica
-from shardraft.host.ports import Store
-from shardraft.kv.machine import MachineState
+from shardraft.host.ports import Store, empty_state
 from shardraft.requests.placement import MoveRequest, ReplicaReport, SurveyReply, map_of
 from shardraft.shards.founding import Directory
 from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
@@ -94,6 +93,8 @@ def _leader(reports: dict[HostId, ReplicaReport]) -> HostId:
 def _confirmed_leader(shard: ShardId, reports: dict[HostId, ReplicaReport]) -> ReplicaReport:
     """A majority must still be in the leader's term: a deposed leader may not know all replica numbers."""
     led = reports.get(_leader(reports))
+    if led is not None and led.is_splitting:
+        raise Unavailable(f"shard {shard} is being split")  # The new shard may be in no map yet.
     if led is not None:
         voters = led.membership.voters
         current = [each for each in reports.values() if each.term == led.term and not each.is_stopped]
@@ -110,7 +111,7 @@ def install(plan: RejoinPlan, store: Store) -> None:
     """Fill an empty store. ``plan.record`` is stored afterwards: until then a crash leaves the directory pending."""
     for shard in plan.shard_map.shards:
         last_replica = plan.tombstones[shard.shard]
-        store.create_replica(last_replica, MachineState(shard.shard, shard.key_range, plan.shard_map.epoch))
+        store.create_replica(last_replica, empty_state(plan.shard_map, shard.shard))
         store.remove_replica(shard.shard, last_replica)
         store.remove_log(shard.shard)
     store.save_shard_map(plan.shard_map)

@@ -27,6 +27,7 @@ from shardraft.host.snapshots.ordered import CopyAdmission, OrderedCopies
 from shardraft.host.snapshots.orders import CopyOrders, CopyRetries
 from shardraft.host.snapshots.outbound import OutboundCopies
 from shardraft.host.snapshots.transfer import CopyReceiver, CopyTarget, Received
+from shardraft.host.splits.guards import awaits_child
 from shardraft.host.tree import Tree
 from shardraft.host.turn import CopyImpossible, CopyNote, InstallCopy
 from shardraft.host.voter import Voter
@@ -179,10 +180,11 @@ class Copying:
             outbound.tick(now_us)
         ready = outbound.take_ready(now_us)
         for target, chunk in ready.chunks:
-            if target.host:
-                self._outbox.to_host(target.host, chunk)
-            else:
+            if not target.host:
                 self._outbox.to_link(target.connection, chunk)
+            elif not awaits_child(self._voters[target.shard], self._voters):
+                # Otherwise the snapshot would delete the child's keys there. The chunk is sent again, like a lost one.
+                self._outbox.to_host(target.host, chunk)
         self._outbox.copies.extend(ready.commands)
         self._outbox.notes.extend(ready.notes)
         for shard in ready.possible:
@@ -264,7 +266,7 @@ class Copying:
         """A learner takes a chunk that its parent announced; others are not for its log."""
         learner = self._tree.learner
         replica = self._tree.replicas.get(chunk.shard)
-        if learner is None or replica is None:
+        if learner is None or replica is None or replica.is_being_filled:
             return
         source = learner.copy_source(connection, chunk.shard)
         if source == NO_HOST:
@@ -366,6 +368,7 @@ class Copying:
         """The chunks were no such snapshot: state and log are as they were, and the source makes another."""
         replica = self._end_install(event.shard, self._receivers[event.shard].rejected(event.number))
         self._flushing.take_back(replica, event.now_us)
+        replica.serving &= not replica.is_unfilled
         if isinstance(replica, Voter):
             replica.raft.abandon_restore()
         else:

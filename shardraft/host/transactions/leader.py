@@ -163,7 +163,7 @@ class TransactionLeader:
 
     def propose(self, now_us: int, is_paused: bool) -> bool:
         """Append whatever can proceed. Returns whether the voter has new entries to send."""
-        ready, refused = self._queue.select(now_us, is_paused)
+        ready, refused = self._queue.select(now_us, is_paused, self.voter.is_draining)
         for waiter, hold in refused:
             self._queue.remove(waiter)
             self._refuse(waiter, hold)

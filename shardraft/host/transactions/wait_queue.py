@@ -101,13 +101,17 @@ class WaitQueue:
         self._keys -= len(waiter.keys)
         self._size_bytes -= waiter.size_bytes
 
-    def select(self, now_us: int, is_paused: bool) -> tuple[list[Waiter], list[tuple[Waiter, Hold | None]]]:
+    def select(
+        self, now_us: int, is_paused: bool, is_draining: bool = False
+    ) -> tuple[list[Waiter], list[tuple[Waiter, Hold | None]]]:
         """The waiters to propose, and those to refuse, each with its stuck hold (None: too many transactions)."""
         machine = self._machine
         ready: list[Waiter] = []
         refused: list[tuple[Waiter, Hold | None]] = []
         overdue = self._overdue_keys(now_us)
         candidates = self._candidates(is_paused)
+        if is_draining:
+            candidates = [waiter for waiter in candidates if waiter.step is None]
         if not candidates:
             return ready, refused
         in_flight, waiting = self._claims_in_flight(), _Claims(machine, overdue)

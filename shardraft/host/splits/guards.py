@@ -1,0 +1,35 @@
+"""When a split is still unfinished, so that the parent must keep the replicas that hold the child's keys."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.host.voter import Voter
+from shardraft.raft.entry import EntryKind
+from shardraft.types import ShardId
+
+_SCANNED_BYTES_MAX: Final = 4 << 20
+
+
+def awaits_child(parent: Voter, voters: dict[ShardId, Voter]) -> bool:
+    """Whether ``parent`` has been split here, and the child is not known to have committed an entry.
+
+    Until then a majority may have the child's keys only inside their unsplit parents. If the child is absent or empty
+    here, this replica got past the split by a snapshot or as a new member, which another host had found safe.
+    """
+    splits = parent.machine.splits
+    child = voters.get(splits.child)
+    if child is None:
+        return False
+    return child.is_being_filled or (not child.is_unfilled and child.commit_index <= splits.split_index)
+
+
+def is_splitting(leader: Voter, voters: dict[ShardId, Voter]) -> bool:
+    """As ``awaits_child``, but also true while the log has a split entry that is not applied."""
+    index, log = leader.machine.last_applied + 1, leader.log
+    while index <= log.last_index:
+        entries = log.entries(index, log.last_index + 1, _SCANNED_BYTES_MAX)
+        if any(entry.kind == EntryKind.SPLIT for entry in entries):
+            return True
+        index += len(entries)
+    return awaits_child(leader, voters)

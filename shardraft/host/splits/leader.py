@@ -1,0 +1,192 @@
+"""A leader's part in a split: it stores the intent in the register, or carries it out in the parent's log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded, ShardraftError
+from shardraft.host.control.administration import next_replica
+from shardraft.host.control.levels import Levels
+from shardraft.host.control.places import Places
+from shardraft.host.pending import Pending, PendingRequests
+from shardraft.host.splits.guards import awaits_child
+from shardraft.host.voter import Voter
+from shardraft.kv.splits import CANCEL, DIVIDE, FLUSH, RECORD, SplitStep, encode_split_step
+from shardraft.raft.entry import EntryKind
+from shardraft.raft.membership import encode_membership
+from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitRequest
+from shardraft.shards.splits import REGISTER_SHARD, SPLITS_LEVEL, Split, decode_splits
+from shardraft.types import NEVER_US, Index, ShardId
+
+FLUSH_US_MAX: Final = 5_000_000
+"""A split waits this long for the flush before it, and for the child of the previous split to start."""
+DRAIN_US_MAX: Final = 250_000
+"""A split holds new transactions back for this long while open ones finish. If some remain, it is cancelled."""
+_LOOK_US: Final = 10_000
+
+
+class _Attempt:
+    """One leader's attempt at one intent: flush, then drain transactions, then append the deciding entry."""
+
+    def __init__(self, voter: Voter, intent: bytes, split: Split, now_us: int) -> None:
+        self.voter = voter
+        self.term = voter.raft.term
+        self.intent = intent
+        self.split = split
+        self.waiting: list[Pending] = []
+        self.flush_index: Index = 0
+        self.until_us = now_us + FLUSH_US_MAX
+        """When the current phase stops waiting."""
+        self.is_decided = False
+        self.obstacle = "it has open transactions: see `shardraft health`"
+        """The reason to give if the split is cancelled."""
+
+
+class SplitLeader:
+    """Answers ``RecordSplitRequest`` and ``SplitRequest``. ``turn`` is needed from ``deadline_us`` on."""
+
+    def __init__(
+        self,
+        voters: dict[ShardId, Voter],
+        pending: PendingRequests,
+        places: Places,
+        levels: Levels,
+        touch: Callable[[Voter], None],
+    ) -> None:
+        self.deadline_us = NEVER_US
+        self._voters = voters
+        self._pending = pending
+        self._places = places
+        self._levels = levels
+        self._touch = touch
+        self._recording: list[tuple[Pending, Voter, Index, bytes]] = []
+        self._attempts: dict[ShardId, _Attempt] = {}
+
+    def record(self, connection: int, request: RecordSplitRequest, now_us: int) -> None:
+        pending = self._pending.admit(connection, request, now_us)
+        if pending is None:
+            return
+        try:
+            voter = self._leader_of(request.shard)
+            split = self._checked(request.intent)
+            if request.shard != REGISTER_SHARD or split.epoch <= request.previous_epoch:
+                raise InvalidArgument(f"a split is recorded in shard {REGISTER_SHARD}, with a later epoch")
+            index = self._append(voter, SplitStep(RECORD, request.intent, request.previous_epoch), now_us)
+        except ShardraftError as error:
+            error.shard = request.shard
+            self._pending.fail(pending, error)
+            return
+        self._recording.append((pending, voter, index, request.intent))
+        self.deadline_us = now_us
+
+    def split(self, connection: int, request: SplitRequest, now_us: int) -> None:
+        pending = self._pending.admit(connection, request, now_us)
+        if pending is None:
+            return
+        try:
+            voter = self._leader_of(request.shard)
+            split = self._checked(request.intent)
+            if split.parent != request.shard:
+                raise InvalidArgument(f"the split is of shard {split.parent}, not of shard {request.shard}")
+            attempt = self._attempts.setdefault(request.shard, _Attempt(voter, request.intent, split, now_us))
+            if attempt.split != split:
+                raise Overloaded(f"shard {request.shard} is busy with another split")
+        except ShardraftError as error:
+            error.shard = request.shard
+            self._pending.fail(pending, error)
+            return
+        attempt.waiting.append(pending)
+        self.deadline_us = now_us
+
+    def _leader_of(self, shard: ShardId) -> Voter:
+        voter = self._voters.get(shard)
+        if voter is None or voter.stopped or voter.raft.leading is None:
+            raise NotLeader(leader=0 if voter is None else voter.raft.leader_host)
+        if self._levels.in_use < SPLITS_LEVEL:
+            raise Conflict(f"splits need feature level {SPLITS_LEVEL}: finish the upgrade (see `shardraft level`)")
+        return voter
+
+    def _checked(self, intent: bytes) -> Split:
+        """The intent's own split. Every replica will derive a map from the entry, so it must be a valid one."""
+        shard_map = self._places.shard_map
+        assert shard_map is not None, "a leader has a map"
+        try:
+            splits = decode_splits(intent)
+            if not splits:
+                raise ValueError("it is empty")
+            shard_map.with_splits(splits)
+        except ValueError as error:
+            raise InvalidArgument(f"invalid split: {error}") from None
+        return splits[-1]
+
+    def _append(self, voter: Voter, step: SplitStep, now_us: int) -> Index:
+        entry = voter.raft.propose(EntryKind.SPLIT, encode_split_step(step), now_us)
+        self._touch(voter)
+        return entry.index
+
+    def turn(self, now_us: int) -> None:
+        self._recording = [each for each in self._recording if not self._is_recorded(*each)]
+        for shard, attempt in list(self._attempts.items()):
+            if self._is_over(attempt):
+                attempt.voter.is_draining = False
+                del self._attempts[shard]
+            elif not attempt.is_decided:
+                try:
+                    self._advance(attempt, now_us)
+                except Overloaded:
+                    continue  # The log is full or leadership is being transferred; the next look tries again.
+        self.deadline_us = now_us + _LOOK_US if self._recording or self._attempts else NEVER_US
+
+    def _is_recorded(self, pending: Pending, voter: Voter, index: Index, intent: bytes) -> bool:
+        if voter.machine.splits.intent == intent:
+            self._pending.answer(pending, SplitReply(pending.request.request_id))
+        elif voter.stopped or voter.raft.leading is None:
+            self._fail_as_deposed(pending, voter)
+        elif voter.machine.last_applied >= index:
+            self._pending.fail(pending, Conflict("another split was started meanwhile", shard=voter.shard))
+        return pending.answered
+
+    def _fail_as_deposed(self, pending: Pending, voter: Voter) -> None:
+        self._pending.fail(pending, NotLeader(leader=voter.raft.leader_host, applied="unknown", shard=voter.shard))
+
+    def _is_over(self, attempt: _Attempt) -> bool:
+        voter, split, shard_map = attempt.voter, attempt.split, self._places.shard_map
+        assert shard_map is not None, "a leader has a map"
+        has_outcome = voter.machine.epoch >= split.epoch
+        if not has_outcome and not voter.stopped and voter.raft.leading is not None and voter.raft.term == attempt.term:
+            return False
+        for pending in attempt.waiting:
+            if not has_outcome:
+                self._fail_as_deposed(pending, voter)
+            elif voter.machine.key_range.end == split.boundary or split in shard_map.splits:
+                self._pending.answer(pending, SplitReply(pending.request.request_id))
+            else:
+                reason = attempt.obstacle if attempt.is_decided else "an earlier attempt was cancelled: try again"
+                self._pending.fail(pending, Conflict(f"shard {voter.shard} was not split: {reason}", shard=voter.shard))
+        return True
+
+    def _advance(self, attempt: _Attempt, now_us: int) -> None:
+        voter, machine = attempt.voter, attempt.voter.machine
+        is_late = now_us >= attempt.until_us
+        if not voter.raft.membership_settled:
+            self._cancel(attempt, "its replicas are being moved: try again afterwards", now_us)
+        elif not attempt.flush_index:
+            attempt.flush_index = self._append(voter, SplitStep(FLUSH), now_us)
+        elif machine.last_applied < attempt.flush_index:
+            return
+        elif awaits_child(voter, self._voters):
+            if is_late:
+                self._cancel(attempt, f"shard {machine.splits.child} from its last split has no leader", now_us)
+        elif not voter.is_draining:
+            if is_late or machine.flushed_index >= attempt.flush_index:
+                voter.is_draining, attempt.until_us = True, now_us + DRAIN_US_MAX
+                self._advance(attempt, now_us)
+        elif is_late or not (voter.proposed_steps or machine.is_in_transaction):
+            membership = encode_membership(voter.raft.membership)
+            self._append(voter, SplitStep(DIVIDE, attempt.intent, 0, membership, next_replica(voter) - 1), now_us)
+            attempt.is_decided = True
+
+    def _cancel(self, attempt: _Attempt, obstacle: str, now_us: int) -> None:
+        self._append(attempt.voter, SplitStep(CANCEL, attempt.intent), now_us)
+        attempt.is_decided, attempt.obstacle = True, obstacle

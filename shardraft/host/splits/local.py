@@ -1,0 +1,212 @@
+"""Carries out a committed split on this host, for voters and learners alike.
+
+The parent stops before the entry and flushes. The child is created empty, and then *filled* the way a snapshot is
+installed: one transaction stores both states, with the child's keys where they are, and then its log is reset.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+
+from shardraft.host.control.places import Places
+from shardraft.host.events import CopyInstalled
+from shardraft.host.flushing import Flushing
+from shardraft.host.lifecycle import ReplicaLifecycle
+from shardraft.host.messages import CopyChunk
+from shardraft.host.outbox import Outbox
+from shardraft.host.replica import LearnerReplica, Replica
+from shardraft.host.tree import Tree
+from shardraft.host.turn import InstallCopy, ShardSplit, SplitStates
+from shardraft.host.voter import Voter
+from shardraft.kv.machine import MachineState
+from shardraft.kv.splits import SplitStep, decode_split_step
+from shardraft.raft.entry import Entry
+from shardraft.raft.membership import decode_membership
+from shardraft.raft.messages import AppendEntries, ShardMessage
+from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.splits import decode_splits
+from shardraft.types import NEVER_US, NO_REPLICA, ShardId
+
+FILL_WAIT_US_MAX: Final = 3_000_000
+"""An empty child waits this long for its parent on the same host to reach the split. Then it takes a snapshot."""
+_CAMPAIGN_US: Final = 20_000
+"""A new child asks for votes this often: a host that has not created its replica yet drops the request."""
+_FILL: Final = -2
+"""In place of the number of a snapshot's installation."""
+
+
+class LocalSplits:
+    """``noticed`` is where replicas put themselves when they meet a split entry that needs the host.
+
+    While there are any, a turn calls ``before_flush`` and ``after_flush`` around starting its flush.
+    """
+
+    def __init__(
+        self,
+        noticed: dict[ShardId, Replica],
+        replicas: dict[ShardId, Replica],
+        lifecycle: ReplicaLifecycle,
+        places: Places,
+        tree: Tree,
+        flushing: Flushing,
+        outbox: Outbox,
+        touch: Callable[[Voter], None],
+    ) -> None:
+        self.noticed = noticed
+        self.deadline_us = NEVER_US
+        """When ``campaign`` is due."""
+        self._replicas = replicas
+        self._lifecycle = lifecycle
+        self._places = places
+        self._tree = tree
+        self._flushing = flushing
+        self._outbox = outbox
+        self._touch = touch
+        self._waiting_until_us: dict[ShardId, int] = {}
+        self._campaigning: list[tuple[Voter, int]] = []
+
+    # The parent.
+
+    def before_flush(self) -> None:
+        for shard, parent in list(self.noticed.items()):
+            entry, machine = parent.split_entry, parent.machine
+            is_gone = self._replicas.get(shard) is not parent or (isinstance(parent, Voter) and parent.stopped)
+            if entry is not None and (is_gone or entry.index != machine.last_applied + 1):
+                self._resume(parent)  # It has left, or a snapshot took it past the entry.
+                continue
+            if machine.flushed_index < machine.last_applied and (entry is None or not machine.is_flushing):
+                self._flushing.want()
+            if entry is None:
+                del self.noticed[shard]
+
+    def after_flush(self, now_us: int) -> None:
+        """Not earlier: a flush of the narrowed parent must reach the disk after the child has been filled."""
+        for parent in list(self.noticed.values()):
+            entry, machine = parent.split_entry, parent.machine
+            if entry is None or parent.installing:
+                continue
+            step = decode_split_step(entry.payload)
+            is_durable = machine.flushed_index == machine.last_applied and parent.log.persisted_index >= entry.index
+            if self._prepare_child(parent, entry, step) and is_durable:
+                self._divide(parent, entry, step, now_us)
+
+    def _prepare_child(self, parent: Replica, entry: Entry, step: SplitStep) -> bool:
+        """Publish the map and create the child if it belongs here. False while the store is working on the child."""
+        shard, membership = step.split.child, decode_membership(step.membership)
+        shard_map = self._shard_map()
+        if step.split.epoch > shard_map.epoch:
+            shard_map = shard_map.with_splits(decode_splits(step.intent))
+            if self._tree.learner is None:
+                self._places.adopt_split(shard_map, membership, entry.index)
+            else:
+                self._tree.adopt_map(shard_map)
+        child = self._replicas.get(shard)
+        if shard_map.shard_by_id(shard) is None:
+            return True  # A forced recovery has undone the split.
+        if not isinstance(parent, Voter):
+            return child is not None and not child.installing
+        if membership.host_of(parent.raft.replica) == self._lifecycle.host:
+            self._lifecycle.create(shard, parent.raft.replica)
+        return not self._lifecycle.is_changing(shard) and (child is None or not child.installing)
+
+    def _shard_map(self) -> ShardMap:
+        learner = self._tree.learner
+        shard_map = self._places.present if learner is None else learner.shard_map
+        assert shard_map is not None, "a host with replicas has a map"
+        return shard_map
+
+    def _divide(self, parent: Replica, entry: Entry, step: SplitStep, now_us: int) -> None:
+        state = parent.machine.divide(entry.index, entry.term, entry.time_us, entry.checksum, step)
+        self._flushing.mark_dirty(parent, now_us)
+        self._outbox.notes.append(ShardSplit(parent.shard, state.shard, state.epoch, entry.index))
+        self._resume(parent)
+        child = self._replicas.get(state.shard)
+        if child is None or not child.is_unfilled:
+            return
+        if isinstance(child, Voter):
+            is_allowed = child.raft.begin_restore(entry.index, entry.term)
+            assert is_allowed, "an empty replica holds no entry"
+        child.installing = child.is_being_filled = True
+        narrowed = attrs.evolve(parent.machine.state(), history=parent.history.save())
+        self._outbox.copies.append(
+            InstallCopy(state.shard, _FILL, entry.index, entry.term, None, SplitStates(narrowed, state))
+        )
+
+    def _resume(self, parent: Replica) -> None:
+        parent.split_entry = None
+        del self.noticed[parent.shard]
+        if self._replicas.get(parent.shard) is not parent:
+            return
+        if isinstance(parent, Voter):
+            self._touch(parent)
+        elif isinstance(parent, LearnerReplica):
+            self._tree.resume(parent)
+
+    # The child.
+
+    def wait_until_us(self, child: Replica, now_us: int) -> int:
+        """Until when an empty child takes no snapshot; 0 unless an unsplit ancestor on this host could fill it."""
+        start = child.machine.key_range.start
+        for shard in self._shard_map().ancestors_of(child.shard):
+            ancestor = self._replicas.get(shard)
+            if ancestor is None or not (ancestor.machine.last_applied or ancestor.is_being_filled):
+                continue
+            if ancestor.machine.key_range.holds(start):
+                return self._waiting_until_us.setdefault(child.shard, now_us + FILL_WAIT_US_MAX)
+        return 0
+
+    def intercepts(self, child: Voter, message: ShardMessage, now_us: int) -> bool:
+        """Whether an empty child only notes who leads. If it rejected entries, the leader would make a snapshot."""
+        if not isinstance(message, (AppendEntries, CopyChunk)):
+            return False
+        if not child.is_being_filled and now_us >= self.wait_until_us(child, now_us):
+            return False
+        if isinstance(message, AppendEntries):
+            child.raft.accept_copy(message.from_replica, message.term, now_us)
+        return True
+
+    def takes_installed(self, event: CopyInstalled) -> bool:
+        """Start a child that has been filled. False if the event is about a snapshot."""
+        if event.number != _FILL:
+            return False
+        child = self._replicas[event.shard]
+        self._waiting_until_us.pop(event.shard, None)
+        child.installing = child.is_being_filled = False
+        if isinstance(child, Voter):
+            self._start_voter(child, event.state, event.now_us)
+        else:
+            assert isinstance(child, LearnerReplica)
+            child.restore(event.state)
+            child.serving = True
+            self._tree.filled(child)
+        return True
+
+    def _start_voter(self, child: Voter, state: MachineState, now_us: int) -> None:
+        raft, index, term = child.raft, state.last_applied, state.last_applied_term
+        raft.advance(now_us)
+        if raft.term < term:
+            raft.become_follower(term, NO_REPLICA, "split from another shard")
+        child.machine.restore(state)
+        raft.restore(index, term, decode_membership(state.membership), state.time_us)
+        child.serving = not child.stopped
+        self._touch(child)
+        parent = self._replicas.get(child.machine.splits.parent)
+        if not isinstance(parent, Voter):
+            return
+        if parent.raft.caught_up_term and parent.raft.caught_up_index < index:
+            raft.caught_up_index, raft.caught_up_term = index, term  # A host that was ready stays so.
+        if parent.raft.leading is not None:
+            self._campaigning.append((child, now_us + raft.election_timeout_us))
+            self.deadline_us = now_us
+
+    def campaign(self, now_us: int) -> None:
+        """The parent's leader does not wait for an election timeout in the child."""
+        campaigning, self._campaigning = self._campaigning, []
+        for child, until_us in campaigning:
+            if now_us < until_us and not child.stopped and child.raft.campaign_early(now_us):
+                self._campaigning.append((child, until_us))
+                self._touch(child)
+        self.deadline_us = now_us + _CAMPAIGN_US if self._campaigning else NEVER_US

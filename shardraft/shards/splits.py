@@ -1,0 +1,63 @@
+"""What a split is, and where a range may be divided (docs/protocol.md, "Splits")."""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+import attrs
+
+from shardraft.types import ShardId
+
+SPLITS_LEVEL: Final = 2
+"""The feature level that splits need."""
+SHARDS_MAX: Final = 1024
+"""Shards of one cluster. A split that would make one more is refused."""
+FIRST_EPOCH: Final = 1
+"""The epoch of a cluster that has never been split, and of every replica that has applied nothing."""
+REGISTER_SHARD: Final = 1
+"""The shard whose log puts all splits in one order."""
+BOUNDARY_BYTES_MAX: Final = 500
+"""No key is longer."""
+
+_SPLIT: Final = struct.Struct("<QIIH")
+"""epoch | parent | child | length of the boundary"""
+
+
+@attrs.frozen(slots=True)
+class Split:
+    """From ``epoch`` on, the keys of ``parent`` at and above the routing key ``boundary`` belong to ``child``."""
+
+    epoch: int
+    parent: ShardId
+    child: ShardId
+    boundary: bytes
+
+
+def encode_splits(splits: tuple[Split, ...]) -> bytes:
+    """An *intent* has this form: all splits that have happened, followed by the one that is to happen."""
+    return b"".join(
+        [_SPLIT.pack(each.epoch, each.parent, each.child, len(each.boundary)) + each.boundary for each in splits]
+    )
+
+
+def decode_splits(encoded: bytes) -> tuple[Split, ...]:
+    """Raises ``ValueError`` for malformed bytes."""
+    splits: list[Split] = []
+    offset = 0
+    while offset < len(encoded):
+        start = offset + _SPLIT.size
+        if start > len(encoded) or len(splits) == SHARDS_MAX:
+            raise ValueError("a list of splits is truncated or too long")
+        epoch, parent, child, length = _SPLIT.unpack_from(encoded, offset)
+        offset = start + length
+        if offset > len(encoded) or length > BOUNDARY_BYTES_MAX:
+            raise ValueError("the boundary of a split is truncated or too long")
+        splits.append(Split(epoch, parent, child, encoded[start:offset]))
+    return tuple(splits)
+
+
+def outside_tags(boundary: bytes) -> bytes:
+    """A range boundary, cut after its first ``}``: keys that begin with one tag, such as a lock's, stay together."""
+    end = boundary.find(b"}") + 1
+    return boundary[:end] if end else boundary
