@@ -260,6 +260,8 @@ struct Request {
     # that it was cancelled.
     recordSplit @23 :RecordSplitRequest;
     # Store the next intent in shard 1. Answered like `split`.
+    measure @24 :Void;
+    # Ask a shard's leader for its size and middle. `invalidArgument` says why it cannot be divided.
   }
 }
 
@@ -623,6 +625,17 @@ struct RecordSplitRequest {
   # `ShardMap.splits` with the next split appended.
 }
 
+struct MeasureReply {
+  # What a walk over a shard's keys found.
+
+  sizeBytes @0 :UInt64;
+  # Its keys and their records.
+  keys @1 :UInt64;
+  # How many keys it has.
+  boundary @2 :Data;
+  # The routing key that divides its data most evenly.
+}
+
 struct ReplicaReport {
   # One replica, for the planner.
 
@@ -797,5 +810,7 @@ struct Reply {
     # To a reserve request.
     split @18 :Void;
     # To a step of a split: it is committed.
+    measure @19 :MeasureReply;
+    # To a measure request.
   }
 }

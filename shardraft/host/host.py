@@ -14,6 +14,7 @@ from shardraft.host.control.administration import Administration, CompactionOnRe
 from shardraft.host.control.backups import Backups
 from shardraft.host.control.fencing import Fencing
 from shardraft.host.control.levels import Levels
+from shardraft.host.control.measuring import Measuring
 from shardraft.host.control.places import Places
 from shardraft.host.control.recovery import Recovery
 from shardraft.host.control.surveys import Surveys
@@ -69,7 +70,7 @@ from shardraft.requests.recovery import (
     PinRequest,
     StageRequest,
 )
-from shardraft.requests.splits import RecordSplitRequest, SplitRequest
+from shardraft.requests.splits import MeasureRequest, RecordSplitRequest, SplitRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, NEVER_US, NO_HOST, HostId, Index, ShardId
 
@@ -159,6 +160,7 @@ class Host:
             config, first_number, self.replicas, self.reads, self.tree, self.levels, self.outbox, self.touch
         )
         self.polls = Polls(self.replicas, self.proofs, self.outbox, config.limits)
+        self.measuring = Measuring(self.voters, self.pending, self.places)
         self.surveys = self._make_surveys(store, now_us)
         self.readiness = ReadinessCheck(
             config, self.voters, self.tree.learner, self.places.linked, self.proofs, self.commits
@@ -169,6 +171,7 @@ class Host:
         self.split_leader = SplitLeader(self.voters, self.pending, self.places, self.levels, self.touch)
         self.clients.route(RecordSplitRequest, self.split_leader.record)
         self.clients.route(SplitRequest, self.split_leader.split)
+        self.clients.route(MeasureRequest, self.measuring.requested)
         self.departure = Departure(self.voters, self.touch)
         self.fencing = Fencing(self.host, self.outbox)
         self.backups, self.recovery = self._make_rescue(store, first_number)
@@ -484,6 +487,7 @@ class Host:
             self.reservations.deadline_us,
             self.splits.deadline_us,
             self.split_leader.deadline_us,
+            self.measuring.deadline_us,
         )
 
     def begin_turn(self, now_us: int) -> Turn:
@@ -513,6 +517,8 @@ class Host:
         self.lock_queues.turn(now_us)
         self.reservations.turn(now_us)
         self.administration.turn(now_us)
+        if now_us >= self.measuring.deadline_us:
+            self.measuring.turn(now_us)
         if self.backups.fetches:
             self.backups.turn(now_us)
         state_batch = self._flush_and_split(now_us)

@@ -22,7 +22,7 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft.requests.placement import MoveRequest
-from shardraft.requests.splits import RecordSplitRequest, SplitRequest
+from shardraft.requests.splits import MeasureRequest, RecordSplitRequest, SplitRequest
 from shardraft.types import Index, Term
 
 WaitingRequest: TypeAlias = (
@@ -35,6 +35,7 @@ WaitingRequest: TypeAlias = (
     | MoveRequest
     | RecordSplitRequest
     | SplitRequest
+    | MeasureRequest
 )
 
 

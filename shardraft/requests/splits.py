@@ -1,4 +1,4 @@
-"""The two requests that carry out a split (docs/protocol.md, "Splits"). Both may be late or repeated."""
+"""The requests that prepare and carry out a split (docs/protocol.md, "Splits"). All may be late or repeated."""
 
 from __future__ import annotations
 
@@ -38,7 +38,28 @@ class SplitReply(AdminReply):
     """The step is committed, and applied on the host that answers."""
 
 
+@attrs.frozen(slots=True)
+class MeasureRequest(AdminRequest):
+    """Ask a shard's leader for its size and middle. ``InvalidArgument`` says why it cannot be divided.
+
+    A million keys take about eight seconds. The walk goes on after ``timeout_ms``, and a repeated request joins it.
+    """
+
+    shard: ShardId
+    timeout_ms: int
+
+
+@attrs.frozen(slots=True)
+class MeasureReply(AdminReply):
+    """``boundary`` is the routing key that divides the shard's data most evenly."""
+
+    size_bytes: int
+    keys: int
+    boundary: bytes
+
+
 KINDS: Final[list[RequestKind]] = [
     RequestKind("split", SplitRequest, SplitReply, Right.PLAN),
     RequestKind("recordSplit", RecordSplitRequest, SplitReply, Right.PLAN),
+    RequestKind("measure", MeasureRequest, MeasureReply, Right.PLAN),
 ]

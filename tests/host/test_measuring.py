@@ -1,0 +1,102 @@
+"""The walk that finds a shard's size and middle."""
+
+from __future__ import annotations
+
+import pytest
+
+from shardraft.errors import InvalidArgument, NotLeader
+from shardraft.host.control.measuring import STEP_KEYS_MAX
+from shardraft.kv.records import HEADER_BYTES
+from shardraft.requests.splits import MeasureRequest
+from shardraft.shards.boundaries import CANDIDATES_MAX, MiddleFinder, boundary_between
+from shardraft.shards.keyspace import Partitioning
+from tests.host.cluster import Cluster, put_batch, write_request
+
+
+def key(slot, name=b"k"):
+    return slot.to_bytes(2, "big") + name
+
+
+def cluster_with(keys, hosts=1, shards=1):
+    cluster = Cluster(hosts, shards)
+    cluster.run(3)
+    for number, first in enumerate(range(0, len(keys), 500), 1):
+        batch = put_batch(number, dict.fromkeys(keys[first : first + 500], b"value"))
+        cluster.ask(cluster.leader_of(1), write_request(1000 + number, 1, batch))
+        cluster.settle()
+    return cluster
+
+
+def measure(cluster, process=None):
+    process = process or cluster.leader_of(1)
+    cluster.ask(process, MeasureRequest(7, 1, 5000))
+    cluster.run(1)
+    return cluster.reply_to(process, 7)
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "boundary"),
+    [
+        (b"apple", b"apricot", b"apr"),
+        (b"a", b"ab", b"ab"),
+        (b"{a}1", b"{b}1", b"{b"),
+        (b"{a", b"{a}1", b"{a}"),
+        (b"{a}1", b"{a}2", b""),
+        (b"{a}", b"{a}.locks/1", b""),
+    ],
+)
+def test_a_range_boundary_is_the_shortest_separator_outside_tags(low, high, boundary):
+    assert boundary_between(low, high, Partitioning.RANGE) == boundary
+
+
+def test_the_middle_is_found_among_many_more_keys_than_candidates():
+    finder, count = MiddleFinder(Partitioning.RANGE), 40 * CANDIDATES_MAX
+    for number in range(count):
+        finder.add(b"%06d" % number, 10)
+    boundary, lower = finder.middle()
+    assert lower == 10 * int(boundary.ljust(6, b"0"))
+    assert abs(lower - 5 * count) <= 10 * count // 100
+    assert len(finder._candidates) <= CANDIDATES_MAX
+
+
+def test_a_large_tag_is_divided_from_its_neighbours():
+    finder = MiddleFinder(Partitioning.RANGE)
+    for each in [b"a", *[b"{t}%04d" % number for number in range(2000)]]:
+        finder.add(each, 1)
+    assert finder.middle() == (b"{", 1)
+
+
+def test_unflushed_keys_are_measured_over_several_turns():
+    keys = [key(slot, b"%02d" % number) for slot in range(100) for number in range(50)]
+    assert len(keys) > 2 * STEP_KEYS_MAX
+    cluster = cluster_with(keys)
+    leader = cluster.leader_of(1)
+    assert leader.host.voters[1].machine.buffer_bytes
+    cluster.ask(leader, MeasureRequest(6, 1, 1))
+    cluster.run(0.002)
+    cluster.now_us += 1_000_000  # A stalled loop does not make the next step any longer.
+    cluster.turn(leader)
+    assert leader.host.measuring._walks[1].finder.keys < 2 * STEP_KEYS_MAX
+    reply = measure(cluster)
+    assert (reply.keys, reply.size_bytes) == (5000, 5000 * (4 + HEADER_BYTES + 5))
+    assert reply.boundary == key(50, b"")
+
+
+def test_an_empty_hash_shard_is_divided_at_its_middle_slot():
+    assert measure(cluster_with([], shards=2)).boundary == key(256, b"")
+
+
+@pytest.mark.parametrize(
+    ("keys", "shards", "reason"),
+    [([key(3)], 1, "only one key"), ([key(3), key(3, b"l")], 1, "in one slot"), ([], 1024, "only one slot")],
+)
+def test_a_shard_that_cannot_be_divided_says_why(keys, shards, reason):
+    error = measure(cluster_with(keys, shards=shards)).error
+    assert isinstance(error, InvalidArgument)
+    assert reason in str(error)
+
+
+def test_only_the_leader_measures():
+    cluster = cluster_with([], hosts=3)
+    follower = next(each for each in cluster.processes.values() if each is not cluster.leader_of(1))
+    assert isinstance(measure(cluster, follower).error, NotLeader)
