@@ -84,6 +84,7 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
     is_flag=True,
     help="A learner starts late and the cluster moves; with --planner, spares reuse the addresses of lost hosts.",
 )
+@click.option("--splits", is_flag=True, help="Shards are split, and faults are aimed at the splits.")
 @click.option("--probes", is_flag=True, help="An operator probes readiness, which is checked, and compacts logs.")
 @click.option("--empty-disks", is_flag=True, help="First found a separate cluster, and empty any subset of its disks.")
 @click.option("--crowded", is_flag=True, help="More tasks than may call at a time, slow lines, and low limits.")

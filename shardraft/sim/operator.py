@@ -10,6 +10,7 @@ import attrs
 from shardraft.errors import ShardraftError
 from shardraft.host.control.administration import next_replica
 from shardraft.host.events import RequestReceived, Tick
+from shardraft.host.splits.guards import is_splitting
 from shardraft.raft.membership import MembershipChange
 from shardraft.requests import ChangeMembersRequest, ClientReply, PlaceReply, PlaceRequest, TransferRequest
 from shardraft.sim.failure import SimulationFailure
@@ -41,6 +42,8 @@ class Operator:
         if leader is None or leader.host is None or leader.is_paused:
             return False
         voter = leader.host.voters[shard]
+        if is_splitting(voter, leader.host.voters):
+            return False
         first = next_replica(voter)
         joins = tuple(Member(replica, host) for replica, host in enumerate(add, first))
         leaves = tuple(sorted(voter.raft.membership.replica_on(host) for host in remove))

@@ -32,6 +32,7 @@ class SimulationOptions:
     ``local_replicas``: further clients keep prefixes in memory, and have their states and ages checked.
     ``planner``: the real stewards run, the spares join, and hosts are drained and lost for good.
     ``addresses``: a learner starts late, addresses are reused, and the cluster moves (``sim.addresses``).
+    ``splits``: an operator splits shards, and the coordinators run to finish that (``sim.splits``).
     ``probes``: an operator probes readiness, which is checked, and compacts logs.
     ``empty_disks``: first, a separate cluster is founded among crashes and has disks emptied (``sim.empty_disks``).
     ``crowded``: clients have more tasks than may call at a time, slow lines, and hosts with limits unknown to them.
@@ -62,6 +63,7 @@ class SimulationOptions:
     empty_disks: bool = False
     probes: bool = False
     addresses: bool = False
+    splits: bool = False
 
     def __attrs_post_init__(self) -> None:
         if not 0 <= self.seconds < float("inf"):

@@ -99,6 +99,8 @@ class Simulation:
             self.probes.tick()
         if addresses is not None:
             addresses.start()
+        if world.splitter is not None:
+            world.splitter.start()
         if self.options.faults:
             self.faults.start()
         end_us = int(self.options.seconds * 1e6)
@@ -107,6 +109,8 @@ class Simulation:
             if progress is not None:
                 progress(world.agenda.now_us / end_us)
         self.faults.stop()
+        if world.splitter is not None:
+            world.splitter.stop()
         self.probes.is_running = False
         self._check_clients()
         if self.options.disaster:
@@ -160,6 +164,8 @@ class Simulation:
             world.run(_SILENCE_SECONDS)
         world.agenda.after(0, world.heal)
         world.run_until(world.agenda.now_us)
+        if world.splitter is not None:
+            world.splitter.await_end()
         if world.stewards is not None:
             world.stewards.await_silence()
         healed_us = world.agenda.now_us

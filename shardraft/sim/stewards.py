@@ -35,7 +35,10 @@ _DISK_BYTES: Final = 100_000
 
 
 class Stewards:
-    """Spare hosts are unknown to the others, and do not run, until they ``join``."""
+    """Spare hosts are unknown to the others, and do not run, until they ``join``.
+
+    In a world that has splits but no planner, all hosts run from the start, and the planner is switched off.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -43,11 +46,12 @@ class Stewards:
         count = self._random.choice((2, 3, 4, 1000))
         self._domains = {process.node: f"rack {self._random.randrange(count)}" for process in world.voters()}
         self.placement = Placement(world, self._domains)
-        self.spares = [process.node for process in world.voters()[world.options.hosts :]]
+        known = world.options.hosts if world.options.planner else len(world.shard_map.hosts)
+        self.spares = [process.node for process in world.voters()[known:]]
         self._late_share = self._random.choice((0.0, 0.3))
         self._acted_us = 0
         world.absent.update(self.spares)
-        self._first_map = attrs.evolve(world.shard_map, hosts=world.shard_map.hosts[: world.options.hosts])
+        self._first_map = attrs.evolve(world.shard_map, hosts=world.shard_map.hosts[:known])
         for process in world.voters():
             process.disk.store.shard_map = self._first_map
         world.agenda.after(_LOOK_US, self._look)
@@ -141,7 +145,10 @@ class Stewards:
             self._send(node, asker, partial(replies.update, {node: reply}))
 
     def tell(self, source: HostId, target: HostId, request: TellMapRequest) -> None:
-        self._send(source, target, partial(self._ask, target, request, lambda reply: None))
+        self.ask(source, target, request, lambda reply: None)
+
+    def ask(self, source: HostId, target: HostId, request: Any, answered: Callable[[ClientReply], None]) -> None:
+        self._send(source, target, partial(self._ask, target, request, answered))
 
     def _send(self, source: HostId, target: HostId, arrive: Callable[[], None]) -> None:
         self._world.network.send_frame(source, target, arrive)
@@ -157,9 +164,13 @@ class Stewards:
             return
         decision = host.surveys.steward.decide(replies, process.clock.now_us())
         host.surveys.end(decision.pause_ms, process.clock.now_us())
-        self.placement.check_decision(process, replies, decision)
+        if world.options.planner:
+            self.placement.check_decision(process, replies, decision)
         for node in decision.behind:
             self.tell(process.node, node, TellMapRequest(0, decision.shard_map))
+        for leader, request in decision.splits:
+            self._acted_us = world.agenda.now_us
+            self.ask(process.node, leader, request, lambda reply: None)
         for move in decision.moves:
             world.note(f"steward {process.node}: {describe(move.step)}")
             world.count(f"planned: {move.step.action.value}")

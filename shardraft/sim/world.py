@@ -29,6 +29,7 @@ from shardraft.host.events import (
 from shardraft.host.messages import LevelNotice, PeerMessage, TransactionMessage
 from shardraft.host.turn import Turn
 from shardraft.raft.ready import BecameLeader, Role
+from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.sim.checks.elections import Leases
 from shardraft.sim.checks.invariants import Invariants, Judge, is_caught_up, is_settled
@@ -48,6 +49,7 @@ from shardraft.sim.peers import ParentDialer, PeerLinks
 from shardraft.sim.process import Process
 from shardraft.sim.readers import ReplicaReaders
 from shardraft.sim.report import FULL, REFUSED, SENT_BY_FOLLOWER, STOPPED, TORN
+from shardraft.sim.splits import Splitter
 from shardraft.sim.stewards import Stewards
 from shardraft.sim.store import SimStore
 from shardraft.sim.trace import Listener, Standings, Trace, show
@@ -62,6 +64,8 @@ CLIENTS_FROM: Final[Node] = 1001
 
 StepFilter: TypeAlias = Callable[[TransactionMessage, Callable[[], None]], bool]
 """Returns whether the message is sent now. The second argument sends it, at any later time."""
+SplitListener: TypeAlias = Callable[[ShardId, ShardId], None]
+"""Hears of the parent and the child when a split is committed."""
 
 
 class World:
@@ -94,7 +98,10 @@ class World:
         self.leases = Leases(self.processes)
         self.parents: dict[HostId, ParentDialer] = {}
         self.shard_map = self._make_map()
+        """With every split that is committed, but the configurations that the shards were founded with."""
+        self.split_listeners: list[SplitListener] = []
         self.invariants = Invariants(self.shard_map, self.codec, self.config)
+        self.invariants.on_split = self._was_split
         for place in self.shard_map.hosts:
             self._make_process(place.host, is_learner=False)
         voters = dict(self.processes)
@@ -104,6 +111,7 @@ class World:
         self.absent: set[HostId] = set()
         """Hosts that do not start: they have not joined yet, or are lost for good."""
         self.stewards = Stewards(self) if options.planner else None
+        self.splitter = Splitter(self) if options.splits else None
         self.programs: Programs | None = None
         self.levels: LevelLinks | None = None
         if options.upgrades:
@@ -113,7 +121,7 @@ class World:
             workload = crowd(workload, options.seed)
         if options.transactions and options.workload is None:
             workload = attrs.evolve(workload, think_ms=5 * workload.think_ms)  # Spend the run's time on transactions.
-        self.judge = Judge(self.shard_map, self.invariants)
+        self.judge = Judge(self.invariants)
         self.workload = Workload(self.agenda, self.random, workload, self.judge, self.config.limits)
         self.watchers = WatchingPrograms(self) if options.watchers else None
         self.readers = ReplicaReaders(self) if options.readers else None
@@ -131,7 +139,17 @@ class World:
     def _make_map(self) -> ShardMap:
         options, cluster_id = self.options, self.random.randbytes(16)
         hosts = tuple(HostPlace(host, _endpoint(host)) for host in range(1, options.hosts + options.spares + 1))
-        return attrs.evolve(ShardMap.bootstrap(cluster_id, hosts[: options.hosts], options.shards), hosts=hosts)
+        marks = [Mark(MarkKind.PLANNER_OFF, 0, 1, 1)] if options.splits and not options.planner else []
+        marks += [Mark(MarkKind.RESHAPE, 0, 1, 1)] if options.splits else []
+        founded = ShardMap.bootstrap(cluster_id, hosts[: options.hosts], options.shards)
+        return attrs.evolve(founded, hosts=hosts, marks=tuple(marks))
+
+    def _was_split(self, shard_map: ShardMap) -> None:
+        self.shard_map, split = shard_map, shard_map.splits[-1]
+        self.note(f"shard {split.parent} is split at {split.boundary.hex()}, into shard {split.child}")
+        self.count("shard split")
+        for listener in list(self.split_listeners):
+            listener(split.parent, split.child)
 
     def _make_process(self, node: HostId, *, is_learner: bool) -> Process:
         shard_map = None if is_learner else self.shard_map
@@ -471,7 +489,8 @@ class World:
         elif kind is PeerFrameReceived:
             self.invariants.pre_votes.taken(process.host, event)
         elif kind is CopyInstalled:
-            self.copies_installed += 1
+            replica = process.host.replicas.get(event.shard)
+            self.copies_installed += int(replica is None or not replica.is_being_filled)
             if process.host.copying.installs_ordered(event.shard):
                 self.count(SENT_BY_FOLLOWER)
             self.invariants.flushed.check_all(process.node, event.shard)
@@ -498,6 +517,8 @@ class World:
         if self.locks is not None and not process.is_learner:
             self.locks.checks.voter_is_awake()
         self.invariants.check_replicas(process)
+        if self.splitter is not None:
+            self.invariants.check_splits(process.node, turn)
         if self.readers is not None:
             self.readers.observer.turn_begun(process.node, turn)
         if self.levels is not None:

@@ -40,9 +40,11 @@ from shardraft.raft.messages import AppendEntriesReply, RequestVote, RequestVote
 from shardraft.raft.ready import BecameLeader, Campaigned, HardState, LogWrite, Role, StateLost
 from shardraft.requests import Consistency, ReadReply, ReadRequest
 from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.splits import Split
 from shardraft.sim.checks.elections import PreVotes
 from shardraft.sim.checks.members import Members
 from shardraft.sim.checks.oracle import ShardOracle
+from shardraft.sim.checks.splits import SplitChecks
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process
 from shardraft.sim.store import KeptLog, SimStore
@@ -145,7 +147,12 @@ class Invariants:
         self._hang_us_max = election_timeout_us * 1_010_000 // (1_000_000 - config.raft.rho_ppm)
         """A write that takes longer hangs, whatever a clock that drifts shows."""
         self._office_us_max = self._hang_us_max + 2_500 * config.raft.heartbeat_ms
-        self._shards = {each.shard: _Shard(ShardOracle(codec, config.limits, each.shard)) for each in shard_map.shards}
+        self._shards = {
+            each.shard: _Shard(ShardOracle(codec, config.limits, each.shard, each.key_range))
+            for each in shard_map.shards
+        }
+        self.splits = SplitChecks(shard_map, self.stores)
+        self.on_split: Callable[[ShardMap], None] = lambda split_map: None
         self.members = Members(shard_map, self.stores)
         self._hard_states: dict[_Place, HardState] = {}
         self._seen: defaultdict[HostId, dict[ShardId, tuple[Index, Index]]] = defaultdict(dict)
@@ -391,9 +398,27 @@ class Invariants:
             shard.committed.append(term)
             shard.commit_index = following
             entry = shard.written[following, term][2]
-            shard.oracle.apply(entry)
+            split = shard.oracle.apply(entry)
             self.members.apply(voter.shard, entry)
+            if entry.kind == EntryKind.SPLIT:
+                self.splits.note_step(entry)
+            if split is not None:
+                self._fork(split, entry)
+        self.splits.young.pop(voter.shard, None)
         self.members.check_configuration(process.node, voter, index)
+
+    def _fork(self, split: Split, entry: Entry) -> None:
+        parent = self._shards[split.parent]
+        self.splits.check_split(entry, self.members.committed(split.parent))
+        child = self._shards[split.child] = _Shard(parent.oracle.fork(split))
+        child.committed, child.commit_index, child.campaigned = list(parent.committed), entry.index, {entry.term}
+        self.members.inherit(split.parent, split.child, entry.index)
+        self.on_split(self.splits.shard_map)
+
+    def check_splits(self, host: HostId, turn: Turn) -> None:
+        if turn.shard_map is not None:
+            self.splits.check_map(host, turn.shard_map)
+        self.splits.check_disks()
 
     def _check_learner_log(self, process: Process, replica: Replica) -> None:
         shard, log, index = self._shards[replica.shard], replica.log, replica.commit_index
@@ -416,6 +441,10 @@ class Invariants:
         if index > shard.commit_index or index > replica.commit_index:
             raise SimulationFailure(
                 f"host {process.node}, shard {replica.shard}: applied {index}, committed is {shard.commit_index}"
+            )
+        if machine.key_range != shard.oracle.range_at(index):
+            raise SimulationFailure(
+                f"splits: host {process.node}, shard {replica.shard}: its range at {index} is not the committed one"
             )
         known = shard.hashes.setdefault(index, machine.applied_hash)
         if known != machine.applied_hash:
@@ -467,13 +496,12 @@ def _is_kept(message: AppendEntriesReply | RequestVoteReply | RequestVote, log: 
 class Judge:
     """Every method raises ``SimulationFailure`` when a client was told what is not so."""
 
-    def __init__(self, shard_map: ShardMap, invariants: Invariants) -> None:
-        self._shard_map = shard_map
+    def __init__(self, invariants: Invariants) -> None:
         self._invariants = invariants
 
     def write_was_told(self, key: bytes, revision: int, value: bytes | None) -> None:
         """An acknowledged write, a delete if ``value`` is None, must be committed by then."""
-        shard, routing = self._shard_map.locate(key)
+        shard, routing = self._invariants.splits.shard_map.locate(key)
         if not self._invariants.oracle(shard.shard).wrote(routing, revision, value):
             raise SimulationFailure(
                 f"a client was told of a write of {key!r} at revision {revision} that was not committed"
@@ -481,7 +509,7 @@ class Judge:
 
     def read_was_told(self, key: bytes, revision: int, value: bytes | None, applied_index: int) -> None:
         """A read must be exact at the index that it names, and that must be committed."""
-        shard, routing = self._shard_map.locate(key)
+        shard, routing = self._invariants.splits.shard_map.locate(key)
         oracle = self._invariants.oracle(shard.shard)
         if applied_index > oracle.applied_index or oracle.at(routing, applied_index) != (revision, value):
             raise SimulationFailure(

@@ -69,6 +69,10 @@ class Members:
             self._committed[shard].append((entry.index, _decode(entry.payload)))
             self.changes += 1
 
+    def inherit(self, parent: ShardId, child: ShardId, index: Index) -> None:
+        """The entry at ``index`` splits ``parent``."""
+        self._committed[child] = [(index, self.committed(parent))]
+
     # What a replica goes by.
 
     def check_configuration(self, host: HostId, voter: Voter, index: Index) -> None:

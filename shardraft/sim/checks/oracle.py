@@ -30,9 +30,12 @@ from shardraft.kv.commands import (
 )
 from shardraft.kv.counters import ADD_VALUE, parse_counter
 from shardraft.kv.expiries import EXPIRY_BUDGET
+from shardraft.kv.splits import CANCEL, DIVIDE, decode_split_step
 from shardraft.kv.transactions.steps import TransactionId
 from shardraft.kv.transactions.table import EXPIRY_DELAY_MS
 from shardraft.raft.entry import Entry, EntryKind
+from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.splits import FIRST_EPOCH, Split
 from shardraft.sim.checks.steps import StepOracle
 from shardraft.types import Index, Revision, SessionId, ShardId
 
@@ -48,12 +51,28 @@ class _Session:
     answered_below: int
     applied: dict[int, set[int]] = attrs.field(factory=dict)
     """For each sequence the positions whose operations have been applied."""
+    misdirected: set[int] = attrs.field(factory=set)
+    """The sequences with a key outside the range. Such an atomic batch may come again as a transaction."""
+
+    def copy(self) -> _Session:
+        applied = {sequence: set(positions) for sequence, positions in self.applied.items()}
+        return _Session(self.used_us, self.answered_below, applied, set(self.misdirected))
 
 
 class ShardOracle:
-    """One shard's committed history. ``items`` is its state after ``applied_index``: key to (revision, value)."""
+    """One shard's committed history. ``items`` is its state after ``applied_index``: key to (revision, value).
 
-    def __init__(self, codec: BatchCodec, limits: Limits, shard: ShardId = 1) -> None:
+    A split hands the entire history of the child's keys to the child's oracle, so the oracle of a key's present shard
+    knows all of it. The parent's keeps only what ``at`` needs for the indexes before the split.
+    """
+
+    def __init__(
+        self, codec: BatchCodec, limits: Limits, shard: ShardId = 1, key_range: KeyRange | None = None
+    ) -> None:
+        self.key_range = key_range or KeyRange()
+        self.epoch = FIRST_EPOCH
+        self._former_ranges: list[tuple[Index, KeyRange]] = []
+        """The range before each entry that split the shard."""
         self.transactions = StepOracle(shard, self)
         self._shard = shard
         self._origins: dict[Revision, Origin] = {}
@@ -76,8 +95,8 @@ class ShardOracle:
         self._revisions: list[Revision] = [0]
         """The shard's revision after each entry, by index."""
 
-    def apply(self, entry: Entry) -> None:
-        """The next committed entry."""
+    def apply(self, entry: Entry) -> Split | None:
+        """The next committed entry. If it splits the shard, the caller is to ``fork``."""
         assert entry.index == self.applied_index + 1
         self.applied_index = entry.index
         self.time_us = entry.time_us
@@ -93,6 +112,43 @@ class ShardOracle:
         elif entry.kind == EntryKind.TRANSACTION:
             self.transactions.apply(entry)
         self._revisions.append(self.revision)
+        return self._split_by(entry) if entry.kind == EntryKind.SPLIT else None
+
+    def _split_by(self, entry: Entry) -> Split | None:
+        step = decode_split_step(entry.payload)
+        if step.action not in (DIVIDE, CANCEL) or step.split.epoch <= self.epoch:
+            return None
+        self.epoch = step.split.epoch
+        return step.split if step.action == DIVIDE and self.transactions.is_idle else None
+
+    def fork(self, split: Split) -> ShardOracle:
+        """The oracle of the child, after the entry that made it."""
+        given = KeyRange(split.boundary, self.key_range.end)
+        self._former_ranges.append((self.applied_index, self.key_range))
+        self.key_range = KeyRange(self.key_range.start, split.boundary)
+        child = ShardOracle(self._codec, self._limits, split.child, given)
+        child.applied_index, child.revision, child.time_us = self.applied_index, self.revision, self.time_us
+        child.epoch, child._revisions, child._origins = self.epoch, list(self._revisions), dict(self._origins)
+        child._sessions = {name: session.copy() for name, session in self._sessions.items()}
+        child.changes = [change for change in self.changes if given.holds(change[0])]
+        self.changes[:] = [change for change in self.changes if not given.holds(change[0])]
+        child._written = {at: self._written.pop(at) for at in list(self._written) if given.holds(at[0])}
+        child.items = {key: self.items.pop(key) for key in list(self.items) if given.holds(key)}
+        child.expires_ms = {key: self.expires_ms.pop(key) for key in list(self.expires_ms) if given.holds(key)}
+        child._rows = {row for row in self._rows if given.holds(row[1])}
+        child.expired = {key for key in self.expired if given.holds(key)}
+        self._rows -= child._rows
+        self.expired -= child.expired
+        for key, (indexes, versions) in self._versions.items():
+            if given.holds(key):
+                child._versions[key] = list(indexes), list(versions)
+                indexes.append(self.applied_index)
+                versions.append(_ABSENT)
+        return child
+
+    def range_at(self, index: Index) -> KeyRange:
+        """The shard's range after the entry at ``index``."""
+        return next((before for split_index, before in self._former_ranges if index < split_index), self.key_range)
 
     def _expire_keys(self, budget: bytes) -> None:
         rows_max, bytes_left = EXPIRY_BUDGET.unpack(budget)
@@ -129,14 +185,16 @@ class ShardOracle:
         for size in batch.groups or ([len(positions)] if batch.atomic else [1] * len(positions)):
             if applied.isdisjoint(positions[start : start + size]):
                 applied.update(positions[start : start + size])
-                self._apply_group(batch, list(range(start, start + size)))
+                self._apply_group(batch, list(range(start, start + size)), session)
             start += size
 
-    def _apply_group(self, batch: Batch, places: list[int]) -> None:
+    def _apply_group(self, batch: Batch, places: list[int], session: _Session) -> None:
         first = self.revision + 1
         self.operations += len(places)
         self.revision += len(places)
-        if len(places) == 1 or self._all_hold(batch, places, first):
+        if not self.owns(batch, places):
+            session.misdirected.add(batch.sequence)
+        elif len(places) == 1 or self._all_hold(batch, places, first):
             for revision, place in enumerate(places, first):
                 self._origins[revision] = ("batch", self._shard, first)
                 self._apply_operation(batch, place, revision)
@@ -215,12 +273,18 @@ class ShardOracle:
     def is_new(self, batch: Batch) -> bool:
         """Whether the session accepts the batch and has no result for it."""
         session = self._admit(batch, self.time_us)
-        return session is not None and not session.applied.get(batch.sequence)
+        return session is not None and (
+            batch.sequence in session.misdirected or not session.applied.get(batch.sequence)
+        )
 
     def store_result(self, batch: Batch) -> None:
         session = self._admit(batch, self.time_us) if batch.session in self._sessions else None
         if session is not None:
             session.applied[batch.sequence] = set(range(len(batch.keys)))
+            session.misdirected.discard(batch.sequence)
+
+    def owns(self, batch: Batch, positions: list[int]) -> bool:
+        return all(self.key_range.holds(batch.keys[position]) for position in positions)
 
     def conditions_hold(self, batch: Batch, positions: list[int]) -> bool:
         return self._all_hold(batch, positions, self.revision + 1)

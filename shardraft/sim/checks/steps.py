@@ -31,6 +31,8 @@ class ShardData(Protocol):
 
     def store_result(self, batch: Batch) -> None: ...
 
+    def owns(self, batch: Batch, positions: list[int]) -> bool: ...
+
     def conditions_hold(self, batch: Batch, positions: list[int]) -> bool: ...
 
     def write_part(self, transaction: TransactionId, part: Batch) -> None: ...
@@ -48,6 +50,10 @@ class StepOracle:
         """For each key, whether it is written."""
         self._applied: set[TransactionId] = set()
         self._open_lists: dict[ShardId, list[OpenList]] = {}
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._records and not self._holds
 
     def is_held(self, key: bytes, to_write: bool) -> bool:
         return any(key in keys and (to_write or keys[key]) for keys in self._holds.values())
@@ -77,7 +83,7 @@ class StepOracle:
         if not step.is_read and (not self._data.is_new(batch) or is_open):
             return
         positions = [position for position, shard in enumerate(step.shards) if shard == self._shard]
-        if self.blocks(batch, positions):
+        if not self._data.owns(batch, positions) or self.blocks(batch, positions):
             return
         if not self._data.conditions_hold(batch, positions):
             self._data.store_result(batch)
@@ -89,7 +95,9 @@ class StepOracle:
         if transaction in self._holds or transaction in self._applied or self._is_finished(transaction):
             return
         positions = list(range(len(part.keys)))
-        if not self.blocks(part, positions) and self._data.conditions_hold(part, positions):
+        if not self._data.owns(part, positions) or self.blocks(part, positions):
+            return
+        if self._data.conditions_hold(part, positions):
             self._hold(transaction, part, positions)
 
     def _hold(self, transaction: TransactionId, batch: Batch, positions: list[int]) -> None:

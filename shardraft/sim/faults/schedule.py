@@ -20,6 +20,7 @@ from shardraft.sim.faults.links import LinkFaults
 from shardraft.sim.faults.members import MemberFaults
 from shardraft.sim.faults.moves import MoveFaults
 from shardraft.sim.faults.parents import ParentFaults
+from shardraft.sim.faults.splits import SplitFaults
 from shardraft.sim.faults.transactions import TransactionFaults
 from shardraft.sim.network import LinkQuality, Node, bad_quality, both_ways, show_directions
 from shardraft.sim.process import Process
@@ -80,10 +81,15 @@ class Faults:
             return named(self.available(), names)
         chosen = self.random.sample(kinds, self.random.randint(_KINDS_MIN, len(kinds)))
         chosen += self._of_transactions() * (len(chosen) // 5)
+        chosen += self._of_splits() * (1 + len(chosen) // 12)
         return chosen + self._of_hosts() * (1 + len(chosen) // 8)  # Nearly every second fault gives the planner work.
 
     def _of_transactions(self) -> list[Fault]:
         return list(TransactionFaults(self).kinds) if self._world.options.transactions else []
+
+    def _of_splits(self) -> list[Fault]:
+        splitter = self._world.splitter
+        return [] if splitter is None else list(SplitFaults(self, splitter).kinds)
 
     def _of_hosts(self) -> list[Fault]:
         stewards = self._world.stewards
@@ -91,7 +97,7 @@ class Faults:
 
     def available(self) -> list[Fault]:
         """The kinds that ``--kinds`` may name in this world."""
-        return [*self.kinds(), *self._of_hosts(), *self.named_only()]
+        return [*self.kinds(), *self._of_hosts(), *self._of_splits(), *self.named_only()]
 
     def kinds(self) -> list[Fault]:
         """Every kind of fault that this world can have."""
