@@ -161,7 +161,7 @@ class Clients:
         self._outbox.counters.write_requests += 1
         voter = self._voters.get(request.shard)
         if voter is None:
-            self._pending.refuse(connection, request, self._no_voter(request.shard))
+            self._pending.refuse(connection, request, self._no_voter(request.shard, request.epoch))
             return
         if self._room.is_low:
             # Refused before the disk is full: a commit that fails for want of room would end the process.
@@ -195,15 +195,15 @@ class Clients:
             return Overloaded(TRANSACTIONS_NOT_IN_USE)  # The level is about to be in use.
         return InvalidArgument(TRANSACTIONS_NOT_IN_USE)
 
-    def _no_voter(self, shard: int) -> ShardraftError:
+    def _no_voter(self, shard: int, epoch: int) -> ShardraftError:
         if shard in self._replicas:
             return NotLeader("a learner takes no writes", shard=shard)
-        return self._unknown_shard(shard)
+        return self._unknown_shard(shard, epoch)
 
-    def _unknown_shard(self, shard: int) -> ShardraftError:
-        """A shard of the map that is not here is on other hosts, and its range is no other than the client believes."""
+    def _unknown_shard(self, shard: int, epoch: int) -> ShardraftError:
+        """A shard of this host's map, or of a later one, is on other hosts. A new map would not help the client."""
         shard_map = self._places.shard_map
-        if shard_map is not None and any(known.shard == shard for known in shard_map.shards):
+        if shard_map is not None and (shard_map.shard_by_id(shard) is not None or epoch > shard_map.epoch):
             leader = self._places.whom_to_ask(shard, self._lifecycle.leader_hint(shard))
             return NotLeader("this host does not hold the shard", leader=leader, shard=shard)
         return WrongShard("this host does not hold the shard", epoch=shard_map.epoch if shard_map else 0, shard=shard)
@@ -213,7 +213,7 @@ class Clients:
         replica = self._replicas.get(request.shard)
         error = self._read_refusal(replica, request)
         if error is not None or replica is None:
-            self._pending.refuse(connection, request, error or self._unknown_shard(request.shard))
+            self._pending.refuse(connection, request, error or self._unknown_shard(request.shard, request.epoch))
             return
         pending = self._pending.admit(connection, request, now_us)
         if pending is None:
@@ -242,7 +242,7 @@ class Clients:
 
     def _read_refusal(self, replica: Replica | None, request: ReadRequest | ScanRequest) -> ShardraftError | None:
         if replica is None:
-            return self._unknown_shard(request.shard)
+            return self._unknown_shard(request.shard, request.epoch)
         if not replica.serving:
             return Unavailable("this replica diverged or is being replaced, and is not served", shard=request.shard)
         if request.consistency is Consistency.LINEARIZABLE and not isinstance(replica, Voter):
