@@ -58,6 +58,7 @@ class Cluster:
         config: HostConfig | None = None,
         router: RouterLimits | None = None,
         listener: Listener | None = None,
+        splits: bool = False,
     ) -> None:
         options = SimulationOptions(
             seed=seed,
@@ -66,6 +67,7 @@ class Cluster:
             shards=shards,
             learners=learners,
             faults=False,
+            splits=splits,
             config=config or HostConfig(),
             workload=WorkloadOptions(clients=0),
         )
@@ -210,6 +212,14 @@ class Cluster:
     def _has_changed(self, shard: ShardId, add: HostId, remove: HostId) -> bool:
         members = self.members(shard)
         return (not add or add in members) and remove not in members and is_settled(self.world.leader_of(shard), shard)
+
+    def split(self, shard: ShardId, boundary: bytes) -> ShardId:
+        """Let time pass until the split of ``shard`` at a slot's boundary is committed. Returns the child."""
+        world = self.world
+        assert world.splitter is not None, "the cluster was made without splits"
+        world.splitter.split(shard, boundary)
+        self.run_until(lambda: world.shard_map.shard_of(boundary).shard != shard, seconds_max=20)
+        return world.shard_map.shard_of(boundary).shard
 
     def transfer(self, host: HostId, shard: ShardId = 1) -> int:
         """Ask the leader to hand over to ``host``; the request's id."""

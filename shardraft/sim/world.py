@@ -28,6 +28,7 @@ from shardraft.host.events import (
 )
 from shardraft.host.messages import LevelNotice, PeerMessage, TransactionMessage
 from shardraft.host.turn import Turn
+from shardraft.raft.messages import ShardMessage
 from shardraft.raft.ready import BecameLeader, Role
 from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.shard_map import HostPlace, ShardMap
@@ -88,6 +89,8 @@ class World:
         """How often each of the ``HAPPENINGS`` came to pass."""
         self.on_elected: Callable[[Process], None] = lambda process: None
         self.step_filters: list[StepFilter] = []
+        self.silenced: set[ShardId] = set()
+        """Shards whose Raft messages are all lost."""
         self.copies_installed = 0
         self._standings = Standings()
         self.processes: dict[HostId, Process] = {}
@@ -349,6 +352,7 @@ class World:
         self.network.lines.clear()
         self.network.cut.clear()
         self.step_filters.clear()
+        self.silenced.clear()
         if self.programs is not None:
             self.programs.finish()
         for node in sorted(self.processes):
@@ -421,7 +425,7 @@ class World:
 
     def peer_frame(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> None:
         """One frame between voter hosts; it is dropped when they have no connection."""
-        if self.step_filters and messages:
+        if (self.step_filters or self.silenced) and messages:
             messages = tuple([message for message in messages if self._passes_filters(source, target, message)])
             if not messages:
                 return
@@ -429,7 +433,7 @@ class World:
 
     def _passes_filters(self, source: HostId, target: HostId, message: PeerMessage) -> bool:
         if not isinstance(message, TransactionMessage):
-            return True
+            return not isinstance(message, ShardMessage) or message.shard not in self.silenced
         send = partial(self._send_frame, source, target, (message,))
         return all(passes(message, send) for passes in self.step_filters)
 

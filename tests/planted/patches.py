@@ -14,7 +14,7 @@
 *Caught by* holds parts of the sentences with which the simulator may refuse it: anything else that happens
 in the patched world is an accident of the patch and proves nothing. *World* is optional: options of
 ``shardraft sim``. With the two or three kinds of faults that a mistake takes, what is rare becomes frequent.
-For an interleaving that stays rare, *Scenario* replaces it: a name from ``tests/sim/transaction_scenarios.py``.
+For an interleaving that stays rare, *Scenario* replaces it: a name from ``tests/sim/*_scenarios.py``.
 
 A mistake of design may be planted in the simulator's oracle as well. Comparing replicas with the oracle then shows
 nothing, and the checks of what clients saw must find it.

@@ -20,14 +20,15 @@ from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 
-SCENARIOS = Path(__file__).parents[1] / "sim" / "transaction_scenarios.py"
+SCENARIO_FILES = sorted((Path(__file__).parents[1] / "sim").glob("*_scenarios.py"))
 
 
 def run(scenario: str, world: dict[str, Any]) -> str | None:
     """Why that world failed, or None."""
     try:
         if scenario:
-            runpy.run_path(str(SCENARIOS))["SCENARIOS"][scenario](world["seed"])
+            files = [runpy.run_path(str(path))["SCENARIOS"] for path in SCENARIO_FILES]
+            next(scenarios for scenarios in files if scenario in scenarios)[scenario](world["seed"])
             return None
         kinds = world["kinds"] and tuple(world["kinds"])
         simulate(SimulationOptions(**{**world, "learners": tuple(world["learners"]), "kinds": kinds}))

@@ -468,7 +468,9 @@ class Invariants:
             oracle = self._shards[shard].oracle
             if replica.machine.last_applied != oracle.applied_index:
                 continue
-            page = replica.machine.scan(b"", b"", len(oracle.items) + 1, _ENTRY_BYTES_MAX)
+            page = replica.machine.scan(
+                oracle.key_range.start, oracle.key_range.end, len(oracle.items) + 1, _ENTRY_BYTES_MAX
+            )
             found = [(key, stored.revision, stored.value) for key, stored in page.rows]
             if page.next_start is not None or found != list(oracle.ordered()):
                 raise SimulationFailure(f"host {process.node}, shard {shard}: its keys are not those committed")

@@ -24,7 +24,13 @@ class SplitFaults:
         self._schedule = schedule
         self._world = schedule.world
         self._splitter = splitter
-        self.kinds = (self._miss_split, self._crash_at_split, self._stall_at_split, self._move_at_split)
+        self.kinds = (
+            self._miss_split,
+            self._crash_at_split,
+            self._stall_at_split,
+            self._silence_half,
+            self._move_at_split,
+        )
 
     def _members(self, shard: ShardId) -> list[Process]:
         members = self._world.invariants.members.committed(shard).members
@@ -71,6 +77,17 @@ class SplitFaults:
             disk = random.choice([*self._members(parent), *self._world.learners()]).disk
             disk.slowness = random.choice((10, 100, 1000))
             self._schedule.later((200_000, 6_000_000), disk.release)
+
+        self._split(0, strike)
+
+    def _silence_half(self) -> None:
+        """One half gets far ahead of the other."""
+        random, silenced = self._schedule.random, self._world.silenced
+
+        def strike(parent: ShardId, child: ShardId) -> None:
+            shard = random.choice((parent, child))
+            silenced.add(shard)
+            self._schedule.later((200_000, 6_000_000), partial(silenced.discard, shard))
 
         self._split(0, strike)
 
