@@ -6,12 +6,13 @@ import time
 from collections.abc import Iterable
 from contextlib import closing
 
-from shardraft.admin import checks, operations
+from shardraft.admin import checks, operations, splits
 from shardraft.admin.backup import BackupSink, back_up
 from shardraft.admin.health import Health, health_of
 from shardraft.admin.members import WITHIN_SECONDS, MemberChange, ShardChange, change_hosts
 from shardraft.admin.procedure import OnProgress, Procedure, Result
 from shardraft.admin.recover import RecoveryPlan, SavedBackup, recover
+from shardraft.admin.splits import Reshaping, ShardSplit
 from shardraft.admin.view import ClusterView
 from shardraft.errors import (
     Conflict,
@@ -165,6 +166,39 @@ class Admin:
     async def switch_planner(self, *, on: bool, timeout_seconds: float | None = None) -> None:
         """Turn the planner on or off. While it is off it starts no moves; those in progress continue."""
         await self._run(operations.set_mark(MarkKind.PLANNER_OFF, NO_HOST, int(not on)), timeout_seconds)
+
+    async def split(
+        self,
+        shard: ShardId,
+        at: Key | None = None,
+        *,
+        on_progress: OnProgress = None,
+        timeout_seconds: float | None = None,
+    ) -> ShardSplit:
+        """Split ``shard`` online, without copying its data. A new shard gets the keys from the boundary on.
+
+        The boundary is the middle of the shard's data, or the key ``at``: its slot under hash partitioning, and under
+        range partitioning the key up to its first ``}``. With ``at`` the call is safe to repeat. Without it, a repeated
+        call finishes a pending split of this shard if there is one, and otherwise splits the shard again.
+
+        Raises ``InvalidArgument`` for a boundary that is not inside the shard. Raises ``Conflict`` if reshaping is off,
+        an upgrade is unfinished, the cluster has 1,024 shards, or the shard cannot be split at the moment.
+        """
+        key = None if at is None else encode_key(at)
+        if key is not None:
+            check_key(key, self._driver.limits)
+        return await self._run(splits.split(shard, key, on_progress), timeout_seconds)
+
+    async def reshape(self, on: bool | None = None, *, timeout_seconds: float | None = None) -> Reshaping:
+        """Allow or forbid new splits, both manual and automatic. None changes nothing and only returns the setting.
+
+        After a split, routers of version 0.1.0 refuse a batch of untagged keys that crosses the new boundary. Switching
+        on raises ``Conflict`` until all hosts are upgraded.
+        """
+        is_on = await self._run(splits.reshape(on), timeout_seconds)
+        if not on:
+            return Reshaping(is_on)
+        return Reshaping(is_on, splits.silent_learners(await self.view(timeout_seconds=timeout_seconds)))
 
     async def add_host(
         self,

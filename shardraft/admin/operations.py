@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import reduce
 from typing import Final
 
 from shardraft.admin.procedure import Outcome, Procedure, Sleep, ask_all, expect, known_map, new_deadline, now
@@ -36,20 +37,21 @@ from shardraft.requests import (
 )
 from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_of, map_to_tell
 from shardraft.shards.marks import MarkKind
+from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, ShardId
 
-_ATTEMPT_MS: Final = 1_200
+ATTEMPT_MS: Final = 1_200
 """A host replies within this time even if it is not done, so that the router does not drop it as silent."""
 _RETRY_US: Final = 50_000
 
 
 def transfer(shard: ShardId, host: HostId) -> Procedure[TransferReply]:
-    reply = yield from _ask_leader(shard, TransferRequest(0, shard, _ATTEMPT_MS, host))
+    reply = yield from ask_leader(shard, TransferRequest(0, shard, ATTEMPT_MS, host))
     return expect(reply, TransferReply)
 
 
 def change_members(shard: ShardId, add: HostId, remove: HostId) -> Procedure[ChangeMembersReply]:
-    reply = yield from _ask_leader(shard, ChangeMembersRequest(0, shard, _ATTEMPT_MS, add, remove))
+    reply = yield from ask_leader(shard, ChangeMembersRequest(0, shard, ATTEMPT_MS, add, remove))
     return expect(reply, ChangeMembersReply)
 
 
@@ -58,7 +60,7 @@ def compact(shard: ShardId, host: HostId) -> Procedure[SnapshotReply]:
     found = (yield from known_map(deadline_us)).host_by_id(host)
     if found is None:
         raise _unknown_host(host)
-    reply = yield from _retry([found.endpoint], SnapshotRequest(0, shard, _ATTEMPT_MS), deadline_us, {})
+    reply = yield from _retry([found.endpoint], SnapshotRequest(0, shard, ATTEMPT_MS), deadline_us, {})
     return expect(reply, SnapshotReply)
 
 
@@ -114,7 +116,7 @@ def set_mark(
     if check is not None:
         check(state_of(replies), host)
     shard_map = map_of(replies)
-    if kind is not MarkKind.PLANNER_OFF and shard_map.host_by_id(host) is None:
+    if kind in (MarkKind.DRAIN, MarkKind.AWAY) and shard_map.host_by_id(host) is None:
         raise _unknown_host(host)
     reachable = {reply.host for reply in replies}
     request = TellMapRequest(0, map_to_tell(replies, (kind, host, value)))
@@ -128,12 +130,22 @@ def _unknown_host(host: HostId) -> InvalidArgument:
     return InvalidArgument(f"host {host} is not in this cluster (see shardraft hosts)")
 
 
-def _ask_leader(shard: ShardId, request: ClientRequest) -> Procedure[ClientReply]:
+def unknown_shard(shard: ShardId) -> InvalidArgument:
+    return InvalidArgument(f"shard {shard} is not in this cluster (see shardraft shards)", shard=shard)
+
+
+def ask_leader(shard: ShardId, request: ClientRequest, shard_map: ShardMap | None = None) -> Procedure[ClientReply]:
+    """Ask the leader of ``shard``, which is looked for in ``shard_map`` or else in the driver's map."""
     deadline_us = yield from new_deadline()
-    shard_map = yield from known_map(deadline_us)
+    shard_map = shard_map or (yield from known_map(deadline_us))
+    if shard_map.shard_by_id(shard) is None:
+        # A split may have created the shard since the driver last read the map.
+        outcomes = yield from ask_all([each.endpoint for each in shard_map.hosts], MapRequest(0), deadline_us)
+        maps = [each.shard_map for each in outcomes if isinstance(each, MapReply)]
+        shard_map = reduce(ShardMap.joined_with, maps, shard_map)
     found = shard_map.shard_by_id(shard)
     if found is None:
-        raise InvalidArgument(f"shard {shard} is not in this cluster (see shardraft shards)", shard=shard)
+        raise unknown_shard(shard)
     addresses = {each.host: each.endpoint for each in shard_map.hosts}
     endpoints = [addresses[member.host] for member in found.membership.members]
     return (yield from _retry(endpoints, request, deadline_us, addresses))

@@ -43,6 +43,8 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "drain": ("drain", "Move all replicas off a host."),
         "away": ("away", "Put a host into maintenance mode."),
         "plan": ("plan", "Show the planner's next steps, or switch it on or off."),
+        "split": ("split", "Split a shard in two."),
+        "reshape": ("split", "Show, allow or forbid shard splits."),
         "transfer": ("transfer", "Transfer a shard's leadership to another host."),
         "compact": ("compact", "Flush state and compact logs now."),
         "snapshot": ("compact", "Another name for compact."),

@@ -520,6 +520,8 @@ class BlockingAdmin(_Twin[original.Admin]):
     backup = _blocking(original.Admin.backup)
     recover = _blocking(original.Admin.recover)
     switch_planner = _blocking(original.Admin.switch_planner)
+    split = _blocking(original.Admin.split)
+    reshape = _blocking(original.Admin.reshape)
 
 
 class BlockingRouter(_Twin[original.Router]):

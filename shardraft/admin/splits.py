@@ -1,0 +1,263 @@
+"""Splitting a shard on an operator's request, and the switch that allows splits (docs/splits.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import attrs
+
+from shardraft.admin.operations import ATTEMPT_MS, ask_leader, host_reports, set_mark, unknown_shard
+from shardraft.admin.procedure import (
+    OnProgress,
+    Procedure,
+    Sleep,
+    ask_all,
+    expect,
+    known_map,
+    new_deadline,
+    now,
+    report,
+)
+from shardraft.admin.view import ClusterView, level_in_words, view_of
+from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, Unavailable
+from shardraft.placement.splits import finishing_request, starting_request, unfinished_split
+from shardraft.reporting import shown
+from shardraft.requests import StatusReply, StatusRequest
+from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_of, map_to_tell
+from shardraft.requests.splits import MeasureReply, MeasureRequest, SplitRequest
+from shardraft.shards.keyspace import SLOT_BYTES, Partitioning
+from shardraft.shards.marks import MarkKind
+from shardraft.shards.shard_map import Shard, ShardMap
+from shardraft.shards.splits import SHARDS_MAX, SPLITS_LEVEL, Split, decode_splits, outside_tags
+from shardraft.types import NO_HOST, HostId, ShardId
+
+MEASURE_US_MAX: Final = 900_000_000
+"""How long a split waits for the leader to find the middle of the shard."""
+_POLL_US: Final = 50_000
+
+
+@attrs.frozen(slots=True)
+class ShardSplit:
+    """A finished split: ``new_shard`` has taken over the keys of ``shard`` from the boundary on."""
+
+    shard: ShardId
+    new_shard: ShardId
+    slot: int | None
+    """The boundary under hash partitioning: the first slot of the new shard."""
+    key: bytes | None
+    """The boundary under range partitioning: the lowest possible key of the new shard."""
+    epoch: int
+    already_done: bool = False
+    """The split had happened before the call, which changed nothing."""
+
+    @property
+    def boundary_in_words(self) -> str:
+        return f"slot {self.slot}" if self.key is None else f'key "{shown(self.key)}"'
+
+
+@attrs.frozen(slots=True)
+class Reshaping:
+    """Whether shards may be split. ``silent_learners`` is filled only by the call that switches it on."""
+
+    on: bool
+    silent_learners: tuple[HostId, ...] = ()
+    """Learners that are unreachable or have no parent, and so may not hear of the change or of splits."""
+
+
+def reshape(on: bool | None) -> Procedure[bool]:
+    """Set the switch unless ``on`` is None, and return its state."""
+    if on is None:
+        return map_of((yield from host_reports())).is_reshaping
+    if on:
+        yield from _check_level()
+    yield from set_mark(MarkKind.RESHAPE, NO_HOST, int(on))
+    return on
+
+
+def silent_learners(view: ClusterView) -> tuple[HostId, ...]:
+    silent = {each.host for each in view.unreachable if each.is_learner}
+    silent.update(edge.child for edge in view.edges if edge.state in ("unreachable", "searching", "diverged"))
+    return tuple(sorted(silent))
+
+
+def split(shard: ShardId, key: bytes | None = None, on_progress: OnProgress = None) -> Procedure[ShardSplit]:
+    """Split ``shard`` at the user's ``key``, or in the middle. An unfinished split of any shard is finished first."""
+    yield from _check_level()
+    replies = yield from host_reports()
+    shard_map, pending = map_of(replies), unfinished_split(replies)
+    boundary = None if key is None else _boundary_at(shard_map, key)
+    if boundary is None and pending is not None and pending.parent == shard:
+        boundary = pending.boundary  # Most likely this repeats an interrupted call, which must not split twice.
+    earlier_epoch = shard_map.epoch
+    deadline_us = yield from new_deadline()
+    while (done := _find_split(shard_map, shard, boundary)) is None:
+        if (request := finishing_request(replies, ATTEMPT_MS)) is not None:
+            yield from _finish_pending(replies, request, on_progress)
+            deadline_us = yield from new_deadline()
+        elif boundary is None:
+            _check_splittable(shard_map, shard)
+            boundary = yield from _middle_of(shard_map, shard, on_progress)
+            deadline_us = yield from new_deadline()
+        else:
+            _check_boundary(shard_map, _check_splittable(shard_map, shard), boundary)
+            if not (yield from _start_and_finish(replies, shard, boundary, on_progress)):
+                if (yield from now()) >= deadline_us:
+                    raise Conflict(f"shard {shard} was not split: other splits keep starting first; try again later")
+                yield Sleep(_POLL_US)
+        replies = yield from host_reports()
+        shard_map = map_of(replies)
+    yield from _tell_hosts(replies, map_to_tell(replies))
+    yield from _await_leader(replies, done.child, on_progress)
+    return _result(shard_map, done, already_done=done.epoch <= earlier_epoch)
+
+
+def _check_level() -> Procedure[None]:
+    """Wait if the level is about to rise, as it is in a cluster's first moments."""
+    deadline_us = yield from new_deadline()
+    endpoints = [each.endpoint for each in (yield from known_map(deadline_us)).hosts]
+    while True:
+        outcomes = yield from ask_all(endpoints, StatusRequest(0), deadline_us)
+        replies = [each for each in outcomes if isinstance(each, StatusReply)]
+        level = view_of(replies).level
+        if not replies or level.in_use >= SPLITS_LEVEL:
+            return  # Without a reply, the next step reports why the hosts are unreachable.
+        if level.known < SPLITS_LEVEL or level.awaited or (yield from now()) + 2 * _POLL_US >= deadline_us:
+            raise Conflict(
+                f"splits need feature level {SPLITS_LEVEL}, but {level_in_words(level)}: upgrade and start all hosts, "
+                "and end any hold with shardraft level --release"
+            )
+        yield Sleep(_POLL_US)
+
+
+def _boundary_at(shard_map: ShardMap, key: bytes) -> bytes:
+    if shard_map.partitioning is Partitioning.RANGE:
+        return outside_tags(key)
+    slot = shard_map.routing_key(key)[:SLOT_BYTES]
+    return slot if any(slot) else b""  # The range of the first shard has an empty start.
+
+
+def _find_split(shard_map: ShardMap, shard: ShardId, boundary: bytes | None) -> Split | None:
+    """The split at ``boundary``, if it divided ``shard`` or a shard that came from it."""
+    found = next((each for each in shard_map.splits if each.boundary == boundary), None)
+    return found if found is not None and shard in shard_map.ancestors_of(found.child) else None
+
+
+def _check_splittable(shard_map: ShardMap, shard: ShardId) -> Shard:
+    parent = shard_map.shard_by_id(shard)
+    if parent is None:
+        raise unknown_shard(shard)
+    if not shard_map.is_reshaping:
+        raise Conflict(
+            "reshaping is off in this cluster, so no shard can be split: allow it with shardraft reshape --on"
+        )
+    if len(shard_map.shards) >= SHARDS_MAX:
+        raise Conflict(
+            f"the cluster already has the maximum of {SHARDS_MAX:,} shards: to grow further, add hosts and let the "
+            "existing shards grow"
+        )
+    return parent
+
+
+def _check_boundary(shard_map: ShardMap, parent: Shard, boundary: bytes) -> None:
+    shard, owner = parent.shard, shard_map.shard_of(boundary).shard
+    where = _result(shard_map, Split(0, shard, shard, boundary)).boundary_in_words
+    if owner != shard:
+        raise InvalidArgument(
+            f"cannot split shard {shard} at {where}, which is in shard {owner}: split that shard, or choose another key"
+        )
+    if boundary == parent.key_range.start:
+        raise InvalidArgument(
+            f"cannot split shard {shard} at {where}, where it already begins: choose a key further inside the shard"
+        )
+
+
+def _middle_of(shard_map: ShardMap, shard: ShardId, on_progress: OnProgress) -> Procedure[bytes]:
+    """The leader reads every key, which may take longer than the caller's timeout. A repeated request joins in."""
+    yield from report(on_progress, f"looking for the middle of shard {shard}")
+    until_us = (yield from now()) + MEASURE_US_MAX
+    while True:
+        try:
+            reply = yield from ask_leader(shard, MeasureRequest(0, shard, ATTEMPT_MS), shard_map)
+        except DeadlineExceeded as error:
+            if not _is_led((yield from host_reports()), shard):
+                text = f"shard {shard} was not split, because it has no leader (see shardraft health)"
+                raise Unavailable(text, shard=shard) from error
+            if (yield from now()) >= until_us:
+                text = f"shard {shard} was not split: finding its middle took too long; name a boundary with --at"
+                raise DeadlineExceeded(text, applied="no", shard=shard) from error
+        else:
+            return expect(reply, MeasureReply).boundary
+
+
+def _is_led(replies: Sequence[SurveyReply], shard: ShardId) -> bool:
+    return any(each.shard == shard and each.leads for reply in replies for each in reply.replicas)
+
+
+def _start_and_finish(
+    replies: Sequence[SurveyReply], shard: ShardId, boundary: bytes, on_progress: OnProgress
+) -> Procedure[bool]:
+    """False if another split was recorded first."""
+    shard_map, request = map_of(replies), starting_request(replies, shard, boundary, ATTEMPT_MS)
+    intended = _result(shard_map, decode_splits(request.intent)[-1])
+    try:
+        yield from ask_leader(request.shard, request, shard_map)
+    except Conflict:
+        return False
+    yield from report(on_progress, f"splitting shard {shard} at {intended.boundary_in_words}")
+    yield from _finish(replies, SplitRequest(0, shard, ATTEMPT_MS, request.intent))
+    return True
+
+
+def _finish_pending(replies: Sequence[SurveyReply], request: SplitRequest, on_progress: OnProgress) -> Procedure[None]:
+    yield from report(on_progress, f"finishing an earlier split of shard {request.shard}")
+    try:
+        yield from _finish(replies, request)
+    except Conflict as error:  # A cancelled split no longer blocks the next one.
+        yield from report(on_progress, f"the earlier split was cancelled: {error}")
+
+
+def _finish(replies: Sequence[SurveyReply], request: SplitRequest) -> Procedure[None]:
+    """Have the parent carry out a recorded split. Raises ``Conflict`` if it cancels the split instead."""
+    shard_map = map_to_tell(replies)
+    try:
+        yield from ask_leader(request.shard, request, shard_map)
+    except DeadlineExceeded as error:
+        raise DeadlineExceeded(
+            f"the split of shard {request.shard} is recorded but not finished, and no other split can start before it: "
+            "the cluster finishes it once that shard has a quorum (see shardraft health)",
+            applied="unknown",
+            shard=request.shard,
+        ) from error
+    # Hosts without a replica of the parent would send clients to it until the coordinator's next round.
+    yield from _tell_hosts(replies, shard_map.with_splits(decode_splits(request.intent)))
+
+
+def _reachable(replies: Sequence[SurveyReply]) -> list[str]:
+    answered = {reply.host for reply in replies}
+    return [each.endpoint for each in map_of(replies).hosts if each.host in answered]
+
+
+def _tell_hosts(replies: Sequence[SurveyReply], shard_map: ShardMap) -> Procedure[None]:
+    """Errors are ignored, because the coordinator updates any host that is missed."""
+    deadline_us = yield from new_deadline()
+    yield from ask_all(_reachable(replies), TellMapRequest(0, shard_map), deadline_us)
+
+
+def _await_leader(replies: Sequence[SurveyReply], shard: ShardId, on_progress: OnProgress) -> Procedure[None]:
+    """The split is final by now, so a missing leader is reported but is not an error."""
+    deadline_us = yield from new_deadline()
+    endpoints = _reachable(replies)
+    while not _is_led(replies, shard):
+        if (yield from now()) + _POLL_US >= deadline_us:
+            yield from report(on_progress, f"shard {shard} has no leader yet (see shardraft health)")
+            return
+        yield Sleep(_POLL_US)
+        outcomes = yield from ask_all(endpoints, SurveyRequest(0), deadline_us)
+        replies = [each for each in outcomes if isinstance(each, SurveyReply)]
+
+
+def _result(shard_map: ShardMap, done: Split, *, already_done: bool = False) -> ShardSplit:
+    if shard_map.partitioning is Partitioning.RANGE:
+        return ShardSplit(done.parent, done.child, None, done.boundary, done.epoch, already_done)
+    return ShardSplit(done.parent, done.child, int.from_bytes(done.boundary, "big"), None, done.epoch, already_done)
