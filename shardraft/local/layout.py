@@ -190,7 +190,7 @@ def all_work(layout: Layout, replies: Sequence[StatusReply]) -> bool:
         {place.host for place in layout.hosts} == {host.host for host in view.hosts}
         and view.all_led
         and all(host.level.in_use >= level for host in view.hosts)
-        and len(view.shards) == layout.shards
+        and len(view.shards) >= layout.shards  # Splits add shards.
         and all(entries == 0 for shard in view.shards for _, entries in shard.behind)
         and {place.host for place in layout.learners} <= following
     )

@@ -21,7 +21,7 @@ from shardraft.requests.placement import REJOIN_SURVEY, SurveyReply, map_of
 from shardraft.server.joining import converse_once
 from shardraft.server.links import PeerLinks, Surroundings
 from shardraft.server.stewardship import reply_in
-from shardraft.shards.founding import is_complete
+from shardraft.shards.founding import FRESH, is_complete
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.storage.log.clock import now_us
 from shardraft.transport.connection import Connection
@@ -115,6 +115,9 @@ class Enrollment:
             self._peer_links.connect_to(dialed)
         self._report_readiness()
         self._log_changes()
+        # Only the founding id tells a new cluster from an upgraded or restored one: all hosts begin with the same map.
+        if self._guard.record.founding_id.startswith(FRESH) and self._host.places.allow_splits_by_default(now_us()):
+            self._around.inbox.put(Tick(now_us()))
 
     def _log_changes(self) -> None:
         record, say = self._guard.record, self._around.telemetry.say

@@ -19,7 +19,7 @@ from shardraft.host.voter import Voter
 from shardraft.requests import ErrorReply, PlaceReply, PlaceRequest
 from shardraft.requests.placement import TellMapRequest
 from shardraft.shards.marks import Mark, MarkKind, gist, newest
-from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
+from shardraft.shards.shard_map import HostPlace, Partitioning, Shard, ShardMap
 from shardraft.types import NO_HOST, Endpoint, HostId, Index, Membership, ShardId, is_endpoint
 
 
@@ -268,6 +268,19 @@ class Places:
             attrs.evolve(mark, value=max(0, mark.value - passed_ms)) if mark.kind is MarkKind.AWAY else mark
             for mark in kept.marks
         )
+
+    def allow_splits_by_default(self, now_us: int) -> bool:
+        """Switch reshaping on in a hash cluster, unless the map has a setting. True if a turn is needed.
+
+        The mark has version 0, so any setting of an operator replaces it, even one that this host hears of later.
+        """
+        kept = self._map
+        if kept is None or kept.partitioning is not Partitioning.HASH:
+            return False
+        if any(mark.kind is MarkKind.RESHAPE for mark in kept.marks):
+            return False
+        self._keep_news(kept, (Mark(MarkKind.RESHAPE, NO_HOST, 0, 1),), now_us)
+        return self.has_changed
 
     def expire_marks(self, now_us: int) -> None:
         """Keep that an absence is over, or the next start would begin it again."""
