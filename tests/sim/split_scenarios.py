@@ -117,6 +117,10 @@ def both_followers_need_snapshots_of_the_parent(scene):
     scene.reconnect()
     cluster.run(seconds=2)
     scene.outrun_the_log()
+    # A new leader does not know that b holds the split entry, so it cannot tell b that the entry is committed.
+    cluster.crash(scene.a)
+    cluster.restart(scene.a)
+    cluster.run(seconds=2)
     cluster.restart(scene.b)
     cluster.run(seconds=2)
 
