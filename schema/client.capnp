@@ -459,6 +459,10 @@ struct ShardStatus {
   # On a learner: "detached", "attaching", "streaming", "parked", "copying", "unknown" or "diverged".
   stuckTransactions @20 :List(StuckTransactions);
   # On the leader: the transactions that have held keys here for too long.
+  sizeBytes @21 :Int64 = -1;
+  # On a voter: the estimate in its host's latest report to the planner; -1 if there is none.
+  operations @22 :Int64 = -1;
+  # On a voter: the writes and linearizable reads of keys that it has taken as the leader; -1 if it does not count.
 }
 
 struct StuckTransactions {
@@ -614,6 +618,14 @@ struct PlannerConfig {
   # Between two surveys while something moves.
   restMs @9 :UInt64;
   # The same while nothing does.
+  splitBytes @10 :UInt64 = 536870912;
+  # The size at which a shard is split.
+  togetherMs @11 :UInt64 = 600000;
+  # How long the halves of a split stay on the same hosts.
+  loadWindowMs @12 :UInt64 = 60000;
+  # The time over which load is averaged.
+  busyOperationsPerSecond @13 :UInt64 = 10000;
+  # The load from which a host is relieved.
 }
 
 struct RecordSplitRequest {
@@ -675,6 +687,20 @@ struct ReplicaReport {
   # Where its range ends.
   isSplitting @17 :Bool;
   # From a leader: a split is in its log, and the new shard has not committed an entry yet.
+  measuredBytes @18 :UInt64;
+  # From a leader: the size that its latest walk over the keys found; 0 without one.
+  middle @19 :Data;
+  # From a leader: where to split it if it is too large; empty if it is not, or if no boundary is worth a split.
+  isMeasuring @20 :Bool;
+  # From a leader: a walk is in progress.
+  operationsPerSecond @21 :Int64 = -1;
+  # From a leader: its load in the last complete window; -1 if that is unknown.
+  loadBoundary @22 :Data;
+  # From a leader: a boundary that divided that load evenly; empty if none did.
+  togetherMs @23 :UInt64;
+  # How much longer it stays on the same hosts as the other half of a split.
+  retryMs @24 :UInt64;
+  # How much longer the planner does not split it, because a split was cancelled.
 }
 
 struct SurveyReply {
@@ -704,6 +730,8 @@ struct SurveyReply {
   # Those that it met as the steward.
   intent @11 :Data;
   # The latest split that its replica of shard 1 has stored (see RecordSplitRequest); empty if there is none.
+  level @12 :UInt32;
+  # The feature level in use. 0 before version 0.2.0.
 }
 
 struct TransferReply {

@@ -319,9 +319,17 @@ class PlannerConfig:
     look_ms: int = 500
     rest_ms: int = 30_000
     """How often the steward surveys the hosts while something moves, and while nothing happens."""
+    split_bytes: int = 512 << 20
+    """While reshaping is on, a shard whose keys and values reach this size is split in the middle."""
+    together_ms: int = 600_000
+    """After a split, the halves are not moved for balance for this long: watches resume from the parent's history."""
+    load_window_ms: int = 60_000
+    """A shard's load is its operations per second at the leader, averaged over at least this long."""
+    busy_operations_per_second: int = 10_000
+    """Load causes splits and leadership transfers only at a host whose leaders serve at least this much."""
 
     def __attrs_post_init__(self) -> None:
-        check_numbers(self, ("settle_ms", "manual_ms", "free_bytes_min"))
+        check_numbers(self, ("settle_ms", "manual_ms", "free_bytes_min", "together_ms"))
 
 
 @attrs.frozen(slots=True, kw_only=True)

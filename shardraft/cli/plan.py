@@ -15,6 +15,7 @@ from shardraft.cli.common import (
     with_router,
 )
 from shardraft.placement.planner import describe, plan
+from shardraft.placement.reshaping import dominant_shard, reshape_advice, size_in_words
 from shardraft.placement.state import ClusterState, state_of
 
 if TYPE_CHECKING:
@@ -32,8 +33,8 @@ def plan_command(on: bool | None, as_json: bool, endpoints: tuple[str, ...], tim
     shardraft plan
     shardraft plan --off
 
-    The planner rebalances replicas and leaders, empties drained hosts and replaces dead ones. While it is off it
-    starts no moves; those in progress continue.
+    The planner rebalances replicas and leaders, empties drained hosts, replaces dead ones, and splits large or busy
+    shards while reshaping is on. While it is off it starts no moves or splits; those in progress continue.
     """
 
     async def look(router: Router) -> ClusterState:
@@ -47,12 +48,26 @@ def plan_command(on: bool | None, as_json: bool, endpoints: tuple[str, ...], tim
     can_heal = all(len(shard.voters) > 2 and usable - {*shard.voters} for shard in state.shards)
     if as_json:
         values = [{**attrs.asdict(step), "action": step.action.value, "shard": step.shard or None} for step in steps]
-        print_json({"planner": switch, "steward": state.steward or None, "can_heal": can_heal, "steps": values})
+        summary = {"planner": switch, "steward": state.steward or None, "can_heal": can_heal}
+        print_json({**summary, "steps": values, **_splits_as_json(state)})
         return
     if state.is_off:
         print("the planner is off: it starts no moves until shardraft plan --on")
     else:
         print(f"the planner is on; {f'host {state.steward}' if state.steward else 'nobody'} carries out its steps")
     print("\n".join(map(describe, steps)) or "nothing to do: replicas and leaders are as even as they can be")
+    if state.is_reshaping:
+        print(f"reshaping is on: shards are split at {size_in_words(state.config.split_bytes)}, or for load")
+    elif advice := reshape_advice(state):
+        print(advice)
     if not can_heal:
         print("this cluster cannot heal: that takes three voters per shard and a free host (shardraft host --join)")
+
+
+def _splits_as_json(state: ClusterState) -> dict[str, object]:
+    dominant = dominant_shard(state)
+    return {
+        "reshaping": state.is_reshaping,
+        "split_bytes": state.config.split_bytes,
+        "dominant_shard": None if dominant is None else dominant.shard,
+    }

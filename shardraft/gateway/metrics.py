@@ -37,6 +37,11 @@ COUNTERS: Final = {
     "copies_received_total": "Full copies of a shard received.",
     "copy_chunks_received_total": "Chunks of full copies received.",
     "copies_failed_total": "Full copies that could not be made or stored here.",
+    "shard_splits_total": "Splits that replicas here have carried out.",
+    "shard_splits_cancelled_total": "Splits of replicas here that were cancelled.",
+    "planner_splits_total": "Splits that this host started as the coordinator; its log has the reasons.",
+    "planner_transfers_total": "Leadership transfers that this host started as the coordinator.",
+    "planner_moves_total": "Changes of voters that this host started as the coordinator.",
     "transactions_committed_total": "Cross-shard transactions that this host coordinated and committed.",
     "transactions_conflicted_total": "Cross-shard transactions coordinated here in which a condition failed.",
     "transactions_aborted_total": "Cross-shard transactions that this host aborted for the client to retry.",
@@ -51,6 +56,7 @@ TLS_GAUGES: Final = {
 }
 
 _OF_CLUSTER: Final[dict[str, tuple[str, Callable[[ShardView], int]]]] = {
+    "shards": ("Shards of the cluster.", lambda shard: 1),
     "shards_without_majority": ("Shards of the cluster with no reachable leader.", lambda shard: not shard.leader),
     "replicas_missing": (
         "Voting replicas of the cluster that are unreachable, diverged or absent.",
@@ -98,6 +104,14 @@ _OF_SHARDS: Final[dict[str, tuple[str, Callable[[ShardStatus], float | None]]]] 
     "transactions_stuck": (
         "Transactions that have held keys of this shard for over 5 seconds, as its leader reports.",
         lambda shard: sum(each.count for each in shard.stuck_transactions) if shard.role == "leader" else None,
+    ),
+    "shard_size_bytes": (
+        "The shard's size as its leader last estimated it for the planner.",
+        lambda shard: shard.size_bytes if shard.role == "leader" else None,
+    ),
+    "shard_operations_total": (
+        "Keys that this replica wrote or read linearizably as the leader. Its rate is the load that the planner sees.",
+        lambda shard: shard.operations,
     ),
     "log_bytes": ("The size of the shard's log.", lambda shard: shard.log_bytes),
     "state_applied_index": ("The last entry applied.", lambda shard: shard.applied_index),

@@ -270,7 +270,8 @@ class Clients:
     def _answer_status(self, connection: int, request: StatusRequest, now_us: int) -> None:
         tree, replicas = self._tree, self._replicas
         shards = [
-            _shard_status(replicas[shard], self._proofs, self._transactions, now_us) for shard in sorted(replicas)
+            _shard_status(replicas[shard], self._proofs, self._transactions, self._surveys.size_of(shard), now_us)
+            for shard in sorted(replicas)
         ]
         buffered = sum(replica.machine.buffer_bytes for replica in replicas.values())
         gauges = {
@@ -304,7 +305,9 @@ def _role_of(replica: Replica) -> str:
     return "stopped" if replica.stopped else replica.raft.role.value
 
 
-def _shard_status(replica: Replica, proofs: Proofs, transactions: Transactions, now_us: int) -> ShardStatus:
+def _shard_status(
+    replica: Replica, proofs: Proofs, transactions: Transactions, size_bytes: int | None, now_us: int
+) -> ShardStatus:
     machine, log = replica.machine, replica.log
     voter = replica if isinstance(replica, Voter) else None
     raft = voter.raft if voter else None
@@ -327,4 +330,6 @@ def _shard_status(replica: Replica, proofs: Proofs, transactions: Transactions, 
         followers=followers_of(voter, now_us) if voter else (),
         age_us=proofs.age_us(replica, now_us),
         stuck_transactions=stuck_transactions(transactions, replica.shard, now_us) if raft and raft.leading else (),
+        size_bytes=size_bytes,
+        operations=voter.load.operations if voter else None,
     )

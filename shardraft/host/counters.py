@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from shardraft.errors import ErrorCode, ShardraftError
-from shardraft.host.turn import CopyCommand, CopyImpossible, HostNote, InstallCopy, SpoolCopy, StageChunk
+from shardraft.host.turn import CopyCommand, CopyImpossible, HostNote, InstallCopy, ShardSplit, SpoolCopy, StageChunk
 from shardraft.raft.ready import BecameLeader, Campaigned, Reconfigured, Truncated
 
 SYNC_BUCKETS: Final = 18
@@ -29,6 +29,7 @@ _EVENTS: Final[dict[type, str]] = {
     InstallCopy: "copies_received_total",
     StageChunk: "copy_chunks_received_total",
     CopyImpossible: "copies_failed_total",
+    ShardSplit: "shard_splits_total",
 }
 _REFUSALS: Final[dict[ErrorCode, str]] = {
     ErrorCode.NOT_LEADER: "requests_redirected_total",
@@ -48,6 +49,10 @@ class Counters:
         self.write_requests = 0
         self.read_requests = 0
         self.flushes = 0
+        self.splits_cancelled = 0
+        self.planned_splits = 0
+        self.planned_transfers = 0
+        self.planned_moves = 0
         self.outdated_backup_us: int | None = None
         self.of_tls: dict[str, int] = {}
         """Gauges that the server sets, where it has certificates."""
@@ -81,6 +86,10 @@ class Counters:
             "write_requests_total": self.write_requests,
             "read_requests_total": self.read_requests,
             "state_flushes_total": self.flushes,
+            "shard_splits_cancelled_total": self.splits_cancelled,
+            "planner_splits_total": self.planned_splits,
+            "planner_transfers_total": self.planned_transfers,
+            "planner_moves_total": self.planned_moves,
             "log_sync_us_sum": self._sync_us,
             "log_sync_us_count": sum(self._syncs),
         }

@@ -160,7 +160,7 @@ class Host:
             config, first_number, self.replicas, self.reads, self.tree, self.levels, self.outbox, self.touch
         )
         self.polls = Polls(self.replicas, self.proofs, self.outbox, config.limits)
-        self.measuring = Measuring(self.voters, self.pending, self.places)
+        self.measuring = Measuring(self.voters, self.pending, self.places, config.planner.split_bytes)
         self.surveys = self._make_surveys(store, now_us)
         self.readiness = ReadinessCheck(
             config, self.voters, self.tree.learner, self.places.linked, self.proofs, self.commits
@@ -191,7 +191,7 @@ class Host:
     def _make_surveys(self, store: Store, now_us: int) -> Surveys:
         return Surveys(
             self.host, self.config, store, self.voters, self.outbox, self.places, self.lifecycle, self.levels,
-            self.room, self.copying, self.administration, now_us,
+            self.room, self.copying, self.administration, self.measuring, now_us,
         )  # fmt: skip
 
     def _make_rescue(self, store: Store, first_number: int) -> tuple[Backups, Recovery]:

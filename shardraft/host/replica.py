@@ -83,6 +83,8 @@ class Replica:
         """Shared with ``host.splits.local``, which looks after the replicas in it."""
         self.installing = False
         """A received copy is about to replace state and log: no entry is taken or applied."""
+        self.written_bytes = 0
+        """The size of all entries applied since this process started. The shard has not grown by more."""
         self.compaction_due_us = 0
         """From when on a log that is too long, and held for somebody, is looked at again."""
         self._codec = codec
@@ -123,7 +125,10 @@ class Replica:
         lookups_max = machine.lookups + _APPLY_LOOKUPS_MAX
         for entry in self.log.entries(low, high, _APPLY_BYTES_MAX):
             self.apply_entry(entry, may_defer=True)
-            if machine.lookups >= lookups_max or machine.last_applied < entry.index:
+            if machine.last_applied < entry.index:
+                break
+            self.written_bytes += len(entry.encoded)
+            if machine.lookups >= lookups_max:
                 break
 
     def apply_entry(self, entry: Entry, *, may_defer: bool = False) -> None:

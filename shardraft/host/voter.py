@@ -11,6 +11,7 @@ from shardraft.config import HostConfig
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, SessionExpired, ShardraftError, TooLarge
 from shardraft.host.commits import Commits
 from shardraft.host.expiry import ExpiryTimer
+from shardraft.host.load import Load
 from shardraft.host.messages import CopyOrderReply, CopyReply, HashCheck, OrderedChunk
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import Pending, PendingRequests
@@ -32,7 +33,7 @@ from shardraft.raft.messages import (
 )
 from shardraft.raft.progress import Progress, ProgressState
 from shardraft.raft.ready import RaftNote, Ready, Reconfigured, Role, StateLost
-from shardraft.requests import FollowerStatus, WriteReply, WriteRequest
+from shardraft.requests import FollowerStatus, ReadRequest, ScanRequest, WriteReply, WriteRequest
 from shardraft.shards.keyspace import SLOT_BYTES
 from shardraft.types import FEATURE_LEVEL, NEVER_US, NO_HOST, TERM_MAX, HostId, Index, ReplicaId, ShardId, Term
 
@@ -158,6 +159,7 @@ class Voter(Replica):
         self.proposed_steps: dict[tuple[Term, Index], list[Step]] = {}
         self.is_draining = False
         """A split is waiting for open transactions to finish, so no new one takes a hold."""
+        self.load = Load()
 
     @property
     def has_transaction_work(self) -> bool:
@@ -219,6 +221,10 @@ class Voter(Replica):
             if level < RENEWALS_LEVEL and KEEP in batch.kinds:
                 self._check_renewals(batch)
             self.expiry.before_write(len(batch.kinds), len(request.payload), now_us)
+            if batch.cross_shard:
+                self.load.operations += len(batch.kinds)  # Its keys may be in other shards, so none is sampled.
+            else:
+                self.load.note(batch.keys)
             if batch.cross_shard or (self.machine.transactions.holders and self._must_wait(batch)):
                 self.deferred.append((pending, batch))
             else:
@@ -282,8 +288,13 @@ class Voter(Replica):
         """A linearizable read: it joins the round that this turn will send (thesis 6.4)."""
         if self.raft.role is not Role.LEADER:
             self._pending.fail(pending, self._not_leader())
-        else:
-            self._reads_arrived.append(pending)
+            return
+        self._reads_arrived.append(pending)
+        request = pending.request
+        if isinstance(request, ReadRequest):
+            self.load.note(request.keys)
+        elif isinstance(request, ScanRequest):
+            self.load.note((request.start,))
 
     def read_snapshot(self, pending: Pending, keys: Sequence[bytes]) -> None:
         """A read of keys in any shards, which runs as a transaction. Its keys enter the log, so they are checked."""
@@ -291,6 +302,7 @@ class Voter(Replica):
             error = InvalidArgument(f"a key is longer than {self._limits.key_bytes_max} bytes", shard=self.shard)
             self._pending.fail(pending, error)
         else:
+            self.load.operations += 0 if self.raft.leading is None else len(keys)
             self.deferred.append((pending, None))
 
     def confirm(self, number: int) -> None:

@@ -13,7 +13,8 @@ import attrs
 
 from shardraft.config import PlannerConfig
 from shardraft.placement.planner import Action, Step, plan
-from shardraft.placement.splits import finishing_request
+from shardraft.placement.reshaping import split_boundary
+from shardraft.placement.splits import finishing_request, starting_request
 from shardraft.placement.state import DOUBLINGS_MAX, ClusterState, ShardState, state_of
 from shardraft.requests.placement import MoveRequest, Setback, SurveyReply, map_to_tell
 from shardraft.requests.splits import RecordSplitRequest, SplitRequest
@@ -25,6 +26,7 @@ ANSWER_MS_MAX: Final = 2_000
 """A host that takes longer to answer the coordinator is left out of this round."""
 _INSTALLED_BYTES_PER_MS: Final = 2_000
 """Nothing shows progress while a snapshot is made or installed: large shards get the time that a slow disk needs."""
+_MOVES: Final = (Action.CHANGE, Action.GIVE_UP, Action.LEAD)
 
 
 @attrs.frozen(slots=True)
@@ -50,6 +52,8 @@ class Decision:
     waits: tuple[Step, ...] = ()
     splits: tuple[tuple[HostId, RecordSplitRequest | SplitRequest], ...] = ()
     """Steps of a split, each with the leader to ask."""
+    new_split: Step | None = None
+    """The planned split that ``splits`` starts, for the log."""
 
 
 class Coordinator:
@@ -58,7 +62,7 @@ class Coordinator:
     def __init__(self, host: HostId, config: PlannerConfig) -> None:
         self._host = host
         self._config = config
-        self.rest_ms = max(config.look_ms, min(config.rest_ms, config.dead_after_ms // 4))
+        self.rest_ms = max(config.look_ms, min(config.rest_ms, config.dead_after_ms // 4, config.load_window_ms))
         self._progress: dict[tuple[ShardId, Index, HostId], tuple[tuple[Index, int], int]] = {}
         """How far each staging replica got at best, and when."""
         self._failed: dict[HostId, tuple[int, int]] = {}
@@ -84,18 +88,23 @@ class Coordinator:
         state = self._with_failed_transfers(self._with_stalls(state, now_us), now_us)
         steps = [] if state.is_off else plan(state)
         shards = {shard.shard: shard for shard in state.shards}
-        moves = tuple(_move(step, shards[step.shard]) for step in steps if step.action is not Action.WAIT)
+        moves = tuple(_move(step, shards[step.shard]) for step in steps if step.action in _MOVES)
         for move in moves:
             if move.step.action is Action.GIVE_UP:
                 self._blame(state, shards[move.step.shard], now_us)
             elif move.step.action is Action.LEAD:
                 self._targets[move.step.shard] = move.step.add[0]
         waits = tuple(step for step in steps if step.action is Action.WAIT)
-        unfinished = finishing_request(replies, ANSWER_MS_MAX)
-        leader = NO_HOST if unfinished is None else shards[unfinished.shard].leader
-        splits = ((leader, unfinished),) if leader and unfinished is not None else ()
+        new_split = next((step for step in steps if step.action is Action.SPLIT), None)
+        request: RecordSplitRequest | SplitRequest | None
+        if new_split is None:
+            request = finishing_request(replies, ANSWER_MS_MAX)
+        else:
+            request = starting_request(replies, new_split.shard, split_boundary(shards[new_split.shard]), ANSWER_MS_MAX)
+        leader = NO_HOST if request is None else shards[request.shard].leader
+        splits = ((leader, request),) if leader and request is not None else ()
         pause_ms = self._config.look_ms if moves or splits else self._pause_ms(state)
-        return Decision(shard_map, pause_ms, behind, moves, waits, splits)
+        return Decision(shard_map, pause_ms, behind, moves, waits, splits, new_split)
 
     def _with_stalls(self, state: ClusterState, now_us: int) -> ClusterState:
         """Only what goes beyond the best so far is progress: a snapshot may begin again and again."""
@@ -145,10 +154,11 @@ class Coordinator:
     def _pause_ms(self, state: ClusterState) -> int:
         """Until something may be different that this host would not notice by itself."""
         config = self._config
-        if any(shard.leader and shard.is_changing for shard in state.shards):
+        if any(shard.is_measuring or (shard.leader and shard.is_changing) for shard in state.shards):
             return config.look_ms
         ends_ms = [self.rest_ms, state.manual_ms]
-        if any(shard.heir or not shard.leader for shard in state.shards):
+        ends_ms += [end_ms for shard in state.shards for end_ms in (shard.together_ms, shard.retry_ms)]
+        if any(shard.heir or shard.is_splitting or not shard.leader for shard in state.shards):
             ends_ms.append(4 * config.look_ms)
         for host in state.hosts.values():
             ends_ms += [host.away_ms, host.avoided_ms, host.passed_over_ms]

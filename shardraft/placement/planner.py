@@ -1,7 +1,7 @@
 """The planner: a pure function from the state of a cluster to the next few steps, each with its reason.
 
 The most urgent comes first: changes that hang, lost replicas, the number of voters, drains, disk space,
-failure domains, balanced replicas, and last the leaders. docs/shards.md has the rules.
+failure domains, balanced replicas, the leaders, and last splits. docs/shards.md has the rules.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ from typing import Final, TypeAlias
 
 import attrs
 
+from shardraft.placement.reshaping import host_loads, reasons_to_split, split_boundary
 from shardraft.placement.state import ClusterState, ShardState
+from shardraft.shards.splits import SHARDS_MAX, SPLITS_LEVEL
 from shardraft.types import NO_HOST, HostId, ShardId
 
 VOTERS: Final = 3
@@ -22,6 +24,10 @@ UNEVEN: Final = 2
 """Hosts that differ by less are even: a move would only swap their parts."""
 TRANSFERS_MAX: Final = 16
 """No further chain of transfers is begun in a plan that has so many; they follow in the next."""
+RELIEF_PERCENT_MIN: Final = 10
+"""Leaders are swapped for load only if that takes at least this much off the busiest host."""
+_SWAP_CANDIDATES_MAX: Final = 16
+"""Only so many of a host's busiest or idlest shards are considered for a swap."""
 _FREE_SHARE: Final = 5
 """A host takes more while a fifth of its disk stays free."""
 
@@ -32,6 +38,7 @@ class Action(Enum):
     CHANGE = "change"
     GIVE_UP = "give up"
     LEAD = "lead"
+    SPLIT = "split"
     WAIT = "wait"
 
 
@@ -54,6 +61,7 @@ def plan(state: ClusterState) -> list[Step]:
     draft = _Draft(state)
     _Replicas(draft).plan()
     _Leaders(draft).plan()
+    _plan_split(draft)
     return draft.steps
 
 
@@ -105,6 +113,10 @@ class _Draft:
     def wait(self, shard: ShardId, host: HostId, reason: str) -> None:
         self.steps.append(Step(Action.WAIT, shard, (), (host,) if host else (), reason))
 
+    def is_splitting(self, shard: ShardState) -> bool:
+        """Its leader would refuse a change of voters, or cancel the split for it."""
+        return shard.is_splitting or shard.shard == self.state.unfinished_split
+
     def _reserve_bytes(self, host: HostId) -> int:
         return min(self.state.hosts[host].disk_bytes // _FREE_SHARE, self.state.config.free_bytes_min)
 
@@ -141,7 +153,7 @@ class _Replicas:
             text = f"an operator moved something: rebalancing is paused for {in_words(self._state.manual_ms)}"
             self._draft.wait(0, NO_HOST, text)
             return
-        for rule in (self._grow, self._separate):
+        for rule in (self._grow, self._keep_together, self._separate):
             for shard in list(self._open.values()):
                 rule(shard)
         while self._even_out():
@@ -181,6 +193,8 @@ class _Replicas:
         elif shard.is_changing:
             reason = f"it is being copied to {_named(shard.staging)}" if shard.staging else "its voters are changing"
             draft.steps.append(Step(Action.WAIT, shard.shard, tuple(shard.staging), shard.leaving, reason))
+        elif draft.is_splitting(shard):
+            self._postpone(shard, NO_HOST, "it is being split")
 
     # The rules.
 
@@ -249,6 +263,12 @@ class _Replicas:
             add.append(target)
         if add:
             self._change(shard, add, (), f"there are hosts for {VOTERS} voters")
+
+    def _keep_together(self, shard: ShardState) -> None:
+        """A new shard answers watches from its parent's history, which only the hosts of both halves have."""
+        if shard.together_ms:
+            reason = f"after a split, both halves stay on the same hosts for {in_words(shard.together_ms)}"
+            self._postpone(shard, NO_HOST, reason)
 
     def _separate(self, shard: ShardState) -> None:
         for host in sorted(shard.voters, key=lambda each: -self._draft.holds[each]):
@@ -343,7 +363,7 @@ class _Replicas:
 
 
 class _Leaders:
-    """Plans transfers: away from hosts that they burden, then until they are even."""
+    """Plans transfers: away from hosts that they burden, then until their numbers are even, then by load."""
 
     def __init__(self, draft: _Draft) -> None:
         self._draft = draft
@@ -354,6 +374,8 @@ class _Leaders:
         self._open: dict[HostId, list[ShardState]] = {host: [] for host in draft.state.hosts}
         self._transfers = 0
         for shard in draft.state.shards:
+            if draft.is_splitting(shard):
+                continue
             if shard.leader and not (shard.heir or shard.is_changing or shard.shard in self._changed):
                 self._open[shard.leader].append(shard)
 
@@ -373,6 +395,10 @@ class _Leaders:
             return
         while self._transfers < TRANSFERS_MAX and self._even_out():
             pass
+        loads = host_loads(state)
+        if loads is not None and not self._transfers and not any(shard.heir for shard in state.shards):
+            while self._transfers < TRANSFERS_MAX and self._swap(loads):
+                pass
 
     def _relieve(self, host: HostId, why: str) -> None:
         for shard in list(self._open[host]):
@@ -390,6 +416,38 @@ class _Leaders:
                     self._lead(shard, target, reason)
                 return True
         return False
+
+    def _swap(self, loads: Counter[HostId]) -> bool:
+        """Trade a busy leader of the busiest host for an idle one. Counts stay even, so no other rule undoes it."""
+        host = max(self._open, key=loads.__getitem__)
+        if loads[host] < self._draft.state.config.busy_operations_per_second:
+            return False
+        returns = {target: self._returns(target, host) for target in self._able - {host}}
+        swaps = [
+            (max(loads[host] - moved, loads[target] + moved), moved, hot, target, cold)
+            for hot in sorted(self._open[host], key=_load_of, reverse=True)[:_SWAP_CANDIDATES_MAX]
+            for target in self._targets(hot)
+            for cold in returns[target]
+            for moved in [_load_of(hot) - _load_of(cold)]
+        ]
+        if not swaps:
+            return False
+        peak, moved, hot, target, cold = min(swaps, key=lambda swap: swap[0])
+        if 100 * peak > (100 - RELIEF_PERCENT_MIN) * loads[host]:
+            return False
+        reason = f"host {host} serves {loads[host]:,} operations/s, host {target} serves {loads[target]:,}"
+        self._lead(hot, target, reason)
+        if cold is not None:
+            self._lead(cold, host, reason)
+        loads[host] -= moved
+        loads[target] += moved
+        return True
+
+    def _returns(self, giver: HostId, taker: HostId) -> list[ShardState | None]:
+        """What ``giver`` can give in return. It may give nothing if it leads fewer shards."""
+        shards = sorted([shard for shard in self._open[giver] if taker in self._targets(shard)], key=_load_of)
+        nothing = [None] if self._leads[giver] < self._leads[taker] else []
+        return [*nothing, *shards[:_SWAP_CANDIDATES_MAX]]
 
     def _chain_from(self, first: HostId) -> _Chain:
         """The fewest transfers that pass one leadership on to a host with too few: the two may share no shard."""
@@ -417,6 +475,56 @@ class _Leaders:
         self._draft.steps.append(Step(Action.LEAD, shard.shard, (target,), (shard.leader,), reason))
 
 
+def _load_of(shard: ShardState | None) -> int:
+    return 0 if shard is None else shard.operations_per_second or 0
+
+
+def _plan_split(draft: _Draft) -> None:
+    """Start the most urgent split that is possible, and explain why the others wait."""
+    state = draft.state
+    if not state.is_reshaping:
+        return
+    moved = {step.shard for step in draft.steps if step.action is not Action.WAIT}
+    is_taken = bool(state.unfinished_split)
+    explained = set()
+    for shard, reason in reasons_to_split(state, len(draft.well)):
+        explained.add(shard.shard)
+        if draft.is_splitting(shard):
+            continue
+        obstacle = _obstacle_to_split(draft, shard, moved) or ("another split comes first" if is_taken else "")
+        if obstacle:
+            draft.wait(shard.shard, NO_HOST, f"{reason}, but {obstacle}")
+        else:
+            draft.steps.append(Step(Action.SPLIT, shard.shard, (), (), reason))
+            is_taken = True
+    for shard in state.shards:
+        if shard.is_measuring and shard.shard not in explained:
+            draft.wait(shard.shard, NO_HOST, "its leader is measuring its size")
+
+
+def _obstacle_to_split(draft: _Draft, shard: ShardState, moved: set[ShardId]) -> str:
+    state = draft.state
+    if len(state.shards) >= SHARDS_MAX:
+        return f"the cluster has the maximum of {SHARDS_MAX:,} shards"
+    if state.level < SPLITS_LEVEL:
+        return f"splits need feature level {SPLITS_LEVEL} (see `shardraft level`)"
+    if shard.measured_bytes >= state.config.split_bytes and not shard.middle:
+        return "most of it is one key, tag or slot, which cannot be divided"
+    if not split_boundary(shard):
+        return "no boundary has divided its load so far: a split does not help one hot key or ascending keys"
+    if state.manual_ms:
+        return "an operator's change has paused rebalancing"
+    if shard.retry_ms:
+        return f"its last split was cancelled: the next attempt is in {in_words(shard.retry_ms)}"
+    if absent := [host for host in shard.voters if not draft.follows(shard, host)]:
+        return f"{_named(absent)} must be back or replaced first"
+    if shard.is_changing or shard.heir or shard.shard in moved:
+        return "its replicas or its leader are being moved"
+    if not state.shards[0].leader:
+        return f"shard {state.shards[0].shard}, which records splits, has no leader"
+    return ""
+
+
 def _but(hosts: Iterable[HostId], left_out: HostId) -> list[HostId]:
     return [host for host in hosts if host != left_out]
 
@@ -439,6 +547,8 @@ def describe(step: Step) -> str:
         return f"shard {step.shard} waits: {step.reason}" if step.shard else step.reason
     if step.action is Action.LEAD:
         what = f"let {add} lead"
+    elif step.action is Action.SPLIT:
+        what = "split"
     elif step.action is Action.GIVE_UP:
         what = f"give up the move to {remove}"
     elif step.add and step.remove:

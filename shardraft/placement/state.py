@@ -8,7 +8,9 @@ from typing import Final, TypeAlias
 import attrs
 
 from shardraft.config import PlannerConfig
+from shardraft.placement.splits import unfinished_split
 from shardraft.requests.placement import ReplicaReport, SurveyReply, map_of
+from shardraft.shards.boundaries import is_inside
 from shardraft.shards.marks import DRAIN_LOST, MarkKind
 from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, Index, Revision, ShardId
@@ -50,6 +52,7 @@ class ShardState:
 
     ``staging`` has the progress of each new replica: its log index and its snapshot chunks. ``stalled`` lists those
     that timed out. ``is_committed`` is false between the steps of a change, which the leader completes by itself.
+    The fields from ``is_splitting`` on are explained at ``ReplicaReport``.
     """
 
     shard: ShardId
@@ -67,6 +70,14 @@ class ShardState:
     silent_ms: dict[HostId, int] = attrs.field(factory=dict)
     size_bytes: int = 0
     revision: Revision = 0
+    is_splitting: bool = False
+    measured_bytes: int = 0
+    middle: bytes = b""
+    is_measuring: bool = False
+    operations_per_second: int | None = None
+    load_boundary: bytes = b""
+    together_ms: int = 0
+    retry_ms: int = 0
 
     @property
     def hosts(self) -> set[HostId]:
@@ -87,6 +98,11 @@ class ClusterState:
     config: PlannerConfig
     is_off: bool = False
     manual_ms: int = 0
+    is_reshaping: bool = False
+    level: int = 0
+    """The lowest feature level that a host reports to be in use."""
+    unfinished_split: ShardId = 0
+    """The shard whose split is recorded, but neither carried out nor cancelled."""
 
     @property
     def steward(self) -> HostId:
@@ -105,7 +121,8 @@ def state_of(replies: Sequence[SurveyReply]) -> ClusterState:
     for reply in replies:
         for report in reply.replicas:
             reports.setdefault(report.shard, {})[reply.host] = report
-    shards = tuple(_shard(each, reports[each.shard]) for each in sorted(shard_map.shards, key=lambda each: each.shard))
+    ordered, unfinished = sorted(shard_map.shards, key=lambda each: each.shard), unfinished_split(replies)
+    shards = tuple(_with_splits(_shard(each, reports[each.shard]), reports[each.shard], shard_map) for each in ordered)
     # An operator may have added a host that never ran, and is in no map.
     places = {host: HostPlace(host, "") for shard in shards for host in shard.hosts}
     places.update((place.host, place) for place in shard_map.hosts)
@@ -117,6 +134,9 @@ def state_of(replies: Sequence[SurveyReply]) -> ClusterState:
         config=config,
         is_off=any(mark.value for mark in shard_map.marks if mark.kind is MarkKind.PLANNER_OFF),
         manual_ms=max(reply.manual_ms for reply in replies),
+        is_reshaping=shard_map.is_reshaping,
+        level=min(reply.level for reply in replies),
+        unfinished_split=0 if unfinished is None else unfinished.parent,
     )
 
 
@@ -174,4 +194,28 @@ def _shard(known: Shard, reports: _Reports) -> ShardState:
         silent_ms={follower.host: follower.silent_ms for follower in followers},
         size_bytes=led.size_bytes if led else max((report.size_bytes for report in members.values()), default=0),
         revision=max((report.revision for report in members.values()), default=0),
+    )
+
+
+def _with_splits(shard: ShardState, reports: _Reports, shard_map: ShardMap) -> ShardState:
+    """Add what decides about splits."""
+    known, led = shard_map.shard_by_id(shard.shard), reports.get(shard.leader)
+    if known is None or led is None:
+        return shard
+    middle, load_boundary = [
+        boundary if is_inside(boundary, known.key_range, shard_map.partitioning, shard_map.slots) else b""
+        for boundary in (led.middle, led.load_boundary)
+    ]
+    # The reports are from different moments, so the leader's may be from before a split that others know of.
+    is_outdated = bool(shard_map.splits) and led.end != known.key_range.end
+    return attrs.evolve(
+        shard,
+        is_splitting=led.is_splitting or is_outdated,
+        measured_bytes=led.measured_bytes,
+        middle=middle,
+        is_measuring=led.is_measuring,
+        operations_per_second=led.operations_per_second,
+        load_boundary=load_boundary,
+        together_ms=max(report.together_ms for report in reports.values()),
+        retry_ms=max(report.retry_ms for report in reports.values()),
     )

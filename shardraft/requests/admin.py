@@ -163,6 +163,10 @@ class ShardStatus:
     parent: HostId = 0
     following: str = ""
     stuck_transactions: tuple[StuckTransactions, ...] = ()
+    size_bytes: int | None = None
+    """On a voter: the estimate in its host's latest report to the planner."""
+    operations: int | None = None
+    """On a voter: the writes and linearizable reads of keys that it has taken as the leader."""
 
 
 @attrs.frozen(slots=True)

@@ -97,6 +97,19 @@ class ReplicaReport:
     """Where its range ends."""
     is_splitting: bool = False
     """From a leader: a split is in its log, and the new shard has not committed an entry yet."""
+    measured_bytes: int = 0
+    """From a leader: the size that its latest walk over the keys found; 0 without one."""
+    middle: bytes = b""
+    """From a leader: where to split it if it is too large; empty if it is not, or if no boundary is worth a split."""
+    is_measuring: bool = False
+    operations_per_second: int | None = None
+    """From a leader: its load in the last complete window."""
+    load_boundary: bytes = b""
+    """From a leader: a boundary that divided that load evenly; empty if none did."""
+    together_ms: int = 0
+    """How much longer it stays on the same hosts as the other half of a split."""
+    retry_ms: int = 0
+    """How much longer the planner does not split it, because a split was cancelled."""
 
 
 @attrs.frozen(slots=True)
@@ -120,6 +133,8 @@ class SurveyReply(AdminReply):
     setbacks: tuple[Setback, ...]
     intent: tuple[Split, ...] = ()
     """What its replica of the register shard has stored: all splits that have happened, then the latest intended."""
+    level: int = 0
+    """The feature level in use; 0 from version 0.1.0."""
 
 
 def latest_intent(replies: Sequence[SurveyReply]) -> tuple[Split, ...]:

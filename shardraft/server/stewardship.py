@@ -17,7 +17,7 @@ import trio
 from shardraft.errors import ProtocolError
 from shardraft.host.host import Host
 from shardraft.placement.coordinator import ANSWER_MS_MAX, Decision
-from shardraft.placement.planner import describe
+from shardraft.placement.planner import Action, Step, describe
 from shardraft.requests import ClientReply, ClientRequest, ErrorReply
 from shardraft.requests.placement import SurveyReply, TellMapRequest
 from shardraft.server.joining import converse_once
@@ -86,17 +86,26 @@ class Stewardship:
     async def _carry_out(self, decision: Decision) -> None:
         shard_map, say = decision.shard_map, self._telemetry.say
         await self.ask_all(shard_map, [(host, TellMapRequest(1, shard_map)) for host in decision.behind])
-        await self.ask_all(shard_map, decision.splits)
+        frames = await self.ask_all(shard_map, decision.splits)
+        if decision.new_split is not None:
+            self._record(decision.new_split, reply_in(frames[0]))
         frames = await self.ask_all(shard_map, [(move.leader, move.request) for move in decision.moves])
         for move, reply in zip(decision.moves, map(reply_in, frames), strict=True):
-            if isinstance(reply, ErrorReply) and reply.error.applied == "no":
-                say("planner-step-refused", logging.DEBUG, step=describe(move.step), reason=str(reply.error))
-            else:
-                say("planner-step", step=describe(move.step))
+            self._record(move.step, reply)
         waits = {(step.shard, step.remove): step for step in decision.waits if step.remove and not step.add}
         for key in sorted(waits.keys() - self._said):
             say("planner-waits", reason=describe(waits[key]))
         self._said = set(waits)
+
+    def _record(self, step: Step, reply: ClientReply | None) -> None:
+        say, counters = self._telemetry.say, self._host.outbox.counters
+        if isinstance(reply, ErrorReply) and reply.error.applied == "no":
+            say("planner-step-refused", logging.DEBUG, step=describe(step), reason=str(reply.error))
+            return
+        say("planner-step", step=describe(step))
+        counters.planned_splits += step.action is Action.SPLIT
+        counters.planned_transfers += step.action is Action.LEAD
+        counters.planned_moves += step.action is Action.CHANGE
 
     async def ask_all(self, shard_map: ShardMap, requests: Sequence[tuple[HostId, ClientRequest]]) -> list[bytes]:
         """The frame that answers each request; an empty one where none came in time."""

@@ -34,6 +34,13 @@ def middle_slot(key_range: KeyRange, slots: int) -> bytes:
     return (_slot_of(key_range.start) + count // 2).to_bytes(SLOT_BYTES, "big") if count > 1 else b""
 
 
+def is_inside(boundary: bytes, key_range: KeyRange, partitioning: Partitioning, slots: int) -> bool:
+    """Whether a boundary from ``boundary_between`` divides the range. Clients can name keys outside of it."""
+    if boundary == key_range.start or not key_range.holds(boundary):
+        return False
+    return partitioning is Partitioning.RANGE or _slot_of(boundary) < slots
+
+
 def _slot_of(routing_key: bytes) -> int:
     return int.from_bytes(routing_key[:SLOT_BYTES], "big")
 

@@ -261,6 +261,8 @@ def _write_shard_status(builder: Any, status: ShardStatus) -> None:
     builder.ageUs = status.age_us or 0
     builder.parent = status.parent
     builder.following = status.following
+    builder.sizeBytes = -1 if status.size_bytes is None else status.size_bytes
+    builder.operations = -1 if status.operations is None else status.operations
     if stuck := status.stuck_transactions:
         for place, each in zip(builder.init("stuckTransactions", len(stuck)), stuck, strict=True):
             place.waitingFor, place.count, place.ageMs = each.waiting_for, each.count, each.age_ms
@@ -326,6 +328,8 @@ def _read_shard_status(reader: Any) -> ShardStatus:
         age_us=reader.ageUs if reader.hasAge else None,
         parent=reader.parent,
         following=reader.following,
+        size_bytes=None if reader.sizeBytes < 0 else reader.sizeBytes,
+        operations=None if reader.operations < 0 else reader.operations,
         stuck_transactions=tuple(
             StuckTransactions(place.waitingFor, place.count, place.ageMs) for place in reader.stuckTransactions
         ),

@@ -35,13 +35,13 @@ def encode_survey(reply: SurveyReply) -> bytes:
     words = sum([32 + 4 * len(each.membership.members) + 3 * len(each.followers) for each in reply.replicas])
     words += 3 * (len(reply.heard) + len(reply.setbacks)) + len(reply.domain) + shard_map_bytes(reply.shard_map) // 8
     intent = encode_splits(reply.intent)
-    words += len(intent) // 8 + sum([4 + len(each.end) // 8 for each in reply.replicas])
-    message = load("client").Reply.new_message(72 + words)
+    words += len(intent) // 8 + sum([_split_words(each) for each in reply.replicas])
+    message = load("client").Reply.new_message(80 + words)
     message.requestId = reply.request_id
     survey = message.init("survey")
     survey.host, survey.uptimeMs, survey.domain = reply.host, reply.uptime_ms, reply.domain
     survey.diskBytes, survey.freeBytes, survey.manualMs = reply.disk_bytes, reply.free_bytes, reply.manual_ms
-    survey.intent = intent
+    survey.intent, survey.level = intent, reply.level
     write_shard_map(survey.init("shardMap"), reply.shard_map)
     _write_config(survey.init("config"), reply.config)
     for builder, report in zip(survey.init("replicas", len(reply.replicas)), reply.replicas, strict=True):
@@ -51,6 +51,10 @@ def encode_survey(reply: SurveyReply) -> bytes:
         builder.host, builder.times, builder.agoMs = setback.host, setback.times, setback.ago_ms
     framed: bytes = message.to_bytes()
     return framed
+
+
+def _split_words(report: ReplicaReport) -> int:
+    return 12 + (len(report.end) + len(report.middle) + len(report.load_boundary)) // 8
 
 
 def decode_survey(request_id: int, reader: Any) -> SurveyReply:
@@ -69,6 +73,7 @@ def decode_survey(request_id: int, reader: Any) -> SurveyReply:
         _read_hearings(reader.heard),
         tuple([Setback(each.host, max(1, each.times), each.agoMs) for each in reader.setbacks]),
         decode_splits(reader.intent),
+        reader.level,
     )
 
 
@@ -77,6 +82,8 @@ def _write_config(builder: Any, config: PlannerConfig) -> None:
     builder.patienceMs, builder.avoidMs, builder.manualMs = config.patience_ms, config.avoid_ms, config.manual_ms
     builder.movesMax, builder.freeBytesMin = config.moves_max, config.free_bytes_min
     builder.lookMs, builder.restMs = config.look_ms, config.rest_ms
+    builder.splitBytes, builder.togetherMs = config.split_bytes, config.together_ms
+    builder.loadWindowMs, builder.busyOperationsPerSecond = config.load_window_ms, config.busy_operations_per_second
 
 
 def _read_config(reader: Any) -> PlannerConfig:
@@ -91,6 +98,10 @@ def _read_config(reader: Any) -> PlannerConfig:
         free_bytes_min=reader.freeBytesMin,
         look_ms=reader.lookMs,
         rest_ms=reader.restMs,
+        split_bytes=reader.splitBytes,
+        together_ms=reader.togetherMs,
+        load_window_ms=reader.loadWindowMs,
+        busy_operations_per_second=reader.busyOperationsPerSecond,
     )
 
 
@@ -103,6 +114,11 @@ def _write_report(builder: Any, report: ReplicaReport) -> None:
     builder.chunks, builder.sendsCopy, builder.heir = report.chunks, report.sends_copy, report.heir
     builder.lastReplica = report.last_replica
     builder.epoch, builder.end, builder.isSplitting = report.epoch, report.end, report.is_splitting
+    builder.measuredBytes, builder.isMeasuring = report.measured_bytes, report.is_measuring
+    builder.middle, builder.loadBoundary = report.middle, report.load_boundary
+    builder.togetherMs, builder.retryMs = report.together_ms, report.retry_ms
+    if report.operations_per_second is not None:
+        builder.operationsPerSecond = report.operations_per_second
     _write_hearings(builder.init("followers", len(report.followers)), report.followers)
 
 
@@ -126,6 +142,13 @@ def _read_report(reader: Any) -> ReplicaReport:
         reader.epoch,
         reader.end,
         reader.isSplitting,
+        reader.measuredBytes,
+        reader.middle,
+        reader.isMeasuring,
+        None if reader.operationsPerSecond < 0 else reader.operationsPerSecond,
+        reader.loadBoundary,
+        reader.togetherMs,
+        reader.retryMs,
     )
 
 

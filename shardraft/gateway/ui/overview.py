@@ -10,6 +10,7 @@ from shardraft.admin.health import health_of
 from shardraft.admin.view import ClusterView, ShardView, change_of
 from shardraft.gateway.ui.rates import Rates
 from shardraft.placement.planner import Action, describe, plan
+from shardraft.placement.reshaping import reshape_advice
 from shardraft.placement.state import ClusterState
 from shardraft.requests.admin import named
 from shardraft.types import NO_HOST, HostId, ShardId
@@ -33,6 +34,10 @@ def placement_of(state: ClusterState) -> dict[str, Any]:
         "is_on": not state.is_off,
         "coordinator": state.steward or None,
         "steps": _steps(state),
+        "is_reshaping": state.is_reshaping,
+        "split_bytes": state.config.split_bytes,
+        "advice": reshape_advice(state) or None,
+        "loads": {shard.shard: shard.operations_per_second for shard in state.shards},
         "sizes": {shard.shard: shard.size_bytes for shard in state.shards if answering & set(shard.voters)},
         "draining": [host for host, each in state.hosts.items() if each.drain],
         "in_maintenance": [host for host, each in state.hosts.items() if each.away_ms],

@@ -15,7 +15,7 @@ from shardraft.requests.splits import MeasureReply, MeasureRequest
 from shardraft.shards.boundaries import MiddleFinder, middle_slot, slots_in
 from shardraft.shards.keyspace import KeyRange, Partitioning
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import NEVER_US, ShardId
+from shardraft.types import NEVER_US, Revision, ShardId, Term
 
 STEP_KEYS_MAX: Final = 2048
 STEP_BYTES_MAX: Final = 1 << 20
@@ -23,34 +23,52 @@ STEP_BYTES_MAX: Final = 1 << 20
 _STEP_US: Final = 4_000
 _US_PER_KEY: Final = 8
 """The pace: about a quarter of a core, yet faster than clients can append keys, so that every walk ends."""
+REST_PER_WALK: Final = 10
+"""After a walk that leads to no split, the next one that nobody asked for waits this many times as long as it took."""
+HALF_SHARE_MIN: Final = 4
+"""Each half must get at least one part in this many of ``split_bytes``, or a huge tag would shed ever more shards."""
 
 
 @attrs.frozen(slots=True)
 class Measurement:
-    """What a walk over ``key_range`` found. ``middle`` is empty if no boundary has keys on both sides."""
+    """What a walk found. The first fields are from its start, and tell how much has changed since."""
 
     key_range: KeyRange
-    size_bytes: int
-    keys: int
-    middle: bytes
-    lower_bytes: int
-    """The size of the keys below ``middle``."""
+    term: Term
+    at_us: int
+    revision: Revision
+    written_bytes: int
+    grown_bytes: int
+    size_bytes: int = 0
+    keys: int = 0
+    middle: bytes = b""
+    """Empty unless the shard is large enough to be split, and this boundary divides it well enough."""
 
 
 class _Walk:
-    def __init__(self, voter: Voter, partitioning: Partitioning) -> None:
+    def __init__(self, voter: Voter, partitioning: Partitioning, grown_bytes: int, now_us: int) -> None:
         self.voter = voter
         self.key_range = voter.machine.key_range
+        self.start = Measurement(
+            self.key_range, voter.raft.term, now_us, voter.machine.revision, voter.written_bytes, grown_bytes
+        )
         self.next_start = self.key_range.start
         self.finder = MiddleFinder(partitioning)
         self.waiting: list[Pending] = []
 
 
 class Measuring:
-    """Answers ``MeasureRequest``. ``turn`` is needed from ``deadline_us`` on."""
+    """Answers ``MeasureRequest``, and measures for the planner. ``turn`` is needed from ``deadline_us`` on."""
 
-    def __init__(self, voters: dict[ShardId, Voter], pending: PendingRequests, places: Places) -> None:
+    def __init__(
+        self, voters: dict[ShardId, Voter], pending: PendingRequests, places: Places, split_bytes: int
+    ) -> None:
         self.deadline_us = NEVER_US
+        self.grown_bytes = 0
+        """The sum of all increases of this host's stored state, which ``ShardSizes`` keeps."""
+        self.rest_until_us = 0
+        self._split_bytes = split_bytes
+        self._results: dict[ShardId, Measurement] = {}
         self._voters = voters
         self._pending = pending
         self._places = places
@@ -69,10 +87,28 @@ class Measuring:
         else:
             self._walk_of(voter, now_us).waiting.append(pending)
 
+    def is_walking(self, shard: ShardId) -> bool:
+        return shard in self._walks
+
+    def may_start(self, now_us: int) -> bool:
+        """Whether a walk that nobody asked for may start."""
+        return not self._walks and now_us >= self.rest_until_us
+
+    def start(self, voter: Voter, now_us: int) -> None:
+        self._walk_of(voter, now_us)
+
+    def result_of(self, voter: Voter) -> Measurement | None:
+        """The latest result, unless the shard has had another leader or range since."""
+        measured = self._results.get(voter.shard)
+        if measured is None or measured.term != voter.raft.term or measured.key_range != voter.machine.key_range:
+            return None
+        return measured
+
     def _walk_of(self, voter: Voter, now_us: int) -> _Walk:
         if not self._walks:
             self._stepped_us, self.deadline_us = now_us - _STEP_US, now_us
-        return self._walks.setdefault(voter.shard, _Walk(voter, self._shard_map().partitioning))
+        walk = _Walk(voter, self._shard_map().partitioning, self.grown_bytes, now_us)
+        return self._walks.setdefault(voter.shard, walk)
 
     def _shard_map(self) -> ShardMap:
         shard_map = self._places.shard_map
@@ -92,14 +128,21 @@ class Measuring:
         elif _step(walk, keys_max):
             self._walks[voter.shard] = walk
         else:
-            self._finish(walk)
+            self._finish(walk, now_us)
         self._stepped_us = now_us
         self.deadline_us = now_us + _STEP_US if self._walks else NEVER_US
 
-    def _finish(self, walk: _Walk) -> None:
+    def _finish(self, walk: _Walk, now_us: int) -> None:
         shard, shard_map = walk.voter.shard, self._shard_map()
         middle, lower_bytes = walk.finder.middle()
-        measured = Measurement(walk.key_range, walk.finder.size, walk.finder.keys, middle, lower_bytes)
+        size_bytes = walk.finder.size
+        smaller_bytes = min(lower_bytes, size_bytes - lower_bytes)
+        is_to_split = size_bytes >= self._split_bytes and HALF_SHARE_MIN * smaller_bytes >= self._split_bytes
+        measured = self._results[shard] = attrs.evolve(
+            walk.start, size_bytes=size_bytes, keys=walk.finder.keys, middle=middle if is_to_split else b""
+        )
+        if not is_to_split:
+            self.rest_until_us = now_us + REST_PER_WALK * (now_us - measured.at_us)
         if not measured.keys and shard_map.partitioning is Partitioning.HASH:
             middle = middle_slot(walk.key_range, shard_map.slots)
         for pending in walk.waiting:

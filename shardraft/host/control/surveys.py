@@ -12,7 +12,10 @@ from shardraft.config import HostConfig
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError
 from shardraft.host.control.administration import Administration, next_replica
 from shardraft.host.control.levels import Levels
+from shardraft.host.control.measuring import Measuring
 from shardraft.host.control.places import Places
+from shardraft.host.control.sizes import ShardSizes
+from shardraft.host.control.split_timers import SplitTimers
 from shardraft.host.disk_space import RoomWatch
 from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
@@ -30,16 +33,11 @@ from shardraft.requests.placement import (
     SurveyRequest,
     TellMapRequest,
 )
-from shardraft.shards.shard_map import Partitioning
+from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import REGISTER_SHARD, decode_splits
-from shardraft.types import NO_HOST, HostId, Index, ShardId
+from shardraft.types import NO_HOST, HostId, ShardId
 
 PLANNER_LEVEL: Final = 1
-_SAMPLE_ROWS_MAX: Final = 2048
-_SAMPLE_BYTES_MAX: Final = 4 << 20
-"""What one report reads of all shards together to tell their sizes; those of larger shards are estimated."""
-_SWEPT_BYTES_PER_US: Final = 1
-"""The store deletes what has left faster than this; room that has not come back by then is taken by new data."""
 
 
 class Surveys:
@@ -58,6 +56,7 @@ class Surveys:
         room: RoomWatch,
         copying: Copying,
         administration: Administration,
+        measuring: Measuring,
         now_us: int,
     ) -> None:
         self.domain = ""
@@ -67,7 +66,9 @@ class Surveys:
         """When each other host was heard last, whatever it said."""
         self._host = host
         self._config = config
-        self._sizes = ShardSizes(store, voters)
+        self._sizes = ShardSizes(store, voters, measuring)
+        self._measuring = measuring
+        self._timers = SplitTimers(config.planner, voters, outbox.counters)
         self._voters = voters
         self._outbox = outbox
         self._places = places
@@ -147,7 +148,8 @@ class Surveys:
             self._visited_us = now_us
         self._places.expire_marks(now_us)
         shard_map, room = self._places.as_of(now_us), self._room.room
-        sizes = self._sizes.estimate(room.state_bytes if room else 0, shard_map.partitioning, now_us)
+        sizes = self._sizes.estimate(room.state_bytes if room else 0, shard_map, now_us)
+        self._review(shard_map, now_us)
         disk_bytes = min(self.disk_bytes, self._config.limits.state_bytes_max)
         free_bytes = 0 if self._room.is_low else self._room.status().free_bytes
         manual_us = self._administration.manual_us
@@ -167,12 +169,30 @@ class Surveys:
             tuple([Hearing(host, max(0, now_us - at_us) // 1000) for host, at_us in sorted(self.heard_us.items())]),
             self.steward.setbacks(now_us),
             () if register is None else decode_splits(register.machine.splits.intent),
+            self._levels.in_use,
         )
         self._outbox.reply(connection, reply)
+
+    def size_of(self, shard: ShardId) -> int | None:
+        """The estimate in this host's latest report; None if there has been none."""
+        return self._sizes.sizes.get(shard)
+
+    def _review(self, shard_map: ShardMap, now_us: int) -> None:
+        """Bring loads and timers up to date, and start a walk if one is due. Between surveys nothing needs them."""
+        config, measuring = self._config.planner, self._measuring
+        for voter in self._voters.values():
+            leadership = (voter.raft.term, voter.machine.key_range.end) if _leads(voter) else None
+            voter.load.review(leadership, shard_map.partitioning, 1000 * config.load_window_ms, now_us)
+        if self._timers.review(now_us):
+            measuring.rest_until_us = 0  # Either half may have to be split again.
+        if measuring.may_start(now_us):
+            for voter in self._sizes.to_measure(shard_map, config.split_bytes, now_us)[:1]:
+                measuring.start(voter, now_us)
 
     def _report(self, voter: Voter, size_bytes: int, now_us: int) -> ReplicaReport:
         raft = voter.raft
         followers = followers_of(voter, now_us)
+        measured = self._measuring.result_of(voter)
         return ReplicaReport(
             voter.shard,
             raft.replica,
@@ -192,6 +212,13 @@ class Surveys:
             voter.machine.epoch,
             voter.machine.key_range.end,
             _leads(voter) and is_splitting(voter, self._voters),
+            0 if measured is None else measured.size_bytes,
+            b"" if measured is None else measured.middle,
+            self._measuring.is_walking(voter.shard),
+            voter.load.per_second,
+            voter.load.boundary,
+            self._timers.together_ms(voter.shard, now_us),
+            self._timers.retry_ms(voter.shard, now_us),
         )
 
 
@@ -206,67 +233,3 @@ def _heir(voter: Voter, now_us: int) -> HostId:
         if progress.replica == (raft.transferee or raft.awaited) and not progress.lacks_room:
             return raft.membership.host_of(progress.replica)
     return NO_HOST
-
-
-class ShardSizes:
-    """How large the shards of a host are. Counting would cost every put a read, for the size of what it overwrites.
-
-    So small shards are measured, and the others share the rest of what the state holds: equally where keys are hashed,
-    else by how much was written to each.
-    """
-
-    def __init__(self, store: Store, voters: dict[ShardId, Voter]) -> None:
-        self._store = store
-        self._voters = voters
-        self._samples: dict[ShardId, tuple[Index, int, int]] = {}
-        """The flushed index, the bytes read, and their mean for a row if there is more."""
-        self.unswept_bytes = 0
-        """What replicas that have left still take. It counts as room, or a full host would give all of them away."""
-        self._swept_us = 0
-        self._sizes: dict[ShardId, int] = {}
-        self._state_bytes = 0
-
-    def estimate(self, state_bytes: int, partitioning: Partitioning, now_us: int) -> dict[ShardId, int]:
-        """The bytes of each shard, those that are not flushed yet included."""
-        self._count_unswept(state_bytes, now_us)
-        state_bytes -= self.unswept_bytes
-        self._samples = {shard: self._sample(voter) for shard, voter in self._voters.items()}
-        sizes: dict[ShardId, int] = {}
-        weights: dict[ShardId, int] = {}
-        for shard, (_, read_bytes, row_bytes) in self._samples.items():
-            machine = self._voters[shard].machine
-            sizes[shard] = read_bytes + machine.buffer_bytes
-            state_bytes -= read_bytes
-            if row_bytes:
-                weights[shard] = 1 if partitioning is Partitioning.HASH else 1 + row_bytes * machine.revision
-        total = sum(weights.values())
-        for shard, weight in weights.items():
-            sizes[shard] += max(0, state_bytes) * weight // total
-        self._sizes = sizes
-        return sizes
-
-    def _count_unswept(self, state_bytes: int, now_us: int) -> None:
-        left_bytes = sum([size for shard, size in self._sizes.items() if shard not in self._voters])
-        if now_us >= self._swept_us:
-            self.unswept_bytes = 0
-        if left_bytes:
-            self._swept_us = max(self._swept_us, now_us) + left_bytes // _SWEPT_BYTES_PER_US
-        freed_bytes, self._state_bytes = max(0, self._state_bytes - state_bytes), state_bytes
-        self.unswept_bytes = min(state_bytes, max(0, self.unswept_bytes + left_bytes - freed_bytes))
-
-    def _sample(self, voter: Voter) -> tuple[Index, int, int]:
-        index, known = voter.machine.flushed_index, self._samples.get(voter.shard, (0, 0, 0))
-        if known[0] == index or not voter.serving:
-            return known
-        rows = read_bytes = 0
-        shards = len(self._voters)
-        scan = self._store.scan(voter.shard, b"", b"")
-        try:
-            for key, record in scan:
-                rows += 1
-                read_bytes += len(key) + len(record or b"")
-                if rows * shards > _SAMPLE_ROWS_MAX or read_bytes * shards > _SAMPLE_BYTES_MAX:
-                    return index, read_bytes, read_bytes // rows
-        finally:
-            scan.close()
-        return index, read_bytes, 0

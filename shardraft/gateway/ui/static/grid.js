@@ -46,7 +46,8 @@ export function renderGrid(data = latest) {
     html("tbody", {}, data.hosts.map((host) => hostRow(host, shards, shown, data.placement))),
     html("tfoot", {},
       footer("Shard size", (shard) => size(shard.size)),
-      footer("Shard writes/s", (shard) => compact(shard.writes)))));
+      footer("Shard writes/s", (shard) => compact(shard.writes)),
+      footer("Shard load/s, with reads", (shard) => compact(data.placement.loads?.[shard.id])))));
 }
 
 const searched = () => byId("shard-search").valueAsNumber;

@@ -1,7 +1,7 @@
 // The moves in progress, and the planner's next steps with their reasons.
 
 import { badge, empty, html, render } from "./dom.js";
-import { count, sentence } from "./format.js";
+import { count, sentence, size } from "./format.js";
 
 const STEPS_SHOWN = 8;
 
@@ -16,11 +16,16 @@ export function renderPlanner({ placement, shards }) {
   const omitted = steps.length - STEPS_SHOWN;
   render("planner",
     html("header", {}, html("h2", {}, "Planner"), badge(tone, state)),
-    html("p", { class: "note padded" }, sentence(explanation)),
+    html("p", { class: "note padded" }, sentence(explanation), !placement.error && ` ${splitsOf(placement)} `,
+      placement.advice && sentence(`${placement.advice}.`)),
     steps.length > 0 && html("ul", { class: "feed" }, steps.slice(0, STEPS_SHOWN)),
     omitted > 0 && html("p", { class: "note padded" }, sentence(`${count(omitted)} more: see \`shardraft plan\`.`)),
     !steps.length && !placement.error &&
-      empty(html("strong", {}, "Nothing to do"), "No move would improve the balance."));
+      empty(html("strong", {}, "Nothing to do"), "No move or split would improve the balance."));
+}
+
+function splitsOf({ is_reshaping, split_bytes }) {
+  return is_reshaping ? `Shards are split at ${size(split_bytes)}, or for load.` : "Shards are not split.";
 }
 
 function stateOf({ error, is_on, coordinator }) {

@@ -1,0 +1,58 @@
+"""How long the planner must leave a shard alone after a split, or after a cancelled one.
+
+The hosts of the shard keep these timers and report them, so a new coordinator and ``shardraft plan`` know them too.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.config import PlannerConfig
+from shardraft.host.counters import Counters
+from shardraft.host.voter import Voter
+from shardraft.types import ShardId
+
+_FIRST_RETRY_LOOKS: Final = 4
+"""The wait after a first cancellation, in ``look_ms``. It doubles with each further one, up to ``avoid_ms``."""
+
+
+class SplitTimers:
+    """Compares each replica with what it was at the previous survey. Every split begins with a survey."""
+
+    def __init__(self, config: PlannerConfig, voters: dict[ShardId, Voter], counters: Counters) -> None:
+        self._counters = counters
+        self._config = config
+        self._voters = voters
+        self._seen: dict[ShardId, tuple[int, bytes]] = {}
+        """The epoch of each replica, and the end of its range."""
+        self._together_until_us: dict[ShardId, int] = {}
+        self._retries: dict[ShardId, tuple[int, int]] = {}
+        """The length of the latest wait in milliseconds, and when it ends."""
+
+    def review(self, now_us: int) -> bool:
+        """Returns whether a shard has been split here since the last call."""
+        before, self._seen = self._seen, {}
+        has_split = False
+        for shard, voter in self._voters.items():
+            machine = voter.machine
+            if voter.is_unfilled:
+                continue
+            self._seen[shard] = machine.epoch, machine.key_range.end
+            epoch, end = before.get(shard, self._seen[shard])
+            if end != machine.key_range.end:
+                has_split = True
+                self._retries.pop(shard, None)
+                for half in (shard, machine.splits.child):
+                    self._together_until_us[half] = now_us + 1000 * self._config.together_ms
+            elif epoch != machine.epoch:
+                self._counters.splits_cancelled += 1
+                doubled_ms = 2 * self._retries.get(shard, (0, 0))[0]
+                wait_ms = min(doubled_ms or _FIRST_RETRY_LOOKS * self._config.look_ms, self._config.avoid_ms)
+                self._retries[shard] = wait_ms, now_us + 1000 * wait_ms
+        return has_split
+
+    def together_ms(self, shard: ShardId, now_us: int) -> int:
+        return max(0, self._together_until_us.get(shard, 0) - now_us) // 1000
+
+    def retry_ms(self, shard: ShardId, now_us: int) -> int:
+        return max(0, self._retries.get(shard, (0, 0))[1] - now_us) // 1000
