@@ -35,11 +35,12 @@ from shardraft.local.layout import (
     settle,
     write_atomically,
 )
-from shardraft.local.sizes import SHARDS_MAX, tiers
+from shardraft.local.sizes import tiers
 from shardraft.local.supervisor import LEVELS, ChildCommand, Supervisor, take_lock
 from shardraft.reporting import EXIT_REFUSED
 from shardraft.requests import StatusReply
 from shardraft.server.gateway_process import GatewayProcess, listen_for_http
+from shardraft.shards.splits import SHARDS_MAX
 from shardraft.transport.sockets import check_listen_address, why_not_connected
 from shardraft.types import Endpoint
 from shardraft_router.endpoints import Certificates, default_data_dir, find_credentials

@@ -16,8 +16,9 @@ import click
 from shardraft.cli.common import endpoint, insist_on_assertions, peer
 from shardraft.cli.environment import EnvironmentCommand
 from shardraft.errors import InvalidArgument
-from shardraft.local.sizes import SHARDS_MAX, check_host_count
+from shardraft.local.sizes import check_host_count
 from shardraft.shards.shard_map import Partitioning
+from shardraft.shards.splits import SHARDS_MAX
 from shardraft.tunnel.allow_list import AllowList
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import LEVEL_NOT_HELD, Endpoint, HostId

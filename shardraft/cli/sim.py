@@ -11,8 +11,9 @@ import click
 
 from shardraft.cli.common import host_count, insist_on_assertions, json_flag, print_json
 from shardraft.cli.terminal import counting, portion
-from shardraft.local.sizes import SHARDS_MAX, tiers
+from shardraft.local.sizes import tiers
 from shardraft.reporting import EXIT_REFUSED
+from shardraft.shards.splits import SHARDS_MAX
 
 if TYPE_CHECKING:
     from shardraft.sim.options import SimulationOptions

@@ -6,8 +6,6 @@ import click
 
 VOTERS = (1, 3, 5)
 """How many voters a group may have."""
-SHARDS_MAX = 1024
-"""Hash partitioning has this many slots, and a shard has at least one."""
 LEARNERS_PER_TIER_MAX = 99
 
 

@@ -22,9 +22,10 @@ from shardraft.admin.view import view_of
 from shardraft.errors import InvalidArgument, Unavailable
 from shardraft.local.fork_server import FORK_SERVER, Fork
 from shardraft.local.layout import ASK_SECONDS_MAX, Layout, Place, Wish, all_work, settle
-from shardraft.local.sizes import SHARDS_MAX, check_host_count, tiers
+from shardraft.local.sizes import check_host_count, tiers
 from shardraft.requests import StatusReply
 from shardraft.server.config_file import read_config
+from shardraft.shards.splits import SHARDS_MAX
 from shardraft.types import NO_HOST, HostId, ShardId
 from shardraft_router.blocking import open_router
 
