@@ -112,13 +112,14 @@ class Cluster:
         *,
         voters_max: int = 5,
         raised: int = FEATURE_LEVEL,
+        partitioning: Partitioning = Partitioning.HASH,
     ) -> None:
         self.config = config or HostConfig()
         self.now_us = 1_000_000
         self.loses: Callable[[int, int, object], bool] = lambda source, target, message: False
         """Whether a message between voter hosts is lost; asked of each, in the order in which they are sent."""
         places = tuple(HostPlace(host, f"host{host}:1") for host in range(1, hosts + 1))
-        self.shard_map = ShardMap.bootstrap(CLUSTER_ID, places, shards, Partitioning.HASH, voters_max=voters_max)
+        self.shard_map = ShardMap.bootstrap(CLUSTER_ID, places, shards, partitioning, voters_max=voters_max)
         self.processes: dict[int, Process] = {}
         self._connection = 100
         for place in places:

@@ -78,15 +78,15 @@ class ShardSizes:
             sizes[shard] += max(0, state_bytes) * weight // total
         for shard, voter in self._voters.items():
             if (measured := self._measuring.result_of(voter)) is not None:
-                grown_size = self._size_since(voter, measured)
-                sizes[shard] = grown_size if shard in weights else min(grown_size, sizes[shard])
+                # A shard that was read in full is known better than by its host's growth.
+                bound = self._bound_by_host(voter, measured) if shard in weights else sizes[shard]
+                sizes[shard] = min(bound, measured.size_bytes + max(0, voter.written_bytes - measured.written_bytes))
         self.sizes = sizes
         return sizes
 
-    def _size_since(self, voter: Voter, measured: Measurement) -> int:
-        """An upper bound: the shard has grown neither by more than was written to it, nor by more than its host."""
-        host_growth = self._measuring.grown_bytes - measured.grown_bytes + voter.machine.buffer_bytes
-        return measured.size_bytes + min(voter.written_bytes - measured.written_bytes, host_growth)
+    def _bound_by_host(self, voter: Voter, measured: Measurement) -> int:
+        """The shard has not grown by more than its host. This keeps overwrites from counting as growth."""
+        return measured.size_bytes + self._measuring.grown_bytes - measured.grown_bytes + voter.machine.buffer_bytes
 
     def to_measure(self, shard_map: ShardMap, split_bytes: int, now_us: int) -> list[Voter]:
         """The leaders that need a walk, the largest first. Call ``estimate`` before."""
@@ -111,7 +111,7 @@ class ShardSizes:
             return shard_map.is_reshaping and size_bytes >= split_bytes
         if splits.parent or splits.child:
             return True  # A boundary may lie anywhere, so the estimate says little.
-        size_bytes_max = self._state_bytes + voter.machine.buffer_bytes
+        size_bytes_max = max(size_bytes, self._state_bytes + voter.machine.buffer_bytes)
         if shard_map.partitioning is Partitioning.HASH:
             # Hashed keys spread evenly unless they have tags; then the shard has had more than its share of writes.
             size_bytes_max = min(size_bytes_max, max(2 * size_bytes, voter.written_bytes))

@@ -1,0 +1,183 @@
+"""Real hosts and their coordinator: from writes, through measurements and reports, to splits."""
+
+from __future__ import annotations
+
+from itertools import combinations, count
+from random import Random
+
+import pytest
+
+from shardraft.config import HostConfig, Limits, PlannerConfig
+from shardraft.host.control.measuring import HALF_SHARE_MIN, REST_PER_WALK
+from shardraft.host.control.sizes import REFRESH_US, REMEASURE_SHARE
+from shardraft.host.events import DiskSpace
+from shardraft.kv.records import HEADER_BYTES
+from shardraft.kv.splits import CANCEL, SplitStep, encode_split_step
+from shardraft.placement.planner import describe, plan
+from shardraft.placement.splits import finishing_request, starting_request
+from shardraft.placement.state import state_of
+from shardraft.raft.entry import EntryKind
+from shardraft.requests import Consistency, ReadRequest
+from shardraft.requests.placement import SurveyRequest, TellMapRequest, map_of, map_to_tell
+from shardraft.shards.keyspace import Partitioning
+from shardraft.shards.marks import MarkKind
+from tests.host.cluster import Cluster, put_batch, write_request
+
+ROW_BYTES = 100
+BOTH = pytest.mark.parametrize("partitioning", list(Partitioning))
+
+
+def names(number, prefix=b""):
+    return [prefix + b"%05d" % each for each in range(number)]
+
+
+class Planned:
+    def __init__(self, partitioning=Partitioning.RANGE, hosts=1, reshaping=True, **planner):
+        config = HostConfig(planner=PlannerConfig(settle_ms=0, **planner), limits=Limits(flush_age_ms_max=200))
+        self.cluster = Cluster(hosts, 1, config, partitioning=partitioning)
+        self.sequences = count(1)
+        for process in self.cluster.processes.values():
+            process.store.size_bytes = 1 << 40  # Only then does the store report how much it holds.
+        for pair in combinations(self.cluster.processes, 2):
+            self.cluster.connect(*pair)
+        self.cluster.run(3)
+        if reshaping:
+            shard_map = map_to_tell(self.survey(), (MarkKind.RESHAPE, 0, 1))
+            for process in self.cluster.processes.values():
+                self.ask(process, TellMapRequest(1, shard_map))
+
+    def ask(self, process, request):
+        process.replies.clear()
+        self.cluster.ask(process, request)
+        self.cluster.settle()
+        return process.replies[-1] if process.replies else None
+
+    def survey(self):
+        for process in self.cluster.processes.values():
+            process.host.step(DiskSpace(self.cluster.now_us, process.store.room()))
+        return [self.ask(process, SurveyRequest(1)) for process in self.cluster.processes.values()]
+
+    def shards(self):
+        return state_of(self.survey()).shards
+
+    def put(self, user_keys):
+        """Each key takes ``ROW_BYTES``."""
+        shard_map, by_shard = map_of(self.survey()), {}
+        for shard, key in map(shard_map.locate, user_keys):
+            by_shard.setdefault(shard.shard, {})[key] = b"v" * (ROW_BYTES - HEADER_BYTES - len(key))
+        for shard, items in by_shard.items():
+            batch = put_batch(1, items, session=b"%016d" % next(self.sequences))
+            assert self.ask(self.cluster.leader_of(shard), write_request(1, shard, batch)).result
+        self.cluster.run(0.3)
+
+    def get(self, key):
+        shard = map_of(self.survey()).shard_of(key).shard
+        self.ask(self.cluster.leader_of(shard), ReadRequest(1, shard, 1, 1000, Consistency.LINEARIZABLE, [key]))
+
+    def coordinate(self, rounds):
+        for _ in range(rounds):
+            decision = self.cluster.leader_of(1).host.surveys.steward.decide(self.survey(), self.cluster.now_us)
+            for host, request in decision.splits:
+                self.ask(self.cluster.processes[host], request)
+            self.cluster.run(0.5)
+
+    def record_split(self, boundary):
+        self.ask(self.cluster.leader_of(1), starting_request(self.survey(), 1, boundary, 2000))
+        self.cluster.run(0.1)
+
+    def plan(self):
+        return "\n".join(map(describe, plan(state_of(self.survey()))))
+
+
+@BOTH
+def test_a_large_shard_is_split_until_all_parts_are_small_enough(partitioning):
+    planned = Planned(partitioning, hosts=3, split_bytes=300 * ROW_BYTES)
+    planned.put(names(1000))
+    planned.coordinate(20)
+    sizes = [shard.size_bytes for shard in planned.shards()]
+    assert sizes == pytest.approx([250 * ROW_BYTES] * 4, rel=0.1)
+    assert all(shard.together_ms for shard in planned.shards())
+    planned.cluster.now_us += 1000 * PlannerConfig().together_ms
+    assert not any(report.together_ms for reply in planned.survey() for report in reply.replicas)
+
+
+def test_nothing_is_walked_or_split_while_reshaping_is_off():
+    planned = Planned(reshaping=False, split_bytes=ROW_BYTES)
+    planned.put(names(3000))
+    planned.coordinate(4)
+    assert [(shard.measured_bytes, shard.is_measuring) for shard in planned.shards()] == [(0, False)]
+
+
+@pytest.mark.parametrize(("partitioning", "boundary"), [(Partitioning.RANGE, b"03"), (Partitioning.HASH, b"\1\x80")])
+def test_uneven_halves_have_their_own_sizes(partitioning, boundary):
+    planned = Planned(partitioning)
+    planned.put(names(4000))
+    planned.put(names(8000)[4000:])
+    planned.record_split(boundary)
+    planned.coordinate(5)
+    assert [shard.size_bytes for shard in planned.shards()] == pytest.approx([300_000, 500_000], rel=0.03)
+
+
+@pytest.mark.parametrize(("others", "shards"), [(100 // HALF_SHARE_MIN - 1, 1), (100 // HALF_SHARE_MIN, 2)])
+def test_a_large_tag_sheds_only_parts_that_are_worth_a_shard(others, shards):
+    planned = Planned(split_bytes=100 * ROW_BYTES)
+    planned.put(names(others) + names(200, b"{tag}"))
+    planned.coordinate(8)
+    assert len(planned.shards()) == shards
+    assert "cannot be divided" in planned.plan()
+
+
+def test_a_shard_is_measured_again_only_after_enough_change_and_a_rest():
+    planned = Planned(split_bytes=100 * ROW_BYTES)
+    planned.put(names(3200, b"{tag}"))
+    measuring, began_us = planned.cluster.leader_of(1).host.measuring, planned.cluster.now_us
+    assert planned.shards()[0].is_measuring
+    while measuring.is_walking(1):
+        planned.cluster.run(0.004)
+    took_us = planned.cluster.now_us - began_us
+    assert measuring.rest_until_us == planned.cluster.now_us + REST_PER_WALK * took_us
+    planned.put(names(3200 // REMEASURE_SHARE // 2, b"{tag}"))
+    assert not planned.shards()[0].is_measuring
+    planned.put(names(3200 // REMEASURE_SHARE, b"{tag}"))
+    assert planned.shards()[0].is_measuring
+
+
+def test_a_shard_far_below_the_limit_is_seldom_measured_again():
+    planned = Planned()
+    planned.put(names(3000))
+    planned.record_split(b"z")
+    planned.coordinate(4)
+    planned.put(names(3000))
+    assert not planned.shards()[0].is_measuring
+    planned.cluster.run(REFRESH_US / 1e6)
+    assert planned.shards()[0].is_measuring
+
+
+def test_each_cancelled_split_doubles_the_wait_up_to_a_limit():
+    planned, waits_ms = Planned(avoid_ms=5000), []
+    leader = planned.cluster.leader_of(1)
+    for _ in range(3):
+        planned.record_split(b"m")
+        cancel(planned, finishing_request(planned.survey(), 2000))
+        waits_ms.append(planned.shards()[0].retry_ms)
+    assert waits_ms == [2000, 4000, 5000]
+    assert leader.host.outbox.counters.splits_cancelled == 3
+
+
+def cancel(planned, request):
+    host = planned.cluster.leader_of(1).host
+    host.voters[1].raft.propose(
+        EntryKind.SPLIT, encode_split_step(SplitStep(CANCEL, request.intent)), planned.cluster.now_us
+    )
+    host.touch(host.voters[1])
+    planned.cluster.run(0.1)
+
+
+@pytest.mark.parametrize(("keys", "shards"), [(100, 2), (1, 1)])
+def test_reads_split_a_shard_unless_they_are_for_one_key(keys, shards):
+    planned, random = Planned(hosts=3, load_window_ms=500, busy_operations_per_second=100), Random(1)
+    for _ in range(5):
+        for _ in range(80):
+            planned.get(random.choice(names(keys)))
+        planned.coordinate(1)
+    assert len(planned.shards()) == shards
