@@ -8,7 +8,7 @@ from contextlib import closing
 
 from shardraft.admin import checks, operations, splits
 from shardraft.admin.backup import BackupSink, back_up
-from shardraft.admin.health import Health, health_of
+from shardraft.admin.health import Health, health_of, needs_planner_state
 from shardraft.admin.members import WITHIN_SECONDS, MemberChange, ShardChange, change_hosts
 from shardraft.admin.procedure import OnProgress, Procedure, Result
 from shardraft.admin.recover import RecoveryPlan, SavedBackup, recover
@@ -27,7 +27,7 @@ from shardraft.requests.placement import SurveyReply
 from shardraft.shards.marks import AWAY_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
-from shardraft_router.cluster_view import collect_view
+from shardraft_router.cluster_view import collect_state, collect_view
 from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import check_key
 from shardraft_router.driver import Driver
@@ -66,7 +66,10 @@ class Admin:
 
         With ``can_stop``, the result's ``can_stop.safe`` says whether that host can be stopped now.
         """
-        return health_of(await self.view(prove_ages=True, timeout_seconds=timeout_seconds), can_stop)
+        deadline_us = self._driver.begin(timeout_seconds)
+        view = await collect_view(self._driver, deadline_us, prove_ages=True, learners=True)
+        state = await collect_state(self._driver, view, deadline_us) if needs_planner_state(view) else None
+        return health_of(view, can_stop, state)
 
     async def transfer(self, shard: ShardId, host: HostId, *, timeout_seconds: float | None = None) -> TransferReply:
         """Transfer the leadership of ``shard`` to ``host``. The planner may rebalance it after two minutes.

@@ -8,9 +8,11 @@ from typing import Final
 
 import attrs
 
-from shardraft.admin.view import ClusterView, Unreachable, view_of
+from shardraft.admin.view import ClusterView, Unreachable, is_mid_split, view_of
 from shardraft.errors import Unavailable
+from shardraft.placement.state import ClusterState, state_of
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
+from shardraft.requests.placement import SurveyReply, SurveyRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST
 from shardraft_router.core import Question
@@ -19,6 +21,9 @@ from shardraft_router.dispatcher import now_us
 from shardraft_router.driver import Driver
 
 PROVE_AGES_MS: Final = 2_000
+NEW_SHARD_WAIT_US_MAX: Final = 2_000_000
+"""A new shard that still lags behind its parent after this long is shown as it is."""
+_NEW_SHARD_POLL_SECONDS: Final = 0.1
 
 
 async def ask_hosts(driver: Driver, endpoints: Iterable[str], question: Question, deadline_us: int) -> list[HostCall]:
@@ -54,6 +59,26 @@ async def ask_statuses(
 
 
 async def collect_view(driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool) -> ClusterView:
+    """Waits briefly for the new shard of a split to start, which would otherwise look like an outage."""
+    began_us = now_us()
+    until_us = min(began_us + NEW_SHARD_WAIT_US_MAX, (began_us + deadline_us) // 2)
+    while True:
+        view = await _look(driver, deadline_us, prove_ages=prove_ages, learners=learners)
+        if not is_mid_split(view) or now_us() >= until_us:
+            return view
+        await driver.sleep(_NEW_SHARD_POLL_SECONDS)
+
+
+async def collect_state(driver: Driver, view: ClusterView, deadline_us: int) -> ClusterState | None:
+    """The planner's state, from the hosts that are reachable in ``view``. None if no host gives its report."""
+    reachable = {reply.host for reply in view.hosts}
+    endpoints = [each.endpoint for each in (view.shard_map.hosts if view.shard_map else ()) if each.host in reachable]
+    calls = await ask_hosts(driver, endpoints, SurveyRequest, deadline_us)
+    replies = [call.reply for call in calls if isinstance(call.reply, SurveyReply)]
+    return state_of(replies) if replies else None
+
+
+async def _look(driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool) -> ClusterView:
     maps, calls = await ask_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
     # The router's own map may still name hosts that were removed, which must not count as unreachable.
     shard_map = reduce(ShardMap.joined_with, maps) if maps else driver.core.shard_map

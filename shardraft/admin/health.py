@@ -8,7 +8,10 @@ from typing import Any, Final, Literal, TypeAlias
 import attrs
 
 from shardraft.admin.view import ClusterView, ShardView
+from shardraft.placement.reshaping import dominant_shard
+from shardraft.placement.state import ClusterState
 from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, StatusReply, StuckTransactions, named
+from shardraft.shards.splits import SPLITS_LEVEL
 from shardraft.types import NO_HOST, HostId, ShardId
 
 Verdict: TypeAlias = Literal["healthy", "degraded", "unavailable"]
@@ -30,6 +33,8 @@ _REMEDIES: Final = {
     "learner-unreachable": "start it, or check the address that it advertises",
     "learner-stale": "find the slow or broken link with `shardraft tree`",
     "transactions-stuck": "repair the shard that they wait for, or the network between the leaders; they then finish",
+    "split-stuck": "restore the quorum of that shard; the split then finishes by itself",
+    "shard-dominant": "allow splits with `shardraft reshape --on`; first read its --help if you have routers of 0.1.0",
     "outdated-backup": "upgrade the program that makes backups, and take a new one",
     "disk-space": "free disk space on that machine, delete keys, or add a host",
     "certificate": "renew the certificate; the log of that process has the details",
@@ -80,8 +85,11 @@ class Health:
         return attrs.asdict(self)
 
 
-def health_of(view: ClusterView, can_stop: HostId | None = None) -> Health:
-    """Judge the cluster and, if ``can_stop`` is given, whether that host can be stopped now."""
+def health_of(view: ClusterView, can_stop: HostId | None = None, state: ClusterState | None = None) -> Health:
+    """Judge the cluster and, if ``can_stop`` is given, whether that host can be stopped now.
+
+    The findings about splits come from ``state``; see ``needs_planner_state``.
+    """
     stop = None if can_stop is None else check_stop(view, can_stop)
     if not view.hosts or not view.shards:
         return Health("unavailable", (_cluster_unreachable(view),), stop)
@@ -94,9 +102,18 @@ def health_of(view: ClusterView, can_stop: HostId | None = None) -> Health:
     findings += [*conflict_findings(view), *domain_warnings(view)]
     # A conflict is the cause of unreachable hosts and missing replicas, so it comes before them.
     findings += _stuck_transactions(view)
+    if state is not None and not view.address_problem:
+        findings += [*_stuck_split(view, state), *_dominant_shard(state)]
     findings.sort(key=lambda finding: (_WORST_FIRST.index(finding.severity), finding.code != _CONFLICT))
     worst: Severity = findings[0].severity if findings else "warning"
     return Health("healthy" if worst == "warning" else worst, tuple(findings), stop)
+
+
+def needs_planner_state(view: ClusterView) -> bool:
+    """Whether there can be a finding about splits. If not, a health check saves a round of requests."""
+    if view.shard_map is None or view.level.in_use < SPLITS_LEVEL:
+        return False
+    return not view.all_led or not view.shard_map.is_reshaping
 
 
 def check_stop(view: ClusterView, host: HostId) -> StopCheck:
@@ -210,6 +227,28 @@ def _stuck_transactions(view: ClusterView) -> Iterator[Finding]:
             f"waiting for shard {awaited}{'' if leaders.get(awaited) else ', which has no leader'}"
         )
         yield _finding("degraded", "transactions-stuck", reason, (), [awaited])
+
+
+def _stuck_split(view: ClusterView, state: ClusterState) -> Iterator[Finding]:
+    """The coordinator finishes or cancels a split within seconds, unless one of its two shards has no leader."""
+    leaderless = {shard.shard for shard in view.shards if shard.leader == NO_HOST}
+    if state.unfinished_split in leaderless:
+        reason = f"the split of shard {state.unfinished_split} waits for that shard's leader, and blocks further splits"
+        yield _finding("degraded", "split-stuck", reason, (), [state.unfinished_split])
+    splitting = {shard.shard for shard in state.shards if shard.is_splitting}
+    latest_children = {split.parent: split.child for split in (view.shard_map.splits if view.shard_map else ())}
+    for parent, child in sorted(latest_children.items()):
+        if parent in splitting and child in leaderless:
+            reason = f"shard {child} has not started since it was split from shard {parent}, whose replicas cannot move"
+            yield _finding("degraded", "split-stuck", reason, (), [child])
+
+
+def _dominant_shard(state: ClusterState) -> Iterator[Finding]:
+    shard = dominant_shard(state)
+    if shard is not None:
+        percent = 100 * shard.size_bytes // sum(each.size_bytes for each in state.shards)
+        reason = f"shard {shard.shard} holds {percent} % of the data, and reshaping is off"
+        yield _finding("warning", "shard-dominant", reason, (), [shard.shard])
 
 
 def _of_process(reply: StatusReply) -> Iterator[Finding]:

@@ -100,7 +100,7 @@ def change_hosts(
         planner = state_of((yield from operations.host_reports()))
     if planner and change.add in planner.hosts and planner.hosts[change.add].drain:
         yield from operations.set_mark(MarkKind.DRAIN, change.add, 0)
-    rollout = _Rollout(change, planner, until_us, on_progress)
+    rollout = _Rollout(change, planner, until_us, on_progress, is_for_all_shards=shard is None)
     yield from rollout.run(shards)
     if change.remove and shard is None:
         if planner and change.remove in planner.hosts:
@@ -187,9 +187,16 @@ class _Rollout:
     """Changes several shards at a time. They share one status poll, so polling does not grow with their number."""
 
     def __init__(
-        self, change: MemberChange, planner: ClusterState | None, until_us: float, on_progress: OnProgress
+        self,
+        change: MemberChange,
+        planner: ClusterState | None,
+        until_us: float,
+        on_progress: OnProgress,
+        *,
+        is_for_all_shards: bool,
     ) -> None:
         self._change = change
+        self._is_for_all_shards = is_for_all_shards
         self._is_planner_on = planner is not None and not planner.is_off
         self._usable = (
             [each.host for each in planner.hosts.values() if each.answers and not each.drain] if planner else []
@@ -201,6 +208,7 @@ class _Rollout:
 
     def run(self, shards: Sequence[ShardView]) -> Procedure[None]:
         queue = deque(each.shard for each in shards if self._change.applies_to(each))
+        seen = {each.shard for each in shards}
         while queue or self._active:
             while queue and len(self._active) < CONCURRENT_SHARDS_MAX:
                 task = _Task(queue.popleft(), self._change, (yield from now()))
@@ -208,6 +216,11 @@ class _Rollout:
                 yield from report(self._on_progress, f"shard {task.shard}: {task.change}")
                 yield from self._guarded(task, self._request(task, may_retry=self._is_planner_on))
             views = {each.shard: each for each in (yield from _view()).shards}
+            if self._is_for_all_shards:
+                # A shard that is split before its turn passes its old voters on to the new shard.
+                new = [each for each in views.values() if each.shard not in seen and each.voters]
+                seen.update(each.shard for each in new)
+                queue.extend(each.shard for each in new if self._change.applies_to(each))
             for task in list(self._active.values()):
                 step = self._follow if task.refusal is None else self._retry
                 yield from self._guarded(task, step(task, views.get(task.shard)))

@@ -192,6 +192,22 @@ def view_of(
     return ClusterView(hosts, shards, learners, level, edges, tuple(ordered), tuple(unreachable), shard_map=shard_map)
 
 
+def is_mid_split(view: ClusterView) -> bool:
+    """Whether the latest split's new shard lags behind its parent, as it does for a moment after every split."""
+    if view.shard_map is None:
+        return False
+    if any(view.shard_map.shard_by_id(shard.shard) is None for shard in view.shards):
+        return view.shard_map.is_reshaping  # The maps were read before the split, the statuses after it.
+    if not view.shard_map.splits:
+        return False
+    split, shards = view.shard_map.splits[-1], {shard.shard: shard for shard in view.shards}
+    parent, child = shards[split.parent], shards[split.child]
+    if parent.voters == child.voters and not set(parent.in_sync) <= set(child.in_sync):
+        return True
+    filled = [{each.shard for each in reply.shards if each.applied_index} for reply in view.processes if reply.tier]
+    return any(split.parent in each and split.child not in each for each in filled)
+
+
 def _level_view(hosts: Sequence[StatusReply]) -> LevelView:
     levels = {reply.host: reply.level for reply in hosts}
     in_use = max((level.in_use for level in levels.values()), default=0)

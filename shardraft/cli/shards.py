@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -17,6 +18,9 @@ from shardraft.cli.common import (
     with_router,
 )
 from shardraft.placement.state import ClusterState, ShardState, state_of
+from shardraft.reporting import shown
+from shardraft.requests.placement import map_of
+from shardraft.shards.shard_map import Partitioning, Shard, ShardMap
 from shardraft.types import ShardId
 
 if TYPE_CHECKING:
@@ -31,10 +35,17 @@ _SAMPLE_SECONDS: Final = 0.5
 def shards_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> None:
     """Show each shard: its leader and voters, its size and load, and where it is moving.
 
-    Sizes are estimates, of one replica. Load is writes per second, measured for half a second.
+    Sizes are estimates, of one replica. Load is writes per second, measured for half a second. A shard's keys begin at
+    the slot or key under "from", and end where the next higher shard's begin.
     """
-    state, loads = with_router(target_of(endpoints, timeout_seconds), measure_load)
-    values = [_shard_value(state, shard, loads[shard.shard]) for shard in state.shards]
+
+    async def look(router: Router) -> list[dict[str, Any]]:
+        state, loads = await measure_load(router)
+        shard_map = map_of(await router.admin.survey())  # Read last, so that it has every shard of the state.
+        starts = {shard.shard: _start_value(shard_map, shard) for shard in shard_map.shards}
+        return [_shard_value(state, shard, loads[shard.shard]) | starts.get(shard.shard, {}) for shard in state.shards]
+
+    values = with_router(target_of(endpoints, timeout_seconds), look)
     if as_json:
         print_json({"shards": values})
         return
@@ -47,10 +58,11 @@ def shards_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
             format_size(each["size_bytes"]),
             f"{each['writes_per_second']:,}",
             ", ".join(f"{listed(each[name])} {name}" for name in notes if each[name]) or "ok",
+            f"slot {each['first_slot']}" if "first_slot" in each else each.get("start", "?") or "(lowest key)",
         ]
         for each in values
     ]
-    print_rows(("shard", "leader", "voters", "size", "writes/s", "replicas"), rows)
+    print_rows(("shard", "leader", "voters", "size", "writes/s", "replicas", "from"), rows)
 
 
 async def measure_load(router: Router) -> tuple[ClusterState, dict[ShardId, int]]:
@@ -79,6 +91,13 @@ def _shard_value(state: ClusterState, shard: ShardState, load: int) -> dict[str,
         "size_bytes": shard.size_bytes,
         "writes_per_second": load,
     }
+
+
+def _start_value(shard_map: ShardMap, shard: Shard) -> dict[str, Any]:
+    start = shard.key_range.start
+    if shard_map.partitioning is Partitioning.HASH:
+        return {"first_slot": int.from_bytes(start, "big")}
+    return {"start": shown(start), "start_base64": base64.b64encode(start).decode()}
 
 
 def print_rows(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:

@@ -84,7 +84,7 @@ class ProcessCluster:
         caught_up = (
             len(view.hosts) == len(self.hosts)
             and len(view.learners) == len(self.learners)
-            and len(view.shards) == self.shards
+            and len(view.shards) >= self.shards  # Splits add shards.
             and view.all_led
             and not any(entries > behind_max for shard in view.shards for _, entries in shard.behind)
             and not any(_is_behind(learner.lag_entries, behind_max) for learner in view.learners)
