@@ -3,6 +3,7 @@
 import re
 
 import anyio
+import attrs
 import pytest
 
 from shardraft import testing
@@ -122,6 +123,16 @@ async def test_rates_are_unknown_until_measured_and_follow_the_number_of_shards(
     assert (await cluster.after(2))["history"][-1]["reads"] is None
     assert (await cluster.after(2 * GAP_SECONDS_MAX))["history"][-1]["reads"] is None
     assert len((await cluster.after(HISTORY_SECONDS_MAX + 1))["history"]) == 1
+
+
+@pytest.mark.trio
+async def test_the_page_suggests_reshaping_and_does_not_invent_loads():
+    cluster = Surveyed(shards=1)
+    report = cluster._report
+    cluster._report = lambda host, shard: attrs.evolve(report(host, shard), size_bytes=1 << 30)
+    placement = (await cluster.after(0))["placement"]
+    assert "shardraft reshape --on" in placement["advice"]
+    assert (placement["is_reshaping"], placement["loads"]) == (False, {1: None})
 
 
 @pytest.mark.trio
