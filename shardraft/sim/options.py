@@ -182,6 +182,19 @@ def vary_workload(random: Random) -> WorkloadOptions:
     )
 
 
+def lower_split_limits(config: HostConfig, seed: int) -> HostConfig:
+    """Limits at which the planner splits, and swaps leaders, with the little data and load of a simulated world."""
+    pick = Random(seed + 4).choice
+    planner = attrs.evolve(
+        config.planner,
+        split_bytes=pick((800, 1_500, 1 << 20)),
+        together_ms=pick((0, 2_000)),
+        load_window_ms=pick((1_000, 3_000)),
+        busy_operations_per_second=pick((10, 10_000)),
+    )
+    return attrs.evolve(config, planner=planner)
+
+
 def lower_limits(config: HostConfig, seed: int) -> HostConfig:
     """The same with limits that clients do not know of. Drawn apart, so that other worlds stay what they are."""
     pick = Random(seed).choice

@@ -168,6 +168,9 @@ class Stewards:
             self.placement.check_decision(process, replies, decision)
         for node in decision.behind:
             self.tell(process.node, node, TellMapRequest(0, decision.shard_map))
+        if decision.new_split is not None:
+            world.note(f"steward {process.node}: {describe(decision.new_split)}")
+            world.count("planned: split")
         for leader, request in decision.splits:
             self._acted_us = world.agenda.now_us
             self.ask(process.node, leader, request, lambda reply: None)

@@ -45,7 +45,15 @@ from shardraft.sim.levels import LevelLinks
 from shardraft.sim.locks import LockWorkload
 from shardraft.sim.network import LinkQuality, Network, Node
 from shardraft.sim.operator import Operator
-from shardraft.sim.options import SimulationOptions, crowd, lower_limits, vary_config, vary_router, vary_workload
+from shardraft.sim.options import (
+    SimulationOptions,
+    crowd,
+    lower_limits,
+    lower_split_limits,
+    vary_config,
+    vary_router,
+    vary_workload,
+)
 from shardraft.sim.peers import ParentDialer, PeerLinks
 from shardraft.sim.process import Process
 from shardraft.sim.readers import ReplicaReaders
@@ -78,11 +86,7 @@ class World:
         self.agenda = Agenda()
         self.trace = Trace(listener)
         self.network = Network(self.agenda, self.random)
-        self.config: HostConfig = options.config or vary_config(self.random)
-        if options.crowded:
-            self.config = lower_limits(self.config, options.seed)
-        if options.locks and options.seed % 2:
-            self.config = attrs.evolve(self.config, limits=attrs.evolve(self.config.limits, expiry_rows_max=1))
+        self.config = self._make_config()
         self.codec = PlainCodec()
         self.trail: deque[str] = deque(maxlen=TRAIL_LINES)
         self.happened: dict[str, int] = {}
@@ -138,6 +142,17 @@ class World:
                 self.network.lines[client.node] = workload.bytes_per_second
 
     # Making it.
+
+    def _make_config(self) -> HostConfig:
+        options = self.options
+        config = options.config or vary_config(self.random)
+        if options.crowded:
+            config = lower_limits(config, options.seed)
+        if options.splits and options.planner and options.config is None:
+            config = lower_split_limits(config, options.seed)
+        if options.locks and options.seed % 2:
+            config = attrs.evolve(config, limits=attrs.evolve(config.limits, expiry_rows_max=1))
+        return config
 
     def _make_map(self) -> ShardMap:
         options, cluster_id = self.options, self.random.randbytes(16)

@@ -7,10 +7,12 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from shardraft.host.events import PeerConnected, PeerDisconnected, PeerFrameReceived
+from shardraft.kv.records import HEADER_BYTES
 from shardraft.placement.coordinator import Decision
 from shardraft.placement.planner import Action, Step, describe
 from shardraft.placement.state import ClusterState, state_of
 from shardraft.requests.placement import SurveyReply
+from shardraft.shards.boundaries import MiddleFinder
 from shardraft.shards.marks import MarkKind, gist
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process
@@ -60,6 +62,16 @@ class Placement:
             self._check_patience(steward, state, decision)
         for move in decision.moves:
             self._check_step(steward, state, move.step)
+        if decision.new_split is not None:
+            self._check_split(state, decision, decision.new_split)
+
+    def _check_split(self, state: ClusterState, decision: Decision, step: Step) -> None:
+        what, shard = describe(step), next(each for each in state.shards if each.shard == step.shard)
+        _must(state.is_reshaping and not state.is_off, f"a split is planned although that is switched off: {what}")
+        _must(not state.unfinished_split, f"a split is planned before the previous one has ended: {what}")
+        _must(not shard.retry_ms, f"a cancelled split is repeated at once: {what}")
+        is_moved = shard.is_changing or any(move.step.shard == step.shard for move in decision.moves)
+        _must(not is_moved, f"a shard is split and moved at once: {what}")
 
     def _check_silence(self, state: ClusterState, replies: Sequence[SurveyReply], host: HostId) -> None:
         now_us, dead_ms = self._world.agenda.now_us, self._config.dead_after_ms
@@ -99,6 +111,7 @@ class Placement:
         _must(len(after) != 2 or len(shard.voters) > 1, f"a shard grows to two voters: {what}")
         is_needless = " holds " in step.reason and self._spread(after) < self._spread(shard.voters)
         _must(not is_needless, f"replicas were put together in a domain for evenness: {what}")
+        _must(not (" holds " in step.reason and shard.together_ms), f"the halves of a split are separated: {what}")
         for host in step.remove:
             is_spared = state.hosts[host].away_ms > 0 and not state.hosts[host].drain and bool(step.add)
             _must(not is_spared or state.hosts[host].answers, f"a host that is away is replaced: {what}")
@@ -135,6 +148,19 @@ class Placement:
                     gain = self._spread({*hosts, other} - {host}) - self._spread(hosts)
                     _must(gain <= 0, f"replicas of shard {shard} share a domain, and need not")
                     _must(gain < 0 or holds[host] - holds[other] < 2, f"replicas are not even: {voters}")
+            if world.shard_map.is_reshaping and all(self._works(shard, host) for host in hosts):
+                self._check_size(shard)
+
+    def _works(self, shard: ShardId, host: HostId) -> bool:
+        return host not in self._world.absent and shard not in self._world.processes[host].stopped
+
+    def _check_size(self, shard: ShardId) -> None:
+        finder = MiddleFinder(self._world.shard_map.partitioning)
+        for key, _, value in self._world.invariants.oracle(shard).ordered():
+            finder.add(key, len(key) + HEADER_BYTES + len(value))
+        _, lower_bytes = finder.middle()
+        is_overdue = min(lower_bytes, finder.size - lower_bytes) >= self._config.split_bytes
+        _must(not is_overdue, f"shard {shard} holds {finder.size} bytes, and has not been split")
 
     def _usable(self) -> list[HostId]:
         """The living hosts, less those whose drain can be carried out. All must agree on the drains and the voters."""
