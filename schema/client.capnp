@@ -55,10 +55,13 @@ enum Consistency {
   bounded @2;
   # At most `ageUsMax` old, or refused as tooStale. Any replica answers.
   atLeast @3;
-  # Not before `indexMin`, or refused as notYet. Any replica answers.
+  # Not before `indexMin`, or refused as notYet. Any replica answers. While reshaping is on, and for good after the
+  # first split, it is answered as `bounded` with an age of 0: the client's token may be of other ranges than its map.
   snapshot @4;
   # Keys of any shards at one moment. The leader of the lowest key's shard answers with all values, or with
   # tooLarge. Not for scans. Needs feature level 2.
+  atLeastInEpoch @5;
+  # Not before `indexMin`, from a client that has checked that its token is of the same epoch as its map.
 }
 
 struct ReadRequest {

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+import attrs
+
 from shardraft import __version__, build
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
 from shardraft.host.control.administration import Administration
@@ -46,6 +48,7 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft.requests.placement import MoveRequest, SurveyRequest, TellMapRequest
+from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import HostId, ShardId
 
 _MEETING_US: Final = 5_000_000
@@ -222,6 +225,9 @@ class Clients:
             self._read_snapshot(replica, pending)
             return
         if request.consistency is not Consistency.LINEARIZABLE:
+            if request.consistency is Consistency.AT_LEAST and self._may_split():
+                # The client ignores epochs. A lagging parent would miss a write that its token has under the child.
+                request = attrs.evolve(request, consistency=Consistency.BOUNDED, age_us_max=0)
             self._proofs.read(replica, pending, request, now_us)
             return
         assert isinstance(replica, Voter), "a linearizable read at a learner was refused"
@@ -229,6 +235,10 @@ class Clients:
             pending.contended = self._reservations.is_contended(request.keys)
         replica.read(pending)
         self._touch(replica)
+
+    def _may_split(self) -> bool:
+        shard_map = self._places.shard_map
+        return shard_map is not None and (shard_map.epoch > FIRST_EPOCH or shard_map.is_reshaping)
 
     def _read_snapshot(self, replica: Replica, pending: Pending) -> None:
         assert isinstance(pending.request, ReadRequest), "a snapshot scan was refused"

@@ -35,6 +35,7 @@ from shardraft.raft.log import RaftLog
 from shardraft.raft.membership import decode_membership
 from shardraft.raft.ready import HardState, LogWrite
 from shardraft.requests import Consistency, ReadReply, ReadRequest, ScanReply, ScanRequest
+from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import NEVER_US, NO_REPLICA, HostId, Index, ShardId, Term
 
 _APPLY_BYTES_MAX: Final = 4 << 20
@@ -304,12 +305,15 @@ class Replica:
         return _SCAN_BYTES + page.spent_bytes
 
     def check_read(self, request: ReadRequest | ScanRequest) -> None:
-        """The door's check of a read; raises ``InvalidArgument``."""
+        """The door's check of a read; raises ``InvalidArgument`` or ``WrongShard``."""
         if isinstance(request, ReadRequest):
             if not 0 < len(request.keys) <= self._limits.read_keys_max:
                 raise InvalidArgument(f"a read names 1 to {self._limits.read_keys_max} keys", shard=self.shard)
         elif request.consistency is Consistency.SNAPSHOT:
             raise InvalidArgument("a scan cannot be a snapshot: name the keys in a read", shard=self.shard)
+        elif request.epoch > FIRST_EPOCH and request.end and request.end <= request.start:
+            # Routers of 0.1.0 and earlier retry a page at its former shard, and cut it off at that shard's new end.
+            raise WrongShard(epoch=self.machine.epoch, shard=self.shard)
         elif request.limit <= 0 or (request.end and request.end <= request.start):
             raise InvalidArgument("a scan needs a positive limit and an end after its start", shard=self.shard)
 

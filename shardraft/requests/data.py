@@ -23,9 +23,11 @@ class Consistency(IntEnum):
     BOUNDED = 2
     """At most ``age_us_max`` old when the request arrives, and not before ``index_min``."""
     AT_LEAST = 3
-    """Not before ``index_min``."""
+    """Not before ``index_min``. Where shards may be split, hosts answer it as ``BOUNDED`` with an age of 0."""
     SNAPSHOT = 4
     """Keys of any shards at one moment, read by a transaction that the shard of the lowest key coordinates."""
+    AT_LEAST_IN_EPOCH = 5
+    """Not before ``index_min``, from a client that has checked that its token is of the same epoch as its map."""
 
 
 @attrs.frozen(slots=True)

@@ -63,13 +63,14 @@ def test_a_refused_batch_does_not_fail_the_others():
     assert world.cluster.applied == dict.fromkeys([b"a", b"b", b"e", b"f"], 1)
 
 
-def test_a_split_moves_whole_batches():
+def test_a_split_moves_whole_batches_and_makes_a_transaction_of_one_that_it_divides():
     world = start()
     calls = [pair(world, *each) for each in [(b"a", b"b"), (b"c", b"d", 9), (b"e", b"x"), (b"y", b"z")]]
     world.cluster.split(1, 2, b"m")
     world.pass_time(1)
-    assert [call.error and type(call.error) for call in calls] == [None, Conflict, InvalidArgument, None]
-    assert world.cluster.applied == dict.fromkeys([b"a", b"b", b"y", b"z"], 1)
+    assert [call.error and type(call.error) for call in calls] == [None, Conflict, None, None]
+    assert world.cluster.applied == dict.fromkeys([b"a", b"b", b"y", b"z"], 1)  # This cluster runs no transactions.
+    assert [list(batch.keys) for batch in world.cluster.batches if batch.cross_shard][0] == [b"e", b"x"]
 
 
 @pytest.mark.parametrize("change", [{"groups": (1,)}, {"atomic": True}])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from shardraft.errors import Conflict, InvalidArgument, Unavailable, WrongShard
+from shardraft.errors import Conflict, Unavailable, WrongShard
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import (
     ClientRequest,
@@ -197,17 +197,13 @@ def test_a_whole_shard_that_is_gone_leaves_nothing_behind() -> None:
     assert set(cluster.applied.values()) == {1}
 
 
-def test_an_atomic_batch_moves_whole_or_is_refused_when_a_split_tears_it() -> None:
+def test_an_atomic_batch_in_one_half_moves_whole() -> None:
     cluster = FakeCluster(shards=1)
     seen = world(cluster)
-    low = next(key for key in KEYS if cluster.shard_map.locate(key)[1] < MIDDLE)
     high = next(key for key in KEYS if cluster.shard_map.locate(key)[1] >= MIDDLE)
-    torn = seen.core.write_atomic(puts((low, b"torn"), (high, b"torn")), seen.deadline())
     moved = seen.core.write_atomic(puts((high, b"1"), (high, b"2")), seen.deadline())
     cluster.split(1, 2, MIDDLE)
     seen.pass_time(1)
-    assert isinstance(torn.error, InvalidArgument)
-    assert torn.error.applied == "no"
     assert moved.error is None
     assert cluster.applied == {b"1": 1, b"2": 1}
 

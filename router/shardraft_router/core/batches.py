@@ -113,15 +113,15 @@ class FrozenBatch:
 
     ``calls`` are coalesced puts and deletes, or ``AtomicCall``s; ``operations`` is how many operations they are.
     ``regrouped``: it is a piece of a batch that met a change of the map; ``positions`` then names its operations,
-    unless it is the whole.
+    unless it is the whole. ``has_moved``: a split has given its keys to another shard than the session's.
     ``under_way``: an attempt is sent and not answered; ``lost_attempts``: so many were never answered.
     ``maybe_applied``: some attempt ended with an unknown outcome, so that only a result from the session table can
     make any operation of it certain. ``cause`` is the last refusal.
     """
 
     __slots__ = (
-        "calls", "cause", "lane", "left_us", "lost_attempts", "maybe_applied", "operations", "payload", "positions",
-        "regrouped", "sent_us", "sequence", "session", "under_way",
+        "calls", "cause", "has_moved", "lane", "left_us", "lost_attempts", "maybe_applied", "operations", "payload",
+        "positions", "regrouped", "sent_us", "sequence", "session", "under_way",
     )  # fmt: skip
 
     def __init__(
@@ -137,6 +137,7 @@ class FrozenBatch:
         self.calls = calls
         self.positions = positions
         self.regrouped = False
+        self.has_moved = False
         self.lane = lane
         self.payload = b""
         self.operations = 0
@@ -181,10 +182,10 @@ class FrozenBatch:
         if conditions.count(ANY_REVISION) == len(conditions):
             conditions = []
         session = self.session
-        # The shard that a piece goes to may never have seen the session. Operations of which no attempt may
-        # have been applied cannot apply twice, so they may open it; others must not, lest a shard that
-        # forgot the session applies them afresh.
-        opens = not session.opened or (self.regrouped and not self.maybe_applied)
+        # A child lacks the sessions that its parent opened after the split, so a moved piece may open one. That is as
+        # safe as a session's first batch: had the parent applied the piece, the child would have inherited the session,
+        # and shards keep a session for longer than anybody retries.
+        opens = not session.opened or self.has_moved or (self.regrouped and not self.maybe_applied)
         self.payload = codec.encode_batch(
             Batch(
                 session.session,
@@ -251,14 +252,14 @@ def freeze(session: Session, calls: BatchCalls, lane: BatchOwner) -> FrozenBatch
 
 
 def regroup(batch: FrozenBatch, shard_map: ShardMap) -> dict[ShardId, FrozenBatch]:
-    """The pieces of ``batch`` by the shard that owns them under ``shard_map``; done calls are left out.
+    """The pieces of ``batch`` by the shard that owns them under ``shard_map``; done and unsent calls are left out.
 
     Operations keep their identity by naming their positions. An atomic call goes to the shard of its lowest key.
     """
     if isinstance(batch.calls[0], AtomicCall):
         owned: dict[ShardId, list[AtomicMember]] = {}
         for member in atomic_members(batch):
-            if not member[0].done:
+            if member[0].sent and not member[0].done:
                 owned.setdefault(shard_map.shard_of(min(member[0].keys)).shard, []).append(member)
         return {shard: atomic_piece(batch, each) for shard, each in owned.items()}
     members: dict[ShardId, tuple[list[WriteCall], list[int]]] = {}
@@ -365,4 +366,5 @@ def _pieces(batch: FrozenBatch, calls: list[WriteCall], parts: list[list[int]]) 
 def _piece(batch: FrozenBatch, calls: BatchCalls, positions: Sequence[int]) -> FrozenBatch:
     piece = FrozenBatch(batch.session, batch.sequence, calls, positions, batch.lane)
     piece.maybe_applied, piece.cause, piece.regrouped = batch.maybe_applied, batch.cause, True
+    piece.has_moved = batch.has_moved
     return piece

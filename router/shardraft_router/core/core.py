@@ -477,6 +477,13 @@ class RouterCore:
         if reply.value_bytes_max > self.limits.value_bytes_max:
             self.limits = self.limits.with_values_of(reply.value_bytes_max)
         joined = self._links.merge(self.shard_map or shard_map, link, shard_map)
+        if self._lanes is not None and joined.epoch > self._lanes.shard_map.epoch:
+            self._maps.helped()
+            for replica in self._local_replicas:
+                replica.follow_splits(joined)
+        elif self._exchange.strays:
+            self._maps.did_not_help(link)
+        self._exchange.frontier.follow_map(self.shard_map, joined, shard_map.is_reshaping, now_us)
         if self._lanes is None:
             self._links.adopt(shard_map)
             self._lanes = Lanes(shard_map, self._links, self._replicas, self._sessions, self._exchange)

@@ -10,6 +10,7 @@ from typing import Final, TypeAlias
 from shardraft.errors import InvalidArgument
 from shardraft.requests import Consistency
 from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import INTEGER_MAX, META_SHARD, Index, ShardId
 from shardraft_router.core.founding import FoundingPin, digests_differ
 
@@ -27,10 +28,11 @@ class Demand:
     """What a replica must show before it answers: an age, and for some shards an index.
 
     ``cluster`` is the ``fingerprint`` of the cluster that ``indexes`` are of; empty for this one. ``is_causal``: the
-    replica must also have all that the router has seen.
+    replica must also have all that the router has seen. ``epoch`` is that of the map of the token's maker; 0 without
+    a token, or if its maker knew nothing of splits.
     """
 
-    __slots__ = ("age_us_max", "cluster", "indexes", "is_causal")
+    __slots__ = ("age_us_max", "cluster", "covered", "epoch", "indexes", "is_causal")
 
     def __init__(
         self,
@@ -38,11 +40,21 @@ class Demand:
         indexes: dict[ShardId, Index] | None = None,
         cluster: bytes = b"",
         is_causal: bool = False,
+        epoch: int = 0,
     ) -> None:
         self.age_us_max = age_us_max
         self.indexes: dict[ShardId, Index] = indexes or {}
         self.cluster = cluster
         self.is_causal = is_causal
+        self.epoch = epoch
+        self.covered: dict[ShardId, Index] | None = None
+        """Where the token gives no usable index: that of a linearizable read under this demand, which covers it."""
+
+    def cover(self, shard: ShardId, index: Index) -> None:
+        """A linearizable read of ``shard`` was answered at ``index``, so later reads need not be linearizable."""
+        if self.covered is None:
+            self.covered = {}
+        self.covered.setdefault(shard, index)
 
     @property
     def founding_digest(self) -> int:
@@ -60,13 +72,33 @@ Freshness: TypeAlias = Consistency | Demand
 class Frontier:
     """The highest index of each shard that any answer to this router rested on. Noted per reply, not per operation."""
 
-    __slots__ = ("_indexes", "_unknown_us", "founding")
+    __slots__ = ("_epoch", "_indexes", "_shard_max", "_unknown_us", "founding", "has_crossed_shards", "may_split")
 
     def __init__(self) -> None:
         self.founding = FoundingPin()
         self._indexes: dict[ShardId, Index] = {}
         self._unknown_us: dict[ShardId, int] = {}
         """When a write was last acknowledged without its index."""
+        self._epoch = 0
+        self._shard_max: ShardId = INTEGER_MAX
+        self.may_split = False
+        """Some host has reported that reshaping is on, or that there was a split."""
+        self.has_crossed_shards = False
+        """A transaction or snapshot read across shards was answered."""
+
+    def follow_map(self, former: ShardMap | None, shard_map: ShardMap, is_reshaping: bool, now_us: int) -> None:
+        """Every replica of a child has all that its parent had at the split, so a child needs no index at first.
+
+        But a coordinator uses its own map, so a transaction may have reached a child that the router did not know.
+        """
+        self.may_split |= is_reshaping or shard_map.epoch > FIRST_EPOCH
+        if shard_map.epoch == self._epoch:
+            return
+        self._epoch, self._shard_max = shard_map.epoch, shard_map.next_shard - 1
+        if former is not None and self.has_crossed_shards:
+            for shard in shard_map.shards:
+                if former.shard_by_id(shard.shard) is None:
+                    self._unknown_us[shard.shard] = now_us
 
     def saw(self, shard: ShardId, index: Index) -> None:
         if index > self._indexes.get(shard, 0):
@@ -85,24 +117,39 @@ class Frontier:
         if is_linearizable and self._unknown_us and sent_us > self._unknown_us.get(shard, sent_us):
             del self._unknown_us[shard]
 
+    def token_index(self, demand: Demand, shard: ShardId) -> Index:
+        """What a replica of ``shard`` must have applied to meet the token of ``demand``."""
+        index = UNKNOWN_INDEX if self._is_of_other_map(demand) else demand.indexes.get(shard, 0)
+        return demand.covered.get(shard, index) if index == UNKNOWN_INDEX and demand.covered else index
+
+    def _is_of_other_map(self, demand: Demand) -> bool:
+        """Whether the token's maker may have had other ranges, so that its indexes are not those of the same keys."""
+        if demand.epoch:
+            return demand.epoch != self._epoch
+        return bool(demand.indexes) and (self.may_split or max(demand.indexes) > self._shard_max)
+
     def index_for(self, demand: Demand, shard: ShardId) -> Index:
         """What a replica of ``shard`` must have applied to meet ``demand`` now."""
-        index = demand.indexes.get(shard, 0)
-        if not demand.is_causal:
-            return index
+        index = self.token_index(demand, shard)
+        return self.with_seen(index, shard) if demand.is_causal else index
+
+    def with_seen(self, index: Index, shard: ShardId) -> Index:
+        """``index``, raised to cover all that the router has seen of ``shard``."""
         return UNKNOWN_INDEX if shard in self._unknown_us else max(index, self._indexes.get(shard, 0))
 
     def token(self, demand: Demand, shard_map: ShardMap | None, keys: Iterable[bytes] | None) -> str:
         """A token for all that ``demand`` asks for by now; with ``keys``, only of their shards."""
         if shard_map is None:
-            return encode_token(demand.cluster, demand.indexes)
+            return encode_token(demand.cluster, demand.indexes, demand.epoch)
         if demand.is_foreign_to(shard_map) or digests_differ(demand.founding_digest, self.founding.digest):
             raise InvalidArgument(FOREIGN_TOKEN)
         shards = list(shard_map.shards) if keys is None else [shard_map.locate(key)[0] for key in keys]
         indexes = {each.shard: self.index_for(demand, each.shard) for each in shards}
-        if any(indexes.values()):
-            indexes[META_SHARD] = self.founding.digest or demand.founding_digest
-        return encode_token(fingerprint(shard_map), indexes)
+        if not any(indexes.values()) and shard_map.epoch == FIRST_EPOCH:
+            return encode_token(b"", {})
+        # Even without indexes the epoch matters: a reader with an older map must not ask a parent for a child's keys.
+        indexes[META_SHARD] = self.founding.digest or demand.founding_digest
+        return encode_token(fingerprint(shard_map), indexes, shard_map.epoch)
 
 
 def fingerprint(shard_map: ShardMap) -> bytes:
@@ -114,12 +161,17 @@ def _checksum(data: bytes) -> bytes:
     return zlib.crc32(data).to_bytes(4, "little")
 
 
-def encode_token(cluster: bytes, indexes: dict[ShardId, Index]) -> str:
-    """URL-safe base64 of: format, cluster, shard and index in turn as varints, CRC-32."""
+def encode_token(cluster: bytes, indexes: dict[ShardId, Index], epoch: int = 0) -> str:
+    """URL-safe base64 of: format, cluster, shard and index in turn as varints, CRC-32.
+
+    An epoch comes first, as the index of the reserved shard. Older routers overwrite it with the next pair.
+    """
+    pairs = [(shard, indexes[shard]) for shard in sorted(indexes) if indexes[shard]]
+    if epoch:
+        pairs[:0] = [(META_SHARD, epoch)] if indexes.get(META_SHARD) else [(META_SHARD, epoch), (META_SHARD, 0)]
     octets: list[int] = []
-    for shard in sorted(indexes):
-        if indexes[shard]:
-            octets += _varint(shard) + _varint(indexes[shard])
+    for shard, index in pairs:
+        octets += _varint(shard) + _varint(index)
     body = _TOKEN_FORMAT + (cluster + bytes(octets) if octets else b"")
     return base64.urlsafe_b64encode(body + _checksum(body)).decode().rstrip("=")
 
@@ -140,7 +192,8 @@ def decode_token(token: str, is_causal: bool = False) -> Demand:
     except ValueError:
         raise InvalidArgument(f"{token[:40]!r} is no causal token, or not all of one") from None
     indexes = {numbers[place]: numbers[place + 1] for place in range(0, len(numbers), 2)}
-    return Demand(None, indexes, body[1:5], is_causal)
+    has_epoch = len(numbers) >= 4 and numbers[0] == numbers[2] == META_SHARD
+    return Demand(None, indexes, body[1:5], is_causal, numbers[1] if has_epoch else 0)
 
 
 def _body_of(token: str) -> bytes:

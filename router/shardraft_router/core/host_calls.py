@@ -171,6 +171,7 @@ class MapSource:
         "_prefer",
         "_resume_us",
         "_under_way",
+        "_unhelpful",
         "heard",
     )
 
@@ -179,6 +180,7 @@ class MapSource:
         self._links = links
         self._exchange = exchange
         self._prefer: Link | None = None
+        self._unhelpful: Link | None = None
         self._failures = 0
         self._resume_us = 0
         self._under_way = 0
@@ -205,7 +207,16 @@ class MapSource:
 
     def prefer(self, link: Link) -> None:
         """The host of ``link`` refused something for its map, so it is the one to ask."""
-        self._prefer = link
+        if link is not self._unhelpful:
+            self._prefer = link
+
+    def did_not_help(self, link: Link) -> None:
+        """A snapshot can take a host's replica past a split before the host has the new map, so ask others as well."""
+        self._unhelpful = link
+
+    def helped(self) -> None:
+        """The epoch has grown. Requests that were in flight are refused later, and must not wait for a back-off."""
+        self._failures, self._resume_us, self._unhelpful = 0, 0, None
 
     def refresh(self, now_us: int) -> None:
         """Something waits for a map: ask one host, unless one was just asked or the last answers did not help."""

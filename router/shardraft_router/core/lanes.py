@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from shardraft.errors import InvalidArgument
 from shardraft.kv.commands import ANY_REVISION, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency
 from shardraft.shards.shard_map import ShardMap
@@ -13,7 +12,6 @@ from shardraft_router.core.batches import FrozenBatch, SessionSource, regroup, s
 from shardraft_router.core.calls import (
     AtomicCall,
     Call,
-    Certainty,
     PageCall,
     PutsCall,
     ReadCall,
@@ -31,8 +29,6 @@ from shardraft_router.core.replicas import Replicas
 from shardraft_router.core.route import LeaderTarget, ShardRoute
 from shardraft_router.core.writes import WriteLane
 
-_KEYS_MOVED = "the keys of this batch moved to different shards while it was in flight"
-
 
 class Lanes:
     """The lanes for writes and reads of each shard of the map. Routed calls, with routing keys, come here."""
@@ -49,7 +45,7 @@ class Lanes:
         self.stale_reads: dict[ShardId, ReadLane] = {}
         self.transactions: dict[ShardId, TransactionLane] = {}
         self._snapshots: dict[ShardId, SnapshotLane] = {}
-        self._demanding: dict[tuple[ShardId, int | None, Index, bytes, int, bool], ReadLane] = {}
+        self._demanding: dict[tuple[ShardId, int | None, Index, Index, bytes, int, bool], ReadLane] = {}
         self._kept = 0
         self.shard_map = shard_map
         self.follow_map(shard_map)
@@ -65,6 +61,7 @@ class Lanes:
     def follow_map(self, shard_map: ShardMap) -> None:
         """Make lanes for new shards, close those of gone ones, and route anew whatever is not under way."""
         self.shard_map = shard_map
+        former = dict(self.writes)
         moving: list[Stray] = []
         for lane in self.all():
             moving += lane.drain()
@@ -92,6 +89,9 @@ class Lanes:
             route.lanes = (self.writes[shard], self.reads[shard])
             stale = ReplicaTarget(route, self._replicas, self._exchange)
             self.stale_reads[shard] = ReplicaLane(route, stale, self._replicas, self._exchange)
+            ancestors = [former[each] for each in shard_map.ancestors_of(shard) if each in former] if former else []
+            if ancestors:
+                self.writes[shard].inherit_from(ancestors[0])
         for stray in moving:
             self.route(stray)
 
@@ -121,12 +121,12 @@ class Lanes:
         return (self.stale_reads if consistency is Consistency.STALE else self.reads)[shard]
 
     def _lane_for(self, shard: ShardId, demand: Demand) -> ReadLane:
-        index = demand.indexes.get(shard, 0)
-        key = (shard, demand.age_us_max, index, demand.cluster, demand.founding_digest, demand.is_causal)
+        index, named = self._exchange.frontier.token_index(demand, shard), demand.indexes.get(shard, 0)
+        key = (shard, demand.age_us_max, index, named, demand.cluster, demand.founding_digest, demand.is_causal)
         lane = self._demanding.get(key)
         if lane is None:
             route, is_foreign = self.reads[shard].route, demand.is_foreign_to(self.shard_map)
-            lane = self._demanding[key] = DemandLane(route, demand, is_foreign, self._replicas, self._exchange)
+            lane = self._demanding[key] = DemandLane(route, demand, index, is_foreign, self._replicas, self._exchange)
             self._replicas.need()
         return lane
 
@@ -137,17 +137,26 @@ class Lanes:
             self._kept = len(self._demanding)
 
     def _route_batch(self, batch: FrozenBatch) -> None:
-        cross_shard = False
-        for call in batch.calls:
-            if isinstance(call, AtomicCall) and call.cross_shard:
-                cross_shard = True
-            elif isinstance(call, AtomicCall) and len(self._shards_of(call.keys)) > 1:
-                certainty: Certainty = "unknown" if batch.maybe_applied else "no"
-                self._exchange.fail(call, InvalidArgument(_KEYS_MOVED, applied=certainty))
+        """An atomic call that a split has spread over several shards starts again as a transaction.
+
+        If it may have been applied, it first goes unchanged to the shard of its lowest key. That shard has inherited
+        any result, and otherwise answers ``WRONG_SHARD``, which proves that no attempt was or will be applied.
+        """
+        atomic = [call for call in batch.calls if isinstance(call, AtomicCall)]
+        cross_shard = any(call.cross_shard for call in atomic)
+        spread: list[AtomicCall] = []
+        if not cross_shard and not batch.maybe_applied:
+            spread = [call for call in atomic if len(self._shards_of(call.keys)) > 1]
+        for call in spread:
+            call.sent = False
         pieces = regroup(batch, self.shard_map)
         batch.session.divide(batch.sequence, len(pieces))
         for shard, piece in pieces.items():
-            (self._transaction_lane(shard) if cross_shard else self.writes[shard]).accept(piece)
+            lane = self._transaction_lane(shard) if cross_shard else self.writes[shard]
+            piece.has_moved |= lane is not batch.lane
+            lane.accept(piece)
+        for call in spread:
+            self.route(call)
 
     def _route_puts(self, call: PutsCall) -> None:
         owners = {self.shard_map.shard_of(key).shard for key in call.keys}
@@ -182,6 +191,7 @@ class Lanes:
 
     def _note_seen(self, keys: Sequence[bytes], now_us: int) -> None:
         """A reply has only the coordinator's index, so the next causal read of another shard must be linearizable."""
+        self._exchange.frontier.has_crossed_shards = True
         for shard in self._shards_of(keys)[1:]:
             self._exchange.frontier.wrote(shard, 0, now_us)
 

@@ -98,6 +98,8 @@ class LocalReplica:
         It is 0 while the values change, so a thread that has seen part of a batch waits for the rest at its next read.
         """
         self._core = core
+        self._ranges: ShardMap | None = None
+        """The map whose ranges ``shards`` has. The two change together, which a thread without the lock relies on."""
         self._tasks = tasks
         self._exchange = exchange
         self._on_change = on_change
@@ -138,8 +140,8 @@ class LocalReplica:
         return key.startswith(self.options.prefix) and 0 < len(key) <= self._core.limits.key_bytes_max
 
     def _locate(self, key: bytes) -> ReplicaShard | None:
-        if self.shards and self.covers(key):
-            return self.shards.get(self._shard_map.locate(key)[0].shard)
+        if self._ranges is not None and self.covers(key):
+            return self.shards.get(self._ranges.locate(key)[0].shard)
         return None
 
     def satisfies(self, shard: ReplicaShard, freshness: Freshness, now_us: int) -> bool:
@@ -148,6 +150,8 @@ class LocalReplica:
         if not isinstance(freshness, Demand):
             return freshness is Consistency.STALE
         if freshness.age_us_max is not None and now_us >= self._expiry_us(shard.as_of_us, freshness.age_us_max):
+            return False
+        if shard.is_inherited and (freshness.indexes or freshness.is_causal):
             return False
         frontier = self._exchange.frontier
         if freshness.indexes and (
@@ -179,6 +183,39 @@ class LocalReplica:
         """Whether the driver has not run the core for longer than it should."""
         return self.is_loaded and now_us >= self._renew_us + self._hold_us
 
+    # --- splits
+
+    def follow_splits(self, shard_map: ShardMap) -> None:
+        """Divide the shards by the ranges of a later map. The parts keep their keys and their position."""
+        if not self.shards:
+            return
+        span = span_of(shard_map, self._watcher.keys)[0]
+        shards: dict[ShardId, ReplicaShard] = {}
+        for former in self.shards.values():
+            owners = shard_map.shards_over(former.span)
+            if any(owner.key_range.overlap(former.key_range) != owner.key_range for owner in owners):
+                self.close(Unavailable(f"{self.label} was closed because a recovery undid a split: open it again"))
+                return
+            if owners[0].key_range == former.key_range:
+                shards[former.shard] = former
+                continue
+            shards.update({owner.shard: former.part_for(owner, span) for owner in owners})
+            for key, revision in former.revisions.items():
+                shards[shard_map.locate(key)[0].shard].revisions[key] = revision
+            self.store.discard_staged(former)
+        for shard in shards.values():
+            if shard.position is None and shard is not self.shards.get(shard.shard):
+                self._tasks.spawn(self._load(shard))
+        self.version += 1
+        self.shards, self._ranges = shards, shard_map
+        self.version += 1
+        self._poller.leave(self._watcher)
+        self._must_subscribe = True
+
+    def _has(self, shard: ReplicaShard) -> bool:
+        """False once the replica is closed, or ``shard`` was split."""
+        return self.shards.get(shard.shard) is shard
+
     # --- polling
 
     @property
@@ -209,10 +246,8 @@ class LocalReplica:
             self.direct_until_ns = 1000 * until_us
 
     def apply(self, cursor: CohortCursor, page: ShardChanges, as_of_us: int, tier: int) -> None:
-        shard = self.shards.get(cursor.shard)
-        if shard is None or shard.key_range != cursor.key_range:
-            self.close(Unavailable(f"{self.label} was closed because the shards' key ranges changed: open it again"))
-            return
+        shard = self.shards[cursor.shard]
+        assert shard.key_range == cursor.key_range, "polls of the former ranges end at a split"
         slot_bytes = self._shard_map.partitioning.slot_bytes
         for key, value, revision in zip(page.keys, page.values, page.revisions, strict=True):
             self.store.stage(shard, key[slot_bytes:], value, revision)
@@ -263,6 +298,7 @@ class LocalReplica:
             self.load_error = call.error
         if not self.is_closed:
             span = span_of(self._shard_map, self._watcher.keys)[0]
+            self._ranges = self._shard_map
             for shard in self._shard_map.shards_over(span):
                 self.shards[shard.shard] = ReplicaShard(shard, span)
                 self._tasks.spawn(self._load(self.shards[shard.shard]))
@@ -273,7 +309,7 @@ class LocalReplica:
 
     def _load(self, shard: ReplicaShard) -> Steps:
         must_wait = shard.staged_index > 0
-        while shard.position is None and not self.is_closed:
+        while shard.position is None and self._has(shard):
             self.store.begin_load(shard)
             if must_wait:  # Replicas that lost their history together should not all scan at the same moment.
                 yield self._tasks.sleep(1 + self._exchange.random.randrange(self._core.limits.watch_hold_ms * 1000))
@@ -285,7 +321,7 @@ class LocalReplica:
         freshness: Freshness = _CURRENT
         revisions: list[Revision] = []
         start: bytes | None = shard.span.start
-        while start is not None and not self.is_closed:
+        while start is not None and self._has(shard):
             may_degrade = freshness is _CURRENT and self.options.policy is Consistency.STALE
             deadline_us = self._tasks.now_us + min(self._timeout_us(), _STALE_AFTER_US if may_degrade else NEVER_US)
             page = PageCall(start, shard.span.end, self._core.limits.page_entries_max, False, freshness, deadline_us)
@@ -300,11 +336,11 @@ class LocalReplica:
                     return
             elif page.revision is None:
                 self.close(Unimplemented("open_replica needs feature level 1: upgrade all hosts"))
-            elif not self.is_closed:
+            elif self._has(shard):
                 revisions.append(page.revision)
                 start = page.next_start
                 self._stage_page(shard, page)
-        if not self.is_closed:
+        if self._has(shard):
             # A scan is not a snapshot. If the shard changed between pages, replay those changes before publishing.
             shard.position, self._must_subscribe = min(revisions), True
             if min(revisions) == max(revisions) and page.applied_index == shard.staged_index:

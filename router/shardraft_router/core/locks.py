@@ -6,7 +6,7 @@ lock, and the shard's leader tells a waiter when its key is that one. All of it 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import Final, Protocol
 
 from shardraft.errors import Conflict, InvalidArgument, LeaseLost, LockHeld, Overloaded, ShardraftError, Unavailable
@@ -16,7 +16,7 @@ from shardraft.requests.locks import CLAIM_ID_BYTES, LockReply, LockRequest
 from shardraft.shards.keyspace import LOCKS, KeyRange, Partitioning, prefix_range
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId, Revision
-from shardraft_router.core.batches import SessionSource
+from shardraft_router.core.batches import Session, SessionSource
 from shardraft_router.core.calls import AtomicCall, Call, PageCall, ReadCall, WriteCall
 from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded
 from shardraft_router.core.freshness import Freshness
@@ -205,16 +205,34 @@ class Locks:
 
         The delete tells the shard that all those batches are answered or given up, so late copies are refused.
         """
-        tasks = self.tasks
-        deadline_us = tasks.now_us + timeout_us
-        session = self.core.write_lane(self._shard_map.routing_key(key)).session
-        sent_below, nap_us = session.next_sequence, 500
-        while session.answered_below < sent_below:
-            if tasks.now_us >= deadline_us:
-                return  # The key expires.
-            nap_us = min(2 * nap_us, 1000 * self.exchange.limits.back_off_ms_max)
-            yield tasks.sleep(nap_us)
+        deadline_us, routing = self.tasks.now_us + timeout_us, self._shard_map.routing_key(key)
+        session = self.core.write_lane(routing).session
+        if not (yield from self._await_settled(session, session.next_sequence, deadline_us)):
+            return  # The key expires.
+        # Batches from before a split keep their sessions, and each of those must tell the shard the same.
+        while (lane := self.core.write_lane(routing)).inherited:
+            session, sent_below = next(iter(lane.inherited.items()))
+            if not (yield from self._await_settled(session, sent_below, deadline_us)):
+                return
+            if session.has_lost_attempt:
+                barrier = WriteCall(KEEP, routing, b"", ANY_REVISION, deadline_us)
+                self.exchange.expiry_us = min(self.exchange.expiry_us, deadline_us)
+                lane.submit_in(session, barrier)
+                yield barrier
+                if barrier.error is not None:
+                    return
+            lane.inherited.pop(session, None)
         yield self.write(DELETE, key, b"", ANY_REVISION, deadline_us)
+
+    def _await_settled(self, session: Session, below: int, deadline_us: int) -> Generator[Call, None, bool]:
+        """Wait until the batches of ``session`` below a sequence are settled. Returns False at the deadline."""
+        nap_us = 500
+        while session.answered_below < below:
+            if self.tasks.now_us >= deadline_us:
+                return False
+            nap_us = min(2 * nap_us, 1000 * self.exchange.limits.back_off_ms_max)
+            yield self.tasks.sleep(nap_us)
+        return True
 
     def close(self) -> None:
         """The router closes: nobody holds or waits any more."""

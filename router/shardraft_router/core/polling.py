@@ -154,6 +154,7 @@ class Poller:
     def _follow_map(self, shard_map: ShardMap) -> None:
         former, self._shard_map = self._shard_map, shard_map
         if former is not None and [s.key_range for s in former.shards] != [s.key_range for s in shard_map.shards]:
+            self._sources.clear()  # Replicas that refused the old ranges deserve another try.
             for cohort in list(self._cohorts):
                 self._form(self._dissolve(cohort))
 

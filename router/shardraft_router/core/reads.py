@@ -16,12 +16,13 @@ from shardraft.errors import (
     WrongShard,
 )
 from shardraft.requests import ClientReply, Consistency, ErrorReply, ReadReply, ReadRequest, ScanReply, ScanRequest
+from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import Index
 from shardraft_router.core.blocked_calls import PROBES_MAX, BlockedCalls, is_key_held
 from shardraft_router.core.calls import UNPROVED_US, PageCall, ReadCall, ReadGroup
 from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded, may_concern_one, refusal
 from shardraft_router.core.founding import digests_differ
-from shardraft_router.core.freshness import FOREIGN_TOKEN, Demand
+from shardraft_router.core.freshness import FOREIGN_TOKEN, UNKNOWN_INDEX, Demand
 from shardraft_router.core.links import Link
 from shardraft_router.core.pacing import Pace, Pacing
 from shardraft_router.core.replicas import DemandTarget, Replicas
@@ -208,7 +209,7 @@ class ReadLane:
     def _retry_blocked(self, now_us: int) -> None:
         due = [call for call in self._blocked.take_due(now_us) if isinstance(call, ReadCall | PageCall)]
         link = self._target.link(now_us) if 0 < len(due) <= PROBES_MAX else None
-        if link is None:
+        if link is None or self._must_reroute(due):
             self._put_back(due)
             return
         for call in due:
@@ -403,7 +404,7 @@ class ReadLane:
     def _halve(self, wave: ReadWave, link: Link, now_us: int) -> None:
         """Find out which key the refusal is about: it must not fail the others."""
         calls = [call for call in wave.calls if not call.done]
-        if self.closed:
+        if self._must_reroute(calls):
             self._put_back(calls)
             return
         if len(calls) == 1:
@@ -431,8 +432,23 @@ class ReadLane:
         else:
             self.pace.ended(len(attempt.calls))
 
+    def _must_reroute(self, calls: Sequence[ReadCall | PageCall]) -> bool:
+        """Whether the map changed while ``calls`` were in flight, and gave some of their keys to another shard.
+
+        A replica that has not applied the split would still answer them, and without the index of the right shard.
+        """
+        return self.closed or (self.route.epoch > FIRST_EPOCH and not all(self._owns(call) for call in calls))
+
+    def _owns(self, call: ReadCall | PageCall) -> bool:
+        key_range = self.route.shard.key_range
+        if isinstance(call, PageCall):
+            return key_range.holds(call.start)
+        if self.consistency is Consistency.SNAPSHOT:
+            return key_range.holds(min(call.keys))
+        return key_range.holds_all(call.keys[len(call.values) :])
+
     def _put_back(self, calls: Sequence[ReadCall | PageCall]) -> None:
-        if self.closed:
+        if self._must_reroute(calls):
             self._exchange.strays += calls
             return
         self.pending[:0] = [call for call in calls if isinstance(call, ReadCall)]
@@ -502,15 +518,16 @@ class ReplicaLane(ReadLane):
 class DemandLane(ReplicaLane):
     """Reads with one bound or token. Each has its own lane, so that one which cannot be met holds up no other."""
 
-    __slots__ = ("_demand_target", "_founding_digest", "_is_foreign")
+    __slots__ = ("_demand_target", "_founding_digest", "_is_foreign", "_lacks_index")
 
     def __init__(
-        self, route: ShardRoute, demand: Demand, is_foreign: bool, replicas: Replicas, exchange: Exchange
+        self, route: ShardRoute, demand: Demand, index: Index, is_foreign: bool, replicas: Replicas, exchange: Exchange
     ) -> None:
-        target = DemandTarget(demand, route, replicas, exchange)
+        target = DemandTarget(demand, index, route, replicas, exchange)
         super().__init__(route, target, replicas, exchange)
         self._demand_target = target
         self._is_foreign = is_foreign
+        self._lacks_index = index == UNKNOWN_INDEX
         self._founding_digest = demand.founding_digest
 
     def flush(self, now_us: int) -> None:
@@ -528,6 +545,11 @@ class DemandLane(ReplicaLane):
     def _reached(self, attempt: ReadWave | PageAttempt, link: Link, reply: ReadReply | ScanReply, now_us: int) -> None:
         super()._reached(attempt, link, reply, now_us)
         self._demand_target.met_at(reply.applied_index)
+        if self._lacks_index:
+            calls: Sequence[ReadCall | PageCall] = attempt.calls if isinstance(attempt, ReadWave) else [attempt.call]
+            for call in calls:
+                if isinstance(call.consistency, Demand):
+                    call.consistency.cover(self.route.shard.shard, reply.applied_index)
 
     def _is_final(self, error: ShardraftError) -> bool:
         return super()._is_final(error) and not isinstance(error, Unimplemented)  # Another host may be newer.

@@ -36,6 +36,19 @@ class ReplicaShard:
         self.staged_as_of_us = UNPROVED_US
         self.position: Revision | None = None
         """The revision after which to poll for changes; None while the shard is being scanned."""
+        self.is_inherited = False
+        """The state is an ancestor's, perhaps from before the split. Tokens assume that a child has all up to that."""
+
+    def part_for(self, shard: Shard, span: KeyRange) -> ReplicaShard:
+        """The published state, still without keys, for one of the shards that this one was split into."""
+        part = ReplicaShard(shard, span)
+        part.is_loaded, part.tier, part.token_index_min = self.is_loaded, self.tier, self.token_index_min
+        part.index = part.staged_index = self.index
+        part.as_of_us = part.staged_as_of_us = self.as_of_us
+        part.is_inherited = self.is_inherited or shard.shard != self.shard
+        # Staged data may mix pages from both sides of the split, so then the part is scanned again.
+        part.position = None if self.staged or self.staged_index != self.index else self.position
+        return part
 
 
 class ReplicaStore:
@@ -48,7 +61,7 @@ class ReplicaStore:
 
     def begin_load(self, shard: ReplicaShard) -> None:
         """Stage the deletion of every key. The scan then stages those that still exist."""
-        self._discard_staged(shard)
+        self.discard_staged(shard)
         shard.staged = dict.fromkeys(shard.revisions, (None, 0))
         shard.staged_index, shard.staged_as_of_us = shard.index, shard.as_of_us
         shard.token_index_min = _NO_TOKENS
@@ -68,12 +81,13 @@ class ReplicaStore:
                 del values[key], shard.revisions[key]
             else:
                 values[key], shard.revisions[key] = value, revision
-        self._discard_staged(shard)
+        self.discard_staged(shard)
         shard.index, shard.as_of_us, shard.is_loaded = shard.staged_index, shard.staged_as_of_us, True
+        shard.is_inherited = False
         # Indexes jump above the gap at a recovery, so a shard below it has never had one.
         shard.token_index_min = min(shard.token_index_min, 0 if shard.index < NUMBERS_GAP else shard.index)
 
-    def _discard_staged(self, shard: ReplicaShard) -> None:
+    def discard_staged(self, shard: ReplicaShard) -> None:
         for key, (value, _) in shard.staged.items():
             self.staged_bytes -= _size_of(key, value)
         shard.staged = {}

@@ -239,9 +239,11 @@ class DemandTarget:
     """Where the reads of one shard with one demand go: a near replica, a sibling, a parent, a follower, the leader.
 
     When all have refused it begins anew after a wait. ``refusal`` is what a call gets whose deadline passes meanwhile.
+    ``index`` is what the demand's token needs of this shard.
     """
 
-    def __init__(self, demand: Demand, route: ShardRoute, replicas: Replicas, exchange: Exchange) -> None:
+    def __init__(self, demand: Demand, index: Index, route: ShardRoute, replicas: Replicas, exchange: Exchange) -> None:
+        self._index = index
         self.refusal: ShardraftError | None = None
         self._demand = demand
         self._route = route
@@ -251,7 +253,8 @@ class DemandTarget:
         self._older: set[str] = set()
         """Hosts whose program knows no demands. If one of them leads, a linearizable read there meets any."""
         self._failures = 0
-        self._same_life = demand.indexes.get(route.shard.shard, 0)
+        named = demand.indexes.get(route.shard.shard, 0)
+        self._same_life = 0 if named == UNKNOWN_INDEX else named
         """The highest index that is known to be of the same life of the shard as the token; 0 without one."""
         self._refused_us = 0
         self._resume_us = 0
@@ -310,15 +313,18 @@ class DemandTarget:
             self._replicas.budget.spend(calls)
         if link.endpoint in self._older:
             return Consistency.LINEARIZABLE, 0, 0
-        index = self._exchange.frontier.index_for(self._demand, self._route.shard.shard)
+        frontier = self._exchange.frontier
+        index = frontier.with_seen(self._index, self._route.shard.shard) if self._demand.is_causal else self._index
         if index == UNKNOWN_INDEX:
-            return Consistency.BOUNDED, 0, 0
+            return Consistency.BOUNDED, 0, self._same_life
         if self._same_life and index >= max(NUMBERS_GAP, self._same_life + NUMBERS_PER_SECOND):
             # A recovery may lie between the token and what the router has seen. The replica can tell if it gets the
             # lower index, and a linearizable read covers the higher.
             return Consistency.BOUNDED, 0, self._same_life
         age_us_max = self._demand.age_us_max
-        return (Consistency.AT_LEAST, 0, index) if age_us_max is None else (Consistency.BOUNDED, age_us_max, index)
+        if age_us_max is not None:
+            return Consistency.BOUNDED, age_us_max, index
+        return Consistency.AT_LEAST_IN_EPOCH if frontier.may_split else Consistency.AT_LEAST, 0, index
 
     def met_at(self, index: Index) -> None:
         """A replica that had applied ``index`` met the demand."""

@@ -81,6 +81,7 @@ class Reservation:
         self._began_us = clock()
         self._deadline_us = deadline_us
         self._ticket = 0
+        self._epoch = 0
         self._accesses: dict[bytes, int] = {}
         self._links: dict[ShardId, Link] = {}
         """Where the ticket may be queued or granted."""
@@ -88,11 +89,14 @@ class Reservation:
 
     def acquire(self, accesses: dict[bytes, int], duration_us: int, only_if_contended: bool, blocks: bool) -> Steps:
         """Reserve or renew the keys shard by shard, in one order to avoid deadlock. Raises ``DeadlineExceeded``."""
-        if accesses != self._accesses:
-            self.release()
+        shard_map = self._core.shard_map
+        assert shard_map is not None
+        if accesses != self._accesses or shard_map.epoch != self._epoch:
+            self.release()  # After a split, a ticket at the child would wait behind the same ticket at the parent.
+        self._epoch = shard_map.epoch
         self._accesses, self.is_granted = accesses, False
         self._ticket = self._ticket or self._exchange.take_request_id()
-        for keys in self._keys_by_shard():
+        for keys in self._keys_by_shard(shard_map):
             while True:
                 attempt = self._ask(keys, duration_us, only_if_contended and not self.is_granted, blocks)
                 while not attempt.is_done and self._clock() < self._deadline_us:
@@ -119,9 +123,7 @@ class Reservation:
                 exchange.send(link, ReserveAttempt(None), request, self._clock())
         self._links, self.is_granted = {}, False
 
-    def _keys_by_shard(self) -> list[dict[bytes, int]]:
-        shard_map = self._core.shard_map
-        assert shard_map is not None
+    def _keys_by_shard(self, shard_map: ShardMap) -> list[dict[bytes, int]]:
         by_shard: dict[ShardId, dict[bytes, int]] = {}
         for key, access in self._accesses.items():
             owner, routing_key = shard_map.locate(key)

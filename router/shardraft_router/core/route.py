@@ -14,6 +14,8 @@ LONG_WAIT_MS: Final = 1_000
 """A host that is overloaded for so long lacks room, not time: the leadership goes to one that has some."""
 _MOVED_AFTER_US: Final = 5_000_000
 """A host that still leads after being unreachable for this long may have a new address."""
+_QUICK_FAILURES: Final = 40
+"""The child of a split is about to have a leader, so this many failures in a row do not lengthen the wait."""
 
 
 class ShardRoute:
@@ -26,6 +28,7 @@ class ShardRoute:
     __slots__ = (
         "_exchange",
         "_links",
+        "_quick_failures",
         "epoch",
         "failures",
         "lanes",
@@ -41,6 +44,7 @@ class ShardRoute:
         self._exchange = exchange
         self.leader: HostId = NO_HOST
         self.failures = 0
+        self._quick_failures = 0
         self.redirects = 0
         self.resume_us = 0
         self.lanes: tuple[Lane, ...] = ()
@@ -56,6 +60,12 @@ class ShardRoute:
         if self.leader not in self.voters:
             # At bootstrap replica 1 lies on the next host for each shard: a fair first guess.
             self.leader = self.voters[0]
+
+    def follow_split(self, parent: ShardRoute) -> None:
+        """This shard was split from ``parent``, whose leader stands for election in it at once."""
+        self._quick_failures = _QUICK_FAILURES
+        if parent.leader in self.voters:
+            self.leader = parent.leader
 
     @property
     def searching(self) -> bool:
@@ -81,7 +91,7 @@ class ShardRoute:
 
     def reached(self, link: Link) -> None:
         """The host of ``link`` answered as only the leader does."""
-        self.leader = link.host
+        self.leader, self._quick_failures = link.host, 0
         if self.failures or self.redirects or self.resume_us:
             self.failures = self.redirects = self.resume_us = 0
             for lane in self.lanes:
@@ -125,7 +135,8 @@ class ShardRoute:
 
     def _fail(self, now_us: int) -> None:
         self.failures += 1
-        self.resume_us = max(self.resume_us, now_us + self._exchange.back_off_us(self.failures))
+        wait_us = self._exchange.back_off_us(max(1, self.failures - self._quick_failures))
+        self.resume_us = max(self.resume_us, now_us + wait_us)
         self._exchange.wake_at(self.resume_us)
 
 

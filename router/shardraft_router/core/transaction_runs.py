@@ -21,6 +21,7 @@ from shardraft.errors import Conflict, DeadlineExceeded, TooLarge
 from shardraft.kv.commands import ABSENT, TRANSACTIONS_LEVEL
 from shardraft.requests import Consistency
 from shardraft.requests.reservations import RESERVATION_MS_MAX
+from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import AtomicCall, ReadCall, ReadGroup
 from shardraft_router.core.exchange import Exchange
@@ -185,7 +186,12 @@ class TransactionRun:
         if len(reads) > keys_max:
             raise TooLarge(f"a transaction of {len(reads)} keys is above the limit of {keys_max}")
         absent = [key for key in reads if reads[key][1] == ABSENT]
-        if self._needs_snapshot(absent):
+        epoch, needs_snapshot = self._shard_map.epoch, self._needs_snapshot(absent)
+        if not needs_snapshot:
+            yield from self._read_again(absent)
+            # A split may have divided that read.
+            needs_snapshot = self._shard_map.epoch != epoch and self._needs_snapshot(absent)
+        if needs_snapshot and not self._lost_key:
             call = core.read_snapshot(absent, self.deadline_us)
             yield call
             if isinstance(call.error, TooLarge):
@@ -194,14 +200,17 @@ class TransactionRun:
                 raise call.error
             else:
                 self._compare(absent, call.revisions)
-        else:
-            yield from self._read_again(absent)
         yield from self._read_again([key for key in reads if reads[key][1] != ABSENT])
+
+    @property
+    def _shard_map(self) -> ShardMap:
+        shard_map = self._shared.core.shard_map
+        assert shard_map is not None
+        return shard_map
 
     def _needs_snapshot(self, keys: Sequence[bytes]) -> bool:
         """A plain read checks several keys at one moment only in one shard, and while no transaction spans shards."""
-        shard_map = self._shared.core.shard_map
-        assert shard_map is not None
+        shard_map = self._shard_map
         if len(keys) < 2 or len(shard_map.shards) == 1:
             return False
         return self._has_snapshots() or len({shard_map.locate(key)[0].shard for key in keys}) > 1

@@ -69,6 +69,7 @@ class WriteLane:
         "_slot_bytes",
         "_target",
         "closed",
+        "inherited",
         "pace",
         "pending",
         "queued",
@@ -93,6 +94,8 @@ class WriteLane:
         self._in_flight_max = exchange.limits.batches_in_flight_max
         self._blocked = BlockedCalls(exchange)
         self.session: Session = sessions.fresh()
+        self.inherited: dict[Session, int] = {}
+        """Sessions of the shard's ancestors whose batches below this sequence may have been sent here."""
         self.pending: list[Writing] = []
         self.urgent: list[Writing] = []
         """Calls that go before all others, however many batches are under way."""
@@ -116,6 +119,19 @@ class WriteLane:
         """Take a routed call that goes with the next flush."""
         self.urgent.append(call)
         self._exchange.queue(self)
+
+    def inherit_from(self, ancestor: WriteLane) -> None:
+        """This lane's shard was split from that of ``ancestor``, whose unsettled batches may be regrouped to here."""
+        self.route.follow_split(ancestor.route)
+        self.inherited = dict(ancestor.inherited)
+        if ancestor.session.outstanding:
+            self.inherited[ancestor.session] = ancestor.session.next_sequence
+
+    def submit_in(self, session: Session, call: WriteCall) -> None:
+        """Send ``call`` in an inherited session, which tells the shard to refuse late copies of its settled batches."""
+        batch = freeze(session, [call], self)
+        batch.has_moved = True
+        self.accept(batch)
 
     def close_session(self) -> Question | None:
         """The request that frees the session at the shard, if it may be freed; further writes open another."""
@@ -422,6 +438,7 @@ class WriteLane:
         # The session table said so: these were certainly not applied, whatever earlier attempts were.
         rest = FrozenBatch(batch.session, batch.sequence, moved, positions, self)
         rest.regrouped, rest.cause = True, WrongShard(shard=self.route.shard.shard)
+        rest.has_moved = batch.has_moved
         del self.unsettled[id(batch)]
         self._exchange.strays.append(rest)
 

@@ -11,7 +11,7 @@ from heapq import heappop, heappush
 from typing import Final
 
 from shardraft.config import Limits
-from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError
+from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, WrongShard
 from shardraft.host.outbox import Outbox
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import Machine
@@ -95,6 +95,7 @@ class _ShardIndex:
 
     def __init__(self, voter: Voter) -> None:
         self.term = voter.raft.term
+        self.end = voter.machine.key_range.end
         self.revision = voter.machine.revision
         self.queues: dict[bytes, _Queue] = {}
         self.changed: dict[bytes, _Queue] = {}
@@ -130,7 +131,7 @@ class _ShardIndex:
 
     def catch_up(self, voter: Voter, bytes_max: int | None = None) -> bool:
         """Take in what the shard has applied since ``revision``. Returns False if the index must be rebuilt."""
-        if voter.raft.term != self.term:
+        if voter.raft.term != self.term or voter.machine.key_range.end != self.end:
             return False
         read_bytes = 0
         while self.revision < voter.machine.revision:
@@ -204,8 +205,10 @@ class LockQueues:
     def _unless_valid(self, request: LockRequest) -> ShardraftError | None:
         if not 0 < len(request.prefix) <= self._limits.key_bytes_max or len(request.claim) not in (0, CLAIM_ID_BYTES):
             return InvalidArgument(f"a lock request needs a key prefix, and a claim id of 0 or {CLAIM_ID_BYTES} bytes")
-        keys = prefix_range(request.prefix)
-        if keys.overlap(self._voters[request.shard].machine.key_range) != keys:
+        keys, machine = prefix_range(request.prefix), self._voters[request.shard].machine
+        if keys.overlap(machine.key_range).is_empty():
+            return WrongShard(epoch=machine.epoch, shard=request.shard)
+        if keys.overlap(machine.key_range) != keys:
             return InvalidArgument("the shard does not hold all keys of the lock", shard=request.shard)
         return None
 
@@ -249,7 +252,11 @@ class LockQueues:
             waiters = index.waiters
             index = self._active[voter.shard] = _ShardIndex(voter)
             for waiter in waiters.values():
-                index.add(waiter)
+                error = self._unless_valid(waiter.request)  # A split may have moved the lock.
+                if error is None:
+                    index.add(waiter)
+                else:
+                    self._outbox.reply(waiter.connection, ErrorReply(waiter.request.request_id, error))
         for queue in list(index.changed.values()):
             if queue.load_from is not None and self._turn_bytes > 0:
                 self._turn_bytes -= index.load_page(queue, voter.machine, self._turn_bytes)

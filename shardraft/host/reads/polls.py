@@ -50,6 +50,7 @@ class ShardSearch:
         self.end = cursor.end
         self.revision = cursor.after
         self.applied_index = 0
+        self.awaits_fill = False
         self.status = ChangesStatus.BEHIND
         self.keys: list[bytes] = []
         self.values: list[bytes | None] = []
@@ -148,7 +149,8 @@ class Polls:
             self._shards[search.shard].polls[poll.serial] = poll
             self._is_proved(search.shard, request, now_us)  # Asks for a proof in time for the answer.
             if search.shard in self._replicas:
-                self._replicas[search.shard].history.pin(search.revision, now_us)
+                for replica in self._history_chain(self._replicas[search.shard], search.revision):
+                    replica.history.pin(max(search.revision, replica.machine.splits.first_revision), now_us)
 
     def _subscribe(self, connection: int, request: ChangesRequest, now_us: int) -> Subscription:
         if not self._proofs.can_ask:
@@ -213,7 +215,7 @@ class Polls:
             _, poll = self._woken.popitem(last=False)
             is_behind = False
             for search in poll.searches:
-                search.status = self._search(poll, search)
+                search.status = self._search(poll, search, now_us)
                 is_behind |= search.status is ChangesStatus.BEHIND
                 poll.has_news |= search.status > ChangesStatus.BEHIND
             self._turn_bytes -= _STEP_BYTES
@@ -239,10 +241,16 @@ class Polls:
                 poll.is_over = True
                 self._woken[poll.serial] = poll
 
-    def _search(self, poll: HeldPoll, search: ShardSearch) -> ChangesStatus:
+    def _search(self, poll: HeldPoll, search: ShardSearch, now_us: int) -> ChangesStatus:
         replica = self._replicas.get(search.shard)
+        if replica is not None and replica.is_unfilled and not poll.is_over:
+            search.awaits_fill = True  # It is about to serve, and a refusal would send watchers to a lower tier.
+            return ChangesStatus.CURRENT
         if replica is None or not replica.serving or replica.installing:
             return ChangesStatus.NOT_HERE
+        if search.awaits_fill:
+            search.awaits_fill = False
+            self._is_proved(search.shard, poll.request, now_us)  # Asks for a proof in time for the answer.
         machine = replica.machine
         search.applied_index = machine.last_applied
         end = machine.key_range.end
@@ -250,7 +258,8 @@ class Polls:
             return ChangesStatus.WRONG_SHARD
         if search.revision >= machine.revision:
             return ChangesStatus.CURRENT
-        first = replica.history.first_revision()
+        chain = self._history_chain(replica, search.revision)
+        first = chain[-1].history.first_revision()
         if search.revision < first:
             is_former_life = search.revision < int.from_bytes(machine.lineage, "big")
             search.revision = first
@@ -259,8 +268,24 @@ class Polls:
         while search.revision < machine.revision:
             if poll.is_full or self._turn_bytes <= 0:
                 return ChangesStatus.BEHIND
-            self._collect(poll, search, self._changes_after(replica, search.revision), wanted)
+            while len(chain) > 1 and search.revision >= chain[-2].machine.splits.first_revision:
+                chain.pop()
+            self._collect(poll, search, self._changes_after(chain[-1], search.revision), wanted)
         return ChangesStatus.CURRENT
+
+    def _history_chain(self, replica: Replica, revision: Revision) -> list[Replica]:
+        """``replica``, and then its ancestors on this host as far back as ``revision`` or the first gap in history."""
+        chain = [replica]
+        while revision < replica.machine.splits.first_revision:
+            inherited = replica.machine.splits.first_revision
+            parent = self._replicas.get(replica.machine.splits.parent)
+            if parent is None or not parent.serving or parent.installing or parent.machine.revision < inherited:
+                break
+            if max(replica.history.first_revision(), parent.history.first_revision()) > inherited:
+                break
+            chain.append(parent)
+            replica = parent
+        return chain
 
     def _changes_after(self, replica: Replica, revision: Revision) -> EntryChanges:
         changes = self._decoded.get((replica.shard, revision))
