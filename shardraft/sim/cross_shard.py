@@ -34,7 +34,7 @@ from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.schedule import Faults
 from shardraft.sim.options import vary_router
 from shardraft.sim.transactions import SimTransaction, simulated_work
-from shardraft.types import Revision
+from shardraft.types import Revision, ShardId
 from shardraft_router.core.calls import AtomicCall, PageCall
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.tasks import Steps
@@ -73,6 +73,11 @@ class CrossShardWorkload:
         self._reads: list[Callable[[SimClient], Steps]] = [self._get, self._get, self._scan, self._audit]
         self._writes: list[Callable[[SimClient], Steps]] = [self._write, self._write, self._add, self._write_guarded]
         self._writes += [self._batch, self._batch, self._batch, self._batch, self._transact, self._transact]
+        world.split_listeners.append(self._was_split)
+
+    def _was_split(self, parent: ShardId, child: ShardId) -> None:
+        self._oracles[child] = self._world.invariants.oracle(child)
+        self._history.add_child(self._world.shard_map, self._oracles[child])
 
     def _key_in_shard(self, number: int) -> bytes:
         shard_map, suffix = self._world.shard_map, 0

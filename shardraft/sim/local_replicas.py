@@ -44,12 +44,18 @@ class ReplicaUser:
             batch_operations_max=64,
             watch_hold_ms=200,
         )
-        self._shard_map = world.shard_map
+        self._world = world
         self._random = random
         self.seen: dict[ShardId, Revision] = {}
         self.indexes: dict[ShardId, Index] = {}
+        self.checked: dict[ShardId, ReplicaShard] = {}
+        """The object that had the index in ``indexes``. A split replaces it, and the new one is checked in full."""
+        world.split_listeners.append(self._was_split)
         self.client: SimClient = world.add_client(limits, self._completed)
         self.replica: LocalReplica = self.open()
+
+    def _was_split(self, parent: ShardId, child: ShardId) -> None:
+        self.seen[child], self.indexes[child] = self.seen.get(parent, 0), self.indexes.get(parent, 0)
 
     def open(self) -> LocalReplica:
         age_us = self._random.choice((100_000, 300_000, 1_000_000))
@@ -62,7 +68,7 @@ class ReplicaUser:
 
     def _completed(self, call: Call) -> None:
         if isinstance(call, AtomicCall) and call.error is None:
-            self.saw(self._shard_map.shard_of(call.keys[0]).shard, max(call.revisions))
+            self.saw(self._world.shard_map.shard_of(call.keys[0]).shard, max(call.revisions))
 
     def saw(self, shard: ShardId, revision: Revision) -> None:
         self.seen[shard] = max(revision, self.seen.get(shard, 0))
@@ -128,10 +134,11 @@ class ReplicaWorkload:
         if shard.index < user.indexes.get(shard.shard, 0):
             raise SimulationFailure(f"a local replica of shard {shard.shard} went back to index {shard.index}")
         keys = set(shard.revisions)
-        if shard.index != user.indexes.get(shard.shard):
-            present = [user_key(key, self._world.shard_map.partitioning) for key in oracle.keys_at(shard.index)]
+        if shard.index != user.indexes.get(shard.shard) or shard is not user.checked.get(shard.shard):
+            held = filter(shard.key_range.holds, oracle.keys_at(shard.index))
+            present = [user_key(key, self._world.shard_map.partitioning) for key in held]
             keys.update([key for key in present if key.startswith(replica.options.prefix)])
-            user.indexes[shard.shard] = shard.index
+            user.indexes[shard.shard], user.checked[shard.shard] = shard.index, shard
             self.counts["local_states"] += 1
         for key in sorted(keys):
             found = shard.revisions.get(key, 0), replica.store.values.get(key)
@@ -160,7 +167,8 @@ class ReplicaWorkload:
         demand = _CAUSAL if source is user else decode_token(source.client.core.token(_CAUSAL, None))
         if user.replica.satisfies(shard, demand, user.client.clock.now_us()):
             revision = self._world.invariants.oracle(shard.shard).revision_at(shard.index)
-            if revision < source.seen.get(shard.shard, 0):
+            owners = self._world.shard_map.shards_over(shard.span)  # The user may not have heard of a split yet.
+            if any(revision < source.seen.get(owner.shard, 0) for owner in owners):
                 raise SimulationFailure(f"a local replica at revision {revision} accepted a later causal token")
             self.counts["local_tokens"] += 1
 

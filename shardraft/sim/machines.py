@@ -6,7 +6,7 @@ Every result and every queried state is compared with a model built from the sha
 from __future__ import annotations
 
 import json
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from random import Random
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
@@ -87,7 +87,7 @@ class MachineWorkload:
         self._world = world
         self._random = Random(world.options.seed ^ 0x3AC41E)
         self._users: dict[SimClient, MachineUser] = {}
-        self._serial = self._busy = self._changes_read = 0
+        self._serial = self._busy = self._revision_read = 0
         self._is_healed = self._is_stopped = False
         self._digests = [0]
         """The expected digest after each number of commands."""
@@ -219,7 +219,9 @@ class MachineWorkload:
     def _update_model(self) -> None:
         shard, log = self._world.shard_map.locate(_KEYS.log)
         changes = self._world.invariants.oracle(shard.shard).changes
-        for key, _, value in changes[self._changes_read :]:
+        first = bisect_right(changes, self._revision_read, key=lambda change: change[1])
+        for key, revision, value in changes[first:]:
+            self._revision_read = revision
             if value is not None and key.endswith(_KEYS.manifest):
                 self.counts["machine_snapshots"] += bool(self._entry_numbers)
             elif value is not None and key.startswith(log):
@@ -230,7 +232,6 @@ class MachineWorkload:
                     for serial in (serial for _, _, serial in commands if serial not in self._results):
                         self._results[serial] = len(self._digests)
                         self._digests.append(crc32(b"%d" % serial, self._digests[-1]))
-        self._changes_read = len(changes)
 
     def check_progress(self) -> None:
         """In a healed world, both the surviving copies and new ones must work."""

@@ -42,6 +42,11 @@ class AgeObserver:
         self._world = world
         self._committed_us: dict[ShardId, list[int]] = {shard.shard: [] for shard in world.shard_map.shards}
         self._arrived: dict[tuple[HostId, int, int], tuple[ShardId, int]] = {}
+        world.split_listeners.append(self._was_split)
+
+    def _was_split(self, parent: ShardId, child: ShardId) -> None:
+        self.note_commits()
+        self._committed_us[child] = list(self._committed_us[parent])
 
     def requested(self, host: HostId, event: RequestReceived) -> None:
         request = event.request
@@ -131,6 +136,13 @@ class _ReplicaReader:
             idle_lanes_max=self._random.choice((1, 256)),
         )
         self.client = world.add_client(limits, self._completed)
+        world.split_listeners.append(self._was_split)
+
+    def _was_split(self, parent: ShardId, child: ShardId) -> None:
+        self._seen[child] = self._seen.get(parent, 0)
+        if self._readers.token is not None:
+            floors = self._readers.token[1]
+            floors[child] = floors.get(parent, 0)
 
     def rest(self) -> None:
         self._world.agenda.after(self._random.randrange(self._random.choice(_THINK_US)), self._begin)

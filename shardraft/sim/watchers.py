@@ -49,6 +49,10 @@ class CommittedChanges:
         self._taken: dict[ShardId, int] = {}
         self.revisions: dict[bytes, list[Revision]] = {}
         self.values: dict[tuple[bytes, Revision], bytes | None] = {}
+        world.split_listeners.append(self._was_split)
+
+    def _was_split(self, parent: ShardId, child: ShardId) -> None:
+        self._taken[parent] = 0  # Its oracle has handed some of its changes to the child's.
 
     def refresh(self) -> None:
         shard_map = self._world.shard_map

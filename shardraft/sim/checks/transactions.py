@@ -5,6 +5,7 @@ Nothing here knows the commit protocol. Each attempt writes a value of its own, 
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -50,10 +51,10 @@ class TransactionHistory:
 
     def __init__(self, shard_map: ShardMap, oracles: Mapping[ShardId, ShardOracle], marker: bytes) -> None:
         self._shard_map = shard_map
-        self._oracles = oracles
+        self._oracles = dict(oracles)
         self._marker = marker
         self._position = 0
-        self._changes_seen = dict.fromkeys(oracles, 0)
+        self._revisions_seen = dict.fromkeys(oracles, 0)
         self._attempts: dict[bytes, Attempt] = {}
         self._versions: dict[bytes, list[_Version]] = {}
         self._numbers: dict[tuple[bytes, Revision], int] = {}
@@ -61,14 +62,21 @@ class TransactionHistory:
 
     # Recording.
 
+    def add_child(self, shard_map: ShardMap, oracle: ShardOracle) -> None:
+        """The last split of ``shard_map`` has just been committed."""
+        split = shard_map.splits[-1]
+        self._shard_map, self._oracles[split.child] = shard_map, oracle
+        self._revisions_seen[split.child] = self._revisions_seen[split.parent]
+
     def now(self) -> int:
         """A new position in time, later than all that is committed so far."""
         for shard, oracle in self._oracles.items():
-            for routing_key, revision, value in oracle.changes[self._changes_seen[shard] :]:
+            first = bisect_right(oracle.changes, self._revisions_seen[shard], key=lambda change: change[1])
+            for routing_key, revision, value in oracle.changes[first:]:
                 if self._marker in routing_key:
                     key = user_key(routing_key, self._shard_map.partitioning)
                     self._record(key, _Version(revision, value, self._position + 1), oracle.origin_of(revision))
-            self._changes_seen[shard] = len(oracle.changes)
+            self._revisions_seen[shard] = oracle.revision
         self._position += 2
         return self._position
 
@@ -178,6 +186,11 @@ class TransactionHistory:
             total += sum([count - counts[number - 1] for number, count in enumerate(counts) if count % _VALUE_STEP])
         return total
 
+    def _saved_revision(self, key: bytes, revisions: Mapping[ShardId, Revision]) -> Revision:
+        """A backup from before a split has the key in an ancestor of its present shard."""
+        shard = self._shard_map.locate(key)[0].shard
+        return next(revisions[each] for each in [shard, *self._shard_map.ancestors_of(shard)] if each in revisions)
+
     def check_backup(self, began: int, revisions: Mapping[ShardId, Revision]) -> None:
         """Check a backup that was started at ``began`` and holds each shard up to one of ``revisions``."""
         for attempt in self._attempts.values():
@@ -185,7 +198,7 @@ class TransactionHistory:
             saved = [
                 key
                 for key, number in written.items()
-                if self._versions[key][number].revision <= revisions[self._shard_map.locate(key)[0].shard]
+                if self._versions[key][number].revision <= self._saved_revision(key, revisions)
             ]
             if saved and len(saved) < len({*written, *attempt.puts}):
                 raise SimulationFailure(f"a backup holds only part of {attempt.name}: {saved}")
