@@ -28,6 +28,10 @@ struct RescueRequest {
     # Replace this connection's snapshots. A `fetch` with the same shard and index reads one.
     pause @8 :UInt32;
     # Delay new cross-shard writes for so many milliseconds; 0 resumes them.
+    holdSplits @10 :Bool;
+    # Refuse splits until this connection closes or says false.
+    replayFor @11 :UInt32;
+    # Apply the log of a shard without a quorum for as long as it has all keys of this shard, which was split from it.
   }
   knowsTransactions @9 :Bool;
   # With `fetch`: the client checks `transactionIndex`, or warns its user.
@@ -68,6 +72,8 @@ struct Revive {
   # The index of the snapshot that was staged; 0: go on from the log of this host.
   stagedTerm @6 :UInt64;
   # Its term.
+  stagedShard @7 :UInt32;
+  # The shard that it is a snapshot of, if that is an ancestor from before a split; otherwise 0.
 }
 
 struct Holding {
@@ -101,6 +107,14 @@ struct Holding {
   # The last entry that began or applied a cross-shard write; 0 if none has.
   openTransactions @13 :UInt32;
   # Unfinished cross-shard writes that this shard coordinates.
+  end @14 :Data;
+  # Where the range of the applied state ends.
+  unfilled @15 :Bool;
+  # The shard came from a split, and this replica has no state yet.
+  splitIndex @16 :UInt64;
+  # The first entry that may split the shard and is not applied; 0 if there is none.
+  knowsEnd @17 :Bool;
+  # False from versions without splits.
 }
 
 struct RescueReply {
@@ -118,4 +132,8 @@ struct RescueReply {
   # The chunk.
   transactionIndex @5 :UInt64;
   # The replica's `Holding.transactionIndex` when the snapshot was taken.
+  end @6 :Data;
+  # Where the snapshot's range ends.
+  knowsEnd @7 :Bool;
+  # False from versions without splits.
 }

@@ -8,12 +8,13 @@ from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from shardraft.admin.cut import CutPoint, notify, pin_cut, read_indexes
-from shardraft.admin.inventory import Inventory, Node, fetch_snapshot, take_inventory
+from shardraft.admin.inventory import Inventory, Node, fetch_snapshot, hold_splits, take_inventory
 from shardraft.admin.procedure import OnProgress, Procedure, Result, Sleep, invoke, new_deadline, now, report
 from shardraft.errors import ShardraftError, Unavailable, Unimplemented
 from shardraft.reporting import line_of
 from shardraft.requests.recovery import PAUSE_MS_MAX, PauseRequest, PinRequest, RescueReply
 from shardraft.shards.shard_map import Shard, ShardMap
+from shardraft.shards.splits import Split
 from shardraft.types import NO_HOST, HostId, Index, ShardId
 
 Result_co = TypeVar("Result_co", covariant=True)
@@ -61,8 +62,11 @@ def back_up(
         raise Unimplemented("the hosts run a version without backups: upgrade one, or use shardraft export")
     if stale:
         yield from report(on_progress, STALE_WARNING)
-    begin = partial(sink.begin, found.shard_map, wall_us, founding_id())
-    yield from invoke(begin)
+    founding = founding_id()
+
+    def begin(shard_map: ShardMap) -> None:
+        sink.begin(shard_map, wall_us, founding)
+
     yield from _Backup(found, sink, begin, stale, on_progress).run()
     return (yield from invoke(sink.finish))
 
@@ -71,21 +75,28 @@ class _Restart(Exception):
     """This attempt cannot produce snapshots that agree on transactions."""
 
 
+class _RangeMoved(_Restart):
+    """A snapshot has another range than the map at the start of the file."""
+
+
 class _Backup:
-    """Until a cluster has run a transaction, any snapshots fit together, so nothing is paused or pinned."""
+    """Until a cluster has run a transaction, any snapshots fit together, so nothing is paused or pinned.
+
+    Splits are held off until all snapshots are pinned or saved. One that happens anyway costs an attempt.
+    """
 
     def __init__(
         self,
         found: Inventory,
         sink: BackupSink[object],
-        reset: Callable[[], None],
+        begin: Callable[[ShardMap], None],
         stale: bool,
         on_progress: OnProgress,
     ) -> None:
         self._found = found
         self._shards = found.shard_map.shards
         self._sink = sink
-        self._reset = reset
+        self._begin = begin
         self._stale = stale
         self._on_progress = on_progress
         self._needs_cut = not stale and any(each.transaction_index for each in found.holdings)
@@ -98,7 +109,7 @@ class _Backup:
         for pause_ms in PAUSES_MS:
             if reason:
                 yield from report(self._on_progress, f"starting again: {reason}")
-                yield from invoke(self._reset)
+                yield from hold_splits(self._found, is_held=True)  # First, so that the new map stays current.
                 yield from self._refresh()
             try:
                 yield from self._attempt(pause_ms)
@@ -106,7 +117,8 @@ class _Backup:
                 yield from self._release()
                 if not isinstance(error, _Restart):
                     raise
-                reason, self._needs_cut = str(error), True
+                reason = str(error)
+                self._needs_cut |= not isinstance(error, _RangeMoved)
             else:
                 yield from self._release()
                 return
@@ -116,6 +128,13 @@ class _Backup:
         )
 
     def _attempt(self, pause_ms: int) -> Procedure[None]:
+        self._cut = {}
+        yield from hold_splits(self._found, is_held=True)
+        if not self._stale:
+            yield from self._retry(self._check_map)
+        shard_map = _held_map(self._found) if self._stale else self._found.shard_map
+        self._shards = shard_map.shards
+        yield from invoke(self._begin, shard_map)
         if self._needs_cut:
             # Do not pause anybody while a shard has no leader.
             yield from self._retry(lambda: read_indexes(self._found, self._shards))
@@ -123,12 +142,22 @@ class _Backup:
                 self._cut = yield from pin_cut(self._found, pause_ms, self._failures)
             except ShardraftError as error:
                 raise _Restart(line_of(error)) from error
+            yield from hold_splits(self._found, is_held=False)
         for shard in self._shards:
             yield from self._retry(partial(self._save_shard, shard))
 
+    def _check_map(self) -> Procedure[None]:
+        """A replica that got past a split by a snapshot is ahead of its host's map for a moment."""
+        yield from ()
+        for each in self._found.filled_holdings:
+            shard = self._found.shard_map.shard_by_id(each.shard)
+            if each.replica and shard is not None and not each.covers(shard.key_range):
+                raise Unavailable(f"shard {each.shard} was split, and no reachable host has the new shard map yet")
+
     def _release(self) -> Procedure[None]:
         """The router, and so its connections, may outlive this procedure."""
-        if self._needs_cut:
+        yield from hold_splits(self._found, is_held=False)
+        if self._needs_cut or self._found.shard_map.may_split:
             yield from notify(self._found, self._found.nodes, PinRequest(0))
 
     def _refresh(self) -> Procedure[None]:
@@ -149,9 +178,10 @@ class _Backup:
 
     def _sources(self, shard: Shard) -> Procedure[tuple[Index, list[Node]]]:
         """The index that the snapshot must reach, and the processes to ask for it, best first."""
-        replicas = [each for each in self._found.holdings if each.shard == shard.shard]
+        replicas = [each for each in self._found.filled_holdings if each.shard == shard.shard]
         leader = pinned_on = NO_HOST
         if self._stale:
+            replicas = [each for each in replicas if each.end in (None, shard.key_range.end)] or replicas
             index = max((each.commit_index for each in replicas), default=0)
             replicas = [each for each in replicas if each.commit_index == index]
         elif self._cut:
@@ -169,7 +199,7 @@ class _Backup:
         errors = []
         for node in nodes:
             try:
-                size_bytes = yield from self._download(node, shard.shard, index)
+                size_bytes = yield from self._download(node, shard, index)
             except ShardraftError as error:
                 errors.append(f"{node.name}: {line_of(error)}")
                 yield from invoke(self._sink.discard_shard)
@@ -180,7 +210,7 @@ class _Backup:
             return
         raise Unavailable(f"cannot back up shard {shard.shard} ({'; '.join(errors) or 'no replica is reachable'})")
 
-    def _download(self, node: Node, shard: ShardId, index: Index) -> Procedure[int]:
+    def _download(self, node: Node, shard: Shard, index: Index) -> Procedure[int]:
         size_bytes = 0
 
         def write(number: int, chunk: bytes) -> Procedure[None]:
@@ -188,15 +218,25 @@ class _Backup:
             size_bytes += len(chunk)
             yield from invoke(self._sink.write, chunk)
             yield from report(self._on_progress, size_bytes=len(chunk))
-            if self._cut and (now_us := (yield from now())) >= self._keepalive_us:
-                self._keepalive_us = now_us + _KEEPALIVE_US
-                yield from notify(self._found, {each.pinned_on for each in self._cut.values()}, PauseRequest(0, 0))
+            yield from self._keep_alive()
 
-        yield from fetch_snapshot(node.endpoint, shard, index, write, partial(self._check, shard))
+        yield from fetch_snapshot(node.endpoint, shard.shard, index, write, partial(self._check, shard))
         return size_bytes
 
-    def _check(self, shard: ShardId, snapshot: RescueReply) -> None:
-        """A later snapshot can stand in for a pinned one, unless a transaction has touched the shard since."""
+    def _keep_alive(self) -> Procedure[None]:
+        if not (self._cut or self._found.shard_map.may_split) or (now_us := (yield from now())) < self._keepalive_us:
+            return
+        self._keepalive_us = now_us + _KEEPALIVE_US
+        if self._cut:
+            yield from notify(self._found, {each.pinned_on for each in self._cut.values()}, PauseRequest(0, 0))
+        else:
+            yield from hold_splits(self._found, is_held=True)
+
+    def _check(self, place: Shard, snapshot: RescueReply) -> None:
+        """A later snapshot can stand in for a pinned one, unless a split or transaction has touched the shard since."""
+        shard = place.shard
+        if snapshot.end not in (None, place.key_range.end):
+            raise _RangeMoved(f"shard {shard} was split")
         point = self._cut.get(shard)
         if point is None:
             if snapshot.transaction_index and not self._stale:
@@ -204,3 +244,23 @@ class _Backup:
         elif snapshot.transaction_index != point.transaction_index:
             self._failures[point.pinned_on] += 1
             raise _Restart(f"the snapshot of shard {shard} was lost: host {point.pinned_on} failed or lacks disk space")
+
+
+def _held_map(found: Inventory) -> ShardMap:
+    """The map without the splits of which a half is unreachable, where a replica from before the split is not."""
+    shard_map, holdings = found.shard_map, found.filled_holdings
+    kept: tuple[Split, ...] = ()
+    unsplit: set[ShardId] = set()
+    for split in shard_map.splits:
+        if split.parent in unsplit:
+            unsplit.add(split.child)
+            continue
+        parents = [each for each in holdings if each.shard == split.parent]
+        has_child = any(each.shard == split.child for each in holdings)
+        is_narrowed = any(each.end and each.end <= split.boundary for each in parents)
+        is_whole = any(not each.end or each.end > split.boundary for each in parents)
+        if is_whole and not (has_child and is_narrowed):
+            unsplit.update((split.parent, split.child))
+        else:
+            kept = (*kept, split)
+    return shard_map if kept == shard_map.splits else shard_map.with_splits(kept, shard_map.epoch)

@@ -82,7 +82,7 @@ def _drain(found: Inventory, deadline_us: int) -> Procedure[list[Holding]]:
 def _choose_sources(found: Inventory, states: Sequence[Holding], failures: Counter[HostId]) -> dict[ShardId, CutPoint]:
     """Spread the snapshots over followers that are caught up."""
     replicas: dict[ShardId, list[Holding]] = {}
-    for each in found.holdings:
+    for each in found.filled_holdings:
         replicas.setdefault(each.shard, []).append(each)
     assigned: Counter[HostId] = Counter()
     cut = {}
@@ -140,7 +140,7 @@ def _read_states(found: Inventory) -> Procedure[list[Holding]]:
 def read_indexes(found: Inventory, shards: Sequence[Shard]) -> Procedure[dict[ShardId, tuple[HostId, Index]]]:
     """Each shard's leader, and the index of a linearizable read there, which covers every acknowledged write."""
     candidates = {shard.shard: found.outdated for shard in shards}
-    for each in found.holdings:
+    for each in found.filled_holdings:
         if each.replica and each.shard in candidates:
             hosts = candidates[each.shard]
             hosts.insert(len(hosts) if each.shard in found.nodes[each.host].leads else 0, each.host)

@@ -8,10 +8,11 @@ from typing import Final
 
 import attrs
 
-from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, ask, expect
+from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, ask, ask_all, expect
 from shardraft.errors import Conflict, Unavailable, Unimplemented
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
-from shardraft.requests.recovery import FetchRequest, Holding, InventoryRequest, RescueReply
+from shardraft.requests.recovery import FetchRequest, Holding, HoldSplitsRequest, InventoryRequest, RescueReply
+from shardraft.shards.marks import newest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId, is_endpoint, is_url
 
@@ -72,6 +73,11 @@ class Inventory:
     def holdings(self) -> list[Holding]:
         return [held for _, node in sorted(self.nodes.items()) for held in node.holdings or ()]
 
+    @property
+    def filled_holdings(self) -> list[Holding]:
+        """The replicas that can make a snapshot."""
+        return [each for each in self.holdings if not each.is_unfilled]
+
 
 def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
     """Query the endpoints and every process that they know of. Raises ``Unavailable`` if none is reachable."""
@@ -101,7 +107,8 @@ def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
         queue = sorted(filter(is_endpoint, discovered - queried))
     if shard_map is None or not nodes:
         raise Unavailable(f"no host can be reached ({'; '.join(failures)})")
-    return Inventory(shard_map, nodes)
+    marks = newest(mark for node in nodes.values() for mark in node.map_reply.shard_map.marks)
+    return Inventory(attrs.evolve(shard_map, marks=marks), nodes)
 
 
 def _query(endpoints: Sequence[str]) -> Procedure[dict[str, list[Outcome]]]:
@@ -127,6 +134,12 @@ def _node_of(endpoint: str, outcomes: list[Outcome]) -> Node:
 def _is_other_cluster(error: Unavailable) -> bool:
     """Connection errors carry only text. Every identity check names the cluster, and no network error does."""
     return " cluster" in str(error)
+
+
+def hold_splits(found: Inventory, *, is_held: bool) -> Procedure[None]:
+    """Start, renew or end a hold on splits. Errors are ignored, so callers must still expect a split."""
+    if found.shard_map.may_split:
+        yield from ask_all([found.nodes[host].endpoint for host in found.hosts], HoldSplitsRequest(0, is_held))
 
 
 def fetch_snapshot(

@@ -7,18 +7,38 @@ from typing import Protocol
 
 import attrs
 
-from shardraft.admin.inventory import Inventory, fetch_snapshot, take_inventory
-from shardraft.admin.procedure import OnProgress, Procedure, Sleep, ask, ask_all, expect, invoke, listed, report
+from shardraft.admin.inventory import Inventory, fetch_snapshot, hold_splits
+from shardraft.admin.procedure import (
+    OnProgress,
+    Procedure,
+    Sleep,
+    ask,
+    ask_all,
+    expect,
+    invoke,
+    listed,
+    new_deadline,
+    now,
+    report,
+)
+from shardraft.admin.recover_splits import POLL_US, recovered_map, settled_inventory, tell_ranges
 from shardraft.config import CLIENT_TIMEOUT_MS_MAX
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable, Unimplemented
 from shardraft.requests import PlaceReply, PlaceRequest
 from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest
-from shardraft.requests.recovery import FenceRequest, ForceRecoverRequest, Holding, RescueReply, StageRequest
+from shardraft.requests.recovery import (
+    FenceRequest,
+    ForceRecoverRequest,
+    Holding,
+    ReplayRequest,
+    RescueReply,
+    StageRequest,
+)
 from shardraft.shards.founding import may_match
 from shardraft.shards.lineage import SMALL_GAP, first_number
 from shardraft.shards.marks import DRAIN_LOST, Mark, MarkKind
-from shardraft.shards.shard_map import ShardMap
-from shardraft.types import NO_HOST, NO_REPLICA, HostId, Member, ShardId
+from shardraft.shards.shard_map import Shard, ShardMap
+from shardraft.types import NO_HOST, NO_REPLICA, HostId, Index, Member, ShardId
 
 TRANSACTIONS_WARNING = (
     "warning: a cross-shard transaction may be lost in a recovered shard and remain applied in the others; "
@@ -47,6 +67,7 @@ class ShardRecovery:
     """How one shard is recovered: on ``host``, from the replica ``source``. Writes after its last index are lost.
 
     ``source`` is None if no data is left. ``source_name`` is "host N", "learner N", "the backup" or "nothing".
+    A shard that came from a split and has no data left is recovered from an ancestor's replica from before that split.
     """
 
     host: HostId
@@ -81,7 +102,7 @@ def recover(
     founding_id: Callable[[], bytes] = bytes,
 ) -> Procedure[RecoveryPlan]:
     """Without ``lost``, only return the plan. If shards fail, the others continue and the first error is raised."""
-    before = yield from take_inventory(endpoints)
+    before = yield from settled_inventory(endpoints)
     if backup is not None and not may_match(backup.founding_id, founding_id()):
         raise InvalidArgument(_FOREIGN_BACKUP)
     plan = plan_recovery(before, backup, wall_us)
@@ -103,24 +124,22 @@ def recover(
         yield from report(on_progress, f"waiting {wait_ms // 1000 + 1} s until clients stop retrying lost transactions")
         yield Sleep(1000 * wait_ms)
 
-    # Plan again: until they were fenced, the lost hosts could still have sent entries.
-    after = yield from take_inventory(before.endpoints)
-    for host, node in before.nodes.items():
-        if host not in after.nodes:
-            raise Unavailable(f"{node.name} became unreachable and may have the newest data: start it, then retry")
-    plan = plan_recovery(after, backup, wall_us)
-    _check_lost(after, plan, lost, allow_empty)
-    results = []
-    for step in plan.shards:
-        try:
-            yield from _recover_shard(step, after, backup, on_progress)
-            results.append(attrs.evolve(step, is_done=True))
-        except ShardraftError as error:
-            results.append(attrs.evolve(step, error=error))
-        yield from report(on_progress, result=results[-1])
-    for result in results:
-        if result.error is not None:
-            raise result.error
+    yield from hold_splits(before, is_held=True)
+    try:
+        # Plan again: until they were fenced, the lost hosts could still have sent entries.
+        after = yield from settled_inventory(before.endpoints, plan.healthy_shards)
+        for host, node in before.nodes.items():
+            if host not in after.nodes:
+                raise Unavailable(f"{node.name} became unreachable and may have the newest data: start it, then retry")
+        plan = plan_recovery(after, backup, wall_us)
+        _check_lost(after, plan, lost, allow_empty)
+        if plan.shards:
+            yield from tell_ranges(after, _map_for(after, backup))
+        results = yield from _recover_shards(plan, after, backup, on_progress)
+    except Exception:
+        yield from hold_splits(before, is_held=False)
+        raise
+    yield from hold_splits(before, is_held=False)
     if not is_marked:
         yield from _mark_lost(after, lost)
     if not plan.healthy_shards:
@@ -188,26 +207,66 @@ def _mark_lost(found: Inventory, lost: Sequence[HostId]) -> Procedure[bool]:
     return any(isinstance(outcome, PlaceReply) for outcome in outcomes)
 
 
+def _recover_shards(
+    plan: RecoveryPlan, found: Inventory, backup: SavedBackup | None, on_progress: OnProgress
+) -> Procedure[list[ShardRecovery]]:
+    results = []
+    needed: dict[ShardId, ShardId] = {}
+    for step in plan.shards:
+        ancestor = step.request.staged_shard
+        try:
+            if step.shard in needed or ancestor in needed:
+                child = needed.get(step.shard) or needed[ancestor]
+                raise Conflict(f"shard {child} must be recovered first, from the same replica: run the command again")
+            yield from _recover_shard(step, plan, found, backup, on_progress)
+            results.append(attrs.evolve(step, is_done=True))
+        except ShardraftError as error:
+            results.append(attrs.evolve(step, error=error))
+            if ancestor:
+                needed.setdefault(ancestor, step.shard)
+        yield from report(on_progress, result=results[-1])
+    for result in results:
+        if result.error is not None:
+            raise result.error
+    return results
+
+
 def _recover_shard(
-    step: ShardRecovery, found: Inventory, backup: SavedBackup | None, on_progress: OnProgress
+    step: ShardRecovery, plan: RecoveryPlan, found: Inventory, backup: SavedBackup | None, on_progress: OnProgress
 ) -> Procedure[None]:
     request, source, target = step.request, step.source, found.nodes[step.host].endpoint
+    shard = request.staged_shard or step.shard
 
     def upload(number: int, chunk: bytes) -> Procedure[None]:
-        yield from ask(target, StageRequest(0, step.shard, number, chunk), RescueReply)
+        yield from ask(target, StageRequest(0, shard, number, chunk), RescueReply)
         yield from report(on_progress, size_bytes=len(chunk))
 
     if source is not None and source.host == NO_HOST:
         assert backup is not None, "only a backup has no host"
-        chunks, number = backup.read_shard(step.shard), 0
+        chunks, number = backup.read_shard(shard), 0
         while chunk := (yield from invoke(lambda: next(chunks, b""))):
             yield from upload(number, chunk)
             number += 1
         request = attrs.evolve(request, staged_index=source.last_index, staged_term=source.last_term)
-    elif source is not None and source.host != step.host:
-        snapshot = yield from fetch_snapshot(found.nodes[source.host].endpoint, step.shard, source.last_index, upload)
+    elif source is not None and (source.host != step.host or request.staged_shard):
+        endpoint, index = found.nodes[source.host].endpoint, source.last_index
+        if source.replica and shard in plan.healthy_shards:
+            index = source.commit_index
+        elif source.replica:
+            index = yield from _replay(endpoint, shard, step.shard)
+        snapshot = yield from fetch_snapshot(endpoint, shard, index, upload)
         request = attrs.evolve(request, staged_index=snapshot.index, staged_term=snapshot.term)
     yield from ask(target, request, RescueReply)
+
+
+def _replay(endpoint: str, ancestor: ShardId, child: ShardId) -> Procedure[Index]:
+    """Without a leader, a voter never applies the end of its log, which may have acknowledged writes for ``child``."""
+    deadline_us = yield from new_deadline()
+    while not (index := (yield from ask(endpoint, ReplayRequest(0, ancestor, child), RescueReply)).index):
+        if (yield from now()) >= deadline_us:
+            raise Unavailable(f"the host at {endpoint} is still applying shard {ancestor}: run the command again")
+        yield Sleep(POLL_US)
+    return index
 
 
 def plan_recovery(found: Inventory, backup: SavedBackup | None, wall_us: int) -> RecoveryPlan:
@@ -216,24 +275,42 @@ def plan_recovery(found: Inventory, backup: SavedBackup | None, wall_us: int) ->
         raise Unavailable("only learners are reachable: save their data with shardraft backup --stale, then restore it")
     if found.outdated:
         raise Unimplemented(f"hosts {listed(found.outdated, ',')} run an older version: upgrade them first")
-    holdings = found.holdings + ([] if backup is None else list(_holdings_of(backup, found.shard_map)))
+    holdings, shard_map = _holdings_of(found, backup), _map_for(found, backup)
     steps, healthy = [], []
-    for shard in found.shard_map.shards:
+    for shard in shard_map.shards:
         held = [each for each in holdings if each.shard == shard.shard]
         if can_elect(held):
             healthy.append(shard.shard)
-        else:
-            steps.append(_plan_shard(shard.shard, held, found, wall_us))
+            continue
+        step = _plan_shard(shard.shard, held, _ancestor_of(shard, shard_map, holdings), found, wall_us)
+        # Replaying and recovering an ancestor narrow it from the top, so those that need it go first, in that order.
+        steps.insert(0 if step.request.staged_shard else len(steps), step)
     return RecoveryPlan(tuple(steps), tuple(healthy), tuple(found.unreachable_hosts))
 
 
-def _holdings_of(backup: SavedBackup, shard_map: ShardMap) -> Iterator[Holding]:
-    if backup.shard_map.cluster_id != shard_map.cluster_id:
+def _map_for(found: Inventory, backup: SavedBackup | None) -> ShardMap:
+    return recovered_map(found.shard_map, None if backup is None else backup.shard_map, _holdings_of(found, backup))
+
+
+def _holdings_of(found: Inventory, backup: SavedBackup | None) -> list[Holding]:
+    if backup is None:
+        return found.holdings
+    if backup.shard_map.cluster_id != found.shard_map.cluster_id:
         raise InvalidArgument(_FOREIGN_BACKUP)
-    for saved, holding in zip(backup.shard_map.shards, backup.holdings, strict=True):
-        shard = shard_map.shard_by_id(saved.shard)
-        if shard is not None and shard.key_range == saved.key_range:
-            yield holding
+    # A cluster that was founded again under the same name may have other shards.
+    founders = {shard.shard: shard.key_range for shard in found.shard_map.with_splits(()).shards}
+    is_same = {shard.shard: shard.key_range for shard in backup.shard_map.with_splits(()).shards} == founders
+    return [*found.holdings, *(backup.holdings if is_same else ())]
+
+
+def _ancestor_of(shard: Shard, shard_map: ShardMap, holdings: Sequence[Holding]) -> Holding | None:
+    """The newest replica from before the split that made ``shard``; None if the shard itself has data left."""
+    for candidate in [shard.shard, *shard_map.ancestors_of(shard.shard)]:
+        held = [each for each in holdings if each.shard == candidate and each.last_index]
+        covering = [each for each in held if each.covers(shard.key_range)]
+        if covering:
+            return None if candidate == shard.shard else max(covering, key=_preference)
+    return None
 
 
 def can_elect(holdings: Sequence[Holding]) -> bool:
@@ -258,7 +335,9 @@ def _preference(holding: Holding) -> tuple[tuple[int, int, int], bool, bool, int
     return holding.rank, holding.replica != NO_REPLICA, holding.host != NO_HOST, -holding.host
 
 
-def _plan_shard(shard: ShardId, held: list[Holding], found: Inventory, wall_us: int) -> ShardRecovery:
+def _plan_shard(
+    shard: ShardId, held: list[Holding], ancestor: Holding | None, found: Inventory, wall_us: int
+) -> ShardRecovery:
     ranked = sorted(held, key=_preference, reverse=True)
     voters = [each for each in ranked if each.replica]
     members = [
@@ -266,6 +345,7 @@ def _plan_shard(shard: ShardId, held: list[Holding], found: Inventory, wall_us: 
         for each in voters[1:]
         if voters[0].membership.host_of(each.replica) == each.host
     ]
+    held = held if ancestor is None else [*held, ancestor]
     request = ForceRecoverRequest(
         1,
         shard,
@@ -274,7 +354,8 @@ def _plan_shard(shard: ShardId, held: list[Holding], found: Inventory, wall_us: 
         term=max([each.last_term for each in held], default=0) + SMALL_GAP,
         last_replica=max([max(each.last_replica, each.replica) for each in held], default=0) + SMALL_GAP,
         others=tuple([member for member in members if member.replica != voters[0].replica]),
+        staged_shard=0 if ancestor is None else ancestor.shard,
     )
-    source = ranked[0] if ranked and ranked[0].last_index else None
+    source = ancestor or (ranked[0] if ranked and ranked[0].last_index else None)
     name = "nothing" if source is None else found.nodes[source.host].name if source.host else "the backup"
     return ShardRecovery(voters[0].host if voters else found.hosts[shard % len(found.hosts)], source, name, request)

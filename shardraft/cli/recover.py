@@ -134,9 +134,10 @@ def _describe(step: ShardRecovery, backup: Backup | None) -> Done:
     unconfirmed = 0 if source is None else source.last_index - source.commit_index
     kept = f"; entries that are kept though not known to be committed: {unconfirmed:,}" if unconfirmed else ""
     target = "" if source is not None and source.host == step.host else f", on host {step.host}"
+    ancestor = f" (shard {step.request.staged_shard} before its split)" if step.request.staged_shard else ""
     verb = "recovered" if step.is_done else "would be recovered"
     return Done(
-        f"shard {step.shard}: {verb} from {step.source_name}{target}; {loss}{kept}",
+        f"shard {step.shard}: {verb} from {step.source_name}{ancestor}{target}; {loss}{kept}",
         {
             "shard": step.shard,
             "recovered": step.is_done,

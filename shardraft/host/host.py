@@ -65,9 +65,11 @@ from shardraft.requests.recovery import (
     FenceRequest,
     FetchRequest,
     ForceRecoverRequest,
+    HoldSplitsRequest,
     InventoryRequest,
     PauseRequest,
     PinRequest,
+    ReplayRequest,
     StageRequest,
 )
 from shardraft.requests.splits import MeasureRequest, RecordSplitRequest, SplitRequest
@@ -204,7 +206,10 @@ class Host:
             self.room,
             self.transactions.pause,
         )
-        recovery = Recovery(self.host, self.replicas, self.lifecycle, self.outbox)
+        recovery = Recovery(self.host, self.replicas, self.lifecycle, self.places, self.outbox, self.touch)
+        self.split_leader.are_splits_held = backups.are_splits_held
+        self.clients.route(HoldSplitsRequest, backups.hold_splits)
+        self.clients.route(ReplayRequest, recovery.replay)
         self.clients.route(FetchRequest, backups.fetch)
         self.clients.route(PinRequest, backups.pin)
         self.clients.route(PauseRequest, backups.pause)

@@ -6,12 +6,14 @@ A host reads through ``Store`` synchronously, inline; everything it writes leave
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Protocol, TypeAlias
 
 import attrs
 
-from shardraft.host.turn import InstallCopy, LogBatch, StateBatch
+from shardraft.errors import CopyRefused
+from shardraft.host.turn import InstallCopy, LogBatch, NewLife, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, BatchCodec, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.scan import Scan
@@ -22,6 +24,8 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import LEVEL_NOT_HELD, NO_REPLICA, HostId, Identity, Index, ReplicaId, ShardId, Term
+
+Convert: TypeAlias = Callable[[MachineState], MachineState]
 
 
 @attrs.frozen(slots=True)
@@ -154,6 +158,7 @@ class Store(LogReader, Protocol):
         """The flushed rows behind ``after`` of keys that were to end by ``until_ms`` of the log's time, in order.
 
         They are there from feature level 1 on, and in copies for it. One counts only while the key's record names it.
+        After a split they may include rows of keys outside the shard's range, which the caller must skip.
         """
         ...
 
@@ -186,13 +191,16 @@ class Store(LogReader, Protocol):
         """
         ...
 
-    def install_copy(self, shard: ShardId, index: Index, term: Term) -> MachineState:
+    def install_copy(self, shard: ShardId, index: Index, term: Term, convert: Convert | None = None) -> MachineState:
         """Replace the shard's state by the staged copy: durably when it returns, and all of it from one moment on.
 
         The first half of an install; the driver then has ``reset_log`` run on the log's own thread, after
         every batch submitted before. A crash between the two is repaired by ``recover``. Raises
         ``CopyRefused`` when the staged chunks are not the whole state at (``index``, ``term``), and ``CopyFailed``
         when they cannot be read: they are gone then, and nothing else changed.
+
+        With ``convert``, its result is stored in place of the snapshot's state. From feature level 1 on that may have
+        a narrower range, and may replace the state of another shard instead.
         """
         ...
 
@@ -260,20 +268,36 @@ def install(store: Store, command: InstallCopy) -> MachineState:
         return split.child
     if life is None:
         return store.install_copy(command.shard, command.index, command.term)
-    image = life.image
+    image, convert = life.image, partial(_recovered_state, command, life)
     if life.created:
         store.create_replica(life.created, image.state)
     if life.staged_index:
-        image = MachineImage(store.install_copy(command.shard, life.staged_index, life.staged_term), {})
-    return begin_life(store, image, command.index, command.term, life.membership, life.last_replica)
+        return store.install_copy(life.staged_shard, life.staged_index, life.staged_term, convert)
+    state, holds = convert(image.state), life.key_range.holds
+    changes = {key: record for key, record in image.changes.items() if holds(key)}
+    expiries = {row: is_new for row, is_new in image.expiries.items() if holds(row[1])}
+    renewals = {key: renewal for key, renewal in image.renewals.items() if holds(key)}
+    store.commit_state(StateBatch(0, (MachineImage(state, changes, expiries, renewals),)))
+    return state
+
+
+def _recovered_state(command: InstallCopy, life: NewLife, source: MachineState) -> MachineState:
+    """Raises ``CopyRefused`` if ``source`` lacks a part of the range."""
+    if source.key_range.overlap(life.key_range) != life.key_range:
+        raise CopyRefused(f"shard {source.shard} was split meanwhile: run the recovery again")
+    if source.shard != command.shard:
+        splits = encode_split_state(SplitState(source.shard, source.revision))
+        source = attrs.evolve(source, shard=command.shard, splits=splits, founding_id=b"", transactions=b"")
+    fitted = attrs.evolve(source, key_range=life.key_range, epoch=max(source.epoch, life.epoch))
+    return begin_life(fitted, command.index, command.term, life.membership, life.last_replica)
 
 
 def begin_life(
-    store: Store, image: MachineImage, start: Index, term: Term, membership: bytes, last_replica: ReplicaId
+    former: MachineState, start: Index, term: Term, membership: bytes, last_replica: ReplicaId
 ) -> MachineState:
-    """Flush ``image`` as the first state of a new life (docs/protocol.md, "Lineage"); the log is to be reset there."""
-    state = attrs.evolve(
-        image.state,
+    """The first state of a new life (docs/protocol.md, "Lineage"); the log is to be reset there."""
+    return attrs.evolve(
+        former,
         last_applied=start,
         last_applied_term=term,
         revision=start,
@@ -281,8 +305,6 @@ def begin_life(
         last_replica=last_replica,
         lineage=start.to_bytes(8, "big"),
     )
-    store.commit_state(StateBatch(0, (attrs.evolve(image, state=state),)))
-    return state
 
 
 class Codec(BatchCodec, Protocol):

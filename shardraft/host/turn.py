@@ -11,6 +11,7 @@ from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.learner.ready import LearnerNote as LearnerNote
 from shardraft.raft.ready import LogWrite, RaftNote
 from shardraft.requests import ClientReply
+from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.types import HostId, Index, ReplicaId, ShardId, Term
 
@@ -91,7 +92,8 @@ class StageChunk:
 class NewLife:
     """A shard goes on under another configuration: from ``image``, or from the staged chunks if ``staged_index``.
 
-    ``created`` is the number of a replica that has to be made for it first.
+    ``created`` is the number of a replica that has to be made for it first. The shard gets ``key_range`` and at
+    least ``epoch``. The chunks are a snapshot of ``staged_shard``, which may be an ancestor from before a split.
     """
 
     image: MachineImage
@@ -100,6 +102,9 @@ class NewLife:
     created: ReplicaId
     staged_index: Index
     staged_term: Term
+    staged_shard: ShardId
+    key_range: KeyRange
+    epoch: int
 
 
 @attrs.frozen(slots=True)

@@ -300,6 +300,11 @@ class Raft(Group):
         assert isinstance(self.state, Follower)
         return self.state.hear(from_replica)
 
+    def force_commit(self, index: Index) -> None:
+        """Only for a forced recovery, which ends this log: treat the entries up to ``index`` as committed."""
+        assert self.commit_index <= index <= self.log.last_index, "only entries of the log can be committed"
+        self.commit_index = index
+
     def begin_restore(self, index: Index, term: Term) -> bool:
         """Whether a snapshot at (``index``, ``term``) should be installed; asked right before the install begins.
 

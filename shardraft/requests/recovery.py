@@ -8,6 +8,7 @@ import attrs
 
 from shardraft.requests.admin import AdminReply, AdminRequest
 from shardraft.requests.kinds import RequestKind, Right
+from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NO_REPLICA, HostId, Index, Member, Membership, ReplicaId, Revision, ShardId, Term
 
 PAUSE_MS_MAX: Final = 16_000
@@ -22,7 +23,9 @@ class Holding:
     configuration in effect there; the replica ``may_stand`` for election by it, or by one that may still count.
 
     As of ``applied_index``, the shard coordinates ``open_transactions`` that write, and last began or applied one at
-    ``transaction_index`` (0: never).
+    ``transaction_index`` (0: never). Its range then has this ``end``, which is None from versions without splits.
+    ``split_index`` is that of the first later entry that may split it (0: none). A replica that ``is_unfilled`` belongs
+    to a shard that came from a split, and votes but has no state yet.
     """
 
     host: HostId
@@ -39,11 +42,18 @@ class Holding:
     applied_index: Index = 0
     transaction_index: Index = 0
     open_transactions: int = 0
+    end: bytes | None = None
+    is_unfilled: bool = False
+    split_index: Index = 0
 
     @property
     def rank(self) -> tuple[Index, Term, Index]:
         """Of two replicas, the one of the higher rank holds more (section 5.4.1)."""
         return self.lineage, self.last_term, self.last_index
+
+    def covers(self, key_range: KeyRange) -> bool:
+        """Whether it still has all keys of ``key_range``, which belongs to this shard or to a descendant."""
+        return not self.end or b"" < key_range.end <= self.end
 
 
 @attrs.frozen(slots=True)
@@ -88,6 +98,27 @@ class PauseRequest(RescueRequest):
 
 
 @attrs.frozen(slots=True)
+class HoldSplitsRequest(RescueRequest):
+    """Refuse new splits on this host and cancel those that are not in a log yet, or end this connection's hold.
+
+    A hold also ends when the connection closes, or when it has not been repeated for ten minutes.
+    """
+
+    is_held: bool = False
+
+
+@attrs.frozen(slots=True)
+class ReplayRequest(RescueRequest):
+    """Apply the log of a shard without a quorum, committed or not, while it has all keys of its descendant ``child``.
+
+    Repeat it until the reply has an ``index``. A snapshot of that index can then be used to recover ``child``.
+    """
+
+    shard: ShardId
+    child: ShardId
+
+
+@attrs.frozen(slots=True)
 class FenceRequest(RescueRequest):
     """Refuse these voter hosts permanently. If one is still connected, returns ``Conflict`` and fences none.
 
@@ -114,6 +145,8 @@ class ForceRecoverRequest(RescueRequest):
     It goes on from the snapshot that was staged, if ``staged_index`` is not 0, else from all that is in the log here.
     ``others`` are staging; replica numbers go on above ``last_replica``. ``Conflict`` if a later epoch than
     ``lineage`` has begun.
+
+    The shard gets the range that it has in this host's map. The snapshot may be of an ancestor, ``staged_shard``.
     """
 
     shard: ShardId
@@ -124,6 +157,7 @@ class ForceRecoverRequest(RescueRequest):
     others: tuple[Member, ...] = ()
     staged_index: Index = 0
     staged_term: Term = 0
+    staged_shard: ShardId = 0
 
 
 @attrs.frozen(slots=True)
@@ -137,6 +171,8 @@ class RescueReply(AdminReply):
     data: bytes = b""
     transaction_index: Index = 0
     """The snapshot contains no transaction step above this index."""
+    end: bytes | None = None
+    """Where the snapshot's range ends; None from versions without splits."""
 
 
 KINDS: Final[list[RequestKind]] = [
@@ -144,6 +180,8 @@ KINDS: Final[list[RequestKind]] = [
     RequestKind("rescue", FetchRequest, RescueReply, Right.COPY),
     RequestKind("rescue", PinRequest, RescueReply, Right.COPY),
     RequestKind("rescue", PauseRequest, RescueReply, Right.COPY),
+    RequestKind("rescue", HoldSplitsRequest, RescueReply, Right.COPY),
+    RequestKind("rescue", ReplayRequest, RescueReply, Right.COPY),
     RequestKind("rescue", FenceRequest, RescueReply, Right.COPY),
     RequestKind("rescue", StageRequest, RescueReply, Right.COPY),
     RequestKind("rescue", ForceRecoverRequest, RescueReply, Right.COPY),

@@ -232,8 +232,14 @@ class ShardMap:
 
     @property
     def next_shard(self) -> ShardId:
-        """The id for the next child."""
-        return max(self._by_id) + 1
+        """The id for the next child. A forced recovery skips epochs, and so the ids that lost hosts may have used."""
+        skipped = self.epoch - (self.splits[-1].epoch if self.splits else FIRST_EPOCH)
+        return max(self._by_id) + 1 + skipped
+
+    @property
+    def may_split(self) -> bool:
+        """Whether splits are or ever were allowed, so that one may have happened or be in progress."""
+        return self.epoch > FIRST_EPOCH or any(mark.kind is MarkKind.RESHAPE for mark in self.marks)
 
     @property
     def is_reshaping(self) -> bool:

@@ -14,7 +14,7 @@ import attrs
 
 from shardraft.errors import CopyFailed, StorageError
 from shardraft.host.met_starts import MetStarts, Start
-from shardraft.host.ports import Recovered, RecoveredShard, Tombstone, first_state, shards_kept_on
+from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone, first_state, shards_kept_on
 from shardraft.host.turn import LogBatch, Room, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
@@ -459,12 +459,15 @@ class SimStore:
         self._take_room(staged.size_bytes)
         self._staged[shard] = staged
 
-    def install_copy(self, shard: ShardId, index: Index, term: Term) -> MachineState:
+    def install_copy(self, shard: ShardId, index: Index, term: Term, convert: Convert | None = None) -> MachineState:
         """Replace the shard's state by the staged copy: the first half of an install."""
         state, items, expiries = self._staged.pop(shard, StagedCopy()).complete_at(shard, index, term)
-        self.states[shard] = KeptState(state, items, expiries)
-        self.logs.setdefault(shard, KeptLog())
-        return state
+        kept = KeptState(state, items, expiries)
+        if convert is not None:
+            kept = kept.part(convert(state))
+        self.states[kept.state.shard] = kept
+        self.logs.setdefault(kept.state.shard, KeptLog())
+        return kept.state
 
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
         """Divide the parent's keys between both states: the first half of an install."""

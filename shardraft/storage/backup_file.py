@@ -93,9 +93,8 @@ class Backup:
         holdings = []
         for state in (saved.state for saved in self.shards):
             lineage, term, index = int.from_bytes(state.lineage, "big"), state.last_applied_term, state.last_applied
-            holdings.append(
-                Holding(NO_HOST, state.shard, lineage, term, index, index, state.revision, state.last_replica)
-            )
+            held = Holding(NO_HOST, state.shard, lineage, term, index, index, state.revision, state.last_replica)
+            holdings.append(attrs.evolve(held, end=state.key_range.end))
         return holdings
 
 

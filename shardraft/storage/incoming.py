@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from shardraft.errors import CopyFailed, CopyRefused, StorageError
+from shardraft.host.ports import Convert
 from shardraft.kv.commands import Expiry
 from shardraft.kv.machine import MachineState
 from shardraft.storage.copies import (
@@ -151,7 +152,7 @@ class _Arrival(Protocol):
 
     def take(self, number: int, chunk: bytes) -> None: ...
 
-    def install(self, index: Index, term: Term) -> MachineState: ...
+    def install(self, index: Index, term: Term, convert: Convert) -> MachineState: ...
 
     def forget(self) -> None: ...
 
@@ -183,8 +184,8 @@ class _InNewHome:
         self._state.fill_home(self._home, self._waiting, self._expiries)
         self._waiting, self._expiries, self._waiting_bytes = [], [], 0
 
-    def install(self, index: Index, term: Term) -> MachineState:
-        state = self.copy.finish(index, term)
+    def install(self, index: Index, term: Term, convert: Convert) -> MachineState:
+        state = convert(self.copy.finish(index, term))
         self._write()
         self._state.move_in(state, self._home)
         return state
@@ -214,8 +215,8 @@ class _InFile:
             raise CopyRefused("a copy has keys that expire: this host is not raised to the feature level that has them")
         self._file.write(number, chunk)
 
-    def install(self, index: Index, term: Term) -> MachineState:
-        state = self.copy.finish(index, term)
+    def install(self, index: Index, term: Term, convert: Convert) -> MachineState:
+        state = convert(self.copy.finish(index, term))
         if self._file.size > self.room_bytes():
             raise no_room(state.shard, f"{in_mib(self._file.size)} more", self.room_bytes())
         self._state.replace_shard(state, self._records(state.shard))
@@ -300,14 +301,14 @@ class IncomingCopies:
                 raise no_room(shard, f"{in_mib(least_bytes)} more", room_bytes())
             sweeps += 1
 
-    def install(self, shard: ShardId, index: Index, term: Term) -> MachineState:
+    def install(self, shard: ShardId, index: Index, term: Term, convert: Convert) -> MachineState:
         """Put the copy in place of the shard's state. Raises ``CopyFailed``; the old state then stays."""
         arrival = self._arrivals.get(shard)
         refused = self._refused.pop(shard, None)
         if arrival is None:
             raise CopyRefused(str(refused) if refused is not None else f"no copy of shard {shard} is staged")
         try:
-            return arrival.install(index, term)
+            return arrival.install(index, term, convert)
         finally:
             self.forget(shard)
 

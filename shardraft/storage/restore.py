@@ -8,6 +8,7 @@ import secrets
 import shutil
 import struct
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -16,13 +17,13 @@ import attrs
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, StorageError
 from shardraft.host.identity.record import IdentityRecord
-from shardraft.host.ports import begin_life
-from shardraft.kv.machine import MachineImage
+from shardraft.host.ports import begin_life, empty_state
+from shardraft.kv.machine import MachineState
 from shardraft.raft.membership import encode_membership
 from shardraft.shards.founding import FOUNDING_ID_BYTES, RESTORED
 from shardraft.shards.lineage import first_number
 from shardraft.shards.marks import DRAIN_LOST, MarkKind
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
 from shardraft.storage.backup_file import Advance, Backup
 from shardraft.storage.directory import LOCK_NAME, DataDirectory, DirectoryLock, rename_file, replace_file
 from shardraft.storage.identity import create_data_directory
@@ -113,7 +114,8 @@ class Restore:
             attrs.evolve(placed, shard=shard.shard, key_range=shard.key_range)
             for placed, shard in zip(new.shards, old.shards, strict=True)
         )
-        return attrs.evolve(new, epoch=old.epoch, hosts=self.hosts, shards=shards)
+        marks = tuple(mark for mark in old.marks if mark.kind is MarkKind.RESHAPE)
+        return attrs.evolve(new, epoch=old.epoch, hosts=self.hosts, shards=shards, marks=marks, splits=old.splits)
 
     def bytes_on(self, host: HostId) -> int:
         """How much of the backup goes to ``host``."""
@@ -141,16 +143,23 @@ class Restore:
         store.save_shard_map(shard_map)
         store.recover()
         for shard, saved in zip(shard_map.shards, self.backup.shards, strict=True):
-            if not shard.membership.replica_on(host):
+            replica = shard.membership.replica_on(host)
+            if not replica:
                 continue
+            if shard_map.ancestors_of(shard.shard):  # Keeping the map has created the founding shards only.
+                store.create_replica(replica, empty_state(shard_map, shard.shard))
             for number, chunk in enumerate(self.backup.chunks_of(saved)):
                 store.stage_chunk(shard.shard, number, chunk)
                 advance(len(chunk))
-            store.install_copy(shard.shard, saved.state.last_applied, saved.state.last_applied_term)
-            image = MachineImage(attrs.evolve(saved.state, splits=b"", transactions=b""), {})
-            last_replica = shard.membership.members[-1].replica
-            begin_life(store, image, start, _FIRST_TERM, encode_membership(shard.membership), last_replica)
+            convert = partial(_restored_state, shard, start)
+            store.install_copy(shard.shard, saved.state.last_applied, saved.state.last_applied_term, convert)
             store.reset_log(shard.shard, start, _FIRST_TERM)
+
+
+def _restored_state(shard: Shard, start: Index, saved: MachineState) -> MachineState:
+    """The register of splits starts empty: the map has all that happened, and an unfinished one is dropped."""
+    state, membership = attrs.evolve(saved, splits=b"", transactions=b""), shard.membership
+    return begin_life(state, start, _FIRST_TERM, encode_membership(membership), membership.members[-1].replica)
 
 
 def check_vacant(directory: Path) -> None:

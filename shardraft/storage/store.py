@@ -14,7 +14,7 @@ import lmdb
 
 from shardraft.config import Limits
 from shardraft.errors import CopyFailed, StorageError
-from shardraft.host.ports import Recovered, RecoveredShard, Tombstone
+from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone
 from shardraft.host.turn import LogBatch, Room, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.kv.machine import MachineState
@@ -317,8 +317,8 @@ class DiskStore:
     def stage_chunk(self, shard: ShardId, number: int, data: bytes) -> None:
         self._incoming.stage(shard, number, data)
 
-    def install_copy(self, shard: ShardId, index: Index, term: Term) -> MachineState:
-        return self._incoming.install(shard, index, term)
+    def install_copy(self, shard: ShardId, index: Index, term: Term, convert: Convert | None = None) -> MachineState:
+        return self._incoming.install(shard, index, term, convert or (lambda state: state))
 
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
         self._state.split_shard(parent, child)

@@ -11,9 +11,11 @@ from shardraft.requests.recovery import (
     FetchRequest,
     ForceRecoverRequest,
     Holding,
+    HoldSplitsRequest,
     InventoryRequest,
     PauseRequest,
     PinRequest,
+    ReplayRequest,
     RescueReply,
     RescueRequest,
     StageRequest,
@@ -40,6 +42,10 @@ def encode_rescue_request(request: RescueRequest) -> bytes:
             pin.shard, pin.indexMin = wanted
     elif isinstance(request, PauseRequest):
         rescue.pause = request.duration_ms
+    elif isinstance(request, HoldSplitsRequest):
+        rescue.holdSplits = request.is_held
+    elif isinstance(request, ReplayRequest):
+        rescue.shard, rescue.replayFor = request.shard, request.child
     elif isinstance(request, StageRequest):
         rescue.shard, rescue.number, rescue.stage = request.shard, request.number, request.data
     elif isinstance(request, FenceRequest):
@@ -52,6 +58,7 @@ def encode_rescue_request(request: RescueRequest) -> bytes:
         revive.lastReplica = request.last_replica
         write_membership(revive.init("others"), Membership(request.others, ()))
         revive.stagedIndex, revive.stagedTerm = request.staged_index, request.staged_term
+        revive.stagedShard = request.staged_shard
     framed: bytes = message.to_bytes()
     return framed
 
@@ -71,6 +78,10 @@ def decode_rescue_request(request_id: int, message: Any) -> ClientRequest:
         return PinRequest(request_id, tuple([(pin.shard, pin.indexMin) for pin in rescue.pin]))
     if which == "pause":
         return PauseRequest(request_id, rescue.pause)
+    if which == "holdSplits":
+        return HoldSplitsRequest(request_id, rescue.holdSplits)
+    if which == "replayFor":
+        return ReplayRequest(request_id, rescue.shard, rescue.replayFor)
     if which == "stage":
         return StageRequest(request_id, rescue.shard, rescue.number, rescue.stage)
     if which == "bar":
@@ -86,6 +97,7 @@ def decode_rescue_request(request_id: int, message: Any) -> ClientRequest:
         read_membership(revive.others).members,
         revive.stagedIndex,
         revive.stagedTerm,
+        revive.stagedShard,
     )
 
 
@@ -96,6 +108,7 @@ def encode_rescue_reply(reply: RescueReply) -> bytes:
     rescue = message.init("rescue")
     rescue.index, rescue.term, rescue.chunks, rescue.data = reply.index, reply.term, reply.chunks, reply.data
     rescue.transactionIndex = reply.transaction_index
+    _write_end(rescue, reply.end)
     for place, held in zip(rescue.init("holdings", len(reply.holdings)), reply.holdings, strict=True):
         place.host, place.shard, place.lineage = held.host, held.shard, held.lineage
         place.lastTerm, place.lastIndex, place.commitIndex = held.last_term, held.last_index, held.commit_index
@@ -103,8 +116,19 @@ def encode_rescue_reply(reply: RescueReply) -> bytes:
         write_membership(place.init("membership"), held.membership)
         place.mayStand, place.appliedIndex = held.may_stand, held.applied_index
         place.transactionIndex, place.openTransactions = held.transaction_index, held.open_transactions
+        place.unfilled, place.splitIndex = held.is_unfilled, held.split_index
+        _write_end(place, held.end)
     framed: bytes = message.to_bytes()
     return framed
+
+
+def _write_end(builder: Any, end: bytes | None) -> None:
+    if end is not None:
+        builder.end, builder.knowsEnd = end, True
+
+
+def _read_end(reader: Any) -> bytes | None:
+    return bytes(reader.end) if reader.knowsEnd else None
 
 
 def decode_rescue_reply(request_id: int, rescue: Any) -> ClientReply:
@@ -125,9 +149,19 @@ def decode_rescue_reply(request_id: int, rescue: Any) -> ClientReply:
             held.appliedIndex,
             held.transactionIndex,
             held.openTransactions,
+            _read_end(held),
+            held.unfilled,
+            held.splitIndex,
         )
         for held in rescue.holdings
     ]
     return RescueReply(
-        request_id, tuple(holdings), rescue.index, rescue.term, rescue.chunks, rescue.data, rescue.transactionIndex
+        request_id,
+        tuple(holdings),
+        rescue.index,
+        rescue.term,
+        rescue.chunks,
+        rescue.data,
+        rescue.transactionIndex,
+        _read_end(rescue),
     )

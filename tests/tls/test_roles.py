@@ -48,6 +48,8 @@ TABLE: list[tuple[Any, str]] = [
     (recovery.InventoryRequest(1), "admin"),
     (recovery.PinRequest(1), "admin"),
     (recovery.PauseRequest(1), "admin"),
+    (recovery.HoldSplitsRequest(1), "admin"),
+    (recovery.ReplayRequest(1, NOWHERE, NOWHERE), "admin"),
     (recovery.FetchRequest(1, NOWHERE, 0), "admin"),
     (recovery.FenceRequest(1, (9,), True), "admin"),
     (recovery.StageRequest(1, NOWHERE, 0, b"x"), "admin"),

@@ -1,9 +1,18 @@
-"""The transaction fields of backup and status messages survive the wire."""
+"""The transaction and split fields of backup and status messages survive the wire."""
 
 import attrs
 
 from shardraft.requests.admin import StuckTransactions
-from shardraft.requests.recovery import FetchRequest, Holding, PauseRequest, PinRequest, RescueReply
+from shardraft.requests.recovery import (
+    FetchRequest,
+    ForceRecoverRequest,
+    Holding,
+    HoldSplitsRequest,
+    PauseRequest,
+    PinRequest,
+    ReplayRequest,
+    RescueReply,
+)
 from shardraft.wire.client import decode_reply, decode_request, encode_reply, encode_request
 from tests.wire.samples import REPLIES
 
@@ -12,6 +21,15 @@ def test_requests():
     pins = tuple((shard, 2**60 + shard) for shard in range(1, 1025))
     for request in (PinRequest(1), PinRequest(1, pins), PauseRequest(1, 2), FetchRequest(1, 2, 0, 3, True)):
         assert decode_request(encode_request(request)) == request
+
+
+def test_split_fields():
+    recover = ForceRecoverRequest(1, 2, 3, 4, 5, 6, (), 7, 8, staged_shard=9)
+    for request in (HoldSplitsRequest(1), HoldSplitsRequest(1, is_held=True), ReplayRequest(1, 2, 3), recover):
+        assert decode_request(encode_request(request)) == request
+    for end in (None, b"", b"m" * 500):
+        reply = RescueReply(1, (Holding(*range(1, 9), end=end, is_unfilled=True, split_index=9),) * 1024, end=end)
+        assert decode_reply(encode_reply(reply)) == reply
 
 
 def test_replies():

@@ -21,13 +21,23 @@ from shardraft.host.ports import Store
 from shardraft.host.replica import Replica
 from shardraft.host.turn import DropCopy, OutdatedBackup, SpoolCopy
 from shardraft.requests import ErrorReply
-from shardraft.requests.recovery import PAUSE_MS_MAX, FetchRequest, PauseRequest, PinRequest, RescueReply
+from shardraft.requests.recovery import (
+    PAUSE_MS_MAX,
+    FetchRequest,
+    HoldSplitsRequest,
+    PauseRequest,
+    PinRequest,
+    RescueReply,
+)
 from shardraft.types import FEATURE_LEVEL, Index, ShardId
 
 FETCHES_MAX: Final = 4
 """Connections that fetch snapshots from one host at a time; one more is refused as Overloaded."""
 FETCH_IDLE_US_MAX: Final = 600_000_000
-"""The snapshots of a connection that is silent for this long are dropped, to free their disk space."""
+"""The snapshots of a connection that is silent for this long are dropped, to free their disk space.
+
+Its hold on splits ends after the same time.
+"""
 APPLY_US_MAX: Final = 10_000_000
 """A replica that has not applied the requested index by then answers Unavailable."""
 SPOOLED_AHEAD_MAX: Final = 64
@@ -39,6 +49,7 @@ class _Snapshot:
     index_min: Index
     copy_id: int = 0
     transaction_index: Index = 0
+    end: bytes = b""
     spooled: CopySpooled | None = None
 
 
@@ -55,7 +66,7 @@ class _Fetch:
 
 
 class Backups:
-    """Answers fetch, pin and pause requests. Its copy ids are above ``first_copy_id``, and all others are below."""
+    """Answers fetch, pin, pause and hold requests. Only its copy ids are above ``first_copy_id``."""
 
     def __init__(
         self,
@@ -76,6 +87,8 @@ class Backups:
         self._pause_shard = pause_shard
         self._pauses_us: dict[int, int] = {}
         """When each connection's pause ends, so that one backup does not end the pause of another."""
+        self._split_holds_us: dict[int, int] = {}
+        """When each connection's hold on splits ends."""
         self.fetches: dict[int, _Fetch] = {}
         """By connection; ``turn`` is needed only while there are any."""
 
@@ -95,6 +108,13 @@ class Backups:
         until_us = max(self._pauses_us.values(), default=0)
         for shard in self._replicas:
             self._pause_shard(shard, until_us)
+
+    def hold_splits(self, connection: int, request: HoldSplitsRequest, now_us: int) -> None:
+        self._split_holds_us[connection] = now_us + FETCH_IDLE_US_MAX if request.is_held else 0
+        self._outbox.reply(connection, RescueReply(request.request_id))
+
+    def are_splits_held(self, now_us: int) -> bool:
+        return now_us < max(self._split_holds_us.values(), default=0)
 
     def pin(self, connection: int, request: PinRequest, now_us: int) -> None:
         snapshots = {shard: _Snapshot(index) for shard, index in request.shards}
@@ -119,6 +139,7 @@ class Backups:
 
     def connection_closed(self, connection: int) -> None:
         self._drop(connection)
+        self._split_holds_us.pop(connection, None)
         if self._pauses_us.pop(connection, 0):
             self._apply_pauses()
 
@@ -152,7 +173,8 @@ class Backups:
                 if now_us - fetch.active_us > APPLY_US_MAX:
                     self._drop(connection, Unavailable(f"this replica of shard {shard} lags behind its leader"))
                 return
-            if replica.machine.flushed_index < snapshot.index_min:
+            # The last split must be flushed too, so that the snapshot has the range that is reported with it.
+            if replica.machine.flushed_index < max(snapshot.index_min, replica.machine.splits.split_index):
                 unflushed = replica
         if unflushed is None:
             self._pin(connection, fetch)
@@ -165,7 +187,8 @@ class Backups:
         for shard, snapshot in fetch.snapshots.items():
             self._last_copy_id += 1
             snapshot.copy_id = self._last_copy_id
-            snapshot.transaction_index = self._replicas[shard].machine.transactions.last_step_index
+            machine = self._replicas[shard].machine
+            snapshot.transaction_index, snapshot.end = machine.transactions.last_step_index, machine.key_range.end
         self._store.pin_copies({snapshot.copy_id: shard for shard, snapshot in fetch.snapshots.items()})
         fetch.is_pinned, fetch.queued = True, list(fetch.snapshots)
         if isinstance(fetch.waiting, PinRequest):
@@ -215,7 +238,7 @@ class Backups:
             self._outbox.notes.append(OutdatedBackup(request.shard))
             self._outbox.counters.outdated_backup_us = now_us
         reply = RescueReply(
-            request.request_id, (), copy.index, copy.term, copy.chunks, data, snapshot.transaction_index
+            request.request_id, (), copy.index, copy.term, copy.chunks, data, snapshot.transaction_index, snapshot.end
         )
         self._outbox.reply(connection, reply)
         if request.number == copy.chunks - 1:

@@ -3,15 +3,19 @@
 The replica here is withdrawn, applies all that its log holds, and is written with its new numbers and configuration in
 one flush. The rest is the install of a copy: the log is reset behind the state, and a start repairs a crash in between.
 All other shards of the host go on meanwhile.
+
+The recovered shard gets the range that it has in this host's map, whichever splits its data has been through.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import attrs
 
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError
+from shardraft.host.control.places import Places
 from shardraft.host.events import ChunkStaged, CopyInstalled, CopyNotStaged, CopyRejected
 from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
@@ -20,6 +24,8 @@ from shardraft.host.replica import Replica
 from shardraft.host.turn import CopyNote, InstallCopy, NewLife, StageChunk
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import MachineImage
+from shardraft.kv.splits import DIVIDE, decode_split_step
+from shardraft.raft.entry import Entry, EntryKind
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.requests import ErrorReply
@@ -27,11 +33,14 @@ from shardraft.requests.recovery import (
     ForceRecoverRequest,
     Holding,
     InventoryRequest,
+    ReplayRequest,
     RescueReply,
     RescueRequest,
     StageRequest,
 )
-from shardraft.types import NO_REPLICA, TERM_MAX, HostId, Member, Membership, ReplicaId, ShardId
+from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import NO_REPLICA, TERM_MAX, HostId, Index, Member, Membership, ReplicaId, ShardId
 
 _OURS: Final = -1
 """In place of the numbers by which replicas tell their copies apart."""
@@ -46,6 +55,8 @@ class _Withdrawn:
 
     voter: Voter | None
     replica: ReplicaId
+    key_range: KeyRange = attrs.field(factory=KeyRange)
+    """What the voter has the keys of. A split in the rest of its log narrows its machine, but deletes none of them."""
     image: MachineImage | None = None
     request: ForceRecoverRequest | None = None
     connection: int = 0
@@ -53,18 +64,26 @@ class _Withdrawn:
 
 
 class Recovery:
-    """Answers ``InventoryRequest``, ``StageRequest`` and ``ForceRecoverRequest``.
+    """Answers ``InventoryRequest``, ``ReplayRequest``, ``StageRequest`` and ``ForceRecoverRequest``.
 
     A shard whose snapshot proves bad stays withdrawn, with all that it held, until the next request or the next start.
     """
 
     def __init__(
-        self, host: HostId, replicas: dict[ShardId, Replica], lifecycle: ReplicaLifecycle, outbox: Outbox
+        self,
+        host: HostId,
+        replicas: dict[ShardId, Replica],
+        lifecycle: ReplicaLifecycle,
+        places: Places,
+        outbox: Outbox,
+        touch: Callable[[Voter], None],
     ) -> None:
         self._host = host
         self._replicas = replicas
         self._lifecycle = lifecycle
+        self._places = places
         self._outbox = outbox
+        self._touch = touch
         self._staging: dict[ShardId, tuple[int, StageRequest]] = {}
         self.withdrawn: dict[ShardId, _Withdrawn] = {}
         """``turn`` is needed only while there are any."""
@@ -75,12 +94,14 @@ class Recovery:
 
     def inventory(self, connection: int, request: InventoryRequest, now_us: int) -> None:
         """Say what is held here."""
-        sound = [each for each in self._replicas.values() if each.serving or each.installing]
+        sound = [each for each in self._replicas.values() if not _is_damaged(each)]
         sound += [each.voter for each in self.withdrawn.values() if each.voter is not None]
         self._outbox.reply(connection, RescueReply(request.request_id, tuple([self._holding(each) for each in sound])))
 
     def _holding(self, replica: Replica) -> Holding:
-        machine, log = replica.machine, replica.log
+        machine, log, former = replica.machine, replica.log, self.withdrawn.get(replica.shard)
+        shard_map = self._places.shard_map
+        division = _next_division(replica) if shard_map is not None and shard_map.may_split else None
         held = Holding(
             self._host,
             replica.shard,
@@ -93,12 +114,33 @@ class Recovery:
             applied_index=machine.last_applied,
             transaction_index=machine.transactions.last_step_index,
             open_transactions=machine.transactions.open_writes,
+            end=(machine.key_range if former is None else former.key_range).end,
+            is_unfilled=replica.is_unfilled,
+            split_index=0 if division is None else division.index,
         )
         if not isinstance(replica, Voter):
             return held
         raft = replica.raft
         may_stand = raft.may_stand() and not replica.stopped
         return attrs.evolve(held, replica=raft.replica, membership=raft.membership, may_stand=may_stand)
+
+    def replay(self, connection: int, request: ReplayRequest, now_us: int) -> None:
+        """Treat more of the log as committed, as the recovery of this shard is about to do anyway."""
+        voter, shard_map = self._replicas.get(request.shard), self._places.shard_map
+        child = None if shard_map is None else shard_map.shard_by_id(request.child)
+        if not isinstance(voter, Voter) or not voter.serving or shard_map is None or child is None:
+            error = InvalidArgument(f"host {self._host} cannot replay shard {request.shard} for shard {request.child}")
+            self._answer(connection, request, error)
+            return
+        if voter.raft.leading is not None:
+            self._answer(connection, request, Conflict(f"shard {request.shard} has a leader: run the recovery again"))
+            return
+        applied = voter.machine.last_applied
+        if applied == voter.commit_index:
+            voter.raft.force_commit(_replayable_index(voter, shard_map, child.key_range))
+            self._touch(voter)
+        index = applied if applied == voter.commit_index else 0
+        self._outbox.reply(connection, RescueReply(request.request_id, index=index))
 
     def stage(self, connection: int, request: StageRequest, now_us: int) -> None:
         """Give a chunk to the store; answered once it has it."""
@@ -115,7 +157,9 @@ class Recovery:
         former = self.withdrawn.get(shard)
         if former is None:
             voter = self._replicas.get(shard)
-            former = _Withdrawn(voter, voter.raft.replica) if isinstance(voter, Voter) else _Withdrawn(None, NO_REPLICA)
+            former = _Withdrawn(None, NO_REPLICA)
+            if isinstance(voter, Voter):
+                former = _Withdrawn(voter, voter.raft.replica, voter.machine.key_range)
         error = self._refusal(shard) or self._mistake_in(request, former)
         if error is not None:
             self._answer(connection, request, error)
@@ -131,7 +175,7 @@ class Recovery:
         is_recovering = shard in self._staging or (former is not None and former.request is not None)
         if is_recovering or self._lifecycle.is_changing(shard) or (replica is not None and replica.installing):
             return Overloaded(f"host {self._host} is replacing its replica of shard {shard}")
-        if replica is not None and not replica.serving:
+        if replica is not None and _is_damaged(replica):
             return Conflict(f"the replica of shard {shard} on host {self._host} is damaged: count that host as lost")
         return None
 
@@ -168,17 +212,20 @@ class Recovery:
                 # Any of these may have been committed by the hosts that are lost, and acknowledged.
                 low, high = voter.machine.last_applied + 1, voter.log.last_index + 1
                 for entry in voter.log.entries(low, high, _APPLY_BYTES_MAX):
-                    voter.apply_entry(entry)
+                    _apply_in_recovery(voter, entry)
                 self.is_busy = True
             else:
                 self._write(request, former)
 
     def _write(self, request: ForceRecoverRequest, former: _Withdrawn) -> None:
         shard, voter = request.shard, former.voter
+        empty = self._lifecycle.empty_state(shard)
+        assert empty is not None, "a shard leaves no map"
         if former.image is None:
-            empty = self._lifecycle.empty_state(shard)
-            assert empty is not None, "a shard leaves no map"
-            former.image = MachineImage(empty, {}) if voter is None else voter.machine.begin_flush()
+            former.image = MachineImage(empty, {})
+            if voter is not None:
+                image = voter.machine.begin_flush()
+                former.image = attrs.evolve(image, state=attrs.evolve(image.state, key_range=former.key_range))
         created = NO_REPLICA
         if not former.replica:
             former.replica = created = max(request.last_replica, self._lifecycle.tombstone_of(shard)) + 1
@@ -191,6 +238,9 @@ class Recovery:
             created,
             request.staged_index,
             request.staged_term,
+            request.staged_shard or shard,
+            empty.key_range,
+            empty.epoch,
         )
         term = request.term if voter is None else max(request.term, voter.raft.term + 1)
         self._outbox.copies.append(InstallCopy(shard, _OURS, request.start, term, life))
@@ -223,3 +273,40 @@ class Recovery:
         self._outbox.notes.append(CopyNote(event.shard, self._host, f"recovered by an operator, from index {index} on"))
         self._answer(former.connection, request)
         return True
+
+
+def _is_damaged(replica: Replica) -> bool:
+    return not (replica.serving or replica.installing or replica.is_unfilled)
+
+
+def _apply_in_recovery(voter: Voter, entry: Entry) -> None:
+    """A split only narrows the machine, so that later entries have the outcomes that clients were told."""
+    voter.apply_entry(entry)
+    if voter.machine.last_applied < entry.index:
+        voter.machine.divide(entry.index, entry.term, entry.time_us, entry.checksum, decode_split_step(entry.payload))
+        voter.split_entry = None
+    voter.noticed_splits.pop(voter.shard, None)
+
+
+def _next_division(replica: Replica) -> Entry | None:
+    """The first entry that is not applied and may split the shard."""
+    index, log = replica.machine.last_applied + 1, replica.log
+    while index <= log.last_index and not replica.installing:
+        entries = log.entries(index, log.last_index + 1, _APPLY_BYTES_MAX)
+        for entry in entries:
+            if entry.kind == EntryKind.SPLIT and decode_split_step(entry.payload).action == DIVIDE:
+                return entry
+        index += len(entries)
+    return None
+
+
+def _replayable_index(voter: Voter, shard_map: ShardMap, kept: KeyRange) -> Index:
+    """How far ``voter`` can apply for now without giving up keys of ``kept``, or making a split that the map lacks."""
+    entry = _next_division(voter)
+    if entry is None:
+        return voter.log.last_index
+    if entry.index > voter.machine.last_applied + 1:
+        return entry.index - 1  # Whether the entry divides depends on the state right before it.
+    step = decode_split_step(entry.payload)
+    is_harmless = step.split in shard_map.splits and b"" < kept.end <= step.split.boundary
+    return entry.index if is_harmless or not voter.machine.will_divide(step) else entry.index - 1

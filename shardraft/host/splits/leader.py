@@ -24,6 +24,7 @@ FLUSH_US_MAX: Final = 5_000_000
 DRAIN_US_MAX: Final = 250_000
 """A split holds new transactions back for this long while open ones finish. If some remain, it is cancelled."""
 _LOOK_US: Final = 10_000
+_HELD: Final = "a backup or recovery is running: try again when it has finished"
 
 
 class _Attempt:
@@ -55,6 +56,7 @@ class SplitLeader:
         touch: Callable[[Voter], None],
     ) -> None:
         self.deadline_us = NEVER_US
+        self.are_splits_held: Callable[[int], bool] = lambda now_us: False
         self._voters = voters
         self._pending = pending
         self._places = places
@@ -72,6 +74,8 @@ class SplitLeader:
             split = self._checked(request.intent)
             if request.shard != REGISTER_SHARD or split.epoch <= request.previous_epoch:
                 raise InvalidArgument(f"a split is recorded in shard {REGISTER_SHARD}, with a later epoch")
+            if self.are_splits_held(now_us):
+                raise Conflict(f"shard {split.parent} was not split: {_HELD}")
             index = self._append(voter, SplitStep(RECORD, request.intent, request.previous_epoch), now_us)
         except ShardraftError as error:
             error.shard = request.shard
@@ -171,6 +175,10 @@ class SplitLeader:
         is_late = now_us >= attempt.until_us
         if not voter.raft.membership_settled:
             self._cancel(attempt, "its replicas are being moved: try again afterwards", now_us)
+        elif self.are_splits_held(now_us):
+            self._cancel(attempt, _HELD, now_us)
+        elif self._is_outdated(attempt.split):
+            self._cancel(attempt, "the cluster was recovered meanwhile: try again", now_us)
         elif not attempt.flush_index:
             attempt.flush_index = self._append(voter, SplitStep(FLUSH), now_us)
         elif machine.last_applied < attempt.flush_index:
@@ -186,6 +194,12 @@ class SplitLeader:
             membership = encode_membership(voter.raft.membership)
             self._append(voter, SplitStep(DIVIDE, attempt.intent, 0, membership, next_replica(voter) - 1), now_us)
             attempt.is_decided = True
+
+    def _is_outdated(self, split: Split) -> bool:
+        """Whether the map has passed the split's epoch without it. Dividing then would leave keys without a shard."""
+        shard_map = self._places.shard_map
+        assert shard_map is not None, "a leader has a map"
+        return shard_map.epoch >= split.epoch and split not in shard_map.splits
 
     def _cancel(self, attempt: _Attempt, obstacle: str, now_us: int) -> None:
         self._append(attempt.voter, SplitStep(CANCEL, attempt.intent), now_us)

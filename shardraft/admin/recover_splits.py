@@ -1,0 +1,70 @@
+"""Chooses the shard map that a forced recovery continues with (docs/protocol.md, "Lineage").
+
+A split stays if any survivor or the backup knows that it happened. One that only the lost hosts carried out is undone:
+its parent gets the whole range back. Every shard is then recovered with the range that it has in that map.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from shardraft.admin.inventory import Inventory, take_inventory
+from shardraft.admin.procedure import Procedure, Sleep, ask, new_deadline, now
+from shardraft.errors import Unavailable
+from shardraft.requests import PlaceReply
+from shardraft.requests.placement import TellMapRequest
+from shardraft.requests.recovery import Holding
+from shardraft.shards.lineage import SMALL_GAP
+from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.splits import Split
+from shardraft.types import ShardId
+
+POLL_US: Final = 50_000
+
+
+def settled_inventory(endpoints: Sequence[str], serving: Sequence[ShardId] = ()) -> Procedure[Inventory]:
+    """An inventory in which no split is half done: none that is committed, and none at all in ``serving`` shards."""
+    deadline_us = 0
+    while True:
+        found = yield from take_inventory(endpoints)
+        busy = [each for each in found.holdings if _is_splitting(each, found.shard_map, serving)]
+        if not busy:
+            return found
+        deadline_us = deadline_us or (yield from new_deadline())
+        if (yield from now()) >= deadline_us:
+            name = found.nodes[busy[0].host].name
+            raise Unavailable(f"{name} does not finish splitting shard {busy[0].shard}: check its log, then retry")
+        yield Sleep(POLL_US)
+
+
+def _is_splitting(holding: Holding, shard_map: ShardMap, serving: Sequence[ShardId]) -> bool:
+    if holding.split_index:
+        return holding.split_index <= holding.commit_index or holding.shard in serving
+    # The map was read before the holdings. Only a learner can be left with a shard whose split was undone.
+    return bool(holding.replica) and shard_map.shard_by_id(holding.shard) is None
+
+
+def recovered_map(known: ShardMap, backup_map: ShardMap | None, holdings: Sequence[Holding]) -> ShardMap:
+    """The newest ranges, at an epoch above all that the lost hosts may have told routers and learners."""
+    newest = known if backup_map is None or backup_map.epoch <= known.epoch else backup_map
+    if not newest.may_split:
+        return known
+    shard_map = known.with_splits(newest.splits, newest.epoch + SMALL_GAP)
+    for shard in shard_map.shards:
+        best = max([each for each in holdings if each.shard == shard.shard], key=lambda each: each.rank, default=None)
+        if best is not None and best.end and not best.covers(shard.key_range):
+            # A snapshot took it past a split that no map has. The keys that it gave up need a shard.
+            split = Split(shard_map.epoch + 1, shard.shard, shard_map.next_shard, best.end)
+            shard_map = shard_map.with_splits((*shard_map.splits, split))
+    return shard_map
+
+
+def tell_ranges(found: Inventory, shard_map: ShardMap) -> Procedure[None]:
+    """Give every host these ranges, with the members that it knows: newer ones could make it delete a replica."""
+    for host in found.hosts:
+        node = found.nodes[host]
+        own = node.map_reply.shard_map
+        if own.epoch < shard_map.epoch:
+            request = TellMapRequest(0, own.with_splits(shard_map.splits, shard_map.epoch))
+            yield from ask(node.endpoint, request, PlaceReply)
