@@ -35,6 +35,7 @@ from shardraft.types import NO_HOST, HostId, ShardId
 MEASURE_US_MAX: Final = 900_000_000
 """How long a split waits for the leader to find the middle of the shard."""
 _POLL_US: Final = 50_000
+_RETRY_US: Final = 250_000
 
 
 @attrs.frozen(slots=True)
@@ -76,7 +77,10 @@ def reshape(on: bool | None) -> Procedure[bool]:
 
 
 def silent_learners(view: ClusterView) -> tuple[HostId, ...]:
-    silent = {each.host for each in view.unreachable if each.is_learner}
+    """A learner that was lost before its ancestors last started is not known to anyone, and so is not among them."""
+    attached = {edge.child for edge in view.edges}
+    silent = {host for reply in view.processes for host in reply.former_learners} - attached
+    silent.update(each.host for each in view.unreachable if each.is_learner)
     silent.update(edge.child for edge in view.edges if edge.state in ("unreachable", "searching", "diverged"))
     return tuple(sorted(silent))
 
@@ -93,18 +97,17 @@ def split(shard: ShardId, key: bytes | None = None, on_progress: OnProgress = No
     deadline_us = yield from new_deadline()
     while (done := _find_split(shard_map, shard, boundary)) is None:
         if (request := finishing_request(replies, ATTEMPT_MS)) is not None:
+            if (yield from now()) >= deadline_us:
+                raise Conflict(f"shard {shard} was not split, because other splits keep coming first: try again later")
             yield from _finish_pending(replies, request, on_progress)
-            deadline_us = yield from new_deadline()
-        elif boundary is None:
+        elif boundary is None or (key is None and shard_map.shard_of(boundary).shard != shard):
+            # In the second case, another split has moved the middle that was found to a new shard.
             _check_splittable(shard_map, shard)
             boundary = yield from _middle_of(shard_map, shard, on_progress)
             deadline_us = yield from new_deadline()
         else:
             _check_boundary(shard_map, _check_splittable(shard_map, shard), boundary)
-            if not (yield from _start_and_finish(replies, shard, boundary, on_progress)):
-                if (yield from now()) >= deadline_us:
-                    raise Conflict(f"shard {shard} was not split: other splits keep starting first; try again later")
-                yield Sleep(_POLL_US)
+            yield from _try_to_split(replies, shard, boundary, deadline_us, on_progress)
         replies = yield from host_reports()
         shard_map = map_of(replies)
     yield from _tell_hosts(replies, map_to_tell(replies))
@@ -194,19 +197,21 @@ def _is_led(replies: Sequence[SurveyReply], shard: ShardId) -> bool:
     return any(each.shard == shard and each.leads for reply in replies for each in reply.replicas)
 
 
-def _start_and_finish(
-    replies: Sequence[SurveyReply], shard: ShardId, boundary: bytes, on_progress: OnProgress
-) -> Procedure[bool]:
-    """False if another split was recorded first."""
+def _try_to_split(
+    replies: Sequence[SurveyReply], shard: ShardId, boundary: bytes, deadline_us: int, on_progress: OnProgress
+) -> Procedure[None]:
+    """Record the split and finish it. Until the deadline, another split or a backup in the way is not an error."""
     shard_map, request = map_of(replies), starting_request(replies, shard, boundary, ATTEMPT_MS)
     intended = _result(shard_map, decode_splits(request.intent)[-1])
     try:
         yield from ask_leader(request.shard, request, shard_map)
     except Conflict:
-        return False
+        if (yield from now()) >= deadline_us:
+            raise
+        yield Sleep(_RETRY_US)
+        return
     yield from report(on_progress, f"splitting shard {shard} at {intended.boundary_in_words}")
     yield from _finish(replies, SplitRequest(0, shard, ATTEMPT_MS, request.intent))
-    return True
 
 
 def _finish_pending(replies: Sequence[SurveyReply], request: SplitRequest, on_progress: OnProgress) -> Procedure[None]:

@@ -67,6 +67,8 @@ class Feed:
         self.hello: ParentHello | None = None
         self.descendants: tuple[DescendantPlace, ...] = ()
         """Every learner below this host that it knows of, sorted by host; the same object while nothing changes."""
+        self.former_descendants: tuple[HostId, ...] = ()
+        """The latest learners that have left it since this host started: they moved, stopped, or are cut off."""
         self._limits = limits
         self._heartbeat_us = heartbeat_ms * 1000
         self._heartbeat_due_us = 0
@@ -368,6 +370,9 @@ class Feed:
                     found.setdefault(place.host, place)
         descendants = tuple(found[host] for host in sorted(found))
         if descendants != self.descendants:
+            known = [*self.former_descendants, *[place.host for place in self.descendants]]
+            former = [host for host in known if host not in found]
+            self.former_descendants = tuple(former[max(0, len(former) - self._limits.descendants_max) :])
             self.descendants = descendants
 
     def _note(self, shard: ShardId, link: Link, what: str) -> None:

@@ -268,6 +268,8 @@ class StatusReply(AdminReply):
     build: str = ""
     readiness: Readiness = Readiness()
     domain: str = ""
+    former_learners: tuple[HostId, ...] = ()
+    """Learners that were below it in the tree since it started, and no longer are."""
 
 
 @attrs.frozen(slots=True)

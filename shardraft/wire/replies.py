@@ -200,7 +200,7 @@ def _decode_map(request_id: int, reader: Any) -> ClientReply:
 def _encode_status(reply: StatusReply) -> bytes:
     places = sum(48 + 4 * len(child.endpoint) for child in reply.children)
     members = sum(32 * len(shard.membership.members) + 32 * len(shard.followers) for shard in reply.shards)
-    members += 4 * len(reply.level.awaited)
+    members += 4 * (len(reply.level.awaited) + len(reply.former_learners))
     texts = [reply.version, reply.room.reason, *[name for name, _ in reply.counters]]
     texts += [reply.build, reply.domain, reply.readiness.code, reply.readiness.reason, reply.readiness.conflict]
     texts += [shard.role + shard.following for shard in reply.shards]
@@ -235,6 +235,8 @@ def _encode_status(reply: StatusReply) -> bytes:
     readiness.code, readiness.reason = reply.readiness.code, reply.readiness.reason
     if reply.readiness.conflict:
         readiness.conflict = reply.readiness.conflict
+    if reply.former_learners:
+        status.formerLearners = reply.former_learners
     if reply.counters:
         for place, (name, value) in zip(status.init("counters", len(reply.counters)), reply.counters, strict=True):
             place.name, place.value = name, value
@@ -292,6 +294,7 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
         reader.build,
         _read_readiness(reader.readiness),
         reader.domain,
+        tuple(reader.formerLearners),
     )
 
 

@@ -77,7 +77,7 @@ def test_a_bad_request_names_the_remedy_and_changes_nothing(monkeypatch):
             admin.run(split(shard, key))
     assert SHARDS_MAX == 1024
     monkeypatch.setattr(splits, "SHARDS_MAX", 2)
-    with pytest.raises(Conflict, match="maximum of 2 shards.*add hosts"):
+    with pytest.raises(Conflict, match=r"maximum of 2 shards.*add hosts"):
         admin.run(split(1))
     assert (admin.run(reshape(False)), admin.run(reshape(None))) == (False, False)
     with pytest.raises(Conflict, match="shardraft reshape --on"):
@@ -90,7 +90,7 @@ def test_nothing_is_allowed_below_the_feature_level():
     for host in (1, 2, 3):
         cluster.host(host).levels.in_use = cluster.host(host).levels.hold = 1
     for procedure in (split(1), reshape(True)):
-        with pytest.raises(Conflict, match="need feature level 2.*shardraft level --release"):
+        with pytest.raises(Conflict, match=r"need feature level 2.*shardraft level --release"):
             admin.run(procedure)
 
 

@@ -96,6 +96,16 @@ def test_descendants_beyond_the_limit_are_not_listed() -> None:
     assert [place.host for place in feed.descendants] == [20, 30, 31]
 
 
+def test_the_latest_former_descendants_are_remembered_until_they_return() -> None:
+    feed = Feed(1, Limits(descendants_max=3), heartbeat_ms=50)
+    for child in range(20, 25):
+        feed.greet(child, ChildHello(child, "child:1", ()))
+        feed.detach(child)
+    assert feed.former_descendants == (22, 23, 24)
+    feed.greet(30, ChildHello(23, "child:1", ()))
+    assert feed.former_descendants == (22, 24)
+
+
 def test_a_host_that_does_not_know_its_place_says_hello_only_when_it_does() -> None:
     feed = Feed(5, Limits(), heartbeat_ms=50)
     feed.greet(1, ChildHello(6, "six:1", ()))
