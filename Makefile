@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-seeds test-planted test-bank test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
+.PHONY: help venv demo test test-seeds test-planted test-bank test-splits test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
 
 help:
 	@echo "make demo        the main job: a real cluster, an import, a kill -9 in the middle, every byte compared"
@@ -21,6 +21,7 @@ help:
 	@echo "make test-seeds  hundreds of simulated worlds, compiled; PLAIN=1: without a C compiler"
 	@echo "make test-planted  each known mistake is still found by its kept seed"
 	@echo "make test-bank   1,000 accounts keep their total in audits and backups while processes are killed; ROUNDS=N"
+	@echo "make test-splits  one shard on three hosts grows to 16 or more on five, under load and with kill -9"
 	@echo "make test-mounts  hosts on small and on failing disks; as root, and what cannot be mounted is skipped"
 	@echo "make test-openapi  schemathesis and a validator against the HTTP gateway"
 	@echo "make test-metrics  promtool, which must be installed, against /metrics and the dashboard"
@@ -43,6 +44,7 @@ help:
 	@echo "make bench-tree  how soon writes show at learners, beside etcd and Redis; how soon the tree heals"
 	@echo "make bench-replica  reads of router.open_replica beside redis-py; needs redis-server"
 	@echo "make bench-machines  commands of router.machine beside puts and PySyncObj"
+	@echo "make bench-splits  how long a split pauses writes, at 100,000 keys and at a million"
 	@echo "make large-tree  what 1,200 simulated learners cost a leader"
 	@echo "make bench-puts  puts per second on this machine"
 	@echo "make venv        .venv with shardraft and the tools for developing it"
@@ -113,6 +115,9 @@ test-seeds: $(VENV)/developing $(COMPILE)
 test-bank: $(VENV)/developing $(COMPILE)
 	BANK_ROUNDS=$(ROUNDS) $(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/bank.py
 
+test-splits: $(VENV)/developing
+	$(BIN)/python -m pytest -s tests/process/splitting.py
+
 client-wheel: $(VENV)/developing
 	$(BIN)/python -m compiling.client dist
 
@@ -177,6 +182,9 @@ bench-replica: $(VENV)/benching $(COMPILE)
 bench-machines: $(VENV)/benching $(COMPILE)
 	$(BIN)/python -m pip install --quiet pysyncobj
 	$(AS_COMPILED) $(BIN)/python -m bench.machines $(BENCH)
+
+bench-splits: $(VENV)/running $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m bench.split_pause $(BENCH)
 
 large-tree: $(VENV)/running
 	$(BIN)/python -m bench.large_tree

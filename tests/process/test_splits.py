@@ -1,0 +1,115 @@
+"""Manual splits on real processes, and which clusters allow splits by default."""
+
+import json
+import shutil
+import urllib.request
+
+import pytest
+
+import shardraft.testing
+from shardraft.cli.main import run
+from shardraft_router.blocking import open_router
+from tests.dev_cluster import dev_cluster
+from tests.eventually import eventually
+from tests.process.cluster import ProcessCluster, process_cluster
+from tests.process.test_growing import Operator
+from tests.upgrade import released
+
+DATA = {b"{user%03d}/name" % number: b"%d" % number for number in range(200)}
+
+
+@pytest.fixture
+def command(capsys):
+    def run_command(endpoints, line, code=0):
+        """Returns standard output and standard error."""
+        found = run([*line.split(), "--endpoint", ",".join(endpoints), "--timeout", "30"])
+        printed = capsys.readouterr()
+        assert found == code, printed
+        return printed
+
+    return run_command
+
+
+def test_a_new_hash_cluster_splits_and_restarts_with_its_first_command_line(tmp_path, command):
+    arguments = ("--hosts", "1", "--shards", "1", "--learners", "1")
+    with dev_cluster(tmp_path, *arguments) as cluster, open_router(cluster.endpoints) as router:
+        router.put_many(DATA)
+        assert router.admin.reshape().on
+        assert json.loads(command(cluster.endpoints, "split 1 --json").out)["new_shard"] == 2
+        assert router.admin.split(2).new_shard == 3
+        assert router.admin.health().findings == ()
+        with urllib.request.urlopen(f"http://{cluster.places['http']}/v1/kv/%7Buser007%7D/name") as response:
+            assert response.read() == b"7"
+        assert "is off" in command(cluster.endpoints, "reshape --off").out
+    with dev_cluster(tmp_path, *arguments) as cluster, open_router(cluster.endpoints) as router:
+        assert dict(router.scan()) == DATA
+        assert "shardraft reshape --on" in command(cluster.endpoints, "split 1", code=1).err
+        assert len(json.loads(command(cluster.endpoints, "status --json").out)["shards"]) == 3
+        slots = [each["first_slot"] for each in json.loads(command(cluster.endpoints, "shards --json").out)["shards"]]
+        assert 0 == slots[0] < slots[1] < slots[2]
+        assert "shards 1-3" in command(cluster.endpoints, "tree").out
+
+
+def test_a_range_cluster_splits_outside_tags_once_that_is_allowed(command):
+    with (
+        shardraft.testing.cluster(shards=1, learners=1, partitioning="range") as cluster,
+        open_router(cluster.endpoints, timeout_seconds=30) as router,
+    ):
+        endpoints = cluster.endpoints
+        router.put_many(DATA)
+        assert "shardraft reshape --on" in command(endpoints, "split 1", code=1).err
+        cluster.kill(101)
+        assert "no contact with learner 101" in command(endpoints, "reshape --on").err
+        assert "routers of version 0.1.0" in command(endpoints, "reshape --on").err
+        assert 'shard 2 begins at key "{user150}"' in command(endpoints, "split 1 --at {user150}/name").out
+        assert "was already split" in command(endpoints, "split 1 --at {user150}/other").out
+        assert "which is in shard 2" in command(endpoints, "split 1 --at {user170}", code=2).err
+        cluster.kill(3)
+        assert b"{user070" < router.admin.split(1).key < b"{user080"
+        for host in (3, 101, 1):
+            cluster.restart(host)
+        assert dict(router.scan()) == DATA
+        eventually(lambda: router.admin.health().findings == ())
+        assert len(router.admin.view().shards) == 3
+
+
+def test_an_emptied_host_rejoins_after_a_split_and_does_not_switch_reshaping_on(tmp_path, command):
+    with process_cluster(tmp_path, shards=1) as cluster, open_router(cluster.voter_endpoints) as router:
+        router.put_many(DATA)
+        command(cluster.voter_endpoints, "split 1")
+        router.admin.reshape(False)
+        emptied = cluster.processes[3]
+        emptied.kill()
+        shutil.rmtree(emptied.data_dir)
+        emptied.more_arguments = ("--rejoin-if-empty",)
+        emptied.start()
+        emptied.heard("rejoined")
+        eventually(lambda: [shard.in_sync for shard in router.admin.view().shards] == [(1, 2, 3)] * 2)
+        assert [reply.shard_map.is_reshaping for reply in router.admin.survey()] == [False] * 3
+        assert dict(router.scan()) == DATA
+
+
+def test_a_late_founder_does_not_switch_reshaping_on_in_an_upgraded_cluster(tmp_path, capsys):
+    if why_not := released.unpack(tmp_path / "released"):
+        pytest.skip(why_not)
+    cluster = ProcessCluster(tmp_path, shards=1)
+    operator = Operator(cluster, capsys)
+    try:
+        for host in (1, 2):
+            cluster.processes[host].program = tmp_path / "released"
+        cluster.start(1, 2)
+        operator.types("put colour blue")
+        assert "need feature level 2" in operator.types("reshape --on", code=1)
+        cluster_id = cluster.shard_map().cluster_id
+        for host in (1, 2):
+            cluster.processes[host].kill()
+            cluster.processes[host].program = None
+        cluster.start()
+        cluster.wait_until_ready()
+        operator.awaits_level()
+        assert "reshaping is off" in operator.types("split 1 --at colour", code=1)
+        operator.types("reshape --on")
+        assert "shard 1 is split" in operator.types("split 1 --at colour")
+        assert (operator.types("get colour"), cluster.shard_map().cluster_id) == ("blue\n", cluster_id)
+    finally:
+        cluster.abolish()
