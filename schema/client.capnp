@@ -550,6 +550,8 @@ struct StatusReply {
   # Whether it is ready.
   domain @12 :Text;
   # Its failure domain; empty if it has none.
+  formerLearners @13 :List(UInt32);
+  # Learners that were below it in the tree since it started, and no longer are.
 }
 
 struct Readiness {

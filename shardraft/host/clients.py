@@ -305,6 +305,7 @@ class Clients:
             _BUILD,
             self._readiness.probe(now_us),
             self._surveys.domain,
+            tree.feed.former_descendants,
         )
         self._outbox.reply(connection, reply)
 
