@@ -26,6 +26,8 @@ from shardraft_router import Put, Router, Stale, blocking, open_router
 POLL_SECONDS = 0.1
 CALL_SECONDS_MAX = 30.0
 _STALE = Stale()
+_CONFIG = "[planner]\nsplit_bytes = 1_000_000_000_000\nbusy_operations_per_second = 1_000_000_000\n"
+"""A row names its number of shards, so the planner must not split them."""
 
 
 class ShardraftServers(Processes):
@@ -38,8 +40,10 @@ class ShardraftServers(Processes):
         ports = free_ports(cluster.members + cluster.readers)
         self.endpoints = [f"{LOOPBACK}:{port}" for port in ports[: cluster.members]]
         peers = [f"--peer={number}={endpoint}" for number, endpoint in enumerate(self.endpoints, 1)]
+        config = directory.absolute() / "config.toml"
+        config.write_text(_CONFIG)
         for number, endpoint in enumerate(self.endpoints, 1):
-            self._start("host", number, endpoint, *peers, "--shards", str(cluster.shards))
+            self._start("host", number, endpoint, *peers, "--shards", str(cluster.shards), "--config", str(config))
         for number, port in enumerate(ports[cluster.members :], 101):
             self._start("learner", number, f"{LOOPBACK}:{port}", "--parent", ",".join(self.endpoints))
 
