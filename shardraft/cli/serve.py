@@ -198,7 +198,7 @@ def serve_options(command: Decorated) -> Decorated:
     type=click.IntRange(1, SHARDS_MAX),
     default=8,
     show_default=True,
-    help="How many shards the cluster is made with; the same on each host.",
+    help="How many shards the cluster is made with; the same on each host, and unchanged after splits.",
 )
 @click.option(
     "--partitioning",

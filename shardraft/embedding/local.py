@@ -34,7 +34,7 @@ def open_local(
     The result is a blocking router. It starts the host when ``with`` is entered or at its first call, so it can be a
     module's global. With ``async with`` you get an asynchronous router instead, under trio or asyncio.
 
-    ``shards`` is fixed when the store is created; with one shard, any keys can share a batch or transaction. ``config``
+    ``shards`` is the number that the store is created with, and must stay the same although splits add more. ``config``
     is a host configuration file. ``timeout_seconds`` and ``in_flight_max`` are those of ``open_router``.
 
     Starting raises ``InvalidArgument`` for options that are invalid or differ from the directory's, and ``HostFailed``
