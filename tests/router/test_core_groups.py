@@ -69,8 +69,8 @@ def test_a_split_moves_whole_batches_and_makes_a_transaction_of_one_that_it_divi
     world.cluster.split(1, 2, b"m")
     world.pass_time(1)
     assert [call.error and type(call.error) for call in calls] == [None, Conflict, None, None]
-    assert world.cluster.applied == dict.fromkeys([b"a", b"b", b"y", b"z"], 1)  # This cluster runs no transactions.
-    assert [list(batch.keys) for batch in world.cluster.batches if batch.cross_shard][0] == [b"e", b"x"]
+    assert world.cluster.applied == dict.fromkeys([b"a", b"b", b"e", b"x", b"y", b"z"], 1)
+    assert {tuple(batch.keys) for batch in world.cluster.batches if batch.cross_shard} == {(b"e", b"x")}
 
 
 @pytest.mark.parametrize("change", [{"groups": (1,)}, {"atomic": True}])
