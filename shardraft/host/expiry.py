@@ -92,10 +92,11 @@ class ExpiryTimer:
             self._raft.propose(EntryKind.KEY_EXPIRY, self._budget, now_us)
 
     def _expire_keys(self, time_us: int, now_us: int) -> None:
-        row = self._machine.expiries.first(self._machine.key_range)
-        if row is None:
+        expiries = self._machine.expiries
+        row = expiries.first(self._machine.key_range)
+        if expiries.earliest_ms == NEVER_MS:
             return
-        if 1000 * row[0] <= time_us:
+        if row is not None and 1000 * row[0] <= time_us:
             for _ in range(CATCH_UP_ENTRIES if 1000 * row[0] <= self._round_time_us else 1):
                 self._propose(EntryKind.KEY_EXPIRY, self._budget, now_us)
             self._round_time_us = time_us

@@ -156,6 +156,8 @@ class Replica:
             before_us = int.from_bytes(entry.payload, "little")
             machine.apply_expiry(entry.index, entry.term, entry.time_us, entry.checksum, before_us)
         elif entry.kind == EntryKind.KEY_EXPIRY:
+            if may_defer and not machine.prefetch_expiries(entry.time_us, entry.payload):
+                return
             ended = machine.apply_key_expiry(entry.index, entry.term, entry.time_us, entry.checksum, entry.payload)
             self.history.note_expiry(entry.index, ended.keys)
         elif entry.kind == EntryKind.FOUNDING:

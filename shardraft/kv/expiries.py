@@ -22,6 +22,8 @@ from shardraft.types import NEVER_US, Revision, ShardId
 NEVER_MS: Final = NEVER_US // 1000
 EXPIRY_BUDGET: Final = struct.Struct("<QQ")
 """The payload of an entry that expires keys: it stops after so many rows, or so many bytes of values."""
+SKIPPED_ROWS_MAX: Final = 1024
+"""After about so many rows of other shards, in a millisecond or two, a search stops until it is called again."""
 _READ_AHEAD_ROWS: Final = 256
 
 
@@ -42,8 +44,8 @@ class Ended:
 class Expiries:
     """The rows of one shard as a queue, the earliest first.
 
-    No row is earlier than ``earliest_ms``, which is exact after ``first``. Changes have two layers, as in the write
-    buffer; True is a new row and False one that is gone.
+    No row is earlier than ``earliest_ms``, which is exact after ``first`` found one. Changes have two layers, as in
+    the write buffer; True is a new row and False one that is gone.
     """
 
     def __init__(self, shard: ShardId, reader: ExpiryReader) -> None:
@@ -76,39 +78,61 @@ class Expiries:
         self._active[row] = is_new
 
     def first(self, key_range: KeyRange) -> Expiry | None:
-        """The earliest row of a key in ``key_range``."""
+        """The earliest row of a key in ``key_range``, unless too many rows of other shards come before it.
+
+        There is none if ``earliest_ms`` is then ``NEVER_MS``. Otherwise the next call continues the search.
+        """
         unflushed = self._unflushed
         while unflushed and not self._exists(unflushed[0], key_range):
             heapq.heappop(unflushed)
         first = self._first_stored(key_range)
-        if unflushed and (first is None or unflushed[0] < first):
-            first = unflushed[0]
-        self.earliest_ms = NEVER_MS if first is None else first[0]
+        bound = self._read_after if first is None else first
+        if unflushed and (bound is None or unflushed[0] < bound):
+            first = bound = unflushed[0]
+        self.earliest_ms = NEVER_MS if bound is None else bound[0]
         return first
 
     def take_due(self, until_ms: int, key_range: KeyRange) -> Expiry | None:
         """Remove the earliest row and return it, if it is due by ``until_ms``."""
         row = self.first(key_range)
+        while row is None and self.earliest_ms <= until_ms:
+            row = self.first(key_range)
         if row is None or row[0] > until_ms:
             return None
         self._set(row, False)
         self._taken = row
         return row
 
+    def prefetch(self, until_ms: int, rows: int, key_range: KeyRange) -> bool:
+        """Read ahead for up to ``rows`` calls of ``take_due``. False: call again, after many rows of others."""
+        skipped = 0
+        while len(self._read_ahead) < rows and self._read_after is not None and self._read_after[0] <= until_ms:
+            if skipped >= SKIPPED_ROWS_MAX:
+                return False
+            skipped += self._read_page(self._read_after, key_range)
+        return True
+
     def _exists(self, row: Expiry, key_range: KeyRange) -> bool:
         return self._active.get(row, self._flushing.get(row, True)) and key_range.holds(row[1])
 
     def _first_stored(self, key_range: KeyRange) -> Expiry | None:
-        ahead = self._read_ahead
+        ahead, skipped = self._read_ahead, 0
         while True:
             while ahead:
                 if self._exists(ahead[0], key_range):
                     return ahead[0]
                 ahead.popleft()
-            if self._read_after is None:
+            if self._read_after is None or skipped >= SKIPPED_ROWS_MAX:
                 return None
-            ahead.extend(self._reader.due(self._shard, NEVER_MS, _READ_AHEAD_ROWS, self._read_after))
-            self._read_after = ahead[-1] if len(ahead) == _READ_AHEAD_ROWS else None
+            skipped += self._read_page(self._read_after, key_range)
+
+    def _read_page(self, after: Expiry, key_range: KeyRange) -> int:
+        """Returns how many rows belonged to other shards: after a split, both halves have theirs in one sequence."""
+        page = self._reader.due(self._shard, NEVER_MS, _READ_AHEAD_ROWS, after)
+        own = [row for row in page if key_range.holds(row[1])]
+        self._read_ahead.extend(own)
+        self._read_after = page[-1] if len(page) == _READ_AHEAD_ROWS else None
+        return len(page) - len(own)
 
     def begin_flush(self) -> Mapping[Expiry, bool]:
         """Move the changes aside and return them."""
@@ -124,4 +148,4 @@ class Expiries:
         self.size_bytes -= self._flushing_bytes
         self._unflushed = sorted([row for row, is_new in self._active.items() if is_new])
         self._read_ahead.clear()
-        self._read_after = self._taken
+        self._read_after = max(self._taken, (self.earliest_ms, b""))

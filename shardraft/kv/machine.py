@@ -357,6 +357,10 @@ class Machine:
         self._advance(index, term, time_us, checksum)
         return self._sessions.expire(before_us)
 
+    def prefetch_expiries(self, time_us: int, budget: bytes) -> bool:
+        """As ``prefetch``, for an entry that expires keys."""
+        return self.expiries.prefetch(time_us // 1000, EXPIRY_BUDGET.unpack(budget)[0], self.key_range)
+
     def apply_key_expiry(self, index: Index, term: Term, time_us: int, checksum: int, budget: bytes) -> Ended:
         """Delete the keys that are due at the entry's time, the earliest first, as far as its ``budget`` goes."""
         self._advance(index, term, time_us, checksum)

@@ -7,7 +7,8 @@ which flushed at different moments have the same ones.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
 
 from shardraft.errors import StorageError
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
@@ -25,7 +26,7 @@ def expiry_rows(home: int, expiries: Mapping[Expiry, bool]) -> list[Row]:
 
 
 def expiries_of(cursor: Cursor, home: Home, after: Expiry = FIRST_EXPIRY) -> Iterator[Expiry]:
-    """A shard's rows behind ``after``, the earliest first. Raises ``StorageError`` for one that is damaged."""
+    """The rows of all shards in a home after ``after``, the earliest first. Raises ``StorageError`` for damage."""
     start = EXPIRY_KEY.pack(home.number, after[0]) + after[1]
     if not cursor.set_range(start):
         return
@@ -38,9 +39,20 @@ def expiries_of(cursor: Cursor, home: Home, after: Expiry = FIRST_EXPIRY) -> Ite
                 f"a row of a key that expires, {place[EXPIRY_KEY.size :][:64]!r}, is damaged: the disk changed it; "
                 "replace this host under a new id and check the disk"
             )
-        key = place[EXPIRY_KEY.size :]
-        if place != start and home.start <= home.prefix + key < home.end:
-            yield EXPIRY_KEY.unpack_from(place)[1], key
+        if place != start:
+            yield EXPIRY_KEY.unpack_from(place)[1], place[EXPIRY_KEY.size :]
+
+
+def unowned_rows(rows: Sequence[Row], owners: Sequence[Home]) -> list[Row]:
+    """Deletions for those expiry and renewal rows of a home whose keys belong to none of its shards, ``owners``."""
+    ordered = sorted(owners, key=lambda home: home.start)
+    starts = [home.start for home in ordered]
+
+    def is_owned(key: bytes) -> bool:
+        after = bisect_right(starts, ordered[0].prefix + key)
+        return after > 0 and ordered[after - 1].holds(key)
+
+    return [(place, DELETED) for place, _ in rows if not is_owned(place[EXPIRY_KEY.size :])]
 
 
 def _checksum_of(place: bytes) -> bytes:

@@ -46,6 +46,10 @@ class Home:
         end = prefix + key_range.end if key_range.end else behind(number)
         return cls(number, prefix, prefix + key_range.start, end)
 
+    def holds(self, key: bytes) -> bool:
+        """Whether a routing key in this home belongs to the shard."""
+        return self.start <= self.prefix + key < self.end
+
 
 class Homes(dict[ShardId, Home]):
     """The home of each shard, for readers on any thread. One that is not known here is looked up with ``read``."""

@@ -78,6 +78,8 @@ class StateReader(Environment):
         self._runs_to_read: Sequence[Database] = ()
         self._copied_runs: dict[int, float] = {}
         """When each was last checked for a copy: the copies of a thousand shards share one check."""
+        self._copied_homes: dict[bytes, tuple[float, set[bytes]]] = {}
+        """The same of homes, with the starts of the shards that have used the check: each does so only once."""
         self._renewed_prefixes: set[bytes] = set()
         """The storage prefixes that may have renewals; reads of the others skip that lookup."""
         self.homes = Homes(self._read_home)
@@ -185,7 +187,7 @@ class StateReader(Environment):
         return [*in_runs, partial(read, transaction.cursor(self._keys), False)]
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
-        """Up to ``rows_max`` rows of keys that were to end by ``until_ms``, the earliest first."""
+        """Up to ``rows_max`` rows of keys that were to end by ``until_ms``, in order, of all shards in the home."""
         home = self.homes[shard]
         with self.reading(EXPIRIES) as transaction:
             rows = expiries_of(transaction.cursor(self._expiries), home, after)
@@ -194,14 +196,21 @@ class StateReader(Environment):
 
     def expiries(self, transaction: Transaction, home: Home) -> Iterator[Expiry]:
         """All such rows that a shard has at home in a read transaction."""
-        return expiries_of(transaction.cursor(self._expiries), home)
+        return (row for row in expiries_of(transaction.cursor(self._expiries), home) if home.holds(row[1]))
 
     def check_home(self, transaction: Transaction, home: Home, pause: Callable[[], None]) -> None:
         """Raise ``StorageError`` unless a read transaction has all that was flushed to a home. For copies."""
         with self.naming("digests"):
             kept = decode_digests(transaction.get(DIGESTS_KEY, b"", db=self.database(META)))
-            for name, digests in ((KEYS, kept.keys), (EXPIRIES, kept.expiries)):
-                check_home(transaction.cursor(self.database(name)), name, home.prefix, digests, pause)
+            since = time.monotonic() - CACHED_SECONDS
+            self._copied_homes = {prefix: each for prefix, each in self._copied_homes.items() if each[0] > since}
+            checked = self._copied_homes.pop(home.prefix, None)
+            if checked is None or home.start in checked[1]:
+                for name, digests in ((KEYS, kept.keys), (EXPIRIES, kept.expiries)):
+                    check_home(transaction.cursor(self.database(name)), name, home.prefix, digests, pause)
+                checked = time.monotonic(), set()
+            checked[1].add(home.start)
+            self._copied_homes[home.prefix] = checked
             for run, expected in kept.runs.items():
                 if run not in self._copied_runs or time.monotonic() - self._copied_runs[run] > CACHED_SECONDS:
                     check_run(transaction, self._run_databases[run], expected)

@@ -24,13 +24,15 @@ from shardraft.kv.renewals import RENEWALS_LEVEL, renewed
 from shardraft.octets.functions import crc32
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import Shard, ShardMap
-from shardraft.storage.digests import DigestedTree, compare_digests
+from shardraft.shards.splits import FIRST_EPOCH
+from shardraft.storage.digests import DigestedTree, compare_digests, read_rows
 from shardraft.storage.environment import META, Transaction
-from shardraft.storage.expiries import expiry_rows
+from shardraft.storage.expiries import expiry_rows, unowned_rows
 from shardraft.storage.homes import (
     BEHIND_ALL,
     FIRST_HOME,
     Home,
+    behind,
     gaps,
     put_replica,
     read_replica,
@@ -124,6 +126,9 @@ class StateEnvironment(StateReader):
             with self.reading(EXPIRIES) as transaction:
                 prefixes = self._digests.expiries
                 self._renewed_prefixes.update(each for each in prefixes if self._renewals(transaction, each).exist())
+                split = [state.shard for state in self._machine_states(transaction) if state.epoch > FIRST_EPOCH]
+            self._narrowed_homes = {self.homes[shard].number: b"" for shard in split}
+            """Homes that may have expiry rows of keys that no shard owns, and where the search for them continues."""
         except BaseException:
             self.close()
             raise
@@ -244,7 +249,13 @@ class StateEnvironment(StateReader):
         home = Home.of(self.homes[state.shard].number, state.key_range)
         if home != self.homes[state.shard]:
             self.homes[state.shard] = home
-            self._may_be_unowned = True
+            self._note_narrowed(home)
+
+    def _note_narrowed(self, home: Home) -> None:
+        """Some or all of the keys in ``home`` may have lost their shard."""
+        self._may_be_unowned = True
+        if home.prefix in self._digests.expiries:
+            self._narrowed_homes[home.number] = b""
 
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
         """Store both halves of a split, with the child in the parent's home."""
@@ -448,6 +459,7 @@ class StateEnvironment(StateReader):
         From then on its keys belong to nobody, and ``sweep`` deletes them. At level 0 the shard would find them again
         if it came back, so they go at once, however many they are.
         """
+        self._note_narrowed(self.homes[shard])
         with self._changing() as transaction:
             put_replica(transaction, self.database(META), shard, replica, is_removed=True)
             if not self.level:
@@ -455,7 +467,6 @@ class StateEnvironment(StateReader):
             transaction.delete(shard_key(shard), db=self._machines)
             self._digests.indexes.pop(shard, None)
         self.homes.pop(shard, None)
-        self._may_be_unowned = True
 
     # The whole state of a shard, which comes as a copy
 
@@ -476,9 +487,12 @@ class StateEnvironment(StateReader):
 
     def move_in(self, state: MachineState, home: int) -> None:
         """Put ``state`` with the keys in ``home`` in place of all that the shard had."""
+        self._note_narrowed(self.homes[state.shard])
         with self._changing() as transaction:
             self._put_machine(transaction, state, home)
         self.homes[state.shard] = Home.of(home, state.key_range)
+        if state.lineage and state.epoch > FIRST_EPOCH:  # A forced recovery may keep only a part of a snapshot.
+            self._note_narrowed(self.homes[state.shard])
 
     def give_up_home(self, home: int) -> None:
         """Nothing more comes for ``home``. Unless a shard moved in, what is there belongs to nobody."""
@@ -558,10 +572,28 @@ class StateEnvironment(StateReader):
         if not (self.level and self._may_be_unowned):
             return False
         homes = self._owned()
-        # Expiries are ordered by time, so they go only with a whole home.
+        # Expiry rows are ordered by time, so gaps show only those of homes without any shard.
         whole = [Home.of(home.number, KeyRange()) for home in homes]
-        self._may_be_unowned = self._sweep(self._key_tree, homes) or self._sweep(self._expiry_tree, whole)
+        self._may_be_unowned = (
+            self._sweep(self._key_tree, homes) or self._sweep(self._expiry_tree, whole) or self._sweep_narrowed(homes)
+        )
         return self._may_be_unowned
+
+    def _sweep_narrowed(self, homes: Sequence[Home]) -> bool:
+        """Search one step further for expiry and renewal rows that a departed shard left; False when all is done."""
+        while self._narrowed_homes:
+            number, start = next(iter(self._narrowed_homes.items()))
+            owners = [home for home in homes if home.number == number]
+            with self.reading(EXPIRIES) as transaction:
+                rows = read_rows(transaction.cursor(), start or SHARD_KEY.pack(number), behind(number))
+            if rows and owners:
+                self._narrowed_homes[number] = rows[-1][0] + b"\0"
+                if unowned := unowned_rows(rows, owners):
+                    with self._changing() as transaction:
+                        self._expiry_tree.put(transaction, unowned)
+                return True
+            del self._narrowed_homes[number]
+        return False
 
     def _owned(self) -> list[Home]:
         """What all shards have, and what is to belong to one."""

@@ -23,6 +23,7 @@ from tests.contracts.store_expiries import StoreExpiriesContract
 from tests.contracts.store_levels import StoreLevelsContract
 from tests.contracts.store_log import StoreLogContract
 from tests.contracts.store_replicas import StoreReplicasContract
+from tests.contracts.store_splits import StoreSplitsContract
 from tests.contracts.store_world import (
     CHUNK_BYTES,
     CLUSTER,
@@ -44,7 +45,12 @@ __all__ = ["CHUNK_BYTES", "CLUSTER", "HOST", "StoreContract", "StoreWorld"]
 
 
 class StoreContract(
-    StoreLogContract, StoreCopiesContract, StoreReplicasContract, StoreLevelsContract, StoreExpiriesContract
+    StoreLogContract,
+    StoreCopiesContract,
+    StoreReplicasContract,
+    StoreLevelsContract,
+    StoreExpiriesContract,
+    StoreSplitsContract,
 ):
     """The whole contract. Subclass it, and offer ``world``."""
 

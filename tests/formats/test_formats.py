@@ -140,6 +140,7 @@ def test_the_kept_directories_are_small_and_hold_no_lock_files() -> None:
     in_segments = ["log/identity", "log/segment-00000001"]
     logs = {"v1": ["log/data.mdb"], **dict.fromkeys(("v2", "v3", "v4", "v5", "v6"), in_segments)}
     logs["v7"] = [*in_segments, "founding.json", "peers.json"]  # Its contents are checked in test_level_2.py.
+    logs["v8"] = logs["v7"]  # See test_splits.py.
     for name in logs:
         files = [path for path in (HERE / name).rglob("*") if path.is_file()]
         assert sum(path.stat().st_size for path in files) <= DIRECTORY_BYTES_MAX

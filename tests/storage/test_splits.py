@@ -1,0 +1,120 @@
+"""What the halves of a split share on a real disk: expiry rows, the sweep, and the check of digests."""
+
+import attrs
+import pytest
+
+from shardraft.config import Limits
+from shardraft.host.turn import StateBatch
+from shardraft.kv.commands import Expiring
+from shardraft.kv.expiries import EXPIRY_BUDGET, SKIPPED_ROWS_MAX
+from shardraft.kv.machine import Machine
+from shardraft.kv.renewals import Renewal
+from shardraft.storage import reading
+from shardraft.storage.layout import EXPIRY_KEY, SHARD_KEY
+from tests.contracts.store_splits import CHILD, HIGH, LOW, PARENT, assert_holds, prepare_split, split
+from tests.contracts.store_world import SHARD_MAP, flush, image_of, send_copy, started
+
+LARGE = Expiring(5, bytes(5000), 50)
+MANY = 3 * SKIPPED_ROWS_MAX
+
+
+@pytest.fixture
+def whole(disk_world):
+    store = disk_world.make_store()
+    store.save_shard_map(SHARD_MAP)
+    return prepare_split(started(store))
+
+
+def add_expiring(store, state, items, renewals=None):
+    rows = {(stored.expires_ms, key): True for key, stored in items.items()}
+    image = attrs.evolve(image_of(state, items), expiries=rows, renewals=renewals or {})
+    store.commit_state(StateBatch(2, (image,)))
+
+
+def keys_left(store):
+    """After all sweeping: the key of every record, and of every expiry and renewal row."""
+    while store.merge_at_rest():
+        pass
+    found = []
+    for name, prefix in ((reading.KEYS, SHARD_KEY), (reading.EXPIRIES, EXPIRY_KEY)):
+        with store._state.reading(name) as transaction:
+            found.append(sorted(place[prefix.size :] for place, _ in transaction.cursor()))
+    return found
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_all_rows_of_a_departed_sibling_are_swept(whole, disk_world, crashes):
+    store = split(whole)
+    add_expiring(store, PARENT, {b"b": LARGE}, {b"b": Renewal(5, 60)})
+    add_expiring(store, CHILD, {b"g%d" % number: HIGH[b"f"] for number in range(MANY)})
+    add_expiring(store, CHILD, {b"h": LARGE}, {b"h": Renewal(5, 60)})
+    assert len(keys_left(store)[1]) == MANY + 8
+    store.remove_replica(3, 1)
+    store.remove_log(3)
+    if crashes:
+        store = started(disk_world.crash(store))
+    assert keys_left(store) == [[b"a", b"b", b"e"], [b"a", b"b", b"b", b"e"]]
+    assert started(disk_world.crash(store)).get(1, b"b").expires_ms == 60
+
+
+def test_a_snapshot_over_one_half_frees_its_former_rows(whole):
+    store = split(whole)
+    store.install_copy(1, *send_copy(store, 1, store, level=2))
+    assert keys_left(store) == [sorted(LOW | HIGH)] * 2
+    assert_holds(store, PARENT, LOW)
+    assert_holds(store, CHILD, HIGH)
+
+
+def test_a_flush_that_narrows_a_range_frees_the_other_rows(whole):
+    flush(whole, PARENT, {}, number=2)
+    assert keys_left(whole) == [sorted(LOW)] * 2
+
+
+def test_the_halves_share_one_check_of_their_digests(whole, monkeypatch):
+    store, checked = split(whole), []
+    monkeypatch.setattr(reading, "check_home", lambda cursor, name, *others: checked.append(name))
+    counts = []
+    for copy_id, shard in enumerate((1, 3, 3)):
+        store.spool_copy(shard, copy_id, 2)
+        counts.append(checked.count(reading.KEYS))
+    assert counts == [1, 1, 2]
+
+
+class CountingReader:
+    def __init__(self, store):
+        self.rows, self.get, self.level, self._store = 0, store.get, store.level, store
+
+    def due(self, *arguments):
+        page = self._store.due(*arguments)
+        self.rows += len(page)
+        return page
+
+
+@pytest.fixture
+def crowded(whole):
+    """The child's machine, whose expiry rows at 20 and 40 ms have many of the parent's between them."""
+    add_expiring(split(whole), PARENT, {b"b%05d" % number: Expiring(1, b"", 21 + number % 9) for number in range(MANY)})
+    reader = CountingReader(whole)
+    return Machine(CHILD, reader, Limits()), reader
+
+
+def expire(machine, time_ms):
+    return machine.apply_key_expiry(machine.last_applied + 1, 1, 1000 * time_ms, 0, EXPIRY_BUDGET.pack(9, 99)).keys
+
+
+def test_the_rows_of_a_sibling_are_skipped_in_bounded_steps(crowded):
+    machine, reader = crowded
+    assert expire(machine, 20) == (b"f",)
+    assert reader.rows < 2 * SKIPPED_ROWS_MAX
+    assert 20 < machine.expiries.earliest_ms < 40
+    assert not machine.prefetch_expiries(40_000, EXPIRY_BUDGET.pack(9, 99))
+    assert reader.rows < 3 * SKIPPED_ROWS_MAX
+
+
+def test_expiry_does_not_depend_on_how_far_the_search_has_come(crowded):
+    machine, reader = crowded
+    assert expire(machine, 39) == (b"f",)
+    machine.begin_flush()
+    machine.end_flush()
+    assert expire(machine, 40) == (b"l",)
+    assert reader.rows < MANY + 10, "a flush must not start the search again"
