@@ -265,7 +265,10 @@ class Host:
             self.lifecycle.begin(recovered, now_us)
             return
         for stored in recovered.shards:
-            self._add_followed(stored, now_us)
+            if recovered.shard_map is not None and recovered.shard_map.shard_by_id(stored.shard) is None:
+                self.lifecycle.discard(stored.shard)
+            else:
+                self._add_followed(stored, now_us)
 
     def _add_followed(self, stored: RecoveredShard, now_us: int) -> None:
         replica = self._maker.learner(stored)
@@ -407,6 +410,11 @@ class Host:
             self.places.kept(event)
             return
         self.places.followed_map = event.shard_map
+        for replica in self.replicas.values():
+            if event.shard_map.shard_by_id(replica.shard) is None:
+                # A forced recovery has undone its split. The next start deletes it.
+                replica.serving = False
+                self.tree.feed.remove_shard(replica.shard)
         for shard in event.shard_map.shards:
             if shard.shard not in self.replicas:
                 state = first_state(event.shard_map, shard)

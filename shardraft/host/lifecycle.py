@@ -374,6 +374,11 @@ class ReplicaLifecycle:
                 self._removing[shard] = voter.raft.replica
                 self._commands.append(RemoveReplica(shard, voter.raft.replica))
 
+    def discard(self, shard: ShardId) -> None:
+        """Delete what a learner has stored of a shard whose split was undone. That id is never used again."""
+        self._removing[shard] = NO_REPLICA
+        self._commands.append(RemoveReplica(shard, NO_REPLICA))
+
     def take_commands(self) -> tuple[CreateReplica | RemoveReplica, ...]:
         """What the store is to make and to remove."""
         if not self._commands:

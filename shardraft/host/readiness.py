@@ -72,7 +72,7 @@ class ReadinessCheck:
             return Readiness(False, REFUSED, f"it is rejected by {endpoint}: {self.refusals[endpoint]}")
         if self._learner is not None:
             # Once it has been ready, the empty child of a split does not take it out of service.
-            if self._had_all_shards or min([shard.last_index for shard in self._learner.shards()], default=0):
+            if self._had_all_shards or self._learner.has_every_shard:
                 return _READY
             return Readiness(False, CATCHING_UP, "this learner has not received every shard yet")
         waiting = [voter for voter in self._voters.values() if self._is_awaited(voter, now_us)]

@@ -272,9 +272,16 @@ class Learner:
     def is_following(self) -> bool:
         """Every shard of the map is here and in step with its parent: nothing is asked, copied or diverged."""
         shard_map = self.shard_map
-        if shard_map is None or len(self._shards) < len(shard_map.shards):
+        current = [followed for followed in self._shards.values() if not self._sources.is_undone(followed)]
+        if shard_map is None or len(current) < len(shard_map.shards):
             return False
-        return all(followed.is_in_step for followed in self._shards.values())
+        return all(followed.is_in_step for followed in current)
+
+    @property
+    def has_every_shard(self) -> bool:
+        """Every shard of the map has data here, however old."""
+        current = [followed for followed in self._shards.values() if not self._sources.is_undone(followed)]
+        return bool(current) and all(followed.replica.last_index for followed in current)
 
     def has_diverged(self, shard: ShardId) -> bool:
         """The shard must not be served: its log is not the committed one."""

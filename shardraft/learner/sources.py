@@ -149,7 +149,7 @@ class Sources:
         for followed in self.shards.values():
             if followed.following is Following.DIVERGED or followed.replica.installing:
                 continue
-            if not self._has_come(followed.waits_until_us, now_us):
+            if self.is_undone(followed) or not self._has_come(followed.waits_until_us, now_us):
                 continue
             if followed.loan is not None:
                 self._borrow(followed, followed.loan, now_us)
@@ -160,6 +160,10 @@ class Sources:
             elif followed.following is not Following.COPYING:
                 self._judge(followed, followed.source, now_us)
         self._release_links(now_us)
+
+    def is_undone(self, followed: Followed) -> bool:
+        """Whether a forced recovery has undone the split that made the shard."""
+        return self.shard_map is not None and self.shard_map.shard_by_id(followed.replica.shard) is None
 
     def _has_come(self, time_us: int, now_us: int) -> bool:
         """Whether it is that time; if not, ``arrange`` is due then."""

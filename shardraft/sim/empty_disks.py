@@ -11,8 +11,11 @@ from typing import Final
 import attrs
 
 from shardraft.kv.commands import PUT, Batch
+from shardraft.placement.splits import finishing_request, starting_request
 from shardraft.requests import ClientReply, WriteReply, WriteRequest
+from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_of
 from shardraft.shards.founding import is_complete
+from shardraft.shards.keyspace import SLOT_BYTES
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.sim.enrollment import EnrollingHosts, Volume
 from shardraft.sim.failure import TRAIL_LINES, SimulationFailure
@@ -23,11 +26,14 @@ from shardraft.types import HostId, Index, ReplicaId, ShardId
 _STEP_US: Final = 100_000
 _SETTLE_STEPS_MAX: Final = 300
 _EMPTYINGS: Final = 3
+_SPLIT_TIMEOUT_MS: Final = 1_000
 
 
 class EmptyDisks:
     """Checks that crashes leave one founding id, that no intact disk loses an acknowledged entry or is superseded,
     that a rejoined host holds none of its former replicas, and that it gets new ones while a majority is intact.
+
+    With ``--splits``, disks are also emptied during and after splits.
     """
 
     def __init__(self, options: SimulationOptions, trace: Trace) -> None:
@@ -43,6 +49,8 @@ class EmptyDisks:
         self._voted: dict[tuple[bytes, ShardId, ReplicaId], Volume] = {}
         self._foundings: set[bytes] = set()
         self._counts = {"disks_emptied": 0, "hosts_rejoined": 0, "entries_protected": 0}
+        self._finishes_splits = False
+        self._surveys: list[ClientReply] = []
 
     def run(self) -> dict[str, int]:
         """What was checked. Raises ``SimulationFailure``."""
@@ -83,7 +91,10 @@ class EmptyDisks:
 
     def _empty_some(self, is_whole: bool) -> bool:
         hosts, random = self._hosts, self._random
+        if is_whole and self._options.splits and all(each.store.level for each in hosts.volumes.values()):
+            self._start_split()
         emptied = random.sample(self._ids, random.choice((1, random.randint(1, len(self._ids)))))
+        self._finishes_splits &= self._majorities_survive(emptied)
         hosts.policy = attrs.evolve(hosts.policy, may_rejoin=random.random() < 0.7)
         for host in emptied:
             hosts.empty(host)
@@ -102,7 +113,53 @@ class EmptyDisks:
             return False
         self._settle(f"hosts {emptied} did not rejoin", self._is_whole)
         self._counts["hosts_rejoined"] += len(emptied)
-        return True
+        if not self._finishes_splits:
+            return True
+        self._settle("a split did not end, or a shard has no leader", self._is_split_over)
+        # A shard that was split off while a rejoining host was no member needs the planner, which does not run here.
+        shards = map_of(self._survey()).shards
+        return len({len(shard.membership.voters) for shard in shards}) == 1
+
+    def _survey(self) -> list[SurveyReply]:
+        self._step(_STEP_US)
+        return [reply for reply in self._surveys if isinstance(reply, SurveyReply)]
+
+    def _start_split(self) -> None:
+        self._finishes_splits = True
+        self._settle("a split did not end, or a shard has no leader", self._is_split_over)
+        replies = self._survey()
+        shard_map = map_of(replies)
+        boundary = self._random.randrange(1, shard_map.slots).to_bytes(SLOT_BYTES, "big")
+        parent = shard_map.shard_of(boundary)
+        if boundary != parent.key_range.start:
+            self._note(f"split shard {parent.shard}")
+            request = starting_request(replies, parent.shard, boundary, _SPLIT_TIMEOUT_MS)
+            for host in self._ids:
+                self._hosts.ask(host, request, lambda reply: None)
+        for _ in range(self._random.randrange(6)):
+            self._step(self._random.randrange(_STEP_US))
+
+    def _is_split_over(self) -> bool:
+        replies = self._survey()
+        if len(replies) < len(self._ids) or finishing_request(replies, _SPLIT_TIMEOUT_MS) is not None:
+            return False
+        shard_map = map_of(replies)
+        self._counts["splits_among_empty_disks"] = len(shard_map.splits)
+        led = {report.shard for reply in replies for report in reply.replicas if report.leads}
+        return len(led) == len(shard_map.shards)
+
+    def _coordinate(self) -> None:
+        """The coordinator's part in a split: it acts on the replies to the last survey, and starts the next."""
+        hosts, replies = self._hosts, [reply for reply in self._surveys if isinstance(reply, SurveyReply)]
+        self._surveys = []
+        for host, guard in list(hosts.guards.items()):
+            if guard.is_pending:
+                continue
+            hosts.ask(host, SurveyRequest(1), self._surveys.append)
+            if replies:
+                hosts.ask(host, TellMapRequest(1, map_of(replies)), lambda reply: None)
+                if (request := finishing_request(replies, _SPLIT_TIMEOUT_MS)) is not None:
+                    hosts.ask(host, request, lambda reply: None)
 
     def _majorities_survive(self, emptied: list[HostId]) -> bool:
         groups = [self._ids, *[[member.host for member in shard.membership.members] for shard in self._map.shards]]
@@ -151,10 +208,14 @@ class EmptyDisks:
 
     def _step(self, duration_us: int) -> None:
         hosts = self._hosts
+        if self._finishes_splits:
+            self._coordinate()
         for host, process in hosts.processes.items():
             is_pending = host in hosts.guards and hosts.guards[host].is_pending
-            for shard in () if process.host is None or is_pending else process.host.leads():
-                key = self._map.shards[shard - 1].key_range.start.ljust(2, b"\0") + b"key"
+            if process.host is None or is_pending:
+                continue
+            for shard in process.host.leads():
+                key = process.host.voters[shard].machine.key_range.start.ljust(2, b"\0") + b"key"
                 batch = Batch(self._random.randbytes(16), 1, 1, True, False, 1, bytes([PUT]), [key], [b"value"])
                 request = WriteRequest(1, shard, 1, 1_000, hosts.codec.encode_batch(batch))
                 hosts.ask(host, request, partial(self._written, host, shard))
@@ -177,11 +238,14 @@ class EmptyDisks:
                 self._counts["entries_protected"] += 1
 
     def _check(self, host: HostId, volume: Volume) -> None:
-        for shard in self._map.shards:
-            known = self._acknowledged.get((volume, shard.shard))
-            if known is not None and _entry(volume, shard.shard, known[0]) != known[1]:
+        for (owner, shard), (index, entry) in self._acknowledged.items():
+            if owner is not volume or _entry(volume, shard, index) == entry:
+                continue
+            # The log of a shard that came from a split starts late, so a lagging replica may get a snapshot.
+            log = volume.store.logs.get(shard)
+            if self._map.shard_by_id(shard) is not None or log is None or log.first_index <= index:
                 raise SimulationFailure(
-                    f"the intact disk of host {host} lost acknowledged entry {known[0]} of shard {shard.shard}"
+                    f"the intact disk of host {host} lost acknowledged entry {index} of shard {shard}"
                 )
         record, running = volume.record, self._hosts.processes[host].host
         if record is None or running is None or not is_complete(record.founding_id):

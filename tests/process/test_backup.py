@@ -22,10 +22,11 @@ from shardraft.cli.recover import recover_command
 from shardraft.cli.restore import restore_command
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, StorageError, Unavailable
 from shardraft.placement.state import state_of
-from shardraft.requests import LearnerPlace
+from shardraft.requests import LearnerPlace, PlaceReply
+from shardraft.requests.placement import TellMapRequest
 from shardraft.requests.recovery import FenceRequest, RescueReply
-from shardraft.shards.lineage import NUMBERS_GAP
-from shardraft.storage.backup_file import BackupFile
+from shardraft.shards.lineage import NUMBERS_GAP, SMALL_GAP
+from shardraft.storage.backup_file import BackupFile, read_backup
 from shardraft.testing import BlockingCluster, cluster
 from shardraft_router import AtLeast
 from shardraft_router.blocking import open_router
@@ -170,10 +171,10 @@ def test_the_last_host_goes_on_with_what_a_learner_holds_and_lost_hosts_stay_out
             run("recover", "--lost", "1,2,7", *there)
         with pytest.MonkeyPatch.context() as patch:
             inventories = iter([take_inventory, without_the_learner])
-            patch.setattr("shardraft.admin.recover.take_inventory", lambda target: next(inventories)(target))
+            patch.setattr("shardraft.admin.recover_splits.take_inventory", lambda target: next(inventories)(target))
             with pytest.raises(Unavailable, match="learner 101 became unreachable"):
                 run("recover", "--lost", "1,2", "--allow-empty", *there)
-            patch.setattr("shardraft.admin.recover.take_inventory", without_the_learner)
+            patch.setattr("shardraft.admin.recover_splits.take_inventory", without_the_learner)
             assert "learners 101 are unreachable" in CliRunner().invoke(recover_command, there).stderr
 
         assert [each["source"] for each in run("recover", "--lost", "1,2", *there)["done"]] == ["learner 101"] * 2
@@ -284,3 +285,40 @@ def test_the_async_client_runs_one_backup_at_a_time(single, tmp_path, backend):
 def test_endpoints_of_two_clusters_are_refused(single):
     with cluster(hosts=1, shards=1) as other, pytest.raises(Conflict, match="different clusters"):
         run("recover", "--endpoint", f"{single.endpoint},{other.endpoint}")
+
+
+def test_backup_restore_and_recover_around_splits(tmp_path: Path) -> None:
+    with cluster(shards=1) as hosts, open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+        there = ("--endpoint", hosts.endpoint, "--timeout", PATIENCE)
+        hosts.kill(3)
+        router.put_many(ITEMS)
+        router.put(b"lease", b"held", ttl_seconds=3600)
+        run("backup", tmp_path / "before", *there)
+        assert [router.admin.split(shard).new_shard for shard in (1, 2)] == [2, 3]
+        router.put(b"later", b"after the splits")
+        assert len(run("backup", tmp_path / "after", *there)["shards"]) == 3
+        split_map = read_backup(tmp_path / "after").shard_map
+
+        # Host 3 hears of the splits but has no data, so the earlier backup has to serve all three shards.
+        hosts.kill(1)
+        hosts.kill(2)
+        hosts.restart(3)
+        with open_router([hosts.endpoint_of(3)], timeout_seconds=PATIENCE) as survivor:
+            run_procedure(survivor, ask(hosts.endpoint_of(3), TellMapRequest(0, split_map), PlaceReply))
+        done = run("recover", "--lost", "1,2", "--backup", tmp_path / "before", *there)["done"]
+        assert [(each["shard"], each["source"]) for each in done] == [(shard, "the backup") for shard in (3, 2, 1)]
+        assert router.admin.split(3).new_shard > SMALL_GAP
+        assert dict(router.scan()) == {**ITEMS, b"lease": b"held"}
+
+        hosts.kill(3)
+        ticket: list[str] = []
+        for host in (1, 2, 3):
+            shutil.rmtree(hosts.data_dir / f"host-{host}")
+            directory = ("--data-dir", hosts.data_dir / f"host-{host}")
+            ticket = ["--ticket", run("restore", tmp_path / "after", "--id", host, *directory, *ticket)["ticket"]]
+            hosts._launch(host)
+        with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as restored:
+            assert dict(restored.scan()) == {**ITEMS, b"lease": b"held", b"later": b"after the splits"}
+            wait_until_equal(hosts)
+            assert restored.admin.split(2).new_shard == 4
+            assert restored.get_many(ITEMS) == ITEMS

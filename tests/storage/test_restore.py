@@ -18,6 +18,7 @@ from shardraft.kv.transactions.table import Hold, TransactionTable
 from shardraft.server.boot import is_first_start
 from shardraft.shards.marks import DRAIN_LOST, Mark, MarkKind
 from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.splits import Split
 from shardraft.storage.backup_file import Backup, BackupFile, read_backup
 from shardraft.storage.identity import create_data_directory
 from shardraft.storage.restore import TICKET_SECONDS_MAX, Restore, finish
@@ -100,6 +101,13 @@ def test_an_interrupted_restore_starts_no_host_and_the_next_keeps_all(backup: Ba
         assert {key: store.get(1, key) for key in ITEMS} == ITEMS
         assert backup.shards[0].state.transactions != state.transactions == b""
         assert (state.time_us, store.due(1, 9000, 10)) == (7, [(9000, b"\0\0lease")])
+
+
+@pytest.mark.parametrize("marks", [(), (Mark(MarkKind.RESHAPE, 0, 3, 1),), (Mark(MarkKind.RESHAPE, 0, 4, 0),)])
+def test_a_restore_keeps_the_splits_and_whether_more_are_allowed(backup, marks):
+    old = attrs.evolve(MAP.with_splits((Split(3, 1, 2, b"\1\0"),)), marks=(Mark(MarkKind.DRAIN, 1, 1, 1), *marks))
+    restored = Restore.draw(attrs.evolve(backup, shard_map=old), HOSTS, NOW_US).shard_map
+    assert (restored.epoch, restored.splits, restored.marks, restored.next_shard) == (3, old.splits, marks, 3)
 
 
 def test_a_ticket_fits_one_backup_and_its_hosts_for_a_day(backup: Backup) -> None:

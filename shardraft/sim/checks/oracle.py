@@ -71,6 +71,8 @@ class ShardOracle:
     ) -> None:
         self.key_range = key_range or KeyRange()
         self.epoch = FIRST_EPOCH
+        self.first_index: Index = 1
+        """For a child, the entry that made it."""
         self._former_ranges: list[tuple[Index, KeyRange]] = []
         """The range before each entry that split the shard."""
         self.transactions = StepOracle(shard, self)
@@ -129,6 +131,7 @@ class ShardOracle:
         child = ShardOracle(self._codec, self._limits, split.child, given)
         child.applied_index, child.revision, child.time_us = self.applied_index, self.revision, self.time_us
         child.epoch, child._revisions, child._origins = self.epoch, list(self._revisions), dict(self._origins)
+        child.first_index = self.applied_index
         child._sessions = {name: session.copy() for name, session in self._sessions.items()}
         child.changes = [change for change in self.changes if given.holds(change[0])]
         self.changes[:] = [change for change in self.changes if not given.holds(change[0])]
