@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, multiple, rule
 
 from shardraft.config import Limits
+from shardraft.kv.batches import select
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, Batch, BatchResult, Outcome, Refusal, check_batch
-from shardraft.kv.machine import select
 from shardraft.kv.sessions import split_result
 from shardraft.shards.keyspace import KeyRange
 from tests.kv.reference import Reference, Told
