@@ -276,7 +276,8 @@ def plan_recovery(found: Inventory, backup: SavedBackup | None, wall_us: int) ->
     if found.outdated:
         raise Unimplemented(f"hosts {listed(found.outdated, ',')} run an older version: upgrade them first")
     holdings, shard_map = _holdings_of(found, backup), _map_for(found, backup)
-    steps, healthy = [], []
+    steps: list[ShardRecovery] = []
+    healthy = []
     for shard in shard_map.shards:
         held = [each for each in holdings if each.shard == shard.shard]
         if can_elect(held):

@@ -236,6 +236,10 @@ class ShardMap:
         skipped = self.epoch - (self.splits[-1].epoch if self.splits else FIRST_EPOCH)
         return max(self._by_id) + 1 + skipped
 
+    def is_undone(self, shard: ShardId) -> bool:
+        """Whether a forced recovery has skipped this id. A child that lost hosts gave it to is gone for good."""
+        return shard not in self._by_id and shard < self.next_shard
+
     @property
     def may_split(self) -> bool:
         """Whether splits are or ever were allowed, so that one may have happened or be in progress."""

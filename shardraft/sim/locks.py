@@ -67,7 +67,7 @@ class LockWorkload:
         self.fault_kinds: list[Callable[[], None]] = [self._pause_all, self._stall_clients]
 
     def _locate(self, key: bytes) -> tuple[ShardOracle, bytes]:
-        shard, routing = self._world.shard_map.locate(key)
+        shard, routing = self._world.invariants.splits.shard_map.locate(key)
         return self._world.invariants.oracle(shard.shard), routing
 
     def start(self) -> None:

@@ -8,6 +8,16 @@ from shardraft.admin.procedure import Send
 from shardraft.admin.recover import recover
 from shardraft.errors import Conflict
 from shardraft.host.control.backups import FETCH_IDLE_US_MAX
+from shardraft.kv.transactions.steps import (
+    POSITION_BITS,
+    Begin,
+    Commit,
+    Prepare,
+    encode_step,
+    part_to_apply,
+    part_to_prepare,
+)
+from shardraft.raft.entry import EntryKind
 from shardraft.requests.placement import TellMapRequest
 from shardraft.requests.recovery import FetchRequest, Holding, HoldSplitsRequest
 from shardraft.shards.shard_map import ShardMap
@@ -16,6 +26,7 @@ from shardraft.sim.disaster import Aftermath
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.procedures import SimAdmin
 from shardraft.sim.run import simulate
+from tests.kv.replica import batch_of, put
 from tests.sim.split_scenarios import BOUNDARY, CHILD, PARENT, Scene
 
 WALL_US = 1_800_000_000_000_000
@@ -246,6 +257,28 @@ def test_a_learner_that_was_down_gives_up_a_shard_whose_split_is_undone():
         assert all(scene.cluster.host(each).tree.learner.is_following for each in scene.learners)
         scene.cluster.crash(*scene.learners)
     assert all(list(scene.cluster.process(each).disk.store.states) == [PARENT] for each in scene.learners)
+
+
+@pytest.mark.parametrize("is_coordinator", [False, True])
+def test_a_transaction_with_a_shard_whose_split_is_undone_releases_its_keys(is_coordinator):
+    scene = Rescue()
+    lose_with_an_unconfirmed_end(scene, has_the_split=True)
+    scene.recover()
+    host, keys = (
+        scene.cluster.host(scene.c),
+        [scene.world.shard_map.routing_key(each) for each in (scene.low, scene.high)],
+    )
+    voter, now_us = host.voters[PARENT], scene.cluster.process(scene.c).clock.now_us()
+    batch = batch_of(*[put(key, b"part") for key in keys], atomic=True)
+    number = (voter.log.last_index + 1) << POSITION_BITS
+    steps = [Prepare(CHILD, 5 << POSITION_BITS, part_to_prepare(batch, [0]), False)]
+    if is_coordinator:
+        steps = [Begin(batch, [PARENT, CHILD], False), Commit(number, part_to_apply(batch, [0]))]
+    voter.raft.propose(EntryKind.TRANSACTION, b"".join(map(encode_step, steps)), now_us)
+    host.touch(voter)
+    scene.cluster.run_until(lambda: voter.machine.is_in_transaction)
+    scene.cluster.run_until(lambda: not voter.machine.is_in_transaction)
+    assert scene.cluster.read(scene.low) == (b"part" if is_coordinator else b"later")
 
 
 def test_a_backup_knows_the_split_and_the_host_does_not():

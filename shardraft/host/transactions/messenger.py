@@ -7,14 +7,16 @@ from typing import Final
 from shardraft.host.control.places import Places
 from shardraft.host.messages import TransactionMessage
 from shardraft.host.outbox import Outbox
-from shardraft.host.transactions.messages import Item, decode_items, encode_item
+from shardraft.host.transactions.messages import Item, OpenListRequest, Receipt, decode_items, encode_item
 from shardraft.host.voter import Voter
+from shardraft.kv.transactions.steps import LOST_RESULT, Apply, OpenList
 from shardraft.types import NO_HOST, HostId, ShardId
 
 HOPS_MAX: Final = 2
 """A message is forwarded at most this often: to a voter of the shard, and from there to its leader."""
 MESSAGE_BYTES_MAX: Final = 1 << 20
 """Items share a message up to this size. A larger item is sent alone."""
+_ABOVE_ALL_INDEXES: Final = 1 << 54
 
 
 class Messenger:
@@ -34,10 +36,21 @@ class Messenger:
     def send(self, sender: ShardId, receiver: ShardId, item: Item, *, is_retry: bool = False) -> None:
         if is_retry:
             self._last_heard.pop(receiver, None)
+            shard_map = self._places.shard_map
+            if shard_map is not None and shard_map.is_undone(receiver):
+                self._answer_for_undone(sender, receiver, item)
+                return
         if self._leads(receiver):
             self.inbox.append((sender, receiver, item))
         else:
             self._outgoing.setdefault((sender, receiver), []).append(encode_item(item))
+
+    def _answer_for_undone(self, sender: ShardId, receiver: ShardId, item: Item) -> None:
+        """Answer like a shard that was recovered without the transaction, or its keys would be held for ever."""
+        if isinstance(item, Apply):
+            self.inbox.append((receiver, sender, Receipt(item.number, LOST_RESULT)))
+        elif isinstance(item, OpenListRequest):
+            self.inbox.append((receiver, sender, OpenList(receiver, _ABOVE_ALL_INDEXES, ())))
 
     def flush(self) -> None:
         for (sender, receiver), items in self._outgoing.items():
