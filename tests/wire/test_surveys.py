@@ -1,11 +1,15 @@
-"""What a host reports about splits and load survives the wire."""
+"""The requests of a split, and what a host reports about splits and load, survive the wire."""
 
 import attrs
 import pytest
 
 from shardraft.config import PlannerConfig
-from shardraft.shards.splits import BOUNDARY_BYTES_MAX
-from shardraft.wire.client import decode_reply, encode_reply
+from shardraft.requests.placement import TellMapRequest
+from shardraft.requests.splits import MeasureReply, MeasureRequest, RecordSplitRequest, SplitReply, SplitRequest
+from shardraft.shards.marks import Mark, MarkKind
+from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.splits import BOUNDARY_BYTES_MAX, Split
+from shardraft.wire.client import decode_reply, decode_request, encode_reply, encode_request
 from tests.wire import samples
 
 
@@ -25,3 +29,21 @@ def test_a_status_with_size_and_operations():
     status = samples.REPLIES["status"]
     reply = attrs.evolve(status, shards=(attrs.evolve(status.shards[0], size_bytes=5, operations=0),) * 100)
     assert decode_reply(encode_reply(reply)) == reply
+
+
+def test_the_requests_of_a_split_and_their_replies():
+    for request in (
+        RecordSplitRequest(1, 1, 900, 4, b"intent"),
+        SplitRequest(2, 3, 900, b"intent"),
+        MeasureRequest(3, 2, 9),
+    ):
+        assert decode_request(encode_request(request)) == request
+    for reply in (SplitReply(1), MeasureReply(2, 1 << 40, 7, b"middle")):
+        assert decode_reply(encode_reply(reply)) == reply
+
+
+def test_a_map_with_splits():
+    founded = ShardMap.bootstrap(b"c" * 16, samples.SHARD_MAP.hosts[:3], 1)
+    marks = (Mark(MarkKind.PLANNER_OFF, 0, 1, 1), Mark(MarkKind.RESHAPE, 0, 2, 1))
+    request = TellMapRequest(1, attrs.evolve(founded.with_splits((Split(3, 1, 2, b"\x01\x00"),)), marks=marks))
+    assert decode_request(encode_request(request)) == request

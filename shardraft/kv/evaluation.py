@@ -1,0 +1,162 @@
+"""The result of one batch and what it changes, computed without changing anything."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+from shardraft.kv.commands import (
+    ADD,
+    ANY_REVISION,
+    DELETE,
+    KEEP,
+    PUT,
+    PUT_EXPIRING,
+    Batch,
+    BatchResult,
+    Expiring,
+    Expiry,
+    Outcome,
+    Stored,
+    ttl_in,
+    written_value,
+)
+from shardraft.kv.counters import ADD_VALUE, AMOUNT_MAX, encode_total, parse_counter
+from shardraft.kv.records import Record, encode_record, stored_in
+from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, Renewal, renewed
+from shardraft.shards.keyspace import KeyRange
+from shardraft.types import Revision
+
+Read: TypeAlias = Callable[[bytes], Stored | None]
+
+
+class Effects:
+    """What a batch changes, as in ``MachineImage``. Each renewal comes with the size of its value."""
+
+    __slots__ = ("changes", "expiries", "renewals")
+
+    def __init__(self) -> None:
+        self.changes: dict[bytes, Record | None] = {}
+        self.expiries: dict[Expiry, bool] = {}
+        self.renewals: dict[bytes, tuple[Renewal, int]] = {}
+
+
+def evaluate(
+    batch: Batch, first_revision: Revision, key_range: KeyRange, read: Read, time_us: int
+) -> tuple[BatchResult, Effects]:
+    """The result of ``batch`` at the log's time ``time_us``, and what it changes.
+
+    Nothing is changed yet. Operations are taken in order and each sees the earlier ones. An unconditional put reads
+    nothing, and a batch of nothing else (``only_puts``) needs no evaluation.
+
+    An operation whose key ``key_range`` does not hold is WRONG_SHARD (docs/protocol.md, "Keys and shards"). In an
+    atomic batch that comes first of all, so that it does not depend on values the shard holds.
+    """
+    keys = batch.keys
+    is_inside = key_range.holds_all(keys)
+    if batch.atomic and not is_inside:
+        outcomes = bytes(Outcome.ABORTED if key_range.holds(key) else Outcome.WRONG_SHARD for key in keys)
+        return BatchResult(first_revision, outcomes), Effects()
+    evaluation = Evaluation(read, time_us)
+    for place, key in enumerate(keys):
+        if is_inside or key_range.holds(key):
+            evaluation.take(batch, place, key, first_revision + place)
+        else:
+            evaluation.outcomes.append(Outcome.WRONG_SHARD)
+        if batch.atomic and evaluation.found_revisions:
+            return _aborted(len(keys), place, first_revision, evaluation), Effects()
+    result = BatchResult(first_revision, bytes(evaluation.outcomes), tuple(evaluation.found_revisions))
+    return result, evaluation
+
+
+class Evaluation(Effects):
+    """The state as the next operation of one batch sees it, and what came of those before."""
+
+    __slots__ = ("_read", "_time_ms", "found_revisions", "outcomes")
+
+    def __init__(self, read: Read, time_us: int) -> None:
+        super().__init__()
+        self._read = read
+        self._time_ms = (time_us + 999) // 1000  # Rounded up, since no key may expire early.
+        self.outcomes = bytearray()
+        self.found_revisions: list[Revision] = []
+
+    def take(self, batch: Batch, place: int, key: bytes, revision: Revision) -> None:
+        kind, value = batch.kinds[place], batch.values[place]
+        condition = batch.conditions[place] if batch.conditions else ANY_REVISION
+        found = None if kind == PUT and condition == ANY_REVISION else self._find(key)
+        found_revision = 0 if found is None else found.revision
+        if condition not in (ANY_REVISION, found_revision) or (kind == KEEP and value and found is None):
+            self.outcomes.append(Outcome.CONFLICT)
+            self.found_revisions.append(found_revision)
+        elif kind == PUT:
+            self.changes[key] = encode_record(key, Stored(revision, value))
+            self.outcomes.append(Outcome.WRITTEN)
+        elif kind == PUT_EXPIRING:
+            self._write(key, found, revision, written_value(kind, value), ttl_in(value))
+            self.outcomes.append(Outcome.WRITTEN)
+        elif kind == KEEP:
+            if value and found is not None:
+                self.renew(key, found, ttl_in(value))
+            self.outcomes.append(Outcome.KEPT)
+        elif kind == ADD:
+            self._add(key, found, revision, value)
+        else:
+            assert kind == DELETE, f"an operation of unknown kind {kind} was appended"
+            if found is not None:
+                self.changes[key] = None
+                self._drop_expiry(key, found)
+            self.outcomes.append(Outcome.MISSING if found is None else Outcome.DELETED)
+
+    def _add(self, key: bytes, found: Stored | None, revision: Revision, value: bytes) -> None:
+        ttl_ms, amount = ADD_VALUE.unpack(value)
+        before = parse_counter(None if found is None else found.value)
+        if before is None or abs(before + amount) > AMOUNT_MAX:
+            self.outcomes.append(Outcome.NOT_ADDED)
+            return
+        total: int = before + amount
+        self._write(key, found, revision, str(total).encode(), ttl_ms if found is None else 0)
+        self.outcomes.append(Outcome.ADDED)
+        self.found_revisions.append(encode_total(total))
+
+    def renew(self, key: bytes, found: Stored, ttl_ms: int) -> None:
+        if len(found.value) <= REWRITTEN_VALUE_BYTES_MAX:
+            self._write(key, found, found.revision, found.value, ttl_ms)
+        else:
+            self.renewals[key] = Renewal(found.revision, self._move_expiry(key, found, ttl_ms)), len(found.value)
+
+    def _write(self, key: bytes, found: Stored | None, revision: Revision, value: bytes, ttl_ms: int) -> None:
+        """Write a key that expires in ``ttl_ms``, or with 0 when it would have."""
+        expires_ms = found.expires_ms if isinstance(found, Expiring) else 0
+        if ttl_ms:
+            expires_ms = self._move_expiry(key, found, ttl_ms)
+        stored = Expiring(revision, value, expires_ms) if expires_ms else Stored(revision, value)
+        self.changes[key] = encode_record(key, stored)
+
+    def _move_expiry(self, key: bytes, found: Stored | None, ttl_ms: int) -> int:
+        """Replace the key's expiry row, and return the new expiry time."""
+        expires_ms = self._time_ms + ttl_ms
+        self._drop_expiry(key, found)
+        self.expiries[expires_ms, key] = True
+        return expires_ms
+
+    def _drop_expiry(self, key: bytes, found: Stored | None) -> None:
+        if isinstance(found, Expiring):
+            self.expiries[found.expires_ms, key] = False
+
+    def _find(self, key: bytes) -> Stored | None:
+        """The key as it is by now."""
+        if key in self.changes:
+            record = self.changes[key]
+            found = None if record is None else stored_in(record)
+        else:
+            found = self._read(key)
+        if found is not None and key in self.renewals:
+            return renewed(found, self.renewals[key][0])
+        return found
+
+
+def _aborted(count: int, failed: int, first_revision: Revision, evaluation: Evaluation) -> BatchResult:
+    outcomes = bytearray([Outcome.ABORTED]) * count
+    outcomes[failed] = Outcome.CONFLICT
+    return BatchResult(first_revision, bytes(outcomes), tuple(evaluation.found_revisions))
