@@ -32,9 +32,9 @@ def names(number, prefix=b""):
 
 
 class Planned:
-    def __init__(self, partitioning=Partitioning.RANGE, hosts=1, reshaping=True, **planner):
+    def __init__(self, partitioning=Partitioning.RANGE, hosts=1, shards=1, reshaping=True, **planner):
         config = HostConfig(planner=PlannerConfig(settle_ms=0, **planner), limits=Limits(flush_age_ms_max=200))
-        self.cluster = Cluster(hosts, 1, config, partitioning=partitioning)
+        self.cluster = Cluster(hosts, shards, config, partitioning=partitioning)
         self.sequences = count(1)
         for process in self.cluster.processes.values():
             process.store.size_bytes = 1 << 40  # Only then does the store report how much it holds.
@@ -77,7 +77,7 @@ class Planned:
     def coordinate(self, rounds):
         for _ in range(rounds):
             decision = self.cluster.leader_of(1).host.surveys.steward.decide(self.survey(), self.cluster.now_us)
-            for host, request in decision.splits:
+            for host, request in [*decision.splits, *[(move.leader, move.request) for move in decision.moves]]:
                 self.ask(self.cluster.processes[host], request)
             self.cluster.run(0.5)
 
@@ -181,3 +181,17 @@ def test_reads_split_a_shard_unless_they_are_for_one_key(keys, shards):
             planned.get(random.choice(names(keys)))
         planned.coordinate(1)
     assert len(planned.shards()) == shards
+
+
+def test_two_shards_with_many_reads_end_up_with_different_leaders():
+    planned = Planned(hosts=3, shards=6, reshaping=False, load_window_ms=500, busy_operations_per_second=10)
+    before = planned.shards()
+    hot = [shard.shard for shard in before if shard.leader == before[0].leader]
+    keys = [planned.cluster.shard_map.shard_by_id(shard).key_range.start + b"k" for shard in hot]
+    for _ in range(6):
+        for key in keys * 10:
+            planned.get(key)
+        planned.coordinate(1)
+    after = planned.shards()
+    assert len({shard.leader for shard in after if shard.shard in hot}) == len(hot) == 2
+    assert sorted(shard.leader for shard in after) == [1, 1, 2, 2, 3, 3]

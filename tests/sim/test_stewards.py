@@ -55,6 +55,11 @@ def test_the_planner_falls_silent_with_everything_even(seed: int, hosts: int) ->
     simulate(SimulationOptions(seed=seed, hosts=hosts, spares=2, shards=3, learners=(1,), seconds=10.0, planner=True))
 
 
+def test_the_planner_splits_among_faults_and_falls_silent() -> None:
+    options = SimulationOptions(seed=24, spares=2, shards=1, learners=(1,), seconds=6.0, planner=True, splits=True)
+    assert simulate(options).faults_by_kind["planned: split"] > 0
+
+
 def test_other_shards_heal_when_the_first_has_lost_its_majority() -> None:
     world = grown(spares=2, shards=5)
     before = holders(world)
