@@ -187,7 +187,7 @@ def test_two_shards_with_many_reads_end_up_with_different_leaders():
     planned = Planned(hosts=3, shards=6, reshaping=False, load_window_ms=500, busy_operations_per_second=10)
     before = planned.shards()
     hot = [shard.shard for shard in before if shard.leader == before[0].leader]
-    keys = [planned.cluster.shard_map.shard_by_id(shard).key_range.start + b"k" for shard in hot]
+    keys = [planned.cluster.shard_map.shard_by_id(shard).key_range.start + b"\0" for shard in hot]
     for _ in range(6):
         for key in keys * 10:
             planned.get(key)
