@@ -13,7 +13,7 @@ from shardraft.admin.procedure import ask
 from shardraft.errors import InvalidArgument, PermissionDenied, ProtocolError, ShardraftError
 from shardraft.host.messages import LinkMessage
 from shardraft.learner.messages import ChildHello
-from shardraft.requests import placement, recovery
+from shardraft.requests import placement, recovery, splits
 from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.tls.authority import Authority
 from shardraft.tls.roles import NEEDED, Principal, Right, only
@@ -38,6 +38,9 @@ TABLE: list[tuple[Any, str]] = [
     (placement.SurveyRequest(1), "host admin"),
     (placement.TellMapRequest(1, samples.SHARD_MAP), "host admin"),
     (placement.MoveRequest(1, NOWHERE, 100, 1, lead=1), "host admin"),
+    (splits.MeasureRequest(1, NOWHERE, 100), "host admin"),
+    (splits.RecordSplitRequest(1, NOWHERE, 100, 0, b""), "host admin"),
+    (splits.SplitRequest(1, NOWHERE, 100, b""), "host admin"),
     (r.TransferRequest(1, NOWHERE, 100, 1), "admin"),
     (r.SnapshotRequest(1, NOWHERE, 100), "admin"),
     (r.ChangeMembersRequest(1, NOWHERE, 100, 2, 0), "admin"),
