@@ -244,6 +244,31 @@ class FakeCluster:
         machine.check(batch, self.shard_map.partitioning.slot_bytes)
         self.batches.append(batch)
         self.time_us += 1
+        return self._apply_across_shards(batch) if batch.cross_shard else self._apply_batch(machine, batch)
+
+    def _apply_across_shards(self, batch: Batch) -> BatchResult:
+        """Write to every shard in one step. Tests of conflicts need the real two-phase commit, which this lacks."""
+        assert set(batch.conditions) <= {ANY_REVISION}, "the fake cluster cannot abort a batch across shards"
+        outcomes, revisions = bytearray(len(batch.keys)), [0] * len(batch.keys)
+        for machine in self.machines.values():
+            indexes = [index for index, key in enumerate(batch.keys) if machine.key_range.holds(key)]
+            if not indexes:
+                continue
+            part = attrs.evolve(
+                batch,
+                cross_shard=False,
+                opens_session=True,
+                kinds=bytes(batch.kinds[index] for index in indexes),
+                keys=[batch.keys[index] for index in indexes],
+                values=[batch.values[index] for index in indexes],
+                conditions=(),
+            )
+            result = self._apply_batch(machine, part)
+            for position, index in enumerate(indexes):
+                outcomes[index], revisions[index] = result.outcomes[position], result.revision_of(position)
+        return BatchResult(revisions[0], bytes(outcomes), (), tuple(revisions))
+
+    def _apply_batch(self, machine: Machine, batch: Batch) -> BatchResult:
         before = machine.revision
         result = machine.apply_batch(machine.last_applied + 1, 1, self.time_us, 0, batch)
         if result is Refusal.SESSION_EXPIRED:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import select
 import socket
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import anyio
 from anyio.abc import SocketAttribute, SocketStream
@@ -139,7 +139,11 @@ async def serving(
         learner_places={number: place for (kind, number), place in places.items() if kind == "learner"},
     )
     server = FakeServer(cluster)
-    async with anyio.create_task_group() as tasks:
+    async with AsyncExitStack() as stack:
+        # A listener that a failing test left open would fail a later test with a ResourceWarning.
+        for listener in listeners.values():
+            stack.push_async_callback(anyio.aclose_forcefully, listener)
+        tasks = await stack.enter_async_context(anyio.create_task_group())
         for name, listener in listeners.items():
 
             async def serve_one(stream: SocketStream, endpoint: str = places[name]) -> None:
@@ -150,8 +154,6 @@ async def serving(
             yield server
         finally:
             tasks.cancel_scope.cancel()
-    for listener in listeners.values():
-        await listener.aclose()
 
 
 def has_arrived(connection: socket.socket) -> bool:

@@ -248,6 +248,7 @@ CALLS: dict[str, Callable[[Router], Awaitable[object]]] = {
     "put many": lambda router: router.put_many({b"%d" % number: b"value" for number in range(20)}),
     "get many": lambda router: router.get_many([b"%d" % number for number in range(20)]),
     "batch": lambda router: router.batch([Put(b"{a}1", b""), Put(b"{a}2", b"")]),
+    "refused batch": lambda router: router.batch([Put(b"key", b""), Put(b"", b"")]),
     "batch of several shards": lambda router: router.batch([Put(b"%d" % number, b"") for number in range(20)]),
     "scan": lambda router: anext(router.scan(), None),
     "scan in order": lambda router: anext(router.scan(ordered=True), None),

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from shardraft.errors import Conflict, InvalidArgument, TooLarge
-from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT
+from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, TRANSACTIONS_NOT_IN_USE
+from shardraft.requests import WriteRequest
 from shardraft_router.core import RouterLimits
 from tests.router.cluster import FakeCluster, World
 
@@ -128,14 +129,32 @@ def test_a_callers_batch_travels_alone_and_in_order() -> None:
     assert [(batch.atomic, len(batch.kinds)) for batch in seen.cluster.batches] == [(False, 1), (True, 2), (False, 1)]
 
 
-def test_a_batch_over_two_shards_is_refused_unsent() -> None:
-    seen = World(FakeCluster(shards=16)).ready()
-    writes = [(PUT, b"%d" % number, b"v", ANY_REVISION) for number in range(20)]
-    call = seen.core.write_atomic(writes, seen.deadline())
+def test_a_batch_across_shards_is_sent_whole_to_the_shard_of_its_lowest_key() -> None:
+    cluster = FakeCluster(shards=16)
+    seen = World(cluster).ready()
+    keys = [b"%d" % number for number in range(20)]
+    call = seen.core.write_atomic([(PUT, key, key, ANY_REVISION) for key in keys], seen.deadline())
     seen.settle()
+    assert (call.done, call.error) == (True, None)
+    [(_, request)], [(_, batch)] = seen.sent, seen.batches_sent()
+    shards = {routing_key: shard.shard for shard, routing_key in map(cluster.shard_map.locate, keys)}
+    assert len(set(shards.values())) > 1
+    assert (batch.atomic, batch.cross_shard, list(batch.keys)) == (True, True, list(shards))
+    assert request.shard == shards[min(shards)]
+    assert list(call.revisions) == [cluster.stored(key).revision for key in keys]
+
+
+def test_a_batch_across_shards_is_refused_below_its_feature_level() -> None:
+    seen = World(FakeCluster(shards=16)).ready()
+    refusal = InvalidArgument(TRANSACTIONS_NOT_IN_USE)
+    seen.refuse = lambda endpoint, request: refusal if isinstance(request, WriteRequest) else None
+    operations = [(PUT, b"%d" % number, b"v", ANY_REVISION) for number in range(20)]
+    call = seen.core.write_atomic(operations, seen.deadline())
+    seen.pass_time(1)
     assert isinstance(call.error, InvalidArgument)
+    assert "needs feature level 2" in str(call.error)
     assert call.error.applied == "no"
-    assert seen.batches_sent() == []
+    assert len(seen.batches_sent()) == 1
 
 
 def test_batches_that_no_host_would_take_are_refused_unsent() -> None:
