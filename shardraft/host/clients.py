@@ -49,7 +49,7 @@ from shardraft.requests.placement import MoveRequest, SurveyRequest, TellMapRequ
 from shardraft.types import HostId, ShardId
 
 _MEETING_US: Final = 5_000_000
-"""Hosts that are started together have agreed on their feature level after this long."""
+"""Hosts have agreed on their feature level this long after the last of them has started and connected."""
 
 _PROBES_MAX: Final = 16
 _BUILD: Final = build()
@@ -132,6 +132,7 @@ class Clients:
         self._reservations = reservations
         self._touch = touch
         self._started_us = now_us
+        self._met_us = now_us
         self._dispatch: dict[type, Callable[..., None]] = {
             WriteRequest: self._write,
             ReadRequest: self._read,
@@ -153,6 +154,9 @@ class Clients:
     def route(self, kind: type, take: Callable[..., None]) -> None:
         """Give requests of that class to ``take``, with their connection and the time."""
         self._dispatch[kind] = take
+
+    def peer_connected(self, now_us: int) -> None:
+        self._met_us = now_us
 
     def requested(self, event: RequestReceived) -> None:
         self._dispatch[type(event.request)](event.connection, event.request, event.now_us)
@@ -178,22 +182,20 @@ class Clients:
             self._touch(voter)
 
     def _level_refusal(self, batch: Batch, now_us: int) -> ShardraftError:
-        """Where the level is about to rise, as in a cluster that has just begun, the client is to try again."""
+        needed = level_of(batch)
         if batch.cross_shard:
-            return self._transaction_refusal()
-        status, needed = self._levels.status(), level_of(batch)
-        if needed > 1:
+            text = TRANSACTIONS_NOT_IN_USE
+        elif needed > 1:
             text = f"this write needs feature level {needed}, which is not in use yet: see `shardraft level`"
-            return Overloaded(text) if status.raised >= needed else InvalidArgument(text)
-        is_young = now_us - self._started_us < _MEETING_US
-        if status.raised or (status.known and is_young):
-            return Overloaded(LEVEL_NOT_IN_USE)
-        return InvalidArgument(LEVEL_NOT_IN_USE)
+        else:
+            text = LEVEL_NOT_IN_USE
+        return self._level_error(needed, text, now_us)
 
-    def _transaction_refusal(self) -> ShardraftError:
-        if self._levels.raised >= TRANSACTIONS_LEVEL:
-            return Overloaded(TRANSACTIONS_NOT_IN_USE)  # The level is about to be in use.
-        return InvalidArgument(TRANSACTIONS_NOT_IN_USE)
+    def _level_error(self, needed: int, text: str, now_us: int) -> ShardraftError:
+        """Clients retry ``Overloaded``, so a new cluster whose level is about to rise fails none of their calls."""
+        status = self._levels.status()
+        may_rise_soon = min(status.known, status.hold) >= needed and now_us - self._met_us < _MEETING_US
+        return Overloaded(text) if status.raised >= needed or may_rise_soon else InvalidArgument(text)
 
     def _no_voter(self, shard: int) -> ShardraftError:
         if shard in self._replicas:
@@ -219,7 +221,7 @@ class Clients:
         if pending is None:
             return
         if request.consistency is Consistency.SNAPSHOT:
-            self._read_snapshot(replica, pending)
+            self._read_snapshot(replica, pending, now_us)
             return
         if request.consistency is not Consistency.LINEARIZABLE:
             self._proofs.read(replica, pending, request, now_us)
@@ -230,12 +232,12 @@ class Clients:
         replica.read(pending)
         self._touch(replica)
 
-    def _read_snapshot(self, replica: Replica, pending: Pending) -> None:
+    def _read_snapshot(self, replica: Replica, pending: Pending, now_us: int) -> None:
         assert isinstance(pending.request, ReadRequest), "a snapshot scan was refused"
         if not isinstance(replica, Voter):
             self._pending.fail(pending, NotLeader("a learner coordinates no transactions", shard=replica.shard))
         elif self._levels.in_use < TRANSACTIONS_LEVEL:
-            self._pending.fail(pending, self._transaction_refusal())
+            self._pending.fail(pending, self._level_error(TRANSACTIONS_LEVEL, TRANSACTIONS_NOT_IN_USE, now_us))
         else:
             replica.read_snapshot(pending, pending.request.keys)
             self._touch(replica)

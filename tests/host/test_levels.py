@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from shardraft.errors import Conflict
+from shardraft.errors import Conflict, InvalidArgument, Overloaded
 from shardraft.host.events import LevelRaised, LinkFrameReceived, PeerFrameReceived
 from shardraft.host.messages import LevelNotice
 from shardraft.host.turn import LevelTurn, RaiseLevel
+from shardraft.kv.commands import ANY_REVISION, PUT_EXPIRING, with_ttl
 from shardraft.learner.messages import ParentHello
 from shardraft.raft.messages import Heartbeat
 from shardraft.requests import (
@@ -22,7 +23,8 @@ from shardraft.requests import (
 )
 from shardraft.sim.store import SimStore
 from shardraft.types import LEVEL_NOT_HELD
-from tests.host.cluster import CLUSTER_ID, Cluster, Process
+from tests.host.cluster import CLUSTER_ID, Cluster, Process, write_request
+from tests.host.transacting import batch_of
 
 OLD, NEW = 0, 1
 SHARD = 1
@@ -83,6 +85,24 @@ def test_level_1_comes_into_use_beside_a_host_that_does_not_know_level_2() -> No
     restart(cluster, 3, 2)
     cluster.run(1)
     assert levels(cluster) == [(2, 2)] * 3
+
+
+@pytest.mark.parametrize("cross_shard", [False, True])
+@pytest.mark.parametrize(("hold", "first_error"), [(LEVEL_NOT_HELD, Overloaded), (0, InvalidArgument)])
+def test_a_write_may_be_retried_while_hosts_that_have_just_met_agree_on_the_level(cross_shard, hold, first_error):
+    cluster = Cluster(3, shards=1, raised=0)
+    for process in cluster.processes.values():
+        process.level_hold = hold
+        process.start(cluster.now_us)
+    cluster.run(60)  # Founding can take long, so the time since the start says nothing.
+    cluster.connect(1, 2)
+    cluster.connect(1, 3)
+    leader = cluster.leader_of(SHARD)
+    batch = batch_of(1, [(PUT_EXPIRING, b"key", with_ttl(1000), ANY_REVISION)], cross_shard=cross_shard)
+    for request_id in (1, 2):
+        cluster.ask(leader, write_request(request_id, SHARD, batch))
+        cluster.run(6)  # Hosts 2 and 3 never meet, so the level does not rise.
+    assert [type(reply.error) for reply in leader.replies] == [first_error, InvalidArgument]
 
 
 def test_it_waits_for_the_last_host_and_says_for_which(cluster_of_old: Cluster) -> None:
