@@ -6,6 +6,7 @@ in the package when it was installed from a wheel and beside it in a source tree
 
 from __future__ import annotations
 
+import ctypes
 import struct
 from collections.abc import Sequence
 from functools import cache
@@ -35,16 +36,23 @@ NESTING_MAX: Final = 12
 SEGMENTS_MAX: Final = 64
 """Segments of one message. We send one; growing allocators of other programs need about 12."""
 
+_NAMES: Final = ("client", "common", "peer", "rescue", "stored")
 _SINGLE_TABLE: Final = struct.Struct("<II")
 _WORDS_SLACK: Final = 128
 
 
 @cache
-def _parser() -> Any:
+def _schemas() -> dict[str, Any]:
+    """All schemas, parsed at once by a parser that is never freed.
+
+    The parser keeps descriptors open, which a program closes when it becomes a daemon. Parsing another file after that
+    would abort the process, and so would the parser's destructor at exit.
+    """
     parser = capnp.SchemaParser()
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(parser))
     # On its first file the parser opens the working directory, and aborts the process if it cannot.
     call_with_working_directory(lambda: _parse(parser, "common"))
-    return parser
+    return {name: _parse(parser, name) for name in _NAMES}
 
 
 def _parse(parser: Any, name: str) -> Any:
@@ -58,7 +66,7 @@ def _parse(parser: Any, name: str) -> Any:
 @cache
 def load(name: str) -> Any:
     """The module of ``schema/<name>.capnp``."""
-    return _parse(_parser(), name)
+    return _schemas()[name]
 
 
 def items_bytes(items: Sequence[bytes]) -> int:

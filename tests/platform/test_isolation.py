@@ -42,6 +42,21 @@ def test_importing_the_client_changes_and_prints_nothing(prepare, tmp_path):
     assert (done.returncode, done.stderr) == (0, "")
 
 
+DAEMON = """
+import os
+from shardraft_router.blocking import open_router
+from shardraft.wire.schema import load
+os.closerange(3, 100)
+for name in ("client", "common", "peer", "rescue", "stored"):
+    load(name)
+"""
+
+
+def test_a_daemon_may_close_all_descriptors_after_importing_the_client():
+    done = subprocess.run([sys.executable, "-c", DAEMON], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_a_lazy_import_shows_the_real_error(tmp_path, monkeypatch):
     (tmp_path / "broken_module.py").write_text("import time; time.NO_SUCH_CLOCK")
     monkeypatch.syspath_prepend(tmp_path)
