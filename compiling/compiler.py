@@ -32,12 +32,12 @@ ignore_missing_imports = True
 disable_error_code = misc, arg-type, no-any-return, attr-defined
 
 # pip's build environment lacks these. Skipping them everywhere means that users get the code that was tested.
-[mypy-anyio.*,capnp.*,click.*,cryptography.*,httptools.*,lmdb.*,outcome.*,pytest.*,rich.*,trio.*,uvicorn.*]
+[mypy-anyio.*,capnp.*,click.*,cryptography.*,httptools.*,lmdb.*,outcome.*,pytest.*,rich.*,trio.*,uvicorn.*,websockets.*]
 follow_imports = skip
 follow_imports_for_stubs = True
 
-# Only imported for type checkers, and it would pull in the whole server.
-[mypy-shardraft.testing.*]
+# Only imported for type checkers, and they would pull in modules that are not compiled.
+[mypy-shardraft.embedding.*,shardraft.testing.*]
 follow_imports = skip
 """
 
