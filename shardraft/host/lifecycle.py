@@ -19,7 +19,7 @@ from shardraft.host.commits import Commits
 from shardraft.host.control.places import Places
 from shardraft.host.events import ReplicaCreated, ReplicaRemoved
 from shardraft.host.flushing import Flushing
-from shardraft.host.messages import CopyChunk, RemovalNotice
+from shardraft.host.messages import CopyChunk, CopyReply, RemovalNotice
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, with_membership
@@ -189,9 +189,13 @@ class ReplicaLifecycle:
             if not voter.stopped:
                 self.asked_for_vote(voter, host, message.from_replica)
             return
-        if shard in self._withdrawn or self.may_be_lost(shard, replica):
+        if self.may_be_lost(shard, replica) or replica <= self._tombstones.get(shard, NO_REPLICA):
+            if isinstance(message, CopyChunk):
+                # Unanswered, the transfer would keep one of the sender's few slots from the replicas that need it.
+                refusal = CopyReply(shard, message.term, replica, message.from_replica, message.copy_id, 0, True)
+                self._outbox.to_host(host, refusal)
             return
-        if shard in self._creating or shard in self._removing or replica <= self._tombstones.get(shard, NO_REPLICA):
+        if shard in self._withdrawn or shard in self._creating or shard in self._removing:
             return
         place = self._shard_of(shard)
         is_of_leader = type(message) in (AppendEntries, Heartbeat, CopyChunk)

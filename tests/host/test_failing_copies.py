@@ -7,6 +7,8 @@ import attrs
 from shardraft.host.turn import CopyImpossible
 from shardraft.learner.ready import Following
 from tests.host.cluster import Process
+from tests.host.test_compaction import said
+from tests.host.test_host import SHARD
 from tests.host.test_leaving_parents import following
 from tests.host.test_ordered_copies import LIMITS, Orders
 
@@ -84,6 +86,22 @@ def test_a_follower_without_room_says_so_at_once_and_is_not_sent_copy_after_copy
     story.run_until_installed()
     story.write(5)
     assert story.caught_up()
+
+
+def test_a_snapshot_for_a_lost_replica_is_refused_and_frees_its_slot() -> None:
+    story = Orders()
+    cluster, emptied, senders = story.cluster, story.slow, (story.source, story.leader)
+    # A host that rejoins on an emptied volume has only a tombstone for its former replica.
+    emptied.store.remove_replica(SHARD, emptied.host.voters[SHARD].raft.replica)
+    emptied.store.remove_log(SHARD)
+    story.come_back()
+    for step in (cluster.connect, cluster.disconnect, cluster.connect):
+        step(story.leader.host.host, emptied.host.host)
+    cluster.run(1)
+    assert not any(each.host.copying.sends_to_follower(SHARD) for each in senders)
+    cluster.run(60)
+    assert [said(each, "copy begun") for each in senders] == [1, 1]
+    assert not emptied.host.voters
 
 
 def test_a_learner_without_room_asks_again_after_growing_waits() -> None:
