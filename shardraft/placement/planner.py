@@ -118,7 +118,8 @@ class _Draft:
     def follows(self, shard: ShardState, host: HostId) -> bool:
         """Whether the replica on ``host`` takes part in its group."""
         is_heard = shard.silent_ms.get(host, 0) <= self.state.config.calm_ms
-        return is_heard and self.state.hosts[host].answers and host not in shard.stopped
+        has_replica = host not in shard.stopped and host not in shard.unreported
+        return is_heard and self.state.hosts[host].answers and has_replica
 
 
 class _Replicas:

@@ -64,6 +64,8 @@ class ShardState:
     sources: tuple[HostId, ...] = ()
     stalled: tuple[HostId, ...] = ()
     stopped: tuple[HostId, ...] = ()
+    unreported: tuple[HostId, ...] = ()
+    """Voters that did not report their replica: the host is unreachable, or has rejoined on an emptied volume."""
     silent_ms: dict[HostId, int] = attrs.field(factory=dict)
     size_bytes: int = 0
     revision: Revision = 0
@@ -171,6 +173,7 @@ def _shard(known: Shard, reports: _Reports) -> ShardState:
         leaving=tuple(sorted(map(membership.host_of, leaving))),
         sources=tuple(host for host, report in members.items() if report.sends_copy),
         stopped=tuple(host for host, report in members.items() if report.is_stopped),
+        unreported=tuple(host for host in map(membership.host_of, membership.voters) if host not in members),
         silent_ms={follower.host: follower.silent_ms for follower in followers},
         size_bytes=led.size_bytes if led else max((report.size_bytes for report in members.values()), default=0),
         revision=max((report.revision for report in members.values()), default=0),

@@ -9,9 +9,11 @@ import pytest
 
 from shardraft.config import PlannerConfig
 from shardraft.placement.planner import TRANSFERS_MAX, Action, describe, plan
-from shardraft.placement.state import ClusterState, HostState, ShardState
+from shardraft.placement.state import ClusterState, HostState, ShardState, state_of
+from shardraft.requests.placement import REJOIN_SURVEY
 from shardraft.shards.marks import MARKS_MAX, Mark, MarkKind, newest
 from shardraft.shards.shard_map import HostPlace, ShardMap
+from tests.host.cluster import Cluster
 
 DEAD = {"answers": False, "silent_ms": 600_001}
 
@@ -72,6 +74,22 @@ CASES = {
 def test_rule(name: str) -> None:
     state, expected = CASES[name]
     assert deeds(state) == expected
+
+
+def test_a_rejoining_host_is_not_asked_to_lead_shards_that_it_has_lost() -> None:
+    hosts = Cluster(3, shards=6)
+    hosts.run(3)
+    emptied = hosts.processes[3]
+    for shard, voter in emptied.host.voters.items():
+        emptied.store.remove_replica(shard, voter.raft.replica)
+        emptied.store.remove_log(shard)
+    emptied.start(hosts.now_us)
+    hosts.run(15)
+    for process in hosts.processes.values():
+        hosts.ask(process, REJOIN_SURVEY)
+    hosts.run(0)
+    steps = plan(state_of([process.replies[-1] for process in hosts.processes.values()]))
+    assert [step for step in steps if step.action is Action.LEAD and step.add == (3,)] == []
 
 
 def test_only_so_much_moves_at_once() -> None:
