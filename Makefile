@@ -5,47 +5,56 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 
-# Tests start hundreds of processes. Where an image forbids cached bytecode, each would compile all modules anew.
+# Tests start hundreds of processes. Where an image forbids cached bytecode, each would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-seeds test-planted test-bank test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
+.PHONY: help venv demo test test-seeds test-planted test-bank test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
 
 help:
-	@echo "make demo        the main job: a real cluster, an import, a kill -9 in the middle, every byte compared"
-	@echo "make test        all tests except test-seeds, test-planted and those that need other programs"
-	@echo "make check       ruff and mypy --strict"
-	@echo "make wheel       a wheel with the core compiled, in dist"
-	@echo "make clean       remove .venv and everything else that was made"
+	@echo "Everyday"
+	@echo "  make demo            start a cluster, import files, kill -9 a host halfway, and compare every byte"
+	@echo "  make test            all tests except test-seeds, test-planted and those that need other programs; TESTS=PATH for a part"
+	@echo "  make check           ruff, the formatter and mypy --strict"
+	@echo "  make docs            build the manual in build/docs"
+	@echo "  make wheel           build a wheel with the compiled core in dist"
 	@echo
-	@echo "make test-seeds  hundreds of simulated worlds, compiled; PLAIN=1: without a C compiler"
-	@echo "make test-planted  each known mistake is still found by its kept seed"
-	@echo "make test-bank   1,000 accounts keep their total in audits and backups while processes are killed; ROUNDS=N"
-	@echo "make test-mounts  hosts on small and on failing disks; as root, and what cannot be mounted is skipped"
-	@echo "make test-openapi  schemathesis and a validator against the HTTP gateway"
-	@echo "make test-metrics  promtool, which must be installed, against /metrics and the dashboard"
-	@echo "make test-ui     the status page in headless Chromium, with axe; screenshots go to build/screenshots"
-	@echo "make test-deploy  validate examples/deploy, and run its command lines as an unprivileged user"
-	@echo "make test-nginx  clusters, clients, REST and the status page behind examples/deploy/nginx.conf; as root"
-	@echo "make sim-soak    fresh seeds of the simulator on all cores, 30 minutes; MINUTES=N: so many"
-	@echo "make planted-bugs  known mistakes, each put into a copy of the code; the simulator must find every one"
-	@echo "make upgrade     a cluster of each earlier version goes to this program and back, host by host; ROUNDS=N: so often"
-	@echo "make bench       shardraft beside its peers, 50 minutes; QUICK=1: seven; what is not installed is skipped"
-	@echo "                 it, bench-puts and sim-soak run compiled; PLAIN=1: as plain Python, without a C compiler"
-	@echo "make compiled    both packages with the core compiled, in build/compiled; what changed since the last time"
-	@echo "make test-compiled  what the compiled core must pass; a C compiler and five minutes"
-	@echo "make client-wheel  a wheel with only the client, in dist"
-	@echo "make test-frameworks  the blocking client in Django, gunicorn, Celery and a notebook; embedded hosts"
-	@echo "make test-adapters  Django, Flask-Limiter, slowapi and py-key-value, with a leader killed under load"
-	@echo "make test-install  the README's steps in fresh environments: checkout, git URL, sdist, wheels, no compiler"
-	@echo "make test-newest  what may differ between versions of Python, on the newest of this machine"
-	@echo "make bench-deps  the peers' clients and servers, as far as pip and apt-get have them"
-	@echo "make bench-tree  how soon writes show at learners, beside etcd and Redis; how soon the tree heals"
-	@echo "make bench-replica  reads of router.open_replica beside redis-py; needs redis-server"
-	@echo "make bench-machines  commands of router.machine beside puts and PySyncObj"
-	@echo "make large-tree  what 1,200 simulated learners cost a leader"
-	@echo "make bench-puts  puts per second on this machine"
-	@echo "make venv        .venv with shardraft and the tools for developing it"
+	@echo "Build"
+	@echo "  make venv            create .venv with shardraft and the development tools"
+	@echo "  make compiled        compile both packages incrementally in build/compiled"
+	@echo "  make client-wheel    build a wheel with only the client in dist"
+	@echo "  make clean           remove .venv and all build output"
+	@echo
+	@echo "Simulation"
+	@echo "  make test-seeds      hundreds of simulations, compiled; PLAIN=1 needs no C compiler"
+	@echo "  make test-planted    check that each planted bug is still found by its recorded seed"
+	@echo "  make planted-bugs    plant each known bug in a copy of the code, and search for a seed that finds it"
+	@echo "  make sim-soak        new seeds on all cores for 30 minutes, or MINUTES=N"
+	@echo
+	@echo "Further tests"
+	@echo "  make test-compiled   the tests of the compiled core; needs a C compiler and five minutes"
+	@echo "  make test-newest     version-sensitive tests on the newest installed Python"
+	@echo "  make test-install    the README's steps in fresh environments: checkout, git URL, sdist, wheels, no compiler"
+	@echo "  make upgrade         rolling upgrades from each earlier version, and back; ROUNDS=N"
+	@echo "  make test-bank       1,000 accounts keep their total in audits and backups while processes are killed; ROUNDS=N"
+	@echo "  make test-mounts     hosts on small and failing disks; needs root, and skips what cannot be mounted"
+	@echo "  make test-openapi    schemathesis and an OpenAPI validator against the HTTP gateway"
+	@echo "  make test-metrics    promtool, which must be installed, against /metrics and the dashboard"
+	@echo "  make test-ui         the status page in headless Chromium, with axe; screenshots go to build/screenshots"
+	@echo "  make test-deploy     validate examples/deploy, and run its command lines as an unprivileged user"
+	@echo "  make test-nginx      clusters, clients, REST and the status page behind examples/deploy/nginx.conf; needs root"
+	@echo "  make test-frameworks the blocking client in Django, gunicorn, Celery and a notebook; embedded hosts"
+	@echo "  make test-adapters   Django, Flask-Limiter, slowapi and py-key-value, with a leader killed under load"
+	@echo
+	@echo "Benchmarks (compiled; PLAIN=1 measures plain Python)"
+	@echo "  make bench           compare with the other systems that are installed; 50 minutes, or seven with QUICK=1"
+	@echo "  make bench-deps      install the other systems, as far as pip has them"
+	@echo "  make bench-puts      puts per second on this machine"
+	@echo "  make bench-profile   a CPU profile of puts"
+	@echo "  make bench-tree      replication delay at learners compared with etcd and Redis, and failover time"
+	@echo "  make bench-replica   reads of router.open_replica compared with redis-py; needs redis-server"
+	@echo "  make bench-machines  commands of router.machine compared with puts and PySyncObj"
+	@echo "  make large-tree      the cost of 1,200 simulated learners to a leader"
 
 venv: $(VENV)/developing
 
@@ -91,6 +100,11 @@ check: $(VENV)/developing
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
+# A fresh environment each time, because Sphinx cannot tell when a generated page is out of date.
+docs: $(VENV)/documenting
+	$(BIN)/sphinx-build --fresh-env --fail-on-warning --quiet --doctree-dir build/doctrees docs build/docs
+	@echo "The manual is at build/docs/index.html"
+
 # Wheels are compiled, so that is what is measured. The rest of the tree is found after it.
 COMPILED := build/compiled
 ifdef PLAIN
@@ -103,7 +117,7 @@ endif
 compiled: $(VENV)/compiling
 	$(BIN)/python -m compiling $(COMPILED)
 
-# The tests of the compiled rooms and of the router, simulated worlds both ways, and a wheel.
+# The tests of the compiled packages and of the router, simulations in both builds, and a wheel.
 test-compiled: $(VENV)/developing
 	$(BIN)/python -m pytest tests/compiling/compiled.py
 
@@ -203,6 +217,10 @@ $(VENV)/benching: $(VENV)/running pyproject.toml
 
 $(VENV)/compiling: $(VENV)/running pyproject.toml
 	$(BIN)/python -m pip install --quiet --group compiling
+	@touch $@
+
+$(VENV)/documenting: $(VENV)/running pyproject.toml
+	$(BIN)/python -m pip install --quiet --group docs
 	@touch $@
 
 $(VENV)/developing: $(VENV)/running pyproject.toml

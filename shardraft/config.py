@@ -44,28 +44,27 @@ def check_least(values: Any, name: str, least: int, why: str) -> None:
 
 @attrs.frozen(slots=True, kw_only=True)
 class RaftConfig:
-    """Timing and flow control of one Raft group.
-
-    The election timeout is drawn anew from [``election_timeout_ms``, 2 x ``election_timeout_ms``);
-    "one election timeout" in any stated bound means the upper end.
-    """
+    """Timing and flow control of each Raft group."""
 
     heartbeat_ms: int = 50
+    """The interval between a leader's heartbeats. At most a third of ``election_timeout_ms``."""
     election_timeout_ms: int = 500
+    """A follower that hears no leader starts an election after a random time between this and twice this. "One
+    election timeout" in a stated bound means the upper end."""
     commit_push_ms: int = 5
-    """A commit index that no entries carry to a follower within this is sent to it alone."""
+    """How long a new commit index waits to be sent along with entries before it is sent on its own."""
     pre_vote_hint_ms_max: int = 30
-    """A closed connection to the leader starts a pre-vote after a random wait of at most this."""
+    """When its connection to the leader closes, a follower starts a pre-vote after a random wait of up to this."""
     long_message_ms_max: int = 30_000
-    """Whoever says nothing since a long message is under way on its link counts as alive for this long at most."""
+    """How long a peer counts as alive while a large message on its link delays heartbeats."""
     append_entries_max: int = 1024
     """Entries in one AppendEntries; more wait for the next."""
     append_bytes_max: int = 2 << 20
     """Entry bytes in one AppendEntries (a single larger entry still goes alone)."""
     in_flight_messages_max: int = 256
-    """AppendEntries sent and not answered, per follower; at the limit replication to it pauses."""
+    """Unacknowledged AppendEntries per follower; at the limit, replication to it pauses."""
     in_flight_bytes_max: int = 16 << 20
-    """The same, in entry bytes."""
+    """Unacknowledged entry bytes per follower; at the limit, replication to it pauses."""
     uncommitted_bytes_max: int = 64 << 20
     """Entry bytes a leader holds uncommitted; above it proposals are refused as Overloaded."""
     log_cache_bytes_max: int = 8 << 20
@@ -75,12 +74,12 @@ class RaftConfig:
     members_max: int = 32
     """Replicas in one group's configuration; a change that needs more is refused as InvalidArgument."""
     preferred_after_ms: int = 5_000
-    """A preferred replica is given the leadership once it has followed without a gap for this long."""
+    """Leadership returns to a shard's preferred leader once that has followed without interruption for this long."""
     lease_ms: int = 0
-    """How long a leader may answer reads from a round that a quorum acknowledged; 0: no leases, every read
-    waits for a round. All replicas of a group must be given the same value."""
+    """The leader lease: how long after a quorum's acknowledgement a leader may answer reads without a heartbeat
+    round. 0 disables leases. Must be the same on all hosts."""
     rho_ppm: int = 1_000
-    """How far a clock's rate may be off, in parts per million; the one assumption that leases and ages rest on."""
+    """The maximum clock drift, in parts per million. Leases and proved ages rely on it."""
 
     def __attrs_post_init__(self) -> None:
         check_numbers(self, ("commit_push_ms", "pre_vote_hint_ms_max", "lease_ms", "rho_ppm"))
@@ -94,46 +93,44 @@ class RaftConfig:
 
 @attrs.frozen(slots=True, kw_only=True)
 class Limits:
-    """What a host accepts and keeps."""
+    """Size limits, resource limits and timeouts of a host or learner."""
 
     key_bytes_max: int = 480
-    """The user's key; longer is InvalidArgument. A routing key may be two bytes longer (its slot)."""
+    """The longest key; a longer one is InvalidArgument. The routing key adds two bytes for the slot."""
     value_bytes_max: int = 1 << 20
-    """Larger is TooLarge, before anything is proposed."""
+    """The largest value; a larger one is TooLarge. Must be the same on all hosts and learners."""
     batch_operations_max: int = 4096
+    """Operations in one batch; more is TooLarge."""
     batch_bytes_max: int = 4 << 20
     """Keys and values of one batch; more is TooLarge (the router never coalesces past it)."""
     frame_bytes_max: int = 16 << 20
-    """One message on a connection, checked from the segment table before anything is allocated."""
+    """The largest message on a connection, checked before any memory is allocated."""
     read_keys_max: int = 4096
     """Keys in one read request; more is TooLarge."""
     scan_entries_max: int = 4096
-    """Entries in one page of a scan; a larger limit is capped and ``more`` is set."""
+    """Keys in one page of a scan; the rest follow in further pages."""
     page_bytes_max: int = 4 << 20
-    """Keys and values in one page of a scan or one read reply; a page ends early and ``more`` is set. It also ends
-    when it has passed over as much that was deleted."""
+    """Keys and values in one page of a scan or one read reply. A page also ends after skipping this much deleted
+    data."""
     watch_bytes_max: int = 256 << 20
-    """The key ranges that all watchers of a host have named; further ones are refused as Overloaded."""
+    """Memory for the watched key ranges of one host; further watches are refused as Overloaded."""
     history_bytes_max: int = 8 << 20
-    """What a shard remembers for watchers of deletes, conditions and expiries; at it the oldest history goes."""
+    """Memory per shard for the watch history of deletes, conditions and expiries; the oldest is dropped first."""
     deadline_ms_max: int = 60_000
-    """A longer deadline is capped to this."""
+    """The longest timeout of a request; a longer one is reduced to this."""
     turn_events_max: int = 1024
-    """Events stepped in one turn; the rest wait in the inbox."""
+    """Events processed in one turn of the main loop; the rest wait for the next."""
     turn_read_bytes_max: int = 8 << 20
-    """Keys and values in the answers to reads that one turn gives; the other reads wait for the next turn."""
+    """Keys and values returned to readers in one turn; further reads wait for the next."""
     replica_wait_ms_max: int = 250
-    """A read waits so long for a proof of its age, or for the index of its token; then it is TooStale or NotYet."""
+    """How long a replica waits to satisfy a bounded or causal read before it returns TooStale or NotYet."""
     ready_grace_ms: int = 10_000
     """A shard that has had no leader for this long no longer keeps a starting host from being ready."""
     turns_in_flight_max: int = 4
-    """Turns whose log commit is not finished; at the limit a turn writes nothing more.
-
-    See docs/protocol.md, "Persistence".
-    """
+    """Turns whose log write is not durable yet; at the limit, further log writes wait."""
     hash_check_entries: int = 256
-    """Replicas compare their rolling hashes at every so many entries; where two are given different numbers,
-    they compare at common multiples only."""
+    """Replicas compare their rolling hashes after this many entries. Hosts with different values compare at common
+    multiples."""
     apply_entries_max: int = 256
     """Committed entries applied per shard in one turn; the rest follow in the next."""
     inbox_events_max: int = 65_536
@@ -145,42 +142,43 @@ class Limits:
     outbox_bytes_max: int = 64 << 20
     """Bytes waiting for one connection; a peer's frames are then dropped (Raft sends again), a client is closed."""
     session_timeout_ms: int = 3_600_000
-    """An idle session is expired by an entry that the leader proposes. Longer than any client sends the same batch
-    again, as ``session_idle_ms_min``: the batch would apply twice."""
+    """An idle session expires after this long. It must exceed the longest client timeout, or a retry could apply
+    twice."""
     sessions_max: int = 10_000
-    """Sessions per shard. A batch that opens one more ends the one used longest ago, if that has been idle for
-    ``session_idle_ms_min``; else it is refused as Overloaded."""
+    """Sessions per shard. A new one evicts the least recently used if that has been idle for
+    ``session_idle_ms_min``, and is otherwise refused as Overloaded. Must be the same on all hosts."""
     session_idle_ms_min: int = 300_000
-    """How long a session is kept however many others are opened."""
+    """How long an idle session is safe from eviction. Must be the same on all hosts."""
     session_results_bytes_max: int = 8 << 20
-    """What a shard remembers of all its sessions' results. From half of it on, sessions end once they are idle for
-    ``session_idle_ms_min``; at it, a batch that opens a session is refused as Overloaded."""
+    """Stored results of all sessions of a shard. Above half of this, sessions expire after ``session_idle_ms_min``;
+    at the limit, new sessions are refused as Overloaded."""
     session_window_max: int = 1024
-    """Results kept per session; a sequence this far above ``answered_below`` is refused as Overloaded."""
+    """Results kept per session; further batches are refused as Overloaded. Must be the same on all hosts."""
     expiry_rows_max: int = 1024
-    """Keys that one entry looks at to expire them, with ``page_bytes_max`` of values; further entries do the rest."""
+    """Keys that one log entry examines for expiry, within ``page_bytes_max`` of values."""
     unlogged_time_ms_max: int = 10_000
-    """An idle shard with keys that expire appends an empty entry this often; a restart prolongs them by no more."""
+    """An idle shard with expiring keys logs the time this often, so a restart extends a TTL by at most this."""
     log_bytes_max: int = 64 << 20
     """Log kept per shard before it is compacted (never past the flushed ``last_applied``)."""
     log_held_bytes_max: int = 1 << 30
-    """Log kept per shard where it is held for a follower that was heard lately; above it the log is cut, and the
-    follower may need a copy. While one is on its way, and its receiver catches up, ``host_log_bytes_max`` counts."""
+    """Log retained per shard for a lagging follower; beyond it the follower needs a snapshot. During a snapshot
+    transfer and the catch-up after it, only ``host_log_bytes_max`` applies."""
     log_hold_ms_max: int = 30_000
-    """A follower that was not heard for this long has no log held for it any more."""
+    """No log is retained for a follower that has been silent for this long."""
     host_log_bytes_max: int = 4 << 30
-    """Log kept by all shards of a host together; above it the largest logs may hold less, held or not."""
+    """Log kept by all shards of a host together; above it the largest logs are compacted early."""
     host_log_bytes_min: int = 8 << 20
-    """The same where the disk has little room: the less there is, the less may be kept, but never less than this."""
+    """On low disk space the limit for all logs shrinks, but never below this."""
     state_bytes_max: int = 64 << 30
-    """What the state of a host may hold; at it a host leads only what no other can, and takes deletes only."""
+    """The storage quota of a host. At the limit it transfers its leaderships, and accepts only deletes where it
+    cannot."""
     disk_free_bytes_min: int = 256 << 20
-    """Room on the disk below which the same is true. What is free inside the state's file counts, but half of this must
-    be free outside."""
+    """With less free disk space, a host acts as at ``state_bytes_max``. Free pages inside the state file count, but
+    half of this must be free on the file system."""
     disk_regained_bytes: int = 64 << 20
-    """So much more must be free before a host whose disk was low counts as one that has room."""
+    """How much more than ``disk_free_bytes_min`` must be free before a host counts as recovered."""
     delete_free_bytes_min: int = 64 << 20
-    """Room on the disk below which deletes are refused, too."""
+    """With less free disk space, deletes are refused too."""
     write_buffer_bytes_max: int = 48 << 20
     """Applied state waiting in memory, per host; at it a flush begins, at twice it applying waits for the flush."""
     flush_age_ms_max: int = 30_000
@@ -188,62 +186,65 @@ class Limits:
     copy_chunk_bytes: int = 256 << 10
     """The size of one chunk of a snapshot."""
     copy_chunks_in_flight_max: int = 4
+    """Unacknowledged chunks of one snapshot transfer."""
     copy_chunks_unstaged_max: int = 8
-    """Every so many received chunks the next answer waits until the store has them: a disk that is slower than the
-    network slows the sender down, and no more than these and those in flight wait in memory."""
+    """After this many chunks, a receiver acknowledges only once they are stored. So a slow disk slows the sender
+    instead of filling memory."""
     copies_max: int = 2
     """Snapshots that a host sends at once; further ones wait."""
     copy_bytes_per_second_max: int = 64 << 20
-    """What a host sends of all snapshots together; above it chunks wait, and nothing else does. 0: no limit."""
+    """The bandwidth of all snapshot transfers from one host; 0 means no limit. Other traffic is not limited."""
     copy_retry_ms: int = 1_000
     """A chunk that was not answered for this long is sent again."""
     copy_silence_ms_max: int = 10_000
-    """A receiver of a snapshot that answers nothing for this long is given up; its place goes to the next."""
+    """A snapshot transfer is abandoned if its receiver is silent for this long."""
     copy_order_ms_max: int = 5_000
-    """A replica that its leader ordered to send a snapshot, and that says nothing of it or has not flushed what it
-    needs for it for this long, is relieved: the leader sends one itself."""
+    """If a follower that was told to send a snapshot makes no progress for this long, the leader sends it instead."""
     copy_again_ms_min: int = 5_000
+    """The initial backoff after a failed snapshot transfer. Keep it above ``parent_lacks_ms_max``, so that a learner
+    tries another parent meanwhile."""
     copy_again_ms_max: int = 300_000
-    """The wait before a copy that could not be made or taken in is tried again doubles from the one to the other. It is
-    longer than ``parent_lacks_ms_max``, so that a learner turns to another parent meanwhile."""
+    """The backoff after a failed snapshot transfer doubles up to this."""
     copy_keep_ms: int = 10_000
-    """A spooled snapshot that nobody receives is kept this long, for a broken link to resume."""
+    """An unused snapshot file is kept this long, so that an interrupted transfer can resume."""
     hosts_max: int = 256
-    """Voter hosts in the map; one more is refused, its hello and an operator's word for it alike."""
+    """Voter hosts in a cluster; further ones are refused."""
     children_max: int = 32
-    """Learners that one host feeds; one more is referred to these, or refused as Overloaded if its program is older."""
+    """Learners that one process feeds. Further ones are redirected to its children; older versions get Overloaded."""
     leader_children_max: int = 4
-    """A host that leads most of its shards asks further learners to move to another of their given parents."""
+    """Learners that a host keeps if it leads most of its shards; the others move to another configured parent."""
     guests_max: int = 32
-    """Learners beyond ``children_max`` that come for a proof, a copy or a referral; one more is refused."""
+    """Temporary connections from learners beyond ``children_max``, for a proof, a snapshot or a redirect."""
     copy_referrals_max: int = 2
-    """Siblings that a learner is sent to for a copy; after so many its parent sends one. 0: parents send all."""
+    """Siblings that a learner asks for a snapshot before its parent sends one; 0 makes the parent send all."""
     copy_queue_ms_max: int = 10_000
-    """A learner waits this long for a sibling to be free; then its parent sends copies too, ``copies_max`` at once."""
+    """How long a learner waits for a busy sibling before its parent sends the snapshot."""
     descendants_max: int = 4096
-    """Learners below a host that it lists in its hello and its status; further ones are fed and not listed."""
+    """Learners below a host that it reports to clients and in its status; further ones work but are not listed."""
     feed_bytes_in_flight_max: int = 4 << 20
     """Entry bytes sent to one child for one shard and not acknowledged; at it the feed pauses."""
     feed_link_bytes_in_flight_max: int = 32 << 20
-    """The same for one child and all shards; below ``outbox_bytes_max``, at which the link would be closed."""
+    """Unacknowledged entry bytes for one child, over all shards. Must be below ``outbox_bytes_max``."""
     feed_message_bytes_max: int = 1 << 20
     """Entry bytes in one FeedEntries (a single larger entry still goes alone)."""
     feed_turn_bytes_max: int = 16 << 20
     """Entry bytes given to all children in one turn; the rest follow in the next."""
     silence_ms_max: int = 1_000
-    """A learner whose parent says nothing for this long drops the link and attaches anew."""
+    """A learner reconnects if its parent is silent for this long."""
     parent_lacks_ms_max: int = 1_500
-    """A learner above that lacks a shard, or a parent, is waited for this long; so is, for each tier, a parent that
-    holds back what is committed. Then others are tried."""
+    """How long a learner waits for an upstream learner that lacks a shard or a parent and, per tier, for a parent
+    that withholds committed entries. Then it tries others."""
     parent_patience_ms: int = 200
-    """When an attempt to connect, or an ask for a proof, has no answer for this long, another parent is tried too."""
+    """If a connection attempt or a proof request gets no answer for this long, another parent is tried as well."""
     parent_grace_ms: int = 400
-    """Once another has answered in its place, a parent has this long to answer, for each tier; then it is left."""
+    """Once another parent has answered, the current one has this long per tier to answer before the learner
+    switches."""
     parent_return_ms_min: int = 2_000
+    """The initial wait before a learner that has failed over tries its configured parents again."""
     parent_return_ms_max: int = 60_000
-    """The wait before a learner that is fed by others tries its given parents again doubles from one to the other."""
+    """The wait before trying the configured parents again doubles up to this."""
     parent_search_ms_max: int = 10_000
-    """A learner whose given parents were tried in vain for this long asks the voter hosts that it was told of, too."""
+    """If its configured parents fail for this long, a learner also tries the voter hosts."""
 
     def __attrs_post_init__(self) -> None:
         check_numbers(self, ("copy_bytes_per_second_max", "copy_referrals_max", "leader_children_max"))
@@ -265,7 +266,7 @@ class Limits:
 
 @attrs.frozen(slots=True, kw_only=True)
 class TransportConfig:
-    """Timing of connections; times are of the driver's clock and no promise rests on them."""
+    """Connection timeouts. They affect availability, never safety."""
 
     connect_timeout_ms: int = 2_000
     """An attempt to connect that takes longer is given up."""
@@ -274,20 +275,21 @@ class TransportConfig:
     frame_timeout_ms: int = 30_000
     """A connection whose frame is not complete, and has not grown by 64 KiB for this long, is closed."""
     linger_ms: int = 1_000
-    """What is queued when a connection is closed may take this long to leave; then it is dropped."""
+    """How long a closing connection may take to send its queued data."""
     unacknowledged_ms_max: int = 10_000
-    """Sent bytes that the other machine's kernel did not acknowledge for this long, nor said that it has no room for
-    them, end the connection."""
+    """A connection is closed if sent data gets no TCP acknowledgement for this long. A full receive window does not
+    count."""
     unanswered_ms_max: int = 4_000
-    """A connection to another voter host on which nothing comes back for this long, while something is sent, is made
-    anew; at least 3 s, since a host answers about once a second."""
+    """A connection to another voter host is reopened if it carries requests but no reply for this long. At least 3
+    s, because hosts reply about once a second."""
     reconnect_ms_min: int = 50
+    """The initial backoff before reconnecting."""
     reconnect_ms_max: int = 1_000
-    """The wait before connecting again doubles from the one to the other, jittered by half."""
+    """The backoff before reconnecting doubles up to this, with jitter."""
     settled_ms_min: int = 3_000
-    """After a connection that lasted so long, the wait is short again; one that ends sooner may have been refused."""
+    """A connection that lasted this long resets the backoff."""
     refusals_max: int = 64
-    """Connections above ``connections_max`` that are told so at once; further ones are closed without a word."""
+    """Connections above ``connections_max`` that can be sent an error at a time; further ones are just closed."""
 
     def __attrs_post_init__(self) -> None:
         check_numbers(self)
@@ -297,28 +299,29 @@ class TransportConfig:
 
 @attrs.frozen(slots=True, kw_only=True)
 class PlannerConfig:
-    """When replicas and leaders move by themselves (docs/shards.md). The steward's values count: give all the same."""
+    """When the planner moves replicas and leaders (docs/shards.md). Use the same values on all hosts."""
 
     dead_after_ms: int = 600_000
-    """A host that nobody has heard for this long is replaced, and so is a replica that its leader has not."""
+    """A host that is unreachable for this long is replaced, and so is a replica that its leader cannot reach."""
     calm_ms: int = 60_000
-    """While a voter is silent for longer, its shard is only repaired; leaders are evened out without its host."""
+    """A shard with a voter that is silent for longer is only repaired, and leaders are rebalanced without that host."""
     settle_ms: int = 10_000
     """A host gets replicas and leaders once it has run for this long."""
     patience_ms: int = 300_000
-    """A change of voters that makes no progress for this long is given up."""
+    """A replica move without progress is abandoned after this long, plus a second for every 2 MB of the shard."""
     avoid_ms: int = 300_000
-    """Its target then gets no replicas for this long; twice as long each time, up to eight times."""
+    """The target of an abandoned move gets no replicas for this long. It doubles each time, up to eightfold."""
     manual_ms: int = 120_000
-    """After an operator's own transfer or change of members, nothing is evened out for this long."""
+    """Rebalancing pauses for this long after a manual leadership transfer or membership change."""
     moves_max: int = 2
     """Replicas that one host sends and receives at once; further moves wait."""
     free_bytes_min: int = 20 << 30
-    """A host takes replicas and leaders while so much stays free, or a fifth of its disk if that is less. Below half of
-    that it gives them away."""
+    """A host gets replicas and leaders only while this much disk space stays free, or a fifth of its disk or of
+    ``state_bytes_max`` if that is less. Below half of that, they are moved away."""
     look_ms: int = 500
+    """How often the placement coordinator collects host reports while something is moving."""
     rest_ms: int = 30_000
-    """How often the steward surveys the hosts while something moves, and while nothing happens."""
+    """How often it collects them while the cluster is idle."""
 
     def __attrs_post_init__(self) -> None:
         check_numbers(self, ("settle_ms", "manual_ms", "free_bytes_min"))

@@ -129,7 +129,7 @@ def imports_of(module: Module) -> Iterator[tuple[int, str]]:
 
 
 def upward_imports(module: Module) -> list[str]:
-    """Imports that do not point down (docs/architecture.md, "Rooms")."""
+    """Imports that do not point down (docs/architecture.md, "Packages")."""
     if module.name in ("shardraft.__main__", "shardraft"):
         return []
     allowed = ROOMS[module.room] | {module.room}

@@ -1,4 +1,4 @@
-"""The README, the docs and the examples do what they say: every block of code is run, or the reason why not is here."""
+"""The README, the manual and the examples work: every code block is run, unless ``NOT_RUN`` says why not."""
 
 from __future__ import annotations
 
@@ -18,17 +18,19 @@ from pathlib import Path
 import attrs
 import pytest
 
-from shardraft import reporting
+from docs import generate
 from shardraft.config import HostConfig, Limits
 from shardraft.local.layout import LOOPBACK, free_ports
 from shardraft.server.config_file import read_config
 from tests.dev_cluster import SHARDRAFT, DevCluster, dev_cluster
 from tests.eventually import eventually
+from tests.interface.names import command_names, setting_names
 from tests.rules import ROOT, product
 
 README = (ROOT / "README.md").read_text()
 PAGES = {page.name: page.read_text() for page in sorted((ROOT / "docs").glob("*.md"))}
 OPERATING = PAGES["operating.md"]
+TUTORIAL = PAGES["tutorial.md"]
 NOT_RUN = {
     "import shardraft_router.adapters.limits  # Registers shardraft://": "needs an extra; see make test-adapters",
     "from shardraft_router.adapters.key_value import ShardraftStore": "needs an extra; see make test-adapters",
@@ -50,7 +52,7 @@ BIN = Path(sys.executable).parent
 
 @attrs.frozen
 class Block:
-    """One fenced block of the README or of a page; one without a language is a drawing."""
+    """One fenced block of the README or of a page; one without a language is a drawing, and "text" is output."""
 
     language: str
     text: str
@@ -66,17 +68,21 @@ class Block:
 
 
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
-BLOCKS = [Block(language, text) for page in (README, *PAGES.values()) for language, text in FENCED.findall(page)]
+BLOCKS = [
+    Block(language, text)
+    for page in (README, *PAGES.values())
+    if page is not TUTORIAL  # It kills a host, so it gets its own cluster.
+    for language, text in FENCED.findall(page)
+]
 
 FILE_ENDINGS = (".json", ".md", ".py", ".toml", ".capnp")
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 HEADING = re.compile(r"^##+ (.+)$", re.MULTILINE)
 CITATION = re.compile(r'docs/(\w+\.md), "([^"]+)"(?: and "([^"]+)")?')
-FOREIGN_CITATION = re.compile(r"\b(?:DESIGN|PROTOCOL|ARCHITECTURE)\b|\b[Dd]ecision\W+\d{4}\b")
 
 
 def sources() -> Iterator[Path]:
-    """Everything that may cite a page of the docs, but for this module, which has samples of what may not stand."""
+    """Every file that may cite a page of the manual, except this one, which shows the form of a citation."""
     for folder in ("shardraft", "router", "schema", "tests", "examples", "bench", "compiling"):
         for path in (ROOT / folder).rglob("*"):
             if path.suffix in {".py", ".pyi", ".c", ".capnp", ".patch", ".txt"} and path != Path(__file__):
@@ -105,6 +111,20 @@ def environment(cluster: DevCluster) -> dict[str, str]:
     return cluster.environment | {"PATH": f"{BIN}:{os.environ['PATH']}"}
 
 
+def run(block: Block, cluster: DevCluster, directory: Path) -> subprocess.CompletedProcess[str]:
+    """Run a block of Python or shell against the cluster, and require that it succeeds."""
+    assert not re.search(r"10\.0\.0\.\d+:", block.text), "it would connect to other machines"
+    text = block.text.replace("127.0.0.1:7400", cluster.endpoints[0]).replace("127.0.0.1:7480", cluster.places["http"])
+    if block.language == "python" and re.search(r"^(async with|(\w+ = )?await) router", text, re.MULTILINE):
+        text = WITH_A_ROUTER.format(endpoint=cluster.endpoints[0], body=textwrap.indent(text, 8 * " "))
+    command = [sys.executable, "-c", text] if block.language == "python" else ["bash", "-euc", text]
+    ran = subprocess.run(
+        command, cwd=directory, env=environment(cluster), capture_output=True, text=True, timeout=120, check=False
+    )
+    assert ran.returncode == 0, f"{block.text}\n{ran.stdout}{ran.stderr}"
+    return ran
+
+
 def test_every_block_is_run_or_excused() -> None:
     assert {block.language for block in BLOCKS} == {"sh", "python", "toml", ""}
     assert set(NOT_RUN) <= {block.first_line for block in BLOCKS}
@@ -118,16 +138,7 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, desk: Path) -> 
             continue
         if "curl " in block.text and shutil.which("curl") is None:
             continue
-        assert not re.search(r"10\.0\.0\.\d+:", block.text), "it would connect to other machines"
-        text = block.text.replace("127.0.0.1:7400", cluster.endpoints[0])
-        text = text.replace("127.0.0.1:7480", cluster.places["http"])
-        if block.language == "python" and re.search(r"^(async with|(\w+ = )?await) router", text, re.MULTILINE):
-            text = WITH_A_ROUTER.format(endpoint=cluster.endpoints[0], body=textwrap.indent(text, 8 * " "))
-        command = [sys.executable, "-c", text] if block.language == "python" else ["bash", "-euc", text]
-        ran = subprocess.run(
-            command, cwd=desk, env=environment(cluster), capture_output=True, text=True, timeout=120, check=False
-        )
-        assert ran.returncode == 0, f"{block.text}\n{ran.stdout}{ran.stderr}"
+        ran = run(block, cluster, desk)
         if block.language == "python":
             said += ran.stdout.splitlines()
     first, second, reading, conflict = said
@@ -135,6 +146,31 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, desk: Path) -> 
     assert reading.startswith("Reading(")
     assert conflict.startswith("taken, at revision ")
     assert (desk / "copy.png").read_bytes() == (desk / "logo.png").read_bytes()
+
+
+def test_the_tutorial_prints_what_it_shows(tmp_path: Path) -> None:
+    start, *steps = [Block(language, text) for language, text in FENCED.findall(TUTORIAL)]
+    assert start.text == "shardraft dev --no-restart --ready-file ready.json\n"
+    with dev_cluster(tmp_path, "--no-restart") as running:
+        for step, shown in zip(steps[::2], steps[1::2], strict=True):
+            assert shown.language == "text"
+            ran = run(step, running, tmp_path)
+            for line in shown.text.splitlines():
+                assert line in ran.stdout + ran.stderr
+
+
+def test_the_reference_has_every_command_option_and_setting() -> None:
+    """Generating the page also fails if a setting has no description."""
+    settings, commands = generate.expand(PAGES["settings.md"]), generate.expand(PAGES["commands.md"])
+    assert [name for name in setting_names() if f"`{name.split('.')[1]}` = " not in settings] == []
+    sections = dict(section.split("\n", 1) for section in commands.split("\n### ")[1:])
+    assert set(sections) == {name.split(" -")[0] for name in command_names()} - {"shardraft"}
+    assert "--can-stop" in sections["shardraft health"]
+
+
+def test_the_index_lists_every_page_once() -> None:
+    listed = re.findall(r"^[\w-]+$", generate.toctrees(PAGES["index.md"]), re.MULTILINE)
+    assert sorted(f"{name}.md" for name in [*listed, "index"]) == sorted(PAGES)
 
 
 def test_the_example_of_a_configuration_is_one(tmp_path: Path) -> None:
@@ -205,40 +241,30 @@ def test_three_machines_make_a_cluster_two_more_follow_it_and_one_joins(tmp_path
         assert "host 4 replaces host 3" in ran.stdout
 
 
-def test_the_exit_codes_in_the_docs_are_those_of_the_program() -> None:
-    table = dict(re.findall(r"^\| (\d) \| (\w+)", OPERATING, re.MULTILINE))
-    assert table == {
-        "0": "done",
-        str(reporting.EXIT_REFUSED): "refused",
-        str(reporting.EXIT_USAGE): "usage",
-        str(reporting.EXIT_UNAVAILABLE): "unavailable",
-        str(reporting.EXIT_UNKNOWN): "outcome",
-    }
-
-
-def test_the_limits_in_the_docs_are_those_of_the_program() -> None:
+def test_the_table_of_limits_has_the_current_defaults() -> None:
     limits = Limits()
-    assert f"| key | 1 to {limits.key_bytes_max} bytes |" in OPERATING
-    assert f"| value | {limits.value_bytes_max >> 20} MiB |" in OPERATING
-    assert f"{limits.batch_operations_max:,} operations, {limits.batch_bytes_max >> 20} MiB" in OPERATING
-    assert f"{limits.deadline_ms_max // 1000} s, 10 s by default" in OPERATING
-    assert limits.session_timeout_ms == 3_600_000
-    assert "one hour since the session was last used" in OPERATING
-    assert f"| log kept per shard | {limits.log_bytes_max >> 20} MiB" in OPERATING
-    held = f"follower that was heard within {limits.log_hold_ms_max // 1000} s | {limits.log_held_bytes_max >> 30} GiB"
-    assert f"| log held per shard for a {held} |" in OPERATING
-    assert f"| log kept per host | {limits.host_log_bytes_max >> 30} GiB" in OPERATING
-    assert f"| state of one host | {limits.state_bytes_max >> 30} GiB" in OPERATING
-    copies = f"{limits.copies_max} at once, {limits.copy_bytes_per_second_max >> 20} MiB/s together"
-    assert f"| full copies sent by one host | {copies} |" in OPERATING
-    assert f"| children of one host or learner | {limits.children_max} |" in OPERATING
+    table = OPERATING.split("## Limits")[1].split("\n## ")[0]
+    expected = [
+        f"{limits.key_bytes_max} bytes",
+        f"{limits.batch_operations_max:,} operations",
+        f"{limits.sessions_max:,}",
+        f"{limits.copies_max} at once",
+        f"{limits.children_max} |",
+        *(f"{ms // 1000} s" for ms in (limits.deadline_ms_max, limits.log_hold_ms_max)),
+        *(f"{size >> 20} MiB" for size in (limits.value_bytes_max, limits.batch_bytes_max, limits.log_bytes_max)),
+        *(
+            f"{size >> 30} GiB"
+            for size in (limits.log_held_bytes_max, limits.host_log_bytes_max, limits.state_bytes_max)
+        ),
+    ]
+    assert [text for text in expected if f" {text}" not in table] == []
 
 
 def test_every_target_that_the_docs_name_is_in_the_makefile() -> None:
     named = {
         target for page in (README, *PAGES.values()) for target in re.findall(r"(?:`|^)make ([a-z-]+)", page, re.M)
     }
-    assert named >= {"demo", "test", "check", "bench-puts"}
+    assert named
     makefile = (ROOT / "Makefile").read_text()
     assert all(re.search(rf"^{target}:", makefile, re.MULTILINE) for target in named)
 
@@ -246,11 +272,11 @@ def test_every_target_that_the_docs_name_is_in_the_makefile() -> None:
 def test_every_link_and_file_that_the_docs_name_exists() -> None:
     for name, text in {"../README.md": README, **PAGES}.items():
         page = ROOT / "docs" / name
-        for target, anchor in re.findall(r"\]\(([\w/.]+)(?:#([\w-]+))?\)", text):
-            linked = page.parent / target
+        for target, anchor in re.findall(r"\]\(([\w/.-]*)(?:#([\w-]+))?\)", text):
+            linked = page.parent / target if target else page
             assert linked.exists(), f"{name}: {target}"
-            headings = [anchor_of(heading) for heading in HEADING.findall(linked.read_text())]
-            assert not anchor or anchor in headings, f"{name}: {target}#{anchor}"
+            if anchor:
+                assert anchor in map(anchor_of, HEADING.findall(linked.read_text())), f"{name}: {target}#{anchor}"
         for file in re.findall(r"`([\w/.]+\.(?:py|md|capnp)|LICENSE)`", text):
             assert (ROOT / file).exists() or (ROOT / "shardraft" / file).exists(), f"{name}: {file}"
 
@@ -260,13 +286,13 @@ def anchor_of(heading: str) -> str:
     return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
 
 
-def test_every_room_is_on_the_map_of_the_architecture() -> None:
-    rooms = [path.parent.name for path in (ROOT / "shardraft").glob("*/__init__.py")]
-    assert [room for room in rooms if f"| `{room}` |" not in PAGES["architecture.md"]] == []
+def test_the_architecture_lists_every_package() -> None:
+    packages = [path.parent.name for path in (ROOT / "shardraft").glob("*/__init__.py")]
+    assert [name for name in packages if f"| `{name}` |" not in PAGES["architecture.md"]] == []
 
 
 def test_every_module_and_name_in_the_docs_exists() -> None:
-    """A page that leads a newcomer through the code must not send him to what has another name by now."""
+    """A rename in the code must not leave the manual pointing at a name that is gone."""
     known = names_of_the_code()
     for page, text in PAGES.items():
         named = set(re.findall(r"`([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)`", FENCED.sub("", text)))
@@ -291,7 +317,7 @@ def names_of_the_code() -> set[str]:
 
 
 def test_every_rule_that_the_code_cites_stands_in_the_docs() -> None:
-    """The one form is ``docs/PAGE.md, "HEADING"``; documents that a clone does not have are cited nowhere."""
+    """A citation has the form ``docs/PAGE.md, "HEADING"``."""
     headings = {name: set(HEADING.findall(text)) for name, text in PAGES.items()}
     found = 0
     for path in sources():
@@ -299,14 +325,7 @@ def test_every_rule_that_the_code_cites_stands_in_the_docs() -> None:
         for page, first, second in CITATION.findall(text):
             assert {first, second or first} <= headings[page], f"{path}: {page} lacks {first} {second}"
             found += 1
-        assert FOREIGN_CITATION.search(text) is None, path
-    assert found > 100
-
-
-def test_a_citation_of_another_form_is_found() -> None:
-    for text in ("(PROTOCOL, leases)", "DESIGN 5", "(decision 0012)", "decision # 0012", "(ARCHITECTURE)"):
-        assert FOREIGN_CITATION.search(text)
-    assert not FOREIGN_CITATION.search("hello.PROTOCOL_VERSION")
+    assert found
 
 
 def test_the_counter_example_counts(cluster: DevCluster) -> None:

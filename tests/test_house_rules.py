@@ -1,6 +1,6 @@
 """The rules of the house, each checked on the whole tree and shown to fail on a bad sample.
 
-See docs/architecture.md, "Rooms".
+See docs/architecture.md, "Packages".
 """
 
 from __future__ import annotations
