@@ -51,10 +51,10 @@ class _Portable(Exception):
 
 
 class ShardraftError(_Portable):
-    """The root of every error that a cluster or a router raises on purpose.
+    """The base class of the errors that a cluster or a router raises.
 
-    ``applied`` says what happened to the operation and ``shard`` which shard answered
-    (``None`` when no shard was reached or it does not matter).
+    ``applied`` is "no" if the operation was certainly not applied, and "unknown" if it may have been. ``shard`` is the
+    shard that answered, or None if none was reached or it is irrelevant.
     """
 
     code: ClassVar[ErrorCode]
@@ -67,7 +67,7 @@ class ShardraftError(_Portable):
 
 
 class NotLeader(ShardraftError):
-    """This host does not lead the shard; ``leader`` is its best guess (0: none). The router's business."""
+    """This host does not lead the shard; ``leader`` is its best guess (0: none). The router retries this."""
 
     code = ErrorCode.NOT_LEADER
 
@@ -79,7 +79,7 @@ class NotLeader(ShardraftError):
 
 
 class WrongShard(ShardraftError):
-    """The shard does not hold the key (any more); ``epoch`` is the host's map version. The router's business."""
+    """The shard does not hold the key; ``epoch`` is the host's shard map version. The router retries this."""
 
     code = ErrorCode.WRONG_SHARD
 
@@ -130,11 +130,11 @@ class Conflict(ShardraftError):
 
 
 class LockHeld(Conflict):
-    """Somebody else held the lock for as long as the caller would wait; ``found_revision`` is its fencing number."""
+    """Another client held the lock for the whole wait; ``found_revision`` is its fencing number."""
 
 
 class LeaseLost(ShardraftError):
-    """It cannot be proved any more that the caller holds its lock, so somebody else may. Only routers raise it."""
+    """The router can no longer prove that the caller holds its lock, so another client may hold it."""
 
     code = ErrorCode.CONFLICT
 
@@ -147,14 +147,14 @@ class TooLarge(ShardraftError, ValueError):
 
 
 class InvalidArgument(ShardraftError, ValueError):
-    """The request makes no sense; sending it again will not help."""
+    """The request is invalid; retrying it will not help."""
 
     code = ErrorCode.INVALID_ARGUMENT
     exit_code = 2
 
 
 class SessionExpired(ShardraftError):
-    """The exactly-once session is gone: not applied now, and whether an earlier attempt was is unknown."""
+    """The exactly-once session has expired. This attempt was not applied, but an earlier one may have been."""
 
     code = ErrorCode.SESSION_EXPIRED
     exit_code = 4
@@ -166,7 +166,7 @@ class SessionExpired(ShardraftError):
 
 
 class TooStale(ShardraftError):
-    """The replica cannot prove the age that was asked for; ``age_seconds`` is what it can prove, if anything."""
+    """No replica could prove the requested age; ``age_seconds`` is the best bound of the last one, if any."""
 
     code = ErrorCode.TOO_STALE
 
@@ -183,7 +183,7 @@ class TooStale(ShardraftError):
 
 
 class NotYet(ShardraftError):
-    """The replica has not applied what the token names; it is at ``applied_index``."""
+    """The replica has not caught up with the causal token; it is at ``applied_index``."""
 
     code = ErrorCode.NOT_YET
 
@@ -200,7 +200,7 @@ class NotYet(ShardraftError):
 
 
 class Compacted(ShardraftError):
-    """The entries asked for are gone; the first that is kept is ``first_index``."""
+    """The requested history was compacted; ``first_index`` is the first entry that remains."""
 
     code = ErrorCode.COMPACTED
 
@@ -217,7 +217,7 @@ class Compacted(ShardraftError):
 
 
 class PermissionDenied(ShardraftError):
-    """The caller may not do this."""
+    """The role or prefix of the caller's certificate does not allow the request."""
 
     code = ErrorCode.PERMISSION_DENIED
 
@@ -230,7 +230,7 @@ class Unavailable(ShardraftError, ConnectionError):
 
 
 class DeadlineExceeded(ShardraftError, TimeoutError):
-    """The deadline passed first."""
+    """The call timed out."""
 
     code = ErrorCode.DEADLINE_EXCEEDED
     exit_code = 3
@@ -241,22 +241,22 @@ class Unreachable(DeadlineExceeded, Unavailable):
 
 
 class Unimplemented(ShardraftError):
-    """This host does not know the request (it comes from a newer program)."""
+    """The host runs a version that does not support the request."""
 
     code = ErrorCode.UNIMPLEMENTED
 
 
 class StaleDisk(ShardraftError):
-    """A host shows an earlier start of its disk than it was met in: the disk was wiped or is an old copy."""
+    """A host's disk is older than its peers remember: it was wiped, or restored from an old copy."""
 
     code = ErrorCode.STALE_DISK
 
 
 class PartialWrite(ShardraftError):
-    """Of the keys of one ``put_many`` some were not written, or it is unknown whether they were.
+    """Some keys of a ``put_many`` were not written, or have an unknown outcome.
 
-    ``applied_revisions`` maps each key certainly written to its revision; ``not_applied`` and
-    ``unknown`` map the others to the error of each.
+    ``applied_revisions`` maps each key that was written to its revision. ``not_applied`` and ``unknown`` map the other
+    keys to their errors.
     """
 
     code = ErrorCode.UNAVAILABLE
@@ -282,14 +282,14 @@ class StorageError(_Portable):
 
 
 class CopyFailed(StorageError):
-    """A full copy of a shard could not be written to its own file, or read from it: most likely there is no room.
+    """A snapshot file could not be written or read, most likely for lack of disk space.
 
-    Unlike its parent it says nothing bad about log and state, which are as they were: a driver goes on.
+    Unlike other storage errors it does not affect the log or the state, so the host keeps running.
     """
 
 
 class CopyRefused(CopyFailed):
-    """Received chunks are not a whole copy of a shard's state: they were dropped and nothing else changed."""
+    """The received chunks are not a complete, valid snapshot. They were dropped, and nothing else changed."""
 
 
 class ProtocolError(_Portable):
@@ -304,9 +304,9 @@ class ProtocolError(_Portable):
 
 
 class UnknownRequest(ProtocolError):
-    """A well-formed request of a kind that this program does not know: it comes from a newer one.
+    """A well-formed request that only a newer version supports.
 
-    The connection is sound; answer ``request_id`` with ``Unimplemented`` and go on.
+    The connection remains usable: the host answers ``request_id`` with ``Unimplemented``.
     """
 
     def __init__(self, request_id: int, message: str) -> None:

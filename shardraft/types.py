@@ -143,7 +143,7 @@ class Endpoint:
         elif not host:
             fault = "it names no host"
         elif not (_is_ipv6(host) if ":" in host else _is_name(host)):
-            fault = f"{_shown(host)} is no host name and no address"
+            fault = f"{_shown(host)} is not a host name or an address"
         else:
             return cls(host, int(port.lstrip("0")))
         raise ValueError(f"{_shown(text)} is not of the form HOST:PORT, like 10.0.0.1:7400 or [::1]:7400: {fault}")

@@ -100,7 +100,7 @@ def test_an_endpoint_without_a_host_is_refused(host: str) -> None:
     ],
 )
 def test_what_no_resolver_takes_is_refused_in_one_short_line(host: str) -> None:
-    with pytest.raises(ValueError, match=r"not of the form HOST:PORT.* is no host name and no address") as refused:
+    with pytest.raises(ValueError, match=r"not of the form HOST:PORT.* is not a host name or an address") as refused:
         Endpoint.of(f"{host}:7400")
     assert str(refused.value).isprintable()
     assert len(str(refused.value)) < 400

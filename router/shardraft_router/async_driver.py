@@ -304,7 +304,7 @@ class AsyncConnection:
         except OSError:
             raise
         except Exception:
-            raise OSError("this is no address that can be used") from None
+            raise OSError("the address is not usable") from None
 
     async def _try_to_reach(self, place: Endpoint) -> ByteStream:
         try:

@@ -73,7 +73,7 @@ class Destinations:
         try:
             member = Endpoint.of(endpoint)
         except ValueError:
-            raise OSError("this is no address that can be used") from None
+            raise OSError("the address is not usable") from None
         url = self._url_for(endpoint)
         return Destination(member if url is None else url.proxy_for(member), member, url, self._credentials)
 

@@ -187,7 +187,9 @@ class Driver(ABC):
         if dispatcher.closed:
             raise dispatcher.closed_error()
         if not has_place:
-            raise DeadlineExceeded(f"{dispatcher.in_flight} calls were under way all the time", applied="no")
+            raise DeadlineExceeded(
+                f"timed out waiting for a call slot (in_flight_max={dispatcher.in_flight})", applied="no"
+            )
         dispatcher.flush_soon()  # Then it is seen whether the call took the place: it may be refused at once.
         return deadline_us
 

@@ -79,17 +79,17 @@ class Lease:
 
     @property
     def fencing(self) -> int:
-        """A number that grows with each holder of this lock, for other systems to refuse a former one by."""
+        """The fencing number, which grows with each holder. Other systems can use it to reject a former holder."""
         return self._acquired().fencing
 
     @property
     def key(self) -> bytes:
-        """The key that stands for this holder; ``fencing`` is its revision."""
+        """The key that represents this holder; ``fencing`` is its revision."""
         return self._acquired().key
 
     @property
     def seconds_left(self) -> float:
-        """How long nobody else can get the lock, even if no renewal succeeds; 0 once it is lost."""
+        """How long the lock is guaranteed to stay held even if no renewal succeeds; 0 once it is lost."""
         claim, now = self._acquired(), now_us()
         return (claim.until_us - now) / 1e6 if claim.holds(now) and self._process == os.getpid() else 0.0
 

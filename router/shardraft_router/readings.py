@@ -23,12 +23,11 @@ _TICKS_PER_SECOND_MIN: Final = 1e6 - RouterLimits().rho_ppm
 
 @attrs.frozen(slots=True)
 class Reading:
-    """A read's answer and where it came from.
+    """The result of a read, and where it came from.
 
-    ``value`` and ``revision`` are None when the key is absent. ``applied_index`` is how far the replica
-    had applied its shard's log. ``age_seconds`` is an upper bound of the answer's age that holds when the
-    call returns, None when the replica could not prove one. ``served_by`` is the replica's "HOST:PORT",
-    ``tier`` its place in the read tree (0: a voter).
+    ``value`` and ``revision`` are None if the key is absent. ``applied_index`` is how far the replica had applied its
+    shard's log. ``age_seconds`` is an upper bound on the data's age when the call returns, or None if the replica could
+    not prove one. ``served_by`` is the replica's "HOST:PORT", and ``tier`` its depth in the read tree (0 for a voter).
     """
 
     value: bytes | None

@@ -47,23 +47,22 @@ _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 
 
 class Router:
-    """A cluster's keys and values. Made by ``open_router``; any task of its event loop may use it.
+    """A client for a cluster's keys and values. Created by ``open_router``; all tasks of its event loop may share it.
 
     Keys are bytes, or text that is encoded as UTF-8. Values are bytes, and so is every key that a call returns.
     ``bucket`` offers text keys and typed values.
 
-    The deadline of a call is the earlier of the caller's cancel scope and ``timeout_seconds``; within it the router
-    retries whatever failed, and no write applies twice. Writes that are refused or whose answer never comes
-    raise a ``ShardraftError`` whose ``applied`` is "no" or "unknown". A cancelled call that was not sent is
-    dropped; one that was is abandoned: its outcome is unknown, the calls it was batched with go on.
+    A call retries until ``timeout_seconds`` or the caller's cancel scope ends, and never applies a write twice. A write
+    that fails raises a ``ShardraftError`` whose ``applied`` is "no" or "unknown". A cancelled call is dropped if it was
+    not sent yet. Otherwise its outcome is unknown, and other calls in the same request are not affected.
 
-    Calls of all tasks that are made in one pass of the event loop travel together; nothing waits for that. While
-    ``in_flight_max`` calls are under way, further ones wait for their turn.
+    Calls made in the same pass of the event loop are batched. While ``in_flight_max`` calls are in flight, further ones
+    wait.
 
-    Every call raises TypeError for keys or values of another type, ``InvalidArgument`` for an empty or too
-    long key, ``TooLarge`` for a too large value, all before anything is sent; ``DeadlineExceeded`` when the
-    timeout passes first, with what stood in the way as its cause; RuntimeError in another thread, another
-    event loop, a forked process, or after the router was closed.
+    Before anything is sent, calls raise ``TypeError`` for a key or value of the wrong type, ``InvalidArgument`` for a
+    key that is empty or too long, and ``TooLarge`` for a value that is too large. A timeout raises
+    ``DeadlineExceeded``, with the last failure as its cause. Using the router in another thread, event loop or forked
+    process, or after it was closed, raises ``RuntimeError``.
     """
 
     def __init__(self, driver: Driver) -> None:
@@ -88,7 +87,7 @@ class Router:
     # --- single keys
 
     async def get(self, key: Key, *, timeout_seconds: float | None = None) -> bytes | None:
-        """The value of ``key``, None when it is absent. Linearizable."""
+        """Return the value of ``key``, or None if it is absent. The read is linearizable."""
         if type(key) is not bytes:
             key = encode_key(key)
         dispatcher = self._dispatcher
@@ -106,7 +105,7 @@ class Router:
         *,
         timeout_seconds: float | None = None,
     ) -> Reading:
-        """The value of ``key`` as fresh as ``policy`` asks, with its revision, remaining TTL and origin."""
+        """Return the value of ``key`` with its revision, remaining TTL and origin, as fresh as ``policy`` requires."""
         if type(key) is not bytes:
             key = encode_key(key)
         dispatcher = self._dispatcher
@@ -165,7 +164,7 @@ class Router:
         if_revision: int | None = UNCONDITIONAL,
         timeout_seconds: float | None = None,
     ) -> int | None:
-        """Remove ``key``; the revision of the removal, None when the key was absent.
+        """Delete ``key``. Returns the revision of the deletion, or None if the key was absent.
 
         ``if_unchanged`` and ``if_revision`` are conditions, as in ``put``.
         """
@@ -189,9 +188,9 @@ class Router:
         if_revision: int | None = UNCONDITIONAL,
         timeout_seconds: float | None = None,
     ) -> None:
-        """Let ``key`` expire ``ttl_seconds`` from now. Its value and revision stay, and watchers are told nothing.
+        """Set the TTL of ``key`` to ``ttl_seconds``. Its value and revision stay, and watchers see no change.
 
-        Raises ``Conflict`` when the key is absent, or when ``if_unchanged`` or ``if_revision`` does not hold.
+        Raises ``Conflict`` if the key is absent, or if ``if_unchanged`` or ``if_revision`` does not hold.
         """
         dispatcher = self._dispatcher
         key = encode_key(key)
@@ -233,9 +232,9 @@ class Router:
         revisions: bool = False,
         timeout_seconds: float | None = None,
     ) -> dict[bytes, bytes] | dict[bytes, Item]:
-        """The values of those ``keys`` that exist, in the order asked for; each is read by itself (no snapshot).
+        """Return the values of those ``keys`` that exist, in the order given. The result is not a snapshot.
 
-        With ``revisions`` each comes as an ``Item``, which also has its revision and its age.
+        With ``revisions``, each value is an ``Item``, which also has its revision and age.
         """
         wanted = encode_keys(keys)
         consistency = consistency_of(policy, self._core)
@@ -257,10 +256,10 @@ class Router:
         ttl_seconds: float | None = None,
         timeout_seconds: float | None = None,
     ) -> dict[bytes, int]:
-        """Write every item, each key by itself; their revisions.
+        """Write every item, not atomically, and return their revisions.
 
-        Raises ``PartialWrite`` unless all were written: it says which were, which certainly were not, and of
-        which it is unknown. Nothing is sent unless every key and value is good.
+        If some writes fail, ``PartialWrite`` lists the keys that were written, were not written, or have an unknown
+        outcome. Nothing is sent unless every key and value is valid.
         """
         if not isinstance(items, Mapping):
             raise TypeError(f"put_many takes a mapping of keys to values, not {type(items).__name__}")
@@ -337,7 +336,7 @@ class Router:
         policy: ReadPolicy = LINEARIZABLE,
         timeout_seconds: float | None = None,
     ) -> ScanPage:
-        """One page of an ordered scan, of about 4 MiB at most. Its ``cursor`` gets the next, from any router."""
+        """Return one page of an ordered scan, about 4 MiB at most. Its ``cursor`` works with any router."""
         prefix, start, end = encode_range(prefix, start, end)
         check_scan(prefix, start, end, limit)
         if not limit:
@@ -350,10 +349,10 @@ class Router:
         return await first_page(scan, limit)
 
     async def delete_prefix(self, prefix: Key, *, timeout_seconds: float | None = None) -> int:
-        """Remove the keys that begin with ``prefix``, which must not be empty; how many there were.
+        """Delete the keys that begin with ``prefix``, which must not be empty, and return their number.
 
-        Not atomic: a key that is written meanwhile may stay. The timeout is for each page. After an error, call again.
-        The keys of locks are skipped unless ``prefix`` includes their ``.locks/``.
+        This is not atomic: a key that is written meanwhile may remain. The timeout applies to each page. After an
+        error, call it again. The keys of locks are skipped unless ``prefix`` includes their ``.locks/``.
         """
         return await delete_prefix(self._driver, encode_key(prefix, "prefix"), timeout_seconds)
 
@@ -373,10 +372,10 @@ class Router:
     async def add(
         self, key: Key, amount: int = 1, *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
     ) -> int:
-        """Add ``amount`` to the decimal number under ``key`` (0 when absent); the number right after that.
+        """Add ``amount`` to the decimal counter at ``key`` (0 if absent), and return the new total.
 
-        ``ttl_seconds`` counts only if this creates the key. A call counts once; to repeat one whose outcome is
-        unknown may count twice.
+        ``ttl_seconds`` applies only if this call creates the key. Each call is applied once, but if you repeat a call
+        whose outcome is unknown, it may be counted twice.
         """
         key = encode_key(key)
         ttl_ms = 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds)
@@ -400,11 +399,12 @@ class Router:
         timeout_seconds: float | None = None,
         outage_seconds_max: float | None = 60,
     ) -> Watch:
-        """The changes of one ``key``, or of keys as ``scan`` names them, from the moment the watch is entered.
+        """Watch one ``key``, or a prefix or range as in ``scan``, from the moment the watch is entered.
 
-        With the ``token`` of a change or a watch of the same keys, from there on. ``timeout_seconds`` is for entering.
-        After that the watch moves between replicas by itself. It raises ``Compacted`` when none has its next changes
-        any more, and ``Unavailable`` when none was up to date for ``outage_seconds_max`` (None: it waits for ever).
+        To resume, pass the ``token`` of a change or of a watch of the same keys. ``timeout_seconds`` applies to
+        entering; after that the watch fails over between replicas automatically. It raises ``Compacted`` if no replica
+        still has the next changes, and ``Unavailable`` if none was up to date for ``outage_seconds_max`` (None: no
+        limit).
         """
         keys = watched_keys(self._driver, key, prefix, start, end)
         return Watch(self._driver, keys, token, timeout_seconds, outage_seconds_max, follows=False)
@@ -419,9 +419,9 @@ class Router:
         timeout_seconds: float | None = None,
         outage_seconds_max: float | None = 60,
     ) -> Watch:
-        """As ``watch``, but the present keys come first, as changes, and it never raises ``Compacted``.
+        """Like ``watch``, but first yields the current keys as changes, and never raises ``Compacted``.
 
-        When changes are gone it lists the keys again and yields the differences, deletions too.
+        If the history was compacted, it lists the keys again and yields the differences, including deletions.
         """
         keys = watched_keys(self._driver, key, prefix, start, end)
         return Watch(self._driver, keys, None, timeout_seconds, outage_seconds_max, follows=True)
@@ -429,9 +429,10 @@ class Router:
     # --- reading from replicas
 
     def causal(self, token: str | bytes | None = None) -> Causal:
-        """A read policy that sees this router's own writes and never goes back, on whatever replica.
+        """Return a read policy with read-your-writes and monotonic reads for this router, on any replica.
 
-        With the ``token`` of another, from any process, it also sees all that one had. See docs/reads.md.
+        Given the ``token`` of another causal policy, from any process, reads also see everything that one had seen. See
+        docs/reads.md.
         """
         return Causal(self._core, token)
 
@@ -486,10 +487,11 @@ class Router:
         name: Key = b"",
         timeout_seconds: float | None = None,
     ) -> Lease:
-        """Wait in turn for ``lock`` and hold it: ``async with router.lock(b"reports") as lease``. Not reentrant.
+        """Return a lease on ``lock``: ``async with router.lock(b"reports") as lease``. Locks are not reentrant.
 
-        A holder that dies keeps the others out for ``ttl_seconds``. After ``wait_seconds`` (0: at once, None: never)
-        entering raises ``LockHeld``. ``name`` tells others who this is. See ``Lease`` for a lock that is lost.
+        Waiters are served in order. If a holder dies, the lock is free after ``ttl_seconds``. Entering raises
+        ``LockHeld`` after ``wait_seconds`` (0: try once, None: no limit). ``name`` identifies the holder to other
+        clients. ``Lease`` describes what happens if the lock is lost.
         """
         return Lease(
             self._driver,
@@ -503,11 +505,11 @@ class Router:
     def election(
         self, election: Key, *, name: Key, ttl_seconds: float = 10.0, timeout_seconds: float | None = None
     ) -> Lease:
-        """Stand in ``election`` as ``name``; the body runs while this candidate leads. It is a ``lock`` with names."""
+        """Campaign in ``election`` as ``name``; the body runs while this candidate leads. It works like ``lock``."""
         return self.lock(election, name=name, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds)
 
     async def contenders(self, lock: Key, *, timeout_seconds: float | None = None) -> list[Contender]:
-        """Who holds a lock or leads an election, and then who waits, in turn. Empty when it is free."""
+        """List the holder of a lock or leader of an election, then the waiters in order. Empty if it is free."""
         lock = encode_key(lock, "lock")
         dispatcher = self._dispatcher
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
@@ -530,16 +532,16 @@ class Router:
 
     @property
     def admin(self) -> Admin:
-        """What an operator may ask of the cluster."""
+        """Administrative operations on the cluster."""
         return Admin(self._driver)
 
     async def status(
         self, *, prove_ages: bool = False, timeout_seconds: float | None = None
     ) -> tuple[StatusReply | HostUnreachable, ...]:
-        """What each voter host, then each learner, says of itself; ``HostUnreachable`` for one that says nothing.
+        """Return the status of each voter host, then of each learner; ``HostUnreachable`` for one that does not reply.
 
-        Without a single reachable host these are the given endpoints. Never raises for an unreachable host.
-        With ``prove_ages`` learners prove their age anew; else they tell the one that the last reader left.
+        If no host is reachable, the result lists the given endpoints. With ``prove_ages``, learners refresh their age
+        first; otherwise they report the bound that they last obtained for a read.
         """
         deadline_us = self._driver.begin(timeout_seconds)
         _, calls = await ask_statuses(self._driver, deadline_us, prove_ages=prove_ages)
@@ -548,7 +550,7 @@ class Router:
     async def status_of(
         self, endpoint: str, *, prove_ages: bool = False, timeout_seconds: float | None = None
     ) -> StatusReply | HostUnreachable:
-        """What the one host or learner at ``endpoint`` says of itself; nobody else is asked."""
+        """Return the status of the host or learner at ``endpoint``, without contacting any other."""
         place, deadline_us = str(parse_endpoint(endpoint)), self._driver.begin(timeout_seconds)
         timeout_ms = PROVE_AGES_MS if prove_ages else 0
         (call,) = await ask_hosts(self._driver, [place], lambda number: StatusRequest(number, timeout_ms), deadline_us)
@@ -556,7 +558,7 @@ class Router:
 
     @property
     def writes_retried(self) -> int:
-        """How many operations this router had to send again so far; one that was sent thrice counts twice."""
+        """The number of times that this router has resent a write operation."""
         return self._driver.core.writes_retried
 
     async def learners(self, *, timeout_seconds: float | None = None) -> tuple[LearnerPlace, ...]:
@@ -565,7 +567,7 @@ class Router:
         return self._driver.core.learners
 
     async def value_bytes_max(self, *, timeout_seconds: float | None = None) -> int:
-        """The size of the largest value that this router sends: 1 MiB, or more if the hosts are configured to."""
+        """The largest value that this router sends, in bytes: 1 MiB, unless the hosts are configured for more."""
         await self._driver.await_map(self._driver.begin(timeout_seconds))
         return self._core.limits.value_bytes_max
 

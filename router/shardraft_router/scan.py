@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
 
 class Scan:
-    """Keys and values as ``(key, value)``, page by page: ``async for key, value in router.scan(...)``.
+    """An iterator over keys and values, fetched in pages: ``async for key, value in router.scan(...)``.
 
-    Each page is linearizable on its shard (or stale, if asked for); the whole is no snapshot. A key present
-    throughout appears exactly once. The timeout applies to each wait for a page. After an error or
-    ``aclose`` it yields nothing more. Leaving a loop early needs no ``aclose``, but ``async with`` frees
-    what was read ahead at once. Entries of a page already read are yielded without a checkpoint.
+    Each page satisfies the read policy, linearizable by default, but the whole scan is not a snapshot. A key that
+    exists throughout appears exactly once. The timeout applies to each wait for a page. After an error or ``aclose`` it
+    yields nothing more. You may leave a loop early without ``aclose``; ``async with`` frees prefetched pages at once.
+    Entries of a fetched page are yielded without a checkpoint.
     """
 
     def __init__(
@@ -53,11 +53,11 @@ class Scan:
 
     @property
     def age_seconds(self) -> float | None:
-        """How old all that was read so far is now at most; None before the first page, or if one had no proof."""
+        """An upper bound on the age of everything read so far; None before the first page, or if unknown."""
         return None if self._cursor is None else age_since(self._cursor.as_of_us)
 
     def items(self) -> ScanItems:
-        """The same keys as ``ScanItem``, with revision and time left: ``async for item in router.scan().items()``."""
+        """Iterate over ``ScanItem`` objects, with revision and TTL: ``async for item in router.scan().items()``."""
         return ScanItems(self)
 
     async def _next_row(self) -> Row:
@@ -110,7 +110,7 @@ class Scan:
             self._cursor.close()
 
     async def aclose(self) -> None:
-        """End the scan; what was read ahead is dropped. It may be called more than once."""
+        """End the scan and drop prefetched pages. It may be called more than once."""
         self._close()
 
     async def __aenter__(self) -> Scan:

@@ -39,11 +39,11 @@ class Transaction:
         return f"<Transaction, {counts}{', finished' if self._is_over else ''}>"
 
     async def get(self, key: Key) -> bytes | None:
-        """The value of ``key``, None when it is absent. The commit fails unless it still is so."""
+        """Return the value of ``key``, or None if it is absent. The commit fails if the key changes meanwhile."""
         return (await self.get_many((key,))).get(encode_key(key))
 
     async def get_many(self, keys: Iterable[Key]) -> dict[bytes, bytes]:
-        """The values of those ``keys`` that exist, as ``get`` of each but in one round trip."""
+        """Return the values of those ``keys`` that exist. Like ``get`` for each, but in one round trip."""
         wanted, workspace = encode_keys(keys), self._workspace
         for key in wanted:
             self._check(key)
@@ -55,7 +55,7 @@ class Transaction:
         return {key: value for key in wanted if (value := workspace.value_of(key)) is not None}
 
     def put(self, key: Key, value: bytes, *, ttl_seconds: float | None = None) -> None:
-        """Write ``value`` at the commit. Without ``ttl_seconds`` a key that expires keeps the time it has left."""
+        """Write ``value`` at the commit. Without ``ttl_seconds``, the key keeps its remaining TTL."""
         key = encode_key(key)
         self._check(key)
         check_value(value, self._driver.limits)
@@ -68,7 +68,7 @@ class Transaction:
         self._workspace.delete(key)
 
     def scan(self, *_: object, **__: object) -> NoReturn:
-        """Refused: the commit could not tell that a key has appeared in the range."""
+        """Not supported, because the commit could not detect a key that was added to the range."""
         raise InvalidArgument(
             "a transaction cannot scan, since keys that appear later would go unnoticed: keep a guard key that "
             "every writer of the range also writes, get it here, and then use router.scan"

@@ -104,14 +104,15 @@ class Linearizable:
 
 @attrs.frozen(slots=True)
 class Stale:
-    """Whatever a replica has applied. Answered by a learner if there is one, those of the highest tier first."""
+    """Reads whatever a replica has applied, without a quorum. Learners of the highest tier are asked first."""
 
 
 @attrs.frozen(slots=True)
 class Bounded:
-    """Sees every write acknowledged more than ``age_seconds_max`` before the call, as the replica that answers proves.
+    """Sees every write acknowledged more than ``age_seconds_max`` before the call. Any replica may answer.
 
-    ``Bounded(0)`` is a linearizable read at a learner or follower. ``TooStale`` if none proves it by the deadline.
+    ``Bounded(0)`` is a linearizable read at a learner or follower. A read raises ``TooStale`` if no replica can prove
+    the bound before the deadline.
     """
 
     age_seconds_max: float
@@ -119,7 +120,7 @@ class Bounded:
 
 @attrs.frozen(slots=True)
 class AtLeast:
-    """Sees all that the maker of ``token`` (``Causal.token``) had seen. ``NotYet`` if no replica has it in time."""
+    """Sees everything that ``token`` (``Causal.token``) covers. Raises ``NotYet`` if no replica catches up in time."""
 
     token: str | bytes
 
@@ -135,11 +136,11 @@ class Causal:
 
     @property
     def token(self) -> str:
-        """All that was seen so far as URL-safe text, for ``AtLeast`` or ``Router.causal`` in any process."""
+        """A URL-safe token for everything seen so far, for ``AtLeast`` or ``Router.causal`` in any process."""
         return self._core.token(self._demand, None)
 
     def token_for(self, *keys: Key) -> str:
-        """A shorter token that speaks only of the shards of ``keys``."""
+        """A shorter token that covers only the shards of ``keys``."""
         return self._core.token(self._demand, encode_keys(keys))
 
     def __repr__(self) -> str:
@@ -156,7 +157,7 @@ _AGE_SECONDS_MAX: Final = 1e9
 
 @attrs.frozen(slots=True)
 class HostUnreachable:
-    """A host or learner that did not tell its status, and why."""
+    """A host or learner that did not report its status, and the reason."""
 
     endpoint: str
     error: ShardraftError

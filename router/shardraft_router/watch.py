@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 
 class Watch:
-    """The changes of some keys: ``async with router.watch(...) as changes``, then ``async for change in changes``.
+    """A stream of changes: ``async with router.watch(...) as changes``, then ``async for change in changes``.
 
-    Each change comes once, in order for each key. The loop ends only when the watch is closed; whatever else ends a
-    watch is raised, after the changes that came before. A cancelled wait loses nothing. Changes that are ready are
-    yielded without a checkpoint.
+    Each change is delivered once, in order for each key. The loop ends only when the watch is closed. An error is
+    raised after the changes that preceded it. A cancelled wait loses no change. Changes that are ready are yielded
+    without a checkpoint.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class Watch:
         follows: bool,
     ) -> None:
         if not isinstance(token, str | bytes | None):
-            raise TypeError(f"a token is the text that a watch gave, not {type(token).__name__}")
+            raise TypeError(f"a token must be the str from Watch.token or Change.token, not {type(token).__name__}")
         outage_seconds = inf if outage_seconds_max is None else outage_seconds_max
         if not outage_seconds > 0:
             raise InvalidArgument(f"outage_seconds_max must be above 0 or None, not {outage_seconds_max!r}")
@@ -59,7 +59,7 @@ class Watch:
 
     async def __aenter__(self) -> Watch:
         if self._watcher is not None:
-            raise RuntimeError("a Watch is entered once; to go on, open another with its token")
+            raise RuntimeError("a Watch is entered once; to resume, open another with its token")
         driver = self._driver
         watcher = self._watcher = driver.core.watches.open(
             self._keys,
@@ -86,7 +86,7 @@ class Watch:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """End the watch, and with it the loop of whoever waits. It may be called more than once."""
+        """End the watch, and any loop that is waiting on it. It may be called more than once."""
         self._close()
 
     def _close(self) -> None:
@@ -97,7 +97,7 @@ class Watch:
 
     @property
     def token(self) -> str:
-        """Resumes after the last change that was yielded or taken. It stays young while only other keys change."""
+        """Resumes after the last change that was yielded or taken. It also advances while only other keys change."""
         return self._entered().token
 
     def take(self) -> list[Change]:

@@ -204,7 +204,7 @@ def _level_view(hosts: Sequence[StatusReply]) -> LevelView:
         if level is None:
             awaited.append((host, "cannot be reached"))
         elif level.known < known:
-            awaited.append((host, "runs an older program"))
+            awaited.append((host, "runs an older version"))
         elif level.hold < known:
             awaited.append((host, f"is held at {level.hold}"))
     return LevelView(in_use, known, tuple(awaited))
@@ -232,7 +232,7 @@ def change_of(shard: ShardView) -> str:
 def staging_in_words(staging: StagingView) -> str:
     """A host that is catching up, and how far it is."""
     if staging.copying:
-        return f"{staging.host} (gets a full copy)"
+        return f"{staging.host} (receiving a snapshot)"
     lag = "unknown" if staging.lag_entries is None else f"{staging.lag_entries:,}"
     return f"{staging.host} ({lag} behind)"
 

@@ -17,16 +17,24 @@ from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of
 _DAYS = click.IntRange(1, 36_500)
 _FOLDER = click.Path(file_okay=False, path_type=Path)
 _folder_option = click.option(
-    "--dir", "folder", type=_FOLDER, default="certificates", show_default=True, metavar="DIR", help="The CA's folder."
+    "--dir",
+    "folder",
+    type=_FOLDER,
+    default="certificates",
+    show_default=True,
+    metavar="DIR",
+    help="The directory of the CA.",
 )
-_days_option = click.option("--days", type=_DAYS, default=365, show_default=True, help="How long it is valid.")
+_days_option = click.option(
+    "--days", type=_DAYS, default=365, show_default=True, help="How many days the certificate is valid."
+)
 
 
 @click.group("certificates")
 def certificates_command() -> None:
-    """Make a CA and certificates for mutual TLS.
+    """Create a CA and certificates for mutual TLS.
 
-    Each host and client gets a folder, which it is given with --certificates. The same command again renews it.
+    Each host and client gets a directory to pass to --certificates. Run the same command again to renew a certificate.
 
     \b
     shardraft certificates init
@@ -36,22 +44,28 @@ def certificates_command() -> None:
 
 
 @certificates_command.command("init")
-@click.option("--cluster", default="shardraft", show_default=True, metavar="NAME", help="Named in each certificate.")
-@click.option("--days", type=_DAYS, default=3650, show_default=True, help="How long the CA is valid.")
+@click.option(
+    "--cluster",
+    default="shardraft",
+    show_default=True,
+    metavar="NAME",
+    help="The cluster name to put into each certificate.",
+)
+@click.option("--days", type=_DAYS, default=3650, show_default=True, help="How many days the CA is valid.")
 @_folder_option
 def init_command(cluster: str, days: int, folder: Path) -> None:
-    """Make the CA."""
+    """Create the CA."""
     Authority.create(folder, cluster, days)
     print_done(f"made the CA of cluster {cluster}; keep {folder / CA_KEY} safe, and off the hosts")
 
 
 @certificates_command.command("host")
 @click.argument("hosts", type=click.IntRange(1, 2**32 - 1), nargs=-1, required=True, metavar="ID...")
-@click.option("--learner", is_flag=True, help="For learners instead of voter hosts.")
+@click.option("--learner", is_flag=True, help="Create certificates for learners instead of voter hosts.")
 @_days_option
 @_folder_option
 def host_command(hosts: tuple[int, ...], learner: bool, days: int, folder: Path) -> None:
-    """Make the certificates of hosts or learners."""
+    """Create certificates for hosts or learners."""
     authority, role = Authority(folder), "learner" if learner else "host"
     for host in hosts:
         print_done(_line_of(authority.issue(f"{role}-{host}", role, host=host, days=days)))
@@ -60,14 +74,17 @@ def host_command(hosts: tuple[int, ...], learner: bool, days: int, folder: Path)
 @certificates_command.command("client")
 @click.argument("name")
 @click.option("--role", type=click.Choice(["read", "write", "admin"]), default="read", show_default=True)
-@click.option("--prefix", help="Only keys and locks that begin with this.")
+@click.option("--prefix", help="Allow only keys and locks with this prefix.")
 @click.option(
-    "--serves", multiple=True, metavar="NAME", help="For an HTTP gateway: a name or address of it; may be repeated."
+    "--serves",
+    multiple=True,
+    metavar="NAME",
+    help="For an HTTP gateway: a DNS name or address that it serves; may be repeated.",
 )
 @_days_option
 @_folder_option
 def client_command(name: str, role: str, prefix: str | None, serves: tuple[str, ...], days: int, folder: Path) -> None:
-    """Make the certificate of a program, a person or a gateway."""
+    """Create a certificate for a program, a person or a gateway."""
     if prefix == "":
         raise click.UsageError("--prefix is empty; leave it out to allow all keys")
     if re.fullmatch(r"(host|learner)-\d+", name):
@@ -79,9 +96,9 @@ def client_command(name: str, role: str, prefix: str | None, serves: tuple[str, 
 
 @certificates_command.command("show")
 @click.argument("folder", type=_FOLDER, default="certificates", metavar="[DIR]")
-@json_flag("Print JSON, a line for each.")
+@json_flag("Print one JSON line per certificate.")
 def show_command(folder: Path, as_json: bool) -> int:
-    """Show roles and ends; exit code 1 if one ends soon."""
+    """Show each certificate's role and expiry date. The exit code is 1 if one expires soon."""
     exit_code = 0
     for each in sorted(path.parent for path in folder.glob(f"[!.]*/{CERTIFICATE}")) or [folder]:
         certificate = Credentials(each).certificate

@@ -98,7 +98,7 @@ def target_options(command: Decorated) -> Decorated:
             expose_value=False,
             callback=_use_certificates,
             metavar="DIR",
-            help=f"Speak TLS, with the certificate in this folder.  [env: {CERTIFICATES_VARIABLE}]",
+            help=f"Use TLS, with the certificates in this directory.  [env: {CERTIFICATES_VARIABLE}]",
         ),
         click.option(
             "--timeout",
@@ -115,7 +115,7 @@ def target_options(command: Decorated) -> Decorated:
             multiple=True,
             envvar="SHARDRAFT_ENDPOINT",
             metavar="HOST:PORT|URL[,...]",
-            help="Where the cluster listens; any of its hosts will do, and several are safer. "
+            help="One or more hosts of the cluster, separated by commas; the others are discovered. "
             "With the URL of a gateway that has --http-tunnel, all connections go through that URL. "
             "[env: SHARDRAFT_ENDPOINT; default: the cluster of shardraft dev]",
         ),
@@ -187,7 +187,10 @@ def print_done(line: str) -> None:
     except OSError as error:
         discard_output()
         if not isinstance(error, BrokenPipeError):
-            print(f"this was done, but standard output does not take it ({error.strerror}): {line}", file=sys.stderr)
+            print(
+                f"the operation succeeded, but writing to standard output failed ({error.strerror}): {line}",
+                file=sys.stderr,
+            )
 
 
 def json_of(value: object) -> str:

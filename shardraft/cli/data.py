@@ -33,17 +33,21 @@ if TYPE_CHECKING:
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 base64_option = click.option("--base64", "is_base64", is_flag=True, help="Keys and values are in base64.")
-stale_option = click.option("--stale", is_flag=True, help="Read from a learner whatever it has applied.")
+stale_option = click.option(
+    "--stale", is_flag=True, help="Allow stale data: read from a learner or any other replica, without a quorum."
+)
 max_age_option = click.option(
     "--max-age",
     type=click.FloatRange(min=0),
     metavar="SECONDS",
-    help="Read from a replica that proves to be at most so far behind; 0 is linearizable.",
+    help="Read from a replica that is at most this many seconds behind; 0 is linearizable.",
 )
 at_least_option = click.option(
     "--at-least", metavar="TOKEN", help="Read from a replica that has applied the write that returned TOKEN."
 )
-token_option = click.option("--token", "as_token", is_flag=True, help="Print a token for --at-least of get and scan.")
+token_option = click.option(
+    "--token", "as_token", is_flag=True, help="Print a causal token, for --at-least of get and scan."
+)
 if_revision_option = click.option(
     "--if-revision", type=click.IntRange(min=1), metavar="N", help="Only if the key has this revision."
 )
@@ -56,7 +60,7 @@ if_revision_option = click.option(
     "path",
     type=click.Path(dir_okay=False, allow_dash=True),
     metavar="PATH|-",
-    help="Write exactly the value's bytes there, with no line end after them.",
+    help="Write the exact value to this file (- for standard output), without a trailing newline.",
 )
 @base64_option
 @stale_option
@@ -75,7 +79,7 @@ def get_command(
     endpoints: tuple[str, ...],
     timeout_seconds: float,
 ) -> int:
-    """Print the value of KEY; without one the exit code is 1."""
+    """Print the value of KEY. The exit code is 1 if the key does not exist."""
     wanted = bytes_of(key, is_base64=is_base64)
     policy = _policy_of(stale, max_age, at_least)
 
@@ -140,11 +144,11 @@ def _print_value(value: bytes, path: str | None, *, is_base64: bool) -> int:
     "source",
     type=click.File("rb"),
     metavar="PATH|-",
-    help="Take the value's bytes from a file, or from standard input.",
+    help="Read the value from this file (- for standard input).",
 )
 @if_revision_option
 @click.option("--if-absent", is_flag=True, help="Only if the key does not exist.")
-@click.option("--ttl", "ttl_seconds", type=float, metavar="SECONDS", help="The key is deleted after this long.")
+@click.option("--ttl", "ttl_seconds", type=float, metavar="SECONDS", help="Delete the key after this many seconds.")
 @base64_option
 @token_option
 @json_option
@@ -199,7 +203,7 @@ def delete_command(
     endpoints: tuple[str, ...],
     timeout_seconds: float,
 ) -> int:
-    """Delete KEY. It is no error if there is none."""
+    """Delete KEY. Deleting a key that does not exist is not an error."""
     wanted = bytes_of(key, is_base64=is_base64)
 
     async def write(router: Router) -> tuple[int | None, str | None]:
@@ -215,11 +219,11 @@ def delete_command(
 
 @click.command("scan")
 @click.argument("prefix", default="")
-@click.option("--start", metavar="KEY", help="From this key on.")
-@click.option("--end", metavar="KEY", help="Up to and without this key.")
-@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="At most this many.")
-@click.option("--keys-only", is_flag=True, help="Leave the values out.")
-@click.option("--unordered", is_flag=True, help="In any order, which is faster.")
+@click.option("--start", metavar="KEY", help="The first key of the range.")
+@click.option("--end", metavar="KEY", help="The end of the range (exclusive).")
+@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="The maximum number of keys.")
+@click.option("--keys-only", is_flag=True, help="List keys without their values.")
+@click.option("--unordered", is_flag=True, help="Do not sort the keys, which is faster.")
 @base64_option
 @stale_option
 @max_age_option
@@ -241,9 +245,9 @@ def scan_command(
     endpoints: tuple[str, ...],
     timeout_seconds: float,
 ) -> int:
-    """List keys that begin with PREFIX, and their values, in order; one "KEY<tab>VALUE" a line.
+    """List the keys that begin with PREFIX in order, one "KEY<tab>VALUE" per line.
 
-    Lines are for reading: what is not printable is escaped. --json prints one exact record a line.
+    Unprintable characters are escaped. For exact data use --json, which prints one record per line.
     """
     bounds = [None if each is None else bytes_of(each, is_base64=is_base64) for each in (start, end)]
     policy = _policy_of(stale, max_age, at_least)

@@ -77,20 +77,22 @@ class DevOptions:
 @click.command("dev")
 @click.option("--hosts", type=host_count, metavar="1|3|5", help="Voter hosts.  [default: 3]")
 @click.option("--shards", type=click.IntRange(1, SHARDS_MAX), metavar="N", help="Shards.  [default: 8]")
-@click.option("--learners", type=tiers, metavar="N,N,...", help="Learners of tier 1, 2, ...  [default: 2,2]")
-@click.option("--partitioning", type=click.Choice(["hash", "range"]), help="How keys are spread.  [default: hash]")
+@click.option("--learners", type=tiers, metavar="N,N,...", help="The number of learners in each tier.  [default: 2,2]")
+@click.option(
+    "--partitioning", type=click.Choice(["hash", "range"]), help="How keys are assigned to shards.  [default: hash]"
+)
 @click.option(
     "--config",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Limits and timeouts other than the defaults, as TOML, for all processes of this run.",
+    help="A TOML file with limits and timeouts for all processes of this run.",
 )
 @click.option("--fresh", is_flag=True, help="Delete the cluster in the data directory, and make a new one.")
 @click.option(
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
-    help="Where the cluster's data stays.  [default: shardraft/dev in the user's data directory]",
+    help="The directory for the cluster's data.  [default: shardraft/dev in the user's data directory]",
 )
 @click.option(
     "--port",
@@ -111,9 +113,9 @@ class DevOptions:
     "--ready-file",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="PATH",
-    help="Write the cluster's places and process ids here, as JSON, once all of it works.",
+    help="Write the cluster's addresses and process ids to this file, as JSON, once it is ready.",
 )
-@click.option("--no-restart", is_flag=True, help="Leave a dead process dead.")
+@click.option("--no-restart", is_flag=True, help="Do not restart processes that exit.")
 @click.option(
     "--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info", show_default=True
 )
@@ -129,10 +131,10 @@ def dev_command(
     no_http: bool,
     **given: Any,
 ) -> int:
-    """Start a whole local cluster and watch over it.
+    """Run a local cluster for development, and restart its processes if they die.
 
-    One process per host and learner, on loopback, with real disks. The data and the ports stay:
-    the next start with the same --data-dir goes on where this one stopped. Ctrl-C stops it.
+    Each host and learner is a separate process that listens on loopback and syncs to disk. Ctrl-C stops the cluster.
+    Its data and ports are kept for the next start with the same --data-dir.
     """
     data_dir = data_dir or default_data_dir()
     if data_dir is None:

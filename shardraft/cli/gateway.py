@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     "--near",
     type=endpoint,
     metavar="HOST:PORT",
-    help="The host or learner to stand for: it answers reads where it can, and /readyz and /metrics speak of it "
+    help="The host or learner to represent: it answers reads where it can, and /readyz and /metrics describe it "
     "alone.  [default: the whole cluster]",
 )
 @insecure_option
@@ -61,8 +61,8 @@ def gateway_command(
 ) -> int:
     """Serve a cluster over HTTP: keys, watches, locks, health and metrics.
 
-    "shardraft dev" runs a gateway, and so does a host or learner with --http. This command is for one that stands
-    elsewhere, such as beside a program.
+    "shardraft dev" runs a gateway, and so does a host or learner with --http. Use this command to run one separately,
+    for example as a sidecar of an application.
 
     \b
     shardraft gateway --endpoint 10.0.0.1:7400

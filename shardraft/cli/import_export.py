@@ -67,14 +67,14 @@ def text_encoding(name: str) -> str:
 
 @click.command("import")
 @click.argument("source", type=click.Path(exists=True, allow_dash=True), metavar="FILE|DIR|-")
-@click.option("--prefix", default="", metavar="TEXT", help="Put this before each key.")
+@click.option("--prefix", default="", metavar="TEXT", help="Prepend this to each key.")
 @exclude_option
 @click.option("--dry-run", is_flag=True, help="Show what would be stored and what would not; needs no cluster.")
 @click.option(
     "--ttl",
     type=click.FloatRange(0, min_open=True),
     metavar="SECONDS",
-    help="Let the keys expire, unless a record has a ttl_seconds of its own.",
+    help="The TTL in seconds for records that have no ttl_seconds.",
 )
 @click.option("--key-field", default="key", show_default=True, metavar="NAME", help="The field or column of keys.")
 @click.option(
@@ -106,7 +106,7 @@ def text_encoding(name: str) -> str:
     "failed_path",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="PATH",
-    help="Write every record that was not written, or perhaps not, here, one JSON line each.",
+    help="Write the records that failed or have an unknown outcome to this file, as JSON lines.",
 )
 @target_options
 def import_command(
@@ -237,7 +237,9 @@ def _report_failures(task: Import, written: str) -> int:
 @click.argument("file", type=click.Path(allow_dash=True), default="-", metavar="[FILE|DIR/|-]")
 @click.option("--prefix", default="", metavar="TEXT", help="Only keys that begin with this.")
 @exclude_option
-@click.option("--stale", is_flag=True, help="Read from a learner whatever it has applied.")
+@click.option(
+    "--stale", is_flag=True, help="Allow stale data: read from a learner or any other replica, without a quorum."
+)
 @target_options
 def export_command(
     file: str, prefix: str, excluded: tuple[str, ...], stale: bool, endpoints: tuple[str, ...], timeout_seconds: float
@@ -302,7 +304,7 @@ def _into_directory(path: Path, prefix: bytes, remarks: Remarks) -> Iterator[Sin
     def write(key: bytes, value: bytes, ttl_seconds: float | None) -> bool:
         is_written = write_file(directory, key[skipped:], value)
         if not is_written:
-            remarks.add("left out: keys that are no relative path, or both a file and a directory", key)
+            remarks.add("left out: keys that are not relative paths, or that are both a file and a directory", key)
         elif ttl_seconds is not None:
             remarks.add("left out: the time to live of keys that expire", key)
         return is_written

@@ -17,22 +17,27 @@ if TYPE_CHECKING:
 
 
 @click.command("level")
-@click.option("--hold", type=click.IntRange(0, LEVEL_NOT_HELD - 1), metavar="N", help="Do not rise above this level.")
-@click.option("--release", is_flag=True, help="Rise as soon as all hosts can.")
+@click.option(
+    "--hold",
+    type=click.IntRange(0, LEVEL_NOT_HELD - 1),
+    metavar="N",
+    help="Keep the feature level at or below this number.",
+)
+@click.option("--release", is_flag=True, help="Let the feature level rise as soon as all hosts support it.")
 @json_option
 @target_options
 def level_command(
     hold: int | None, release: bool, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float
 ) -> int:
-    """Hold the feature level of the cluster, or let it rise.
+    """Hold the feature level during a rolling upgrade, or release it.
 
     \b
     shardraft level --hold 0
     shardraft level --release
 
-    What is new in a release is used once all voter hosts run it; from then on none of them can go back to the release
-    before. Held, a cluster goes on without what is new, so that hosts can still go back. Hosts remember it over their
-    restarts. What has risen stays.
+    The feature level rises once all voter hosts run a new version. That enables the new features, and hosts can no
+    longer be downgraded. A hold postpones this, so that you can still roll back. It persists across restarts. A level
+    that has risen cannot be lowered.
     """
     if (hold is None) == (not release):
         raise click.UsageError("give either --hold N or --release")

@@ -20,11 +20,11 @@ from shardraft.reporting import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, exit
 
 SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Run a cluster": {
-        "dev": ("dev", "Start a whole local cluster and watch over it."),
+        "dev": ("dev", "Run a local cluster for development."),
         "host": ("serve", "Start one voter host."),
         "learner": ("serve", "Start one learner, a read replica."),
         "gateway": ("gateway", "Serve a cluster over HTTP."),
-        "certificates": ("certificates", "Make a CA and certificates for TLS."),
+        "certificates": ("certificates", "Create a CA and certificates for TLS."),
     },
     "Use a cluster": {
         "get": ("data", "Print the value of a key."),
@@ -49,16 +49,16 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "member": ("member", "Add, remove or replace hosts."),
         "level": ("level", "Hold the feature level during an upgrade."),
     },
-    "Save and rescue": {
+    "Backup and recovery": {
         "backup": ("backup", "Save a running cluster in one file."),
         "restore": ("restore", "Create a new cluster from a backup."),
         "recover": ("recover", "Force-recover shards that permanently lost their quorum."),
         "shrink": ("shrink", "Reclaim the disk space of deleted keys on a stopped host."),
     },
-    "Examine": {
+    "Inspect": {
         "hosts": ("hosts", "Show each host's replicas, size and load."),
         "shards": ("shards", "Show each shard's placement, size and load."),
-        "sim": ("sim", "Run a cluster in the simulated world and check its promises."),
+        "sim": ("sim", "Simulate a cluster with faults and check its guarantees."),
     },
 }
 """The commands as ``--help`` shows them: name -> (module of this package, what it does)."""

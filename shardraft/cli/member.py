@@ -57,7 +57,7 @@ def member_options(command: Decorated) -> Decorated:
             help="How long to wait for completion. Changes that have started continue after that.",
         ),
         json_option,
-        click.option("--shard", type=positive_id, metavar="N", help="This shard only; without it, all."),
+        click.option("--shard", type=positive_id, metavar="N", help="Change only this shard.  [default: all shards]"),
     ):
         command = option(command)
     return target_options(command)

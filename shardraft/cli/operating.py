@@ -77,7 +77,7 @@ def operate(target: Target, body: Callable[[Router], Awaitable[int]], hint: str 
 
 
 def _interrupted(hint: str) -> int:
-    print(f"error: interrupted; what was begun goes on ({hint})", file=sys.stderr)
+    print(f"error: interrupted; changes that have started continue ({hint})", file=sys.stderr)
     return EXIT_INTERRUPTED
 
 

@@ -38,7 +38,9 @@ allowed_hosts_option = click.option(
     metavar="NAME",
     help="A host name to accept in HTTP requests, besides IP addresses and localhost; may be repeated.",
 )
-insecure_option = click.option("--insecure", is_flag=True, help="Listen off loopback without requiring TLS.")
+insecure_option = click.option(
+    "--insecure", is_flag=True, help="Allow listening on a non-loopback address without requiring TLS."
+)
 _FOLDER = click.Path(exists=True, file_okay=False, path_type=Path)
 _TLS_OPTIONS = (
     insecure_option,
@@ -46,10 +48,13 @@ _TLS_OPTIONS = (
     click.option(
         "--tls",
         type=click.Choice(["allow", "prefer", "require"]),
-        help="For moving a running cluster to TLS: allow takes both and dials plain text, prefer dials TLS, require "
-        "takes nothing else.  [default: require]",
+        help="For migrating a running cluster to TLS: allow accepts both and connects in plain text, prefer "
+        "accepts both and connects with TLS, require "
+        "accepts only TLS.  [default: require]",
     ),
-    click.option("--certificates", type=_FOLDER, metavar="DIR", help="Use TLS, with the certificate in this folder."),
+    click.option(
+        "--certificates", type=_FOLDER, metavar="DIR", help="Use TLS, with the certificates in this directory."
+    ),
 )
 
 
@@ -105,8 +110,8 @@ def serve_options(command: Decorated) -> Decorated:
             "config_path",
             type=click.Path(exists=True, dir_okay=False, path_type=Path),
             metavar="FILE",
-            help="Limits and timeouts other than the defaults, as TOML: tables [raft], [limits], [transport] and "
-            "[planner] with the names of shardraft/config.py.",
+            help="A TOML file with limits and timeouts, in the tables [raft], [limits], [transport] and "
+            "[planner]. The manual's reference lists all settings.",
         ),
         click.option(
             "--hold-feature-level",
@@ -161,16 +166,16 @@ def serve_options(command: Decorated) -> Decorated:
     type=peer,
     multiple=True,
     metavar="ID=HOST:PORT",
-    help="A voter host with which the cluster is made, this one included; give all of them, the same on each, also "
-    "after hosts have come and gone.  [1, 3 or 5]",
+    help="A founding host of the cluster. Repeat for each, including this one. Use the same list on every host, even "
+    "after hosts were added or removed.  [1, 3 or 5]",
 )
 @click.option(
     "--join",
     multiple=True,
     callback=lambda context, option, given: _endpoints(given, "--join"),
     metavar="HOST:PORT[,...]",
-    help="Instead of --peer: start without shards in the running cluster of that host; replicas then move here by "
-    "themselves.",
+    help="Instead of --peer: join the running cluster that has a host at this address. The planner then moves replicas "
+    "here.",
 )
 @click.option(
     "--domain",
@@ -191,20 +196,20 @@ def serve_options(command: Decorated) -> Decorated:
     help="If the data directory was emptied, rejoin the cluster under the same id and copy the data from the other "
     "hosts, instead of exiting.",
 )
-@click.option("--empty", is_flag=True, help="Say that the host starts without shards; --join implies it.")
+@click.option("--empty", is_flag=True, help="Start without shards; implied by --join.")
 @click.option(
     "--shards",
     type=click.IntRange(1, SHARDS_MAX),
     default=8,
     show_default=True,
-    help="How many shards the cluster is made with; the same on each host.",
+    help="The initial number of shards; the same on each host.",
 )
 @click.option(
     "--partitioning",
     type=click.Choice(["hash", "range"]),
     default="hash",
     show_default=True,
-    help="How keys are spread over shards; the same on each host.",
+    help="How keys are assigned to shards; the same on each host.",
 )
 @click.option(
     "--cluster",
@@ -237,9 +242,9 @@ def host_command(
       --join 10.0.0.1:7400 --certificates certificates/host-4
     """
     if empty and not join:
-        raise click.UsageError("an --empty host belongs to a cluster that runs: name one of its hosts with --join")
+        raise click.UsageError("an --empty host must join a running cluster: name one of its hosts with --join")
     if bool(peers) == bool(join):
-        raise click.UsageError("give either --peer, for a host that the cluster is made with, or --join")
+        raise click.UsageError("give either --peer, for a founding host, or --join")
     if join:
         check_reachable(options["advertise"] or listen)
         return _serve(host=host, listen=listen, join=join, **options)
@@ -263,13 +268,12 @@ def host_command(
     callback=lambda context, option, given: _endpoints(given, "--parent"),
     required=True,
     metavar="HOST:PORT[,...]",
-    help="The host or learner to follow; further ones take over when it fails, or lacks a shard.",
+    help="The host or learner to replicate from. Further addresses are used if it fails or lacks a shard.",
 )
 def learner_command(**options: Any) -> int:
     """Start one learner: a read replica of all shards, fed by a voter host or by another learner.
 
-    Clients are told where it listens and read from it. One that listens on every address (0.0.0.0) needs
-    --advertise for that.
+    Clients discover its address and read from it. If it listens on 0.0.0.0, that requires --advertise.
     """
     return _serve(**options)
 
@@ -290,7 +294,7 @@ def _endpoints(given: tuple[str, ...], option: str) -> tuple[Endpoint, ...]:
 def check_reachable(place: Endpoint) -> None:
     """Others are told this place, and connect to it: it must name a host."""
     if place.is_everywhere:
-        raise click.UsageError(f"others cannot connect to {place}: say where they reach this host with --advertise")
+        raise click.UsageError(f"others cannot connect to {place}: give this host's reachable address with --advertise")
 
 
 def _serve(

@@ -36,15 +36,27 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
 
 
 @click.command("sim")
-@click.option("--seed", type=click.IntRange(min=0), default=1, show_default=True, help="What happens follows from it.")
-@click.option("--seeds", type=click.IntRange(min=1), default=1, metavar="COUNT", help="So many seeds, from --seed on.")
+@click.option(
+    "--seed",
+    type=click.IntRange(min=0),
+    default=1,
+    show_default=True,
+    help="The random seed, which determines the whole run.",
+)
+@click.option(
+    "--seeds",
+    type=click.IntRange(min=1),
+    default=1,
+    metavar="COUNT",
+    help="The number of consecutive seeds to run, starting at --seed.",
+)
 @click.option("--hosts", type=host_count, default="3", show_default=True, metavar="1|3|5", help="Voter hosts.")
 @click.option(
     "--spares",
     type=click.IntRange(0, 8),
     default=0,
     show_default=True,
-    help="Further hosts; voters come and go then.",
+    help="The number of spare hosts; enables membership changes.",
 )
 @click.option("--shards", type=click.IntRange(1, SHARDS_MAX), default=2, show_default=True, help="Shards.")
 @click.option("--learners", type=tiers, default="1,1", show_default=True, metavar="N,N,...", help="Learners per tier.")
@@ -55,14 +67,18 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
     show_default=True,
     help="Simulated time with faults; then everything is healed and must recover.",
 )
-@click.option("--upgrades", is_flag=True, help="Begin with older programs, and upgrade them one by one.")
+@click.option("--upgrades", is_flag=True, help="Start with older versions, and do a rolling upgrade.")
 @click.option("--trace", is_flag=True, help="Print who sent what to whom, what changed, and every fault.")
-@click.option("--shrink", is_flag=True, help="If the seed breaks a promise, look for the fewest faults that do it.")
+@click.option(
+    "--shrink",
+    is_flag=True,
+    help="If the seed violates a guarantee, search for the smallest set of faults that reproduces it.",
+)
 @click.option(
     "--only-faults",
     callback=_fault_numbers,
     metavar="N,N,...|none",
-    help="Let only these of the seed's faults strike, by their numbers in its trace.",
+    help="Inject only these of the seed's faults, numbered as in its trace.",
 )
 @click.option(
     "--kinds",
@@ -71,8 +87,10 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
     help='Only faults of these kinds, named as in the report: "crash leader,slow disk". Default: the seed chooses.',
 )
 @click.option("--watchers", type=click.IntRange(0, 64), default=0, help="Clients that watch and follow keys.")
-@click.option("--readers", type=click.IntRange(0, 64), default=0, help="Clients that read at replicas with bounds.")
-@click.option("--disaster", is_flag=True, help="In the end a majority is lost for good, and the rest is recovered.")
+@click.option(
+    "--readers", type=click.IntRange(0, 64), default=0, help="Clients that read from replicas with bounded staleness."
+)
+@click.option("--disaster", is_flag=True, help="At the end, lose a majority permanently and force-recover the cluster.")
 @click.option("--locks", is_flag=True, help="Clients also take locks and keep keys that expire.")
 @click.option("--contention", is_flag=True, help="Clients also compete for keys with transact, add and delete_prefix.")
 @click.option("--transactions", is_flag=True, help="Clients also run transactions across shards and take backups.")
@@ -86,13 +104,16 @@ def _kinds(_context: click.Context, _option: click.Parameter, text: str | None) 
 )
 @click.option("--probes", is_flag=True, help="An operator probes readiness, which is checked, and compacts logs.")
 @click.option("--empty-disks", is_flag=True, help="First found a separate cluster, and empty any subset of its disks.")
-@click.option("--crowded", is_flag=True, help="More tasks than may call at a time, slow lines, and low limits.")
+@click.option(
+    "--crowded", is_flag=True, help="Overload the clients: more tasks than call slots, slow connections and low limits."
+)
 @json_flag("Print one JSON object per seed.")
 def sim_command(seed: int, seeds: int, trace: bool, shrink: bool, as_json: bool, **world: Any) -> int:
-    """Run a cluster in the simulated world and check its promises.
+    """Simulate a cluster with faults and check its guarantees.
 
-    The hosts are the real ones; clock, network and disks are simulated and fail as the seed says. Equal
-    options give equal trace hashes. A broken promise ends with exit code 1 and how to see it again.
+    The hosts run the production code. Clocks, network and disks are simulated, and the seed determines how they fail,
+    so the same options give the same trace hash. On a violation the exit code is 1, and the command that reproduces it
+    is printed.
     """
     insist_on_assertions("the simulator")
     from shardraft.server.collector import spare_the_collector
@@ -112,7 +133,7 @@ def sim_command(seed: int, seeds: int, trace: bool, shrink: bool, as_json: bool,
         else:
             print("\n".join(report.lines()))
     if seeds > 1:
-        print(f"{seeds - failed} of {seeds} seeds kept every promise", file=sys.stderr)
+        print(f"{seeds - failed} of {seeds} seeds passed", file=sys.stderr)
     return EXIT_REFUSED if failed else 0
 
 

@@ -187,7 +187,7 @@ def _print_tls(hosts: Sequence[dict[str, int]]) -> None:
 def room_in_words(host: StatusReply) -> str:
     """Why a host has little room, and what comes of it."""
     refused = f"; it refuses {host.room.refused.name.lower()} where no other host can lead" if host.room.refused else ""
-    return f"host {host.host} has little room: {host.room.reason}{refused}"
+    return f"host {host.host} is low on disk space: {host.room.reason}{refused}"
 
 
 def _free(host: StatusReply) -> str:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 @click.command("transfer")
 @click.option("--shard", type=positive_id, metavar="N", help="The shard to transfer.")
 @click.option("--all", "all_shards", is_flag=True, help="Every shard in which that host votes.")
-@click.option("--to", "host", type=positive_id, required=True, metavar="HOST", help="The id of the host.")
+@click.option("--to", "host", type=positive_id, required=True, metavar="HOST", help="The id of the new leader's host.")
 @json_option
 @target_options
 def transfer_command(
@@ -64,7 +64,7 @@ async def _shards_on(router: Router, host: HostId) -> list[ShardId]:
 
 
 async def _transfer(router: Router, shard: ShardId, host: HostId, report: Report) -> None:
-    report.say(f"shard {shard}: handing over to host {host}")
+    report.say(f"shard {shard}: transferring leadership to host {host}")
     began = time.monotonic()
     try:
         reply = await router.admin.transfer(shard, host)

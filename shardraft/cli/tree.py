@@ -85,11 +85,15 @@ async def _look(router: Router) -> ClusterView:
 
 
 @click.command("tree")
-@click.option("--watch", "-w", is_flag=True, help="Draw it again and again, until Ctrl-C.")
+@click.option("--watch", "-w", is_flag=True, help="Refresh until Ctrl-C.")
 @click.option(
-    "--interval", type=click.FloatRange(0.05, 3600), default=1.0, metavar="SECONDS", help="How often --watch looks."
+    "--interval",
+    type=click.FloatRange(0.05, 3600),
+    default=1.0,
+    metavar="SECONDS",
+    help="The seconds between refreshes of --watch.",
 )
-@json_flag("Print JSON; with --watch, one line for each look.")
+@json_flag("Print JSON; with --watch, one line per refresh.")
 @target_options
 def tree_command(
     watch: bool, interval: float, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float
@@ -100,9 +104,9 @@ def tree_command(
     shardraft tree
     shardraft tree --watch
 
-    Lag counts the entries that are committed and not yet applied there. Age is how old the learner's state is at
-    most: each is asked to prove it anew, so it grows only where a learner is behind or cut off from the leaders.
-    The exit code is 3 when nobody can be reached.
+    Lag is the number of committed entries that the learner has not applied. Age is an upper bound on how old its data
+    is. Each learner refreshes that bound for this command, so it is high only if the learner is behind or cut off from
+    the leaders. The exit code is 3 if no process is reachable.
     """
     target = target_of(endpoints, timeout_seconds)
     if watch:

@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 @click.command("watch")
 @click.argument("prefix", default="")
 @click.option("--key", metavar="KEY", help="Watch this one key instead of a prefix.")
-@click.option("--follow", is_flag=True, help="Print the present keys first, then each change.")
-@click.option("--token", metavar="TOKEN", help="Go on where an earlier watch of the same keys stopped.")
+@click.option("--follow", is_flag=True, help="Print the current keys first, then each change.")
+@click.option("--token", metavar="TOKEN", help="Resume an earlier watch of the same keys.")
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Stop after this many changes.")
 @click.option(
     "--outage",

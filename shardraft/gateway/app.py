@@ -26,11 +26,11 @@ class Gateway:
     """A cluster over HTTP, as an ASGI app: ``app.mount("/store", Gateway("10.0.0.1:7400"))``.
 
     ``endpoints`` and ``timeout_seconds`` are as for ``open_router``. ``near`` is the host or learner that the gateway
-    stands for: it answers reads where it can, and ``/readyz`` and ``/metrics`` speak of it alone. ``allowed_hosts``
-    are the names that callers may use beside addresses and "localhost".
+    represents: it answers reads where it can, and ``/readyz`` and ``/metrics`` describe it alone. ``allowed_hosts`` are
+    the names to accept in the Host header, besides addresses and "localhost".
 
-    With ``certificates``, as for ``open_router``, callers need theirs too, which only ``shardraft gateway`` can see.
-    A program that mounts it checks its callers itself, and says ``takes_plain``: they then have the gateway's rights.
+    With ``certificates``, callers need client certificates too, but a mounted gateway cannot see those. Authenticate
+    callers in your application and pass ``takes_plain=True``; they then have the gateway's rights.
 
     ``tunnel`` and ``tunnel_allow`` are ``--http-tunnel`` and ``--http-tunnel-allow`` (docs/tunnel.md).
 
@@ -99,7 +99,7 @@ class Gateway:
         return backend
 
     def end_streams(self) -> None:
-        """End all watches and refuse further ones: a server that is to stop waits for them otherwise."""
+        """End all watches and refuse new ones, so that a server that is shutting down does not wait for them."""
         self._is_stopping = True
         for stream in self._streams:
             stream.cancel()

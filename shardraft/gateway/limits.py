@@ -17,10 +17,10 @@ DURATION_BOUNDS_SECONDS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.0
 
 @attrs.frozen(slots=True, kw_only=True)
 class GatewayLimits:
-    """The first group holds wherever the app is mounted, the second in the gateway's own server."""
+    """The limits of a gateway. Those from ``connections_max`` on apply only in its own server, not when mounted."""
 
     requests_max: int = 1024
-    """Requests under way, probes aside; more get 503."""
+    """Requests in flight, not counting probes; further ones get 503."""
     streams_max: int = 4096
     """Watches, and callers that wait for a lock; more get 503."""
     tunnels_max: int = 2048
@@ -30,16 +30,16 @@ class GatewayLimits:
     body_silence_ms_max: int = 5_000
     """A body of which nothing arrives for this long gets 408."""
     body_ms_max: int = 60_000
-    """So does one that takes this long in all."""
+    """A body that takes longer than this in total gets 408."""
     listings_max: int = 16
     """Pages of keys that are being read; further ones wait, and get 503 when their timeout passes."""
     lag_ms_max: int = 1_000
-    """No changes are fetched for a watcher that has not taken the last ones within this long, until it has."""
+    """A watch whose client has not read for this long is paused until it does."""
     heartbeat_ms: int = 25_000
-    """A quiet watch says where it stands this often, which also keeps proxies from closing it."""
+    """An idle watch sends its position this often, which also keeps proxies from closing it."""
 
     connections_max: int = 8192
-    """A further connection takes the place of the one that has been idle longest."""
+    """Open connections; a further one replaces the connection that has been idle longest."""
     head_bytes_max: int = 32 << 10
     """The request line and headers; more gets 431."""
     head_ms_max: int = 5_000
@@ -47,7 +47,7 @@ class GatewayLimits:
     idle_ms_max: int = 120_000
     """A connection without a request is closed after this long, which is longer than most proxies keep theirs."""
     unread_ms_max: int = 30_000
-    """A caller that does not read on for this long is cut off."""
+    """A client that stops reading for this long is disconnected."""
     pipelined_max: int = 16
     """Requests that wait behind another on one connection; it is closed after the answer to the last of them."""
 
@@ -76,7 +76,7 @@ class Usage:
             self.streams += 1
         else:
             if self.requests >= self._limits.requests_max:
-                raise Overloaded(f"this gateway has {self.requests} requests under way, which is its limit")
+                raise Overloaded(f"this gateway has {self.requests} requests in flight, which is its limit")
             self.requests += 1
 
     def leave(self, seconds: float, *, is_stream: bool) -> None:
@@ -90,5 +90,5 @@ class Usage:
     def hold(self, more_bytes: int) -> None:
         """Raises ``Overloaded``; a negative number gives bytes back."""
         if self.held_bytes + more_bytes > self._limits.held_bytes_max:
-            raise Overloaded("this gateway holds as many large values as it may; small ones still pass")
+            raise Overloaded("this gateway has reached its memory limit for large values (held_bytes_max): try again")
         self.held_bytes += more_bytes

@@ -71,7 +71,7 @@ async def apply_batch(request: HttpRequest, writes: Sequence[Put | Delete | Keep
     if lock is None and fencing is None:
         return await request.router.batch(writes, timeout_seconds=request.timeout_seconds)
     if lock is None or fencing is None:
-        raise InvalidArgument("lock and fencing go together")
+        raise InvalidArgument("the parameters lock and fencing must be given together")
     key = await _key_of_holder(request, lock)
     try:
         guard = Keep(key, if_revision=fencing)

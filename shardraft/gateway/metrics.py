@@ -33,10 +33,10 @@ COUNTERS: Final = {
     "log_truncations_total": "Times that uncommitted entries gave way to those of a new leader.",
     "state_flushes_total": "Flushes of the write buffer to disk.",
     "state_buffer_bytes": "Applied writes that are not flushed yet.",
-    "copies_made_total": "Full copies of a shard begun here for another replica.",
-    "copies_received_total": "Full copies of a shard received.",
-    "copy_chunks_received_total": "Chunks of full copies received.",
-    "copies_failed_total": "Full copies that could not be made or stored here.",
+    "copies_made_total": "Snapshot transfers started from this process.",
+    "copies_received_total": "Snapshots received.",
+    "copy_chunks_received_total": "Snapshot chunks received.",
+    "copies_failed_total": "Snapshots that could not be created or stored here.",
     "transactions_committed_total": "Cross-shard transactions that this host coordinated and committed.",
     "transactions_conflicted_total": "Cross-shard transactions coordinated here in which a condition failed.",
     "transactions_aborted_total": "Cross-shard transactions that this host aborted for the client to retry.",
@@ -44,8 +44,8 @@ COUNTERS: Final = {
 }
 """What the named counters of a status reply mean (``host.counters``)."""
 TLS_GAUGES: Final = {
-    "certificate_end_timestamp_seconds": "When the certificate of this process ends.",
-    "certificate_warning": "1 when it ends soon, or its new files cannot be used.",
+    "certificate_end_timestamp_seconds": "When the certificate of this process expires.",
+    "certificate_warning": "1 if the certificate expires soon or failed to reload.",
     "plain_connections": "Connections to this process without TLS.",
     "tls_required": "1 if this process refuses connections without TLS.",
 }
@@ -67,7 +67,7 @@ _OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]
     "feature_level": ("The feature level in use.", lambda reply: reply.level.in_use),
     "disk_free_bytes": ("Free disk space for data.", lambda reply: reply.room.free_bytes),
     "disk_refusing": ("1 while writes are refused for lack of disk space.", lambda reply: bool(reply.room.refused)),
-    "tree_tier": ("The place in the read tree; 0 is a voter host.", lambda reply: reply.tier),
+    "tree_tier": ("The tier in the read tree; 0 is a voter host.", lambda reply: reply.tier),
     "tree_has_parent": ("1 while a learner has a parent.", lambda reply: bool(reply.parent) if reply.tier else None),
     "tree_children": ("Learners fed by this process.", lambda reply: sum(each.connected for each in reply.children)),
     "tree_child_lag_entries": (
@@ -141,7 +141,9 @@ def _of_cluster(view: ClusterView) -> Iterator[Metric]:
 
 
 def _of_processes(replies: Sequence[StatusReply], unreachable: int) -> Iterator[Metric]:
-    yield _family("processes_unreachable", "Processes that this gateway speaks for and cannot ask.", {(): unreachable})
+    yield _family(
+        "processes_unreachable", "Processes that this gateway represents and cannot reach.", {(): unreachable}
+    )
     for name, (text, of_process) in _OF_PROCESSES.items():
         yield _family(name, text, {(reply.host,): of_process(reply) for reply in replies})
     shards = [(reply.host, shard) for reply in replies for shard in reply.shards]
@@ -179,7 +181,7 @@ def _syncs(replies: Sequence[StatusReply]) -> Metric:
 def _of_gateway(backend: Backend) -> Iterator[Metric]:
     usage = backend.usage
     for name, text, value in (
-        ("http_requests_in_flight", "Requests under way, without watches and probes.", usage.requests),
+        ("http_requests_in_flight", "Requests in flight, without watches and probes.", usage.requests),
         ("http_streams", "Open watches, and callers that wait for a lock.", usage.streams),
         ("http_held_bytes", "Large bodies that are being received or sent.", usage.held_bytes),
         ("http_client_errors_total", "Answers with a status of 400 to 499.", usage.client_errors),

@@ -112,7 +112,7 @@ _HEADERS: Final = {
     "Shardraft-Revision": (_INTEGER, "The key's revision."),
     "Shardraft-Index": (_INTEGER, "How far the replica had applied its log."),
     "Shardraft-Tier": (_INTEGER, "The tier that answered; 0 is a voter."),
-    "Shardraft-Age": (_NUMBER, "The answer is at most so many seconds old; absent where that is not proved."),
+    "Shardraft-Age": (_NUMBER, "An upper bound on the data's age, in seconds; absent if unknown."),
     "Shardraft-Token": (_TEXT, "A read with this as `at_least` sees the write, at any tier."),
 }
 _REVISION: Final = ("ETag", "Shardraft-Revision")
@@ -132,17 +132,17 @@ ANSWERS: Final = {
     "Revisions": _answer(
         "The batch was applied; one revision per operation.", _object({"revisions": _list(_INTEGER)}), "Shardraft-Token"
     ),
-    "Kept": _answer("The key lives so long from now.", _object({"ttl_seconds": _NUMBER})),
+    "Kept": _answer("The key has the new TTL.", _object({"ttl_seconds": _NUMBER})),
     "Total": _answer(
         "The number right after the addition.", _object({"value": {"type": "integer"}}), "Shardraft-Token"
     ),
     "Events": _answer(
         "`ready`, then `put` and `delete` with an Item, or `error` with a Problem.", {}, media_type=EVENTS
     ),
-    "Lease": _answer("The lock is held, for so long from when the request was sent.", _named("Lease")),
+    "Lease": _answer("The lock is held for the TTL, counted from when the request was sent.", _named("Lease")),
     "Holder": _answer("Who holds the lock, and how many wait.", _named("Holder")),
     "Tree": _answer("Every host and learner that answers.", _named("Tree")),
-    "Status": _answer("Leaders, and what each process says.", _named("Status")),
+    "Status": _answer("The leaders, and the status of each process.", _named("Status")),
     "Health": _answer("The verdict, also when it is a bad one.", _named("Health")),
     "Text": _answer("Lines of text.", _TEXT, media_type="text/plain"),
     "Document": _answer("A description of this interface.", {"type": "object"}),
@@ -159,7 +159,7 @@ _PROBLEMS: Final = {
     415: "The body is a form, is encoded, or is not expected.",
     416: "The range selects no part of the value.",
     431: "The request line and headers are too large.",
-    501: "Some hosts run a program that cannot do this.",
+    501: "Some hosts run a version that does not support this request.",
     503: "Nothing was done; try again.",
     504: "It is unknown whether the write was applied.",
 }

@@ -81,7 +81,7 @@ _ETAG: Final = _text(
 KEY: Final = Parameter(
     "key",
     _NAME,
-    "Counts instead of the key in the path: for keys such as `.` and `..`, which clients rewrite there.",
+    "Overrides the key in the path: for keys such as `.` and `..`, which clients rewrite there.",
 )
 PREFIX: Final = Parameter("prefix", _BYTES, "Only keys that begin with this.")
 TIMEOUT: Final = Parameter(
@@ -90,13 +90,17 @@ TIMEOUT: Final = Parameter(
 POLICY: Final = Parameter(
     "policy", _one_of("linearizable", "stale"), "`stale` takes whatever a replica has, and needs no majority."
 )
-MAX_AGE: Final = Parameter("max_age", _seconds(0, 10**9), "Proved to be at most so many seconds old.")
+MAX_AGE: Final = Parameter("max_age", _seconds(0, 10**9), "The maximum age of the data, in seconds.")
 AT_LEAST: Final = Parameter("at_least", _OPAQUE, "Not older than the write whose answer had this `Shardraft-Token`.")
-LIMIT: Final = Parameter("limit", _whole(1, 10_000), "Keys of one page, 1,000 by default; large values make it fewer.")
-CURSOR: Final = Parameter("cursor", _OPAQUE, "Go on after the page that had this cursor.")
+LIMIT: Final = Parameter(
+    "limit", _whole(1, 10_000), "The maximum number of keys in a page, 1,000 by default; fewer if values are large."
+)
+CURSOR: Final = Parameter("cursor", _OPAQUE, "Continue after the page that returned this cursor.")
 KEYS_ONLY: Final = Parameter("keys_only", _FLAG, "Leave the values out.")
 TOKEN: Final = Parameter("token", _OPAQUE, "Resume after the event with this id.")
-LAST_EVENT: Final = Parameter("Last-Event-ID", _OPAQUE, "As `token`, and counts before it.", is_header=True)
+LAST_EVENT: Final = Parameter(
+    "Last-Event-ID", _OPAQUE, "The same as `token`, and takes precedence over it.", is_header=True
+)
 HEARTBEAT: Final = Parameter(
     "heartbeat", _one_of("id", "event"), "What an idle watch sends: only an id (the default), or a `heartbeat` event."
 )
@@ -108,7 +112,9 @@ CAN_STOP: Final = Parameter("can_stop", _whole(1, 2**32 - 1), "Also check whethe
 WAIT: Final = Parameter("wait", _seconds(0, 86_400), "Seconds to wait in line; by default not at all.")
 HOLDER: Final = Parameter("holder", _BYTES, "What others are told of who holds the lock.")
 LOCK: Final = Parameter("lock", _NAME, "Only while this lock is held under `fencing`.")
-FENCING: Final = Parameter("fencing", _whole(1, INTEGER_MAX), "The number under which the lock was taken.")
+FENCING: Final = Parameter(
+    "fencing", _whole(1, INTEGER_MAX), "The fencing number that was returned when the lock was acquired."
+)
 OWN_FENCING: Final = attrs.evolve(FENCING, is_required=True)
 IF_REVISION: Final = Parameter("if_revision", _whole(0, INTEGER_MAX), "Only if the key is at this revision; 0: absent.")
 IF_ABSENT: Final = Parameter("if_absent", _FLAG, "Only if the key does not exist.")

@@ -89,7 +89,9 @@ class BoundedProtocol(HttpToolsProtocol):
             del self._idle[oldest]
             self.connections.discard(oldest)
             if oldest is self:
-                self._refuse(Problem(503, "overloaded", "this gateway has as many connections as it may"))
+                self._refuse(
+                    Problem(503, "overloaded", "this gateway has reached its connection limit (connections_max)")
+                )
             oldest.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -135,7 +137,7 @@ class BoundedProtocol(HttpToolsProtocol):
                 method = self.parser.get_method()
                 lines = [b"%s: %s\r\n" % header for header in self.headers if header[0] != b"upgrade"]
                 if len(lines) == len(self.headers):
-                    raise Problem(400, "malformed", "this gateway is no proxy") from None
+                    raise Problem(400, "malformed", "this gateway is not a proxy") from None
                 data = b"".join([method, b" ", self.url, b" HTTP/1.1\r\n", *lines, b"\r\n", data[upgrade.args[0] :]])
                 self.parser = httptools.HttpRequestParser(self)
 

@@ -100,7 +100,7 @@ class RoomWatch:
         if leading is None or leading.handover.makes_way or (self._deletes_fit and voter.only_deletes(request)):
             return None
         what = "deletes only" if self._deletes_fit else "no writes"
-        text = f"host {self._host} takes {what}, and no other has more room: {self._reason()}"
+        text = f"host {self._host} takes {what}, and no other host has more disk space: {self._reason()}"
         return Overloaded(text, retry_after_ms=RETRY_MS, shard=voter.shard)
 
     def _reason(self) -> str:

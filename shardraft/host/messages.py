@@ -187,9 +187,6 @@ class TransactionMessage:
 ROUND_CHANGES_MAX: Final = 4_096
 """Changes in one Round, and exceptions in one RoundReply; further ones follow with the next. More are refused."""
 
-CopyMessage: TypeAlias = CopyChunk | OrderedChunk | CopyReply | CopyOrder | CopyOrderReply
-"""What replicas of a shard tell each other of full copies."""
-
 PeerMessage: TypeAlias = ShardMessage | Round | RoundReply | LevelNotice | Ask | Proof | TransactionMessage
 """What travels between voter hosts."""
 

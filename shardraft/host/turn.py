@@ -247,6 +247,14 @@ class DiskSpaceNote:
 
 
 @attrs.frozen(slots=True)
+class ShardForceRecovered:
+    """An operator force-recovered ``shard``, which continues at ``index``. Acknowledged writes may be lost."""
+
+    shard: ShardId
+    index: int
+
+
+@attrs.frozen(slots=True)
 class OutdatedBackup:
     """A client of an older version fetched a snapshot of a shard that takes part in transactions."""
 
@@ -268,6 +276,7 @@ HostNote: TypeAlias = (
     | LearnerNote
     | CopyNote
     | CopyImpossible
+    | ShardForceRecovered
     | OutdatedBackup
     | ReplicaStopped
     | ReplicaJoined

@@ -133,7 +133,9 @@ def remove(parts: set[Path]) -> None:
 def _check_ports(layout: Layout) -> None:
     for place in layout.places:
         if not port_is_free(place.endpoint.port):
-            raise click.UsageError(f"{place.name} belongs on {place.endpoint}, and another program listens there")
+            raise click.UsageError(
+                f"{place.name} needs the address {place.endpoint}, but another program listens there"
+            )
 
 
 def _make(wish: Wish) -> Layout:

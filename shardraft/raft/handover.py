@@ -71,7 +71,7 @@ class Handover:
         if target is None:
             raise Conflict("no other voter was heard for an election timeout", shard=raft.shard)
         if replica is not None and target.lacks_room and not raft.lacks_room:
-            text = f"the host of replica {replica} has too little room on its disk to lead"
+            text = f"the host of replica {replica} has too little disk space to lead"
             raise Conflict(text, shard=raft.shard)
         self._begin(target.replica, keep)
 

@@ -235,7 +235,9 @@ class ServerProcess:
 
     def _end_at_once(self) -> None:
         """The disk hangs inside a write, and waiting for it, or closing its files under it, would hang as well."""
-        self._telemetry.fail(StorageError("the disk does not answer; ending without it, nothing promised is lost"))
+        self._telemetry.fail(
+            StorageError("the disk does not respond; exiting without it, and no acknowledged write is lost")
+        )
         os._exit(EXIT_FAILED)
 
     async def _reload_on_hangup(self, hangups: AsyncIterator[int]) -> None:

@@ -72,7 +72,7 @@ def _text_of(path: Path) -> str:
         return data.decode("utf-16" if is_wide else "utf-8-sig")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"line {line} is no {error.encoding}: save the file as UTF-8") from None
+        raise ValueError(f"line {line} is not valid {error.encoding}: save the file as UTF-8") from None
 
 
 def _check_depth(text: str) -> None:

@@ -305,8 +305,8 @@ class Connections:
         in_use = self._host.levels.in_use
         if known < in_use:
             text = (
-                f"this cluster uses feature level {in_use}, and the program of host {host} knows level {known}: "
-                f"start host {host} with the program of the other hosts"
+                f"this cluster uses feature level {in_use}, but the version of host {host} supports only level "
+                f"{known}: upgrade host {host} to the version of the other hosts"
             )
             raise ProtocolError(ErrorCode.UNIMPLEMENTED, text)
 

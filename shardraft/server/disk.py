@@ -103,5 +103,5 @@ def as_storage_error(error: BaseException) -> StorageError:
     if isinstance(error, StorageError):
         return error
     return StorageError(
-        f"the disk failed ({type(error).__name__}: {error}); the process ends and promises nothing more"
+        f"the disk failed ({type(error).__name__}: {error}); the process exits without acknowledging further writes"
     )

@@ -167,7 +167,9 @@ class PlaceChecks:
         """Look there in the background; ``refuse`` answers if the host that is named does not."""
         assert self._nursery is not None, "clients are served once checks can run"
         if self._under_way == CHECKS_AT_ONCE_MAX:
-            refuse(request.request_id, Overloaded(f"{CHECKS_AT_ONCE_MAX} places are being looked at"))
+            refuse(
+                request.request_id, Overloaded(f"{CHECKS_AT_ONCE_MAX} addresses are already being checked: try again")
+            )
             return
         self._under_way += 1
         self._nursery.start_soon(self._check, request, connection, refuse)

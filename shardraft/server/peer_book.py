@@ -16,7 +16,7 @@ from shardraft.wire.hello import Hello, Role
 _FORMAT_VERSION: Final = 1
 _FILE_NAME: Final = "peers.json"
 _AFTER_RESTORE: Final = {
-    Role.CLIENT: "open a new client (restart the program), and read afresh what it remembers",
+    Role.CLIENT: "open a new client (restart the program), and read any cached data again",
     Role.PEER: "stop the host, and start it on a directory that shardraft restore made with this cluster's --ticket",
     Role.LEARNER: "stop the learner, and start it on an empty data directory",
 }

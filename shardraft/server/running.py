@@ -196,7 +196,9 @@ class Running:
             shards=len(self._host.replicas),
         )
         if not self._endpoint:
-            reason = f"nobody can connect to {self._options.place}: say where this process is reached with --advertise"
+            reason = (
+                f"nobody can connect to {self._options.place}: give this process's reachable address with --advertise"
+            )
             self._telemetry.warn("not-offered-to-clients", reason=reason)
 
     def _host_of(self, shard: ShardId, replica: ReplicaId) -> HostId:

@@ -20,6 +20,7 @@ from shardraft.host.turn import (
     HostNote,
     OutdatedBackup,
     ReplicaStopped,
+    ShardForceRecovered,
     TransactionOutcomeLost,
 )
 from shardraft.learner.ready import WHOLE_LINK, LearnerNote
@@ -182,7 +183,7 @@ class Telemetry:
             return logging.DEBUG
         if isinstance(note, ReplicaStopped | StateLost | TransactionOutcomeLost):
             return logging.ERROR
-        if isinstance(note, DiskSpaceNote):
+        if isinstance(note, DiskSpaceNote | ShardForceRecovered):
             return logging.WARNING
         if isinstance(note, CopyImpossible):
             # It is tried again for as long as somebody needs it: the first time is told, and each round one.

@@ -185,10 +185,10 @@ def read_backup(path: str | os.PathLike[str], advance: Advance = lambda count: N
     with path.open("rb") as file:
         lead = file.read(len(MAGIC) + _VERSION.size)
         if lead[: -_VERSION.size] != MAGIC:
-            raise StorageError(f"{path} is no backup; a file of shardraft export is read by shardraft import")
+            raise StorageError(f"{path} is not a backup; for a file from shardraft export, use shardraft import")
         (version,) = _VERSION.unpack_from(lead, len(MAGIC))
         if version not in (1, FORMAT_VERSION):
-            raise StorageError(f"{path} has a later format than this program knows: use the program that made it")
+            raise StorageError(f"{path} has a newer format than this version supports: use the version that wrote it")
         reader = _Reader(file, advance)
         reader.hash.update(lead)
         try:

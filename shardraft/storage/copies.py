@@ -230,7 +230,7 @@ def no_room(shard: ShardId, size: str, room_bytes: int) -> CopyFailed:
     """What to raise when a copy does not fit."""
     return CopyFailed(
         f"a copy of shard {shard} takes {size}, and the disk has {in_mib(room_bytes)} "
-        "above what is kept free for the log and the state: make room"
+        "above what is kept free for the log and the state: free some disk space"
     )
 
 

@@ -180,7 +180,7 @@ class Environment:
 def explain_failure(path: Path, error: Exception) -> str:
     """What to say when a write to ``path`` failed, after which nothing may be written there."""
     if getattr(error, "code", getattr(error, "errno", 0)) == errno.ENOSPC or _disk_is_full(path):
-        return f"the disk under {path} is full, {KEPT}: make room and start the host again"
+        return f"the disk under {path} is full, {KEPT}: free some disk space and start the host again"
     return (
         f"writing to {path} failed ({error}), {KEPT}: this host stops, since after a failed sync "
         "a later one may lie; check the disk, then start it again"

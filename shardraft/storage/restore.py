@@ -59,11 +59,13 @@ class Restore:
         try:
             restore = cls(backup, tuple(hosts), *_TICKET.unpack(base64.b32decode(ticket.upper())[:-_SEAL_BYTES]))
         except (ValueError, struct.error):
-            raise InvalidArgument("this is no ticket: give all that the restore of the first host printed") from None
+            raise InvalidArgument(
+                "invalid restore ticket: give the whole ticket that the restore of the first host printed"
+            ) from None
         if restore.ticket != ticket:
-            raise InvalidArgument("the ticket is mistyped, or was drawn for another backup or other --peer ids")
+            raise InvalidArgument("the ticket is mistyped, or was issued for another backup or other --peer ids")
         if wall_us - restore.drawn_us > TICKET_SECONDS_MAX * 1_000_000:
-            raise InvalidArgument("the ticket is older than a day: restore all hosts anew, the first without --ticket")
+            raise InvalidArgument("the ticket is older than a day: restore all hosts again, the first without --ticket")
         return restore
 
     @property

@@ -122,7 +122,7 @@ def _copy_compactly(places: DataDirectory, limits: Limits) -> None:
         if needed_bytes > places.free_bytes():
             raise StorageError(
                 f"the state holds {in_mib(needed_bytes)} and the disk has {in_mib(places.free_bytes())} for its copy: "
-                "make room, or replace this host by a new one"
+                "free some disk space, or replace this host by a new one"
             )
         state.lmdb.copy(str(places.copies), compact=True)
     finally:

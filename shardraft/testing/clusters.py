@@ -46,11 +46,11 @@ def cluster(
     config: Tables | None = None,
     tls: bool = False,
 ) -> _Starting:
-    """An empty cluster that works, for ``async with`` (trio, asyncio) or ``with``; nothing of it is left afterwards.
+    """Start a temporary, empty cluster. Use ``async with`` (trio, asyncio) or ``with``; leaving deletes its data.
 
-    ``learners``: how many, or how many in each tier. ``config``: the tables of a configuration file, as
-    ``{"limits": {"value_bytes_max": 2 << 20}}``. Raises ``InvalidArgument`` for a cluster that cannot be.
-    With ``tls`` it lets in only routers that have its ``certificates``.
+    ``learners`` is the number of learners, or the number in each tier. ``config`` has the tables of a configuration
+    file, such as ``{"limits": {"value_bytes_max": 2 << 20}}``. With ``tls``, routers need the cluster's
+    ``certificates``. Raises ``InvalidArgument`` for invalid arguments.
     """
     try:
         check_host_count(hosts)
@@ -75,26 +75,27 @@ class _Processes:
 
     @property
     def endpoints(self) -> list[str]:
-        """Where the voter hosts listen: what ``open_router`` takes."""
+        """The addresses of the voter hosts, for ``open_router``."""
         return [str(place.endpoint) for place in self._layout.hosts]
 
     @property
     def endpoint(self) -> str:
-        """The same as one text, for ``SHARDRAFT_ENDPOINT`` and ``--endpoint``."""
+        """The same addresses as one string, for ``SHARDRAFT_ENDPOINT`` and ``--endpoint``."""
         return ",".join(self.endpoints)
 
     @property
     def certificates(self) -> Path | Literal[False]:
-        """An administrator's, for ``open_router``; the CA is in the folder above. False without TLS."""
+        """The directory of an administrator's certificate, or False without TLS. Its parent has the CA."""
         folder = self.data_dir / "certificates" / "admin"
         return folder if folder.exists() else False
 
     @property
     def pids(self) -> dict[HostId, int]:
-        """The hosts and learners that run, and the process of each."""
+        """The process id of each running host and learner."""
         return {host: fork.pid for host, fork in self._forks.items() if fork.returncode is None}
 
     def endpoint_of(self, host: HostId) -> str:
+        """The address of one host or learner."""
         return str(self._place(host).endpoint)
 
     def log_of(self, host: HostId) -> str:
@@ -115,7 +116,7 @@ class BlockingCluster(_Processes):
     """A running cluster, as ``with cluster()`` gives it."""
 
     def leader(self, key: bytes | None = None) -> HostId:
-        """The host that leads the shard of ``key``, or without one the most shards. Waits for an election."""
+        """The host that leads the shard of ``key``, or without a key the most shards. Waits for an election."""
         shard = None if key is None else self._shard_of(key)
         looks = self._looks("no leader was elected")
         while True:
@@ -126,19 +127,19 @@ class BlockingCluster(_Processes):
                 raise Unavailable("there is no leader, and no majority to elect one: restart a host")
 
     def kill_leader(self, key: bytes | None = None) -> HostId:
-        """Kill ``leader(key)``, and say who that was. The others elect a new one meanwhile."""
+        """Kill ``leader(key)`` and return its id, without waiting for the next election."""
         host = self.leader(key)
         self.kill(host)
         return host
 
     def kill(self, host: HostId) -> None:
-        """End a host or learner as ``kill -9`` does. It stays down until ``restart``."""
+        """Kill a host or learner with SIGKILL. It stays down until ``restart``."""
         fork = self._forks.pop(self._place(host).host, None)
         if fork is not None:
             fork.close()
 
     def restart(self, host: HostId) -> None:
-        """Start a host or learner again from its data, and wait until it answers. One that runs is killed first."""
+        """Restart a host or learner from its data, killing it first if it runs, and wait until it answers."""
         self.kill(host)
         self._launch(host)
         looks = self._looks(f"host {host} does not answer")

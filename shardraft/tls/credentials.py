@@ -59,7 +59,7 @@ class Certificate:
         if now > self.ends:
             return f"{subject} has expired, on {date_of(self.ends)}"
         if self.ends - now < min(WARNING_SECONDS, (self.ends - self.begins) / 5):
-            return f"{subject} ends on {date_of(self.ends)}: renew it"
+            return f"{subject} expires on {date_of(self.ends)}: renew it"
         return ""
 
 
@@ -154,7 +154,7 @@ def _why(error: Exception) -> str:
     if isinstance(error, ssl.SSLError):
         if "MISMATCH" in str(error):
             return f"{KEY} is not the key of {CERTIFICATE}"
-        return f"{TRUSTED}, {CERTIFICATE} and {KEY} must be whole PEM files ({error})"
+        return f"{TRUSTED}, {CERTIFICATE} and {KEY} must be complete PEM files ({error})"
     if isinstance(error, OSError):
         return f"{Path(error.filename or '').name}: {error.strerror}"
     return str(error)

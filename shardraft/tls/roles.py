@@ -60,7 +60,7 @@ class Principal:
             )
         prefix = unquote_to_bytes(found[5] or "")
         if prefix and LOCKS.startswith(prefix):
-            raise InvalidArgument(f"the prefix {prefix!r} would take in everybody's locks")
+            raise InvalidArgument(f"the prefix {prefix!r} would include the locks of all clients")
         return cls(found[1], found[2] or found[4], int(found[3] or NO_HOST), prefix)
 
     def __str__(self) -> str:

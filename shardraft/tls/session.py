@@ -131,7 +131,7 @@ class TlsSession:
                 raise _denied(str(error)) from None
             cluster = self._credentials.certificate.principal.cluster
             if peer.principal.cluster != cluster:
-                raise _denied(f"the certificate {peer.principal} is of another cluster than {cluster}")
+                raise _denied(f"the certificate {peer.principal} belongs to another cluster than {cluster}")
             if not self._accepts and not peer.principal.host:
                 raise _denied(f"what answers has a client's certificate, {peer.principal}: is it an HTTP gateway?")
             self.peer = peer

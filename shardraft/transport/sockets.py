@@ -38,7 +38,7 @@ def check_listen_address(host: str, *, insecure: bool) -> None:
         return
     raise InvalidArgument(
         f"refusing to listen on {host or 'every address'}: anybody who can reach it could read and write everything; "
-        "require TLS with --certificates (see shardraft certificates), or say --insecure on a network that you trust"
+        "require TLS with --certificates (see shardraft certificates), or pass --insecure on a network that you trust"
     )
 
 

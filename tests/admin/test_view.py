@@ -163,7 +163,7 @@ def test_a_change_of_voters_is_told_with_how_far_the_new_ones_are() -> None:
     assert change(shard(1, "leader")) == ""
     assert change(shard(1, "leader", membership=STAGING, followers=(far,))) == "staging 9 (7 behind), then 3 leaves"
     copying = shard(1, "leader", membership=STAGING, followers=(copied,))
-    assert change(copying) == "staging 9 (gets a full copy), then 3 leaves"
+    assert change(copying) == "staging 9 (receiving a snapshot), then 3 leaves"
     assert change(shard(1, "leader", membership=JOINT)) == "joint: 1 2 3 -> 1 2 9"
 
 
@@ -190,14 +190,14 @@ def test_the_status_says_who_keeps_the_feature_level_from_rising() -> None:
     ]
     view = view_of(replies)
     assert level_in_words(view.level) == (
-        "feature level 0 is in use; 1 waits, since host 2 runs an older program, host 3 is held at 0, "
+        "feature level 0 is in use; 1 waits, since host 2 runs an older version, host 3 is held at 0, "
         "host 4 cannot be reached"
     )
     assert as_value(view)["feature_level"] == {
         "in_use": 0,
         "known": 1,
         "awaited": [
-            {"id": 2, "reason": "runs an older program"},
+            {"id": 2, "reason": "runs an older version"},
             {"id": 3, "reason": "is held at 0"},
             {"id": 4, "reason": "cannot be reached"},
         ],
@@ -212,4 +212,4 @@ def test_the_status_says_how_much_room_hosts_have_and_what_they_refuse() -> None
     view = view_of([process(1), attrs.evolve(process(2), room=RoomStatus(7 << 30)), low])
     told = [(host["free_bytes"], host["refuses"], host["reason"]) for host in as_value(view)["hosts"]]
     assert told == [(None, None, None), (7 << 30, None, None), (100 << 20, "puts", reason)]
-    assert room_in_words(low) == f"host 3 has little room: {reason}; it refuses puts where no other host can lead"
+    assert room_in_words(low) == f"host 3 is low on disk space: {reason}; it refuses puts where no other host can lead"

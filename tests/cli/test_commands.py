@@ -87,7 +87,9 @@ def test_a_write_that_is_done_is_no_failure_where_that_cannot_be_printed(cluster
             command = [*SHARDRAFT, *arguments]
             ran = subprocess.run(command, env=cluster.environment, stdout=full, stderr=subprocess.PIPE, check=False)
         assert ran.returncode == 0, ran.stderr
-        assert ran.stderr.startswith(b"this was done, but standard output does not take it (No space left on device): ")
+        assert ran.stderr.startswith(
+            b"the operation succeeded, but writing to standard output failed (No space left on device): "
+        )
 
 
 def test_a_value_that_is_not_text_is_not_thrown_at_the_terminal(cluster: DevCluster) -> None:

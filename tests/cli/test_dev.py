@@ -139,7 +139,7 @@ def test_a_port_that_is_taken_is_said_before_anything_starts(tmp_path: Path) -> 
         port = listener.getsockname()[1]
         code, line = failing(tmp_path, *ALONE, "--port", str(port))
     assert code == 2
-    assert f"host-1 belongs on 127.0.0.1:{port}, and another program listens there" in line
+    assert f"host-1 needs the address 127.0.0.1:{port}, but another program listens there" in line
     assert list(tmp_path.iterdir()) == [], "the next start may choose another port"
 
 

@@ -25,7 +25,7 @@ def test_a_shard_is_transferred_and_the_command_says_so(cluster: DevCluster) -> 
     target = other_than(leaders(cluster)[1])
     ran = cluster.shardraft("transfer", "--shard", "1", "--to", str(target))
     assert out(ran).startswith(f"shard 1: host {target} leads, term ")
-    assert ran.stderr.decode() == f"shard 1: handing over to host {target}\n"
+    assert ran.stderr.decode() == f"shard 1: transferring leadership to host {target}\n"
     assert leaders(cluster)[1] == target
 
 
@@ -76,7 +76,7 @@ def test_the_status_tells_the_voters(cluster: DevCluster) -> None:
 
 def test_the_level_is_held_only_where_it_has_not_risen(cluster: DevCluster) -> None:
     eventually(lambda: "feature level 2 is in use" in out(cluster.shardraft("status")))
-    assert "is raised to feature level 2 already, and stays there" in refused(
+    assert "is already at feature level 2, which cannot be lowered" in refused(
         cluster.shardraft("level", "--hold", "0"), 1
     )
     assert out(cluster.shardraft("level", "--hold", "2")) == "held at 2; feature level 2 is in use\n"
@@ -89,8 +89,8 @@ def test_ctrl_c_says_that_what_was_begun_goes_on() -> None:
     command = [*SHARDRAFT, "transfer", "--shard", "1", "--to", "2", "--endpoint", "127.0.0.1:1", "--timeout", "60"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stderr is not None
-        assert process.stderr.readline() == b"shard 1: handing over to host 2\n"
+        assert process.stderr.readline() == b"shard 1: transferring leadership to host 2\n"
         process.send_signal(signal.SIGINT)
         last = process.stderr.read().splitlines()[-1]
-        assert last == b"error: interrupted; what was begun goes on (see shardraft status)"
+        assert last == b"error: interrupted; changes that have started continue (see shardraft status)"
         assert process.wait(30) == 130

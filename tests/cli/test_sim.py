@@ -48,7 +48,7 @@ def test_several_seeds_are_one_line_each(capsys: Captured) -> None:
     assert main.run(["sim", "--seed", "3", "--seeds", "2", "--seconds", "1"]) == 0
     captured = capsys.readouterr()
     assert [line.split(":")[0] for line in captured.out.splitlines()] == ["seed 3", "seed 4"]
-    assert "2 of 2 seeds kept every promise" in captured.err
+    assert "2 of 2 seeds passed" in captured.err
 
 
 def test_a_trace_has_a_line_for_every_event(capsys: Captured) -> None:

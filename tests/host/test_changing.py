@@ -80,7 +80,7 @@ def test_a_change_that_would_lose_the_quorum_is_refused(cluster: Cluster) -> Non
     change(cluster, first, 7, remove=2)
     error = refusal(cluster, first, 7)
     assert isinstance(error, Conflict)
-    assert "host 3 would be silent: the shard would lose its quorum" in str(error)
+    assert "host 3 is unreachable, so the 2 new voters would have no quorum" in str(error)
     change(cluster, first, 8, remove=3)
     assert begun(cluster, first, 8).voters == (1, 2)
 

@@ -71,7 +71,7 @@ def test_a_host_with_little_room_is_given_no_leadership(cluster: Cluster) -> Non
     measure(cluster, LOW, follower)
     cluster.run(0.2)
     replica = follower.host.voters[SHARD].raft.replica
-    with pytest.raises(Conflict, match="too little room on its disk to lead"):
+    with pytest.raises(Conflict, match="too little disk space to lead"):
         leader.host.voters[SHARD].raft.transfer(replica, cluster.now_us)
 
 
@@ -86,7 +86,7 @@ def test_where_no_host_has_room_puts_are_refused_and_deletes_come_out_of_a_reser
     error = refusal(cluster, leader, 2)
     assert isinstance(error, Overloaded)
     reason = "its disk has 100 MiB left, and 256 MiB are needed"
-    assert str(error) == f"host {leader.host.host} takes deletes only, and no other has more room: {reason}"
+    assert str(error) == f"host {leader.host.host} takes deletes only, and no other host has more disk space: {reason}"
     assert isinstance(cluster.reply_to(leader, 3), WriteReply)
     assert status(cluster, leader) == RoomStatus(100 * MIB, Refused.PUTS, reason)
     measure(cluster, Room(Limits().delete_free_bytes_min - 1))

@@ -105,7 +105,7 @@ def test_a_learner_that_needs_more_than_there_is_room_for_ends_no_voter(tmp_path
             eventually(lambda: cluster.view().all_led and cluster.view().shards)
             call(cluster, write)
             cluster.start(101)
-            cluster.processes[1].heard("copy-impossible", reason="make room")
+            cluster.processes[1].heard("copy-impossible", reason="free some disk space")
             call(cluster, lambda router: router.get(b"key-1"))
             assert cluster.processes[1].stop() == 0
         finally:

@@ -114,7 +114,9 @@ def test_a_program_that_knows_less_than_is_in_use_is_told_so(
         client.send(encode_hello(Hello(role=role, host=host, feature_level=0)))
         code, text = hello_refusal(client)
         assert code is ErrorCode.UNIMPLEMENTED
-        assert text.startswith(f"this cluster uses feature level 2, and the program of host {host} knows level 0")
+        assert text.startswith(
+            f"this cluster uses feature level 2, but the version of host {host} supports only level 0"
+        )
 
 
 def test_a_client_needs_to_know_no_feature_level(attacked: ProcessCluster) -> None:

@@ -97,7 +97,9 @@ def test_a_full_state_takes_deletes_and_then_puts_again(tmp_path: Path) -> None:
         for first in range(0, 40, 4):
             await router.put_many({key: os.urandom(1 << 20) for key in keys[first : first + 4]})
         await router.admin.snapshot(1, 1)
-        with pytest.raises(ShardraftError, match="takes deletes only, and no other has more room: its state holds"):
+        with pytest.raises(
+            ShardraftError, match="takes deletes only, and no other host has more disk space: its state holds"
+        ):
             await put_until_it_is_refused(router)
         await router.batch([Delete(key) for key in keys])
         await router.put(b"more", b"value")

@@ -98,5 +98,5 @@ async def test_only_so_many_places_are_looked_at_at_once(checks: Checks) -> None
             checks.begin(PlaceRequest(1, 4, silent))
         refused = await checks.outcome(4, silent)
         assert isinstance(refused, Overloaded)
-        assert str(refused) == f"{CHECKS_AT_ONCE_MAX} places are being looked at"
+        assert str(refused) == f"{CHECKS_AT_ONCE_MAX} addresses are already being checked: try again"
         nursery.cancel_scope.cancel()

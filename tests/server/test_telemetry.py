@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from shardraft.errors import ErrorCode
-from shardraft.host.turn import CopyImpossible, ReplicaStopped
+from shardraft.host.turn import CopyImpossible, ReplicaStopped, ShardForceRecovered
 from shardraft.learner.ready import WHOLE_LINK, LearnerNote
 from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
 from shardraft.server import telemetry as module
@@ -117,6 +117,11 @@ def test_a_replica_that_stops_is_an_error(capsys: Captured) -> None:
         {"level": "error", "event": "state-lost", "shard": 1, "term": 2, "index": 9, "last_index": 7},
         {"level": "error", "event": "replica-stopped", "shard": 3, "index": 8, "about": 2},
     ]
+
+
+def test_a_forced_recovery_is_a_warning(capsys: Captured) -> None:
+    speaker("warning").record((ShardForceRecovered(1, 9),))
+    assert said(capsys) == [{"level": "warning", "event": "shard-force-recovered", "shard": 1, "index": 9}]
 
 
 def test_a_note_about_a_whole_link_names_no_shard(capsys: Captured) -> None:

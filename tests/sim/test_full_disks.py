@@ -91,7 +91,7 @@ def test_deletes_make_room_where_no_host_has_any() -> None:
     refused = cluster.put(b"more", b"." * 1_000, timeout_seconds=3)
     cluster.wait(refused)
     assert isinstance(refused.error, Overloaded | DeadlineExceeded)
-    assert "takes deletes only, and no other has more room" in str(refused.error)
+    assert "takes deletes only, and no other host has more disk space" in str(refused.error)
     deletes = [cluster.delete(key) for key in keys]
     cluster.wait(*deletes)
     assert [call.error for call in deletes] == [None] * len(keys)

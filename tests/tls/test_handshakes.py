@@ -100,7 +100,7 @@ def test_wrong_host_role_cluster_and_protocol(ca: Authority, host: Credentials) 
     assert "host/2 is not that of host 1" in meet(Credentials(second), admin)[1]
     assert "a client's certificate" in meet(Credentials(ca.issue("web", "read", serves=["localhost"])), admin)[1]
     ca.cluster = "staging"
-    both_say("of another cluster", meet(host, ca.issue("other", "admin")))
+    both_say("belongs to another cluster", meet(host, ca.issue("other", "admin")))
 
 
 def pair(host: Credentials, guest: Path) -> tuple[TlsSession, TlsSession]:

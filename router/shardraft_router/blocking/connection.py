@@ -60,7 +60,7 @@ class _NameLookup:
         except OSError as error:
             return error
         except ValueError:
-            return OSError("this is no address that can be used")
+            return OSError("the address is not usable")
 
 
 class PolledConnection:

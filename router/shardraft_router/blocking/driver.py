@@ -165,7 +165,7 @@ class BlockingDriver(Driver):
 
     def _enter(self) -> None:
         if self.pid != os.getpid():
-            raise RuntimeError("this was begun in the parent process and belongs to it; begin it anew after a fork")
+            raise RuntimeError("this was started in the parent process and belongs to it; start it again after a fork")
         SIGNALS.hold()
         _THREADS_INSIDE.add(threading.get_ident())
         self._lock()

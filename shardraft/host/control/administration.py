@@ -179,7 +179,7 @@ class Administration:
                 return False
             text = (
                 f"host {transfer.host} did not take over within {self._election_timeout_ms_max} ms: it is down, cut "
-                f"off or far behind; host {self._host} leads on"
+                f"off or far behind; host {self._host} is still the leader"
             )
             self._pending.fail(pending, Conflict(text, shard=raft.shard))
         elif leader == NO_HOST:
@@ -400,4 +400,4 @@ def _check_quorum(voter: Voter, change: MembershipChange, now_us: int) -> None:
             text = "the leader has just been elected and has not heard from all voters yet"
             raise Overloaded(text, retry_after_ms=_RETRY_MS)
         hosts = ", ".join(str(raft.membership.host_of(replica)) for replica in silent)
-        raise Conflict(f"of {count} voters then, host {hosts} would be silent: the shard would lose its quorum")
+        raise Conflict(f"change refused: host {hosts} is unreachable, so the {count} new voters would have no quorum")

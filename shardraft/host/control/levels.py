@@ -154,7 +154,7 @@ class Levels:
     def asked(self, connection: int, request: HoldLevelRequest, now_us: int) -> None:
         """Do not raise the directory above a level, or hold it no longer. Answered once that is durable."""
         if request.level < self._ordered:
-            error = Conflict(f"host {self._host} is raised to feature level {self._ordered} already, and stays there")
+            error = Conflict(f"host {self._host} is already at feature level {self._ordered}, which cannot be lowered")
             self._outbox.reply(connection, ErrorReply(request.request_id, error))
             return
         self._hold = request.level

@@ -17,7 +17,7 @@ from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
 from shardraft.host.ports import RecoveredShard
 from shardraft.host.replica import Replica
-from shardraft.host.turn import CopyNote, InstallCopy, NewLife, StageChunk
+from shardraft.host.turn import InstallCopy, NewLife, ShardForceRecovered, StageChunk
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import MachineImage
 from shardraft.raft.membership import encode_membership
@@ -220,6 +220,6 @@ class Recovery:
             event.shard, HardState(commit_index=index), LogSummary(index + 1, term), event.state, former.replica
         )
         self._lifecycle.resume(stored, event.now_us)
-        self._outbox.notes.append(CopyNote(event.shard, self._host, f"recovered by an operator, from index {index} on"))
+        self._outbox.notes.append(ShardForceRecovered(event.shard, index))
         self._answer(former.connection, request)
         return True

@@ -125,7 +125,9 @@ class Surveys:
         if self._places.present is None:
             error = InvalidArgument("a learner has no part in planning")
         elif self._levels.in_use < level:
-            error = Conflict(f"the planner rests until feature level {PLANNER_LEVEL} is in use (see shardraft status)")
+            error = Conflict(
+                f"the planner is inactive until feature level {PLANNER_LEVEL} is in use (see shardraft status)"
+            )
         else:
             return False
         self._outbox.reply(connection, ErrorReply(request_id, error))

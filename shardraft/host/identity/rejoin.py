@@ -98,7 +98,7 @@ def _confirmed_leader(shard: ShardId, reports: dict[HostId, ReplicaReport]) -> R
         voters = led.membership.voters
         current = [each for each in reports.values() if each.term == led.term and not each.is_stopped]
         if not led.last_replica:
-            raise Unavailable(f"the leader of shard {shard} runs an older program: upgrade all hosts")
+            raise Unavailable(f"the leader of shard {shard} runs an older version: upgrade all hosts")
         if 2 * len([each for each in current if each.replica in voters]) > len(voters):
             return led
     raise Unavailable(

@@ -165,7 +165,7 @@ class Polls:
         self._end(connection, request.subscription, now_us)
         subscription = Subscription(connection, request.subscription, request.bounds)
         if self.size_bytes + subscription.size_bytes > self._limits.watch_bytes_max:
-            raise Overloaded("this host holds as many watches as it may (watch_bytes_max)", retry_after_ms=1000)
+            raise Overloaded("this host has reached its limit for watches (watch_bytes_max)", retry_after_ms=1000)
         self.size_bytes += subscription.size_bytes
         self._subscriptions.setdefault(connection, {})[subscription.number] = subscription
         return subscription

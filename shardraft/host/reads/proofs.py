@@ -46,7 +46,10 @@ Done: TypeAlias = Callable[[int | None, ShardraftError | None], None]
 def lineage_refusal(replica: Replica, index: Index) -> ShardraftError | None:
     """An error if ``index`` is from a former life of the shard: being beyond it says nothing about having seen it."""
     if 0 < index < int.from_bytes(replica.machine.lineage, "big"):
-        text = "this token is from before the shard was recovered or restored; what it saw may be lost: read afresh"
+        text = (
+            "this token is from before the shard was recovered or restored; the writes it covers may be lost: "
+            "read again without it"
+        )
         return InvalidArgument(text, shard=replica.shard)
     return None
 
