@@ -6,9 +6,10 @@ shares a batch), one keeps time, and one per endpoint keeps a connection. None b
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Final
+from inspect import CORO_CREATED, getcoroutinestate
+from typing import Any, Final
 
 import anyio
 import anyio.to_thread
@@ -42,6 +43,8 @@ class AsyncDriver(Driver):
         super().__init__(settings, self._loop, self._flush_wanted.set)
         self._tasks: TaskGroup | None = None
         self._unstarted: list[Child] = [self._keep_flushing, self._keep_time, self._close_on_request]
+        self._scheduled: list[Coroutine[Any, Any, None]] = []
+        """The coroutines of tasks that may not have run their first step."""
         self._scope = anyio.CancelScope()
         self._finished = anyio.Event()
         self._has_failed = False
@@ -111,7 +114,15 @@ class AsyncDriver(Driver):
         if self._tasks is None:
             self._unstarted.append(work)
         elif not self.dispatcher.closed:
-            self._tasks.start_soon(self.guarded(self._run_child), work)
+            self.start_task(self._tasks, self._run_child, work)
+
+    def start_task(self, tasks: TaskGroup, child: Child, *arguments: object) -> None:
+        coroutine = self._loop.guarded(child)(*arguments)
+        self._scheduled = [*self._never_run(), coroutine]
+        tasks.start_soon(lambda: coroutine)
+
+    def _never_run(self) -> list[Coroutine[Any, Any, None]]:
+        return [coroutine for coroutine in self._scheduled if getcoroutinestate(coroutine) == CORO_CREATED]
 
     async def _run_child(self, work: Child) -> None:
         try:
@@ -122,9 +133,6 @@ class AsyncDriver(Driver):
 
     def channel(self, stream: ByteStream) -> Channel:
         return self._loop.channel(stream)
-
-    def guarded(self, child: Child) -> Child:
-        return self._loop.guarded(child)
 
     def interrupt(self) -> None:
         self._loop.interrupt()
@@ -153,6 +161,9 @@ class AsyncDriver(Driver):
         except Exception as fault:  # Raised to every caller instead of ending the whole program.
             self.dispatcher.fault = fault
         finally:
+            # If asyncio.run() ends before a task's first step, anyio drops its coroutine, and Python would warn.
+            for coroutine in self._never_run():
+                coroutine.close()
             self._finished.set()
             # Also after a Ctrl-C, or when asyncio cancels all tasks at its end: nobody is left to end any wait.
             self._end()
@@ -335,7 +346,7 @@ class AsyncConnection:
         try:
             async with anyio.create_task_group() as tasks:
                 self._session = tasks.cancel_scope
-                tasks.start_soon(self._owner.guarded(self._write), outbox, tasks.cancel_scope)
+                self._owner.start_task(tasks, self._write, outbox, tasks.cancel_scope)
                 self._owner.connected(self, host, tier)
                 try:
                     await self._read(channel)

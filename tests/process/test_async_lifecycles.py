@@ -244,6 +244,20 @@ def test_a_global_router_serves_more_loops_than_a_shard_has_sessions(cluster, ro
         router.lock("outside")
 
 
+def test_a_loop_may_end_at_any_step_of_connecting_without_a_warning(router, recwarn):
+    async def main(passes):
+        call = asyncio.create_task(router.get("key"))
+        for _ in range(passes):
+            await anyio.lowlevel.checkpoint()
+        call.cancel()
+
+    for passes in range(20):
+        asyncio.run(main(passes))
+    gc.collect()
+    # The attempts inside anyio.connect_tcp can be left unawaited too, and are out of the router's reach.
+    assert [str(each.message) for each in recwarn if "coroutine 'Async" in str(each.message)] == []
+
+
 @pytest.mark.parametrize("make_mock", [mock.create_autospec, mock.AsyncMock])
 def test_a_global_router_can_be_mocked_outside_an_event_loop(router, make_mock):
     fake = make_mock(spec=router)
