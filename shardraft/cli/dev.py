@@ -37,6 +37,7 @@ from shardraft.local.layout import (
 )
 from shardraft.local.sizes import SHARDS_MAX, tiers
 from shardraft.local.supervisor import LEVELS, ChildCommand, Supervisor, take_lock
+from shardraft.platform.tcp import is_listening
 from shardraft.reporting import EXIT_REFUSED
 from shardraft.requests import StatusReply
 from shardraft.server.gateway_process import GatewayProcess, listen_for_http
@@ -288,7 +289,10 @@ class Dev:
             self.finished.set()
 
     async def run_gateway(self) -> None:
-        if self.gateway is not None:
+        # A gateway that came up before the hosts would fill the first screen with warnings about them.
+        while self.gateway is not None and not all(is_listening(place.endpoint.port) for place in self.layout.hosts):
+            await trio.sleep(READY_POLL_SECONDS)
+        if self.gateway is not None and not self.finished.is_set():
             await self.gateway.run()
             if not self.ready and not self.finished.is_set():
                 self.fail("the HTTP gateway does not start; see the errors above, or run without it: --no-http")

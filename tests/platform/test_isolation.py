@@ -17,7 +17,7 @@ from shardraft.platform.processes import child_environment
 from shardraft.tls.credentials import Credentials
 from shardraft_router import waiting_trio
 from shardraft_router.event_loops import AsyncioWaiting, waiting_here
-from tests.dev_cluster import SHARDRAFT
+from tests.dev_cluster import SHARDRAFT, dev_cluster
 from tests.platform.imitation import run_at_startup
 from tests.router import test_waiting
 
@@ -84,6 +84,21 @@ def test_dev_fails_if_its_gateway_cannot_start(tmp_path, monkeypatch):
     assert done.returncode == 1
     assert "gateway does not start" in done.stderr
     assert "ready after" not in done.stdout
+
+
+REPORT_LISTENING = """
+import socket, sys
+if "gateway" in sys.argv:
+    host, port = sys.argv[sys.argv.index("--endpoint") + 1].split(":")
+    with socket.socket() as probe:
+        print("host is listening:", probe.connect_ex((host, int(port))) == 0, file=sys.stderr)
+"""
+
+
+def test_dev_starts_its_gateway_after_the_hosts_so_that_it_does_not_warn(tmp_path, monkeypatch):
+    run_at_startup(REPORT_LISTENING, tmp_path, monkeypatch)
+    with dev_cluster(tmp_path, "--hosts=1", "--shards=1", "--learners=0") as cluster:
+        assert "host is listening: True" in cluster.output.read_text()
 
 
 @pytest.mark.parametrize(
