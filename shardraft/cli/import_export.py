@@ -9,7 +9,7 @@ import shutil
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -260,7 +260,9 @@ def export_command(
         from shardraft_router import Linearizable, Stale
 
         count = written = 0
-        with progress("exporting", None) as advance:
+        # A progress bar would overwrite records that go to the same terminal.
+        is_on_screen = file == "-" and os.isatty(1)
+        with nullcontext(lambda _: None) if is_on_screen else progress("exporting", None) as advance:
             async with router.scan(prefix=start, ordered=False, policy=Stale() if stale else Linearizable()) as pages:
                 async for item in pages.items():
                     advance(len(item.key) + len(item.value))

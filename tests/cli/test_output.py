@@ -36,6 +36,13 @@ def test_a_terminal_gets_escapes_and_a_pipe_gets_the_bytes(cluster):
     assert json.loads(escape_controls(json.dumps(TEXT, ensure_ascii=False))) == TEXT
 
 
+def test_an_export_to_a_terminal_is_not_mixed_with_a_progress_bar(cluster):
+    target = ["--endpoint", cluster.endpoints[0]]
+    assert run(["put", "on-screen", "value", *target]) == 0
+    screen = on_terminal([sys.executable, "-m", "shardraft", "export", "-", "--prefix", "on-screen", *target])
+    assert screen == b'{"key": "on-screen", "value": "value"}\r\n'
+
+
 def test_a_console_keeps_its_own_styles(monkeypatch):
     monkeypatch.setattr(sys, "stdout", EscapingStream(screen := io.StringIO()))
     SafeConsole(force_terminal=True, color_system="standard").print("a\x1bc", style="bold", highlight=False)
