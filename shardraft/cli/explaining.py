@@ -24,7 +24,7 @@ TIMEOUT_SECONDS_MIN: Final = 0.9
 """One that may not take longer than this says itself why it failed."""
 LOOK_SECONDS_MAX: Final = 0.5
 SECOND_LOOK_SECONDS_MAX: Final = 4.0
-"""Where some hosts answer and others are late, these may only be busy: they get this long before they are blamed."""
+"""Hosts that are late may only be busy, or behind a distant proxy: they get this long before they are blamed."""
 
 Answers: TypeAlias = Sequence["StatusReply | HostUnreachable"]
 
@@ -37,7 +37,7 @@ async def explain_waiting(router: Router, timeout_seconds: float) -> None:
     try:
         answers = await router.status(timeout_seconds=LOOK_SECONDS_MAX)
         errors = [answer.error for answer in answers if not isinstance(answer, StatusReply)]
-        if len(errors) < len(answers) and any(isinstance(error, DeadlineExceeded) for error in errors):
+        if any(isinstance(error, DeadlineExceeded) for error in errors):
             answers = await router.status(timeout_seconds=SECOND_LOOK_SECONDS_MAX)
     except ShardraftError:
         return

@@ -7,8 +7,8 @@ import subprocess
 
 import pytest
 
-from shardraft.cli.explaining import what_is_missing
-from shardraft.errors import Unavailable
+from shardraft.cli.explaining import explain_waiting, what_is_missing
+from shardraft.errors import DeadlineExceeded, Unavailable
 from shardraft_router import HostUnreachable, open_router
 from tests.admin.test_view import HEALTHY, process, shard
 from tests.dev_cluster import SHARDRAFT
@@ -34,6 +34,16 @@ def test_a_cluster_that_works_or_is_about_to_elect_lacks_nothing() -> None:
     assert what_is_missing(HEALTHY) == ""
     electing = [process(host, shard(1, "follower"), shard(2, "candidate")) for host in (1, 2)]
     assert what_is_missing([*electing, REFUSED[0]]) == ""
+
+
+@pytest.mark.trio
+async def test_a_slow_first_connection_is_not_reported_as_a_stopped_cluster(autojump_clock, capsys) -> None:
+    class BehindDistantProxy:
+        async def status(self, timeout_seconds):
+            return HEALTHY if timeout_seconds > 1 else [HostUnreachable("a:1", DeadlineExceeded("the deadline passed"))]
+
+    await explain_waiting(BehindDistantProxy(), 10)
+    assert capsys.readouterr().err == ""
 
 
 def test_a_command_says_so_long_before_its_deadline() -> None:
