@@ -73,7 +73,13 @@ def host_command(hosts: tuple[int, ...], learner: bool, days: int, folder: Path)
 
 @certificates_command.command("client")
 @click.argument("name")
-@click.option("--role", type=click.Choice(["read", "write", "admin"]), default="read", show_default=True)
+@click.option(
+    "--role",
+    type=click.Choice(["read", "write", "admin"]),
+    default="read",
+    show_default=True,
+    help="What the holder may do.",
+)
 @click.option("--prefix", help="Allow only keys and locks with this prefix.")
 @click.option(
     "--serves",

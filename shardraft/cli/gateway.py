@@ -39,7 +39,13 @@ if TYPE_CHECKING:
     type=click.Choice(["allow", "require"]),
     help="With --certificates: allow also serves plain HTTP, with the gateway's own rights.  [default: require]",
 )
-@click.option("--log-format", type=click.Choice(["text", "json"]), default="text", show_default=True)
+@click.option(
+    "--log-format",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    show_default=True,
+    help="The format of log lines.",
+)
 @click.option("--socket", "inherited", type=int, hidden=True, help="Serve on this descriptor until the input ends.")
 @click.option("--founding-id", default="", hidden=True, help="The founding id of the --near process, in hex.")
 @click.option("--member", "members", multiple=True, hidden=True, help="An address in the options of --near.")

@@ -122,11 +122,18 @@ def serve_options(command: Decorated) -> Decorated:
             help="Do not let the cluster rise above this feature level while this process runs, so that hosts can go "
             "back to an older version.",
         ),
-        click.option("--log-format", type=click.Choice(["text", "json"]), default="text", show_default=True),
+        click.option(
+            "--log-format",
+            type=click.Choice(["text", "json"]),
+            default="text",
+            show_default=True,
+            help="The format of log lines.",
+        ),
         click.option(
             "--log-level",
             type=click.Choice(["debug", "info", "warning", "error"]),
             default="info",
+            help="The lowest level that is logged.",
             show_default=True,
         ),
         _via_option,
