@@ -16,7 +16,6 @@ myst_enable_extensions = ["deflist"]
 myst_heading_anchors = 3  # Links between pages use the same anchors as on a code host.
 highlight_language = "text"
 autodoc_member_order = "bysource"
-autodoc_preserve_defaults = True
 maximum_signature_line_length = 100
 toc_object_entries_show_parents = "hide"
 

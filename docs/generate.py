@@ -119,7 +119,10 @@ def _autodoc(name: str, value: object) -> str:
         return f".. autoexception:: {name}\n   :show-inheritance:\n"
     # Private base classes contribute public members; those of a public base are documented there.
     inherits = any(base.__name__.startswith("_") for base in value.__bases__)
-    return f".. autoclass:: {name}\n   :members:\n   :undoc-members:\n" + inherits * "   :inherited-members:\n"
+    # Users construct only value classes and the gateway; the constructors of the others are internal.
+    arguments = "" if attrs.has(value) or value.__name__ == "Gateway" else "()"
+    options = ["members", "undoc-members", *(["inherited-members"] if inherits else [])]
+    return f".. autoclass:: {name}{arguments}\n" + "".join(f"   :{option}:\n" for option in options)
 
 
 _GENERATORS: Final[dict[str, Callable[[], Iterator[str]]]] = {
