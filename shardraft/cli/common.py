@@ -36,6 +36,20 @@ def json_flag(text: str) -> Callable[[Decorated], Decorated]:
 
 
 json_option = json_flag("Print JSON.")
+log_format_option = click.option(
+    "--log-format",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    show_default=True,
+    help="The format of log lines.",
+)
+log_level_option = click.option(
+    "--log-level",
+    type=click.Choice(["debug", "info", "warning", "error"]),
+    default="info",
+    show_default=True,
+    help="The lowest level that is logged.",
+)
 
 
 def endpoint(text: str | Endpoint) -> Endpoint:

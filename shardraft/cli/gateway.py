@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardraft.cli.common import endpoint, target_of, target_options
+from shardraft.cli.common import endpoint, log_format_option, target_of, target_options
 from shardraft.cli.serve import allowed_hosts_option, insecure_option, tunnel_options
 from shardraft.types import Endpoint
 from shardraft_router.endpoints import find_credentials
@@ -39,13 +39,7 @@ if TYPE_CHECKING:
     type=click.Choice(["allow", "require"]),
     help="With --certificates: allow also serves plain HTTP, with the gateway's own rights.  [default: require]",
 )
-@click.option(
-    "--log-format",
-    type=click.Choice(["text", "json"]),
-    default="text",
-    show_default=True,
-    help="The format of log lines.",
-)
+@log_format_option
 @click.option("--socket", "inherited", type=int, hidden=True, help="Serve on this descriptor until the input ends.")
 @click.option("--founding-id", default="", hidden=True, help="The founding id of the --near process, in hex.")
 @click.option("--member", "members", multiple=True, hidden=True, help="An address in the options of --near.")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from shardraft.cli.common import endpoint, insist_on_assertions, peer
+from shardraft.cli.common import endpoint, insist_on_assertions, log_format_option, log_level_option, peer
 from shardraft.cli.environment import EnvironmentCommand
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import SHARDS_MAX, check_host_count
@@ -122,20 +122,8 @@ def serve_options(command: Decorated) -> Decorated:
             help="Do not let the cluster rise above this feature level while this process runs, so that hosts can go "
             "back to an older version.",
         ),
-        click.option(
-            "--log-format",
-            type=click.Choice(["text", "json"]),
-            default="text",
-            show_default=True,
-            help="The format of log lines.",
-        ),
-        click.option(
-            "--log-level",
-            type=click.Choice(["debug", "info", "warning", "error"]),
-            default="info",
-            help="The lowest level that is logged.",
-            show_default=True,
-        ),
+        log_format_option,
+        log_level_option,
         _via_option,
         tunnel_options,
         allowed_hosts_option,
