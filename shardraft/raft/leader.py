@@ -33,9 +33,9 @@ class HeartbeatTimer:
 
     The beat of one leader: ``due_us`` is when ``beat`` must be called, ``round_wanted`` whether a round is to leave.
 
-    Entries do for a heartbeat: they are messages of the leader, and their acknowledgements answers. So while all
-    followers take entries as they come and answer, a beat passes without a round, and the next is due a heartbeat's
-    time after the entries that were sent last to whom they were sent first.
+    Entries serve as heartbeats, and their acknowledgements as replies. So while all followers replicate normally and
+    reply, a heartbeat round is skipped. The next heartbeat is due one interval after the last message to the follower
+    that has waited longest.
     """
 
     __slots__ = ("_leader", "_round_sent_us", "due_us", "round_wanted")

@@ -97,7 +97,7 @@ class HoldLevelRequest(AdminRequest):
 
 @attrs.frozen(slots=True)
 class LearnerPlace:
-    """A learner as its ancestors know it. ``endpoint`` is "HOST:PORT"; ``parent`` a host or learner."""
+    """A learner's address and position in the tree. ``endpoint`` is "HOST:PORT"; ``parent`` is a host or learner."""
 
     host: HostId
     endpoint: str
@@ -268,7 +268,7 @@ class StatusReply(AdminReply):
 
 @attrs.frozen(slots=True)
 class TransferReply(AdminReply):
-    """``leader`` leads the shard in ``term``; it may be another host than was asked for."""
+    """``leader`` leads the shard in ``term``; it may differ from the host that was requested."""
 
     leader: HostId
     term: Term
@@ -276,7 +276,7 @@ class TransferReply(AdminReply):
 
 @attrs.frozen(slots=True)
 class SnapshotReply(AdminReply):
-    """The state on disk is that at ``index``, or a later one, and the log begins at ``first_index``."""
+    """The state is flushed at least up to ``index``, and the log now starts at ``first_index``."""
 
     index: Index
     first_index: Index
@@ -287,7 +287,7 @@ class SnapshotReply(AdminReply):
 
 @attrs.frozen(slots=True)
 class ChangeMembersReply(AdminReply):
-    """``membership`` is in effect at the leader; the entry at ``index``, which is committed, brought it."""
+    """``membership`` is in effect at the leader, since the committed entry at ``index``."""
 
     index: Index
     membership: Membership

@@ -523,9 +523,9 @@ class BlockingAdmin(_Twin[original.Admin]):
 
 
 class BlockingRouter(_Twin[original.Router]):
-    """A cluster's keys and values, for any thread and after any fork. See ``shardraft_router.Router``.
+    """A blocking client that any thread may use, also after a fork. See ``shardraft_router.Router``.
 
-    An exception that strikes a call (Ctrl-C, a time limit) cancels that call alone.
+    An exception that interrupts a call (Ctrl-C, a time limit) cancels only that call.
     """
 
     get = _blocking(original.Router.get)
@@ -620,7 +620,7 @@ class BlockingRouter(_Twin[original.Router]):
 
     @property
     def admin(self) -> BlockingAdmin:
-        """What an operator may ask of the cluster."""
+        """Administrative operations on the cluster."""
 
         def find() -> tuple[BlockingDriver, original.Admin]:
             driver, router = self._find()
@@ -630,11 +630,11 @@ class BlockingRouter(_Twin[original.Router]):
 
     @property
     def writes_retried(self) -> int:
-        """How many operations this router had to send again so far, in this process."""
+        """The number of times that this router has resent a write operation, in this process."""
         return self._find()[1].writes_retried
 
     def close(self) -> None:
-        """Close the connections of this process; calls under way fail, and so do further ones."""
+        """Close the connections of this process. Calls in flight fail, and so do later ones."""
         self._opened.close()
 
     def __enter__(self) -> Self:
