@@ -193,8 +193,9 @@ class Progress:
 
     def disconnected(self, now_us: int) -> None:
         """The connection closed and what was in flight is likely lost: probe, once there is a sign of life."""
-        if self.state is not ProgressState.COPY:
+        if self.state is ProgressState.REPLICATE:
             self.become_probe()
+        if self.state is ProgressState.PROBE:  # A probe keeps its place: nothing may be known to match yet.
             self._await_sign_of_life(now_us)
 
     def connected(self) -> None:

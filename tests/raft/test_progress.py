@@ -181,6 +181,16 @@ def test_a_follower_that_was_not_so_far_behind_goes_on_from_the_log() -> None:
     assert (progress.state, progress.next_index) == (ProgressState.REPLICATE, 10)
 
 
+def test_a_closed_connection_does_not_move_a_probe_to_the_start_of_the_log() -> None:
+    """The start may be compacted, and then a follower that lacks nothing would be sent a snapshot."""
+    progress = probing(500)
+    progress.disconnected(now_us=0)
+    assert not progress.wants_append(500)
+    progress.connected()
+    assert progress.wants_append(500)
+    assert progress.next_index == 500
+
+
 def test_a_closed_connection_does_not_end_a_snapshot() -> None:
     """Whoever sends it says whether it failed."""
     progress = probing(5)
