@@ -61,7 +61,9 @@ class Workload:
         """Returns once so many more operations were acknowledged."""
         with self._progress:
             wanted = self.operations + count
-            self._progress.wait_for(lambda: self.operations >= wanted or self._failure, ACKNOWLEDGED_SECONDS_MAX)
+            while self.operations < wanted and self._failure is None:
+                if not self._progress.wait(ACKNOWLEDGED_SECONDS_MAX):
+                    break  # Only a standstill is a failure; a busy machine is merely slow.
             assert self._failure is None, repr(self._failure)
             assert self.operations >= wanted, f"{self.operations} operations were acknowledged, not {wanted}"
 

@@ -97,7 +97,7 @@ async def test_an_overloaded_leader_is_asked_again_and_the_timeout_names_why(
 async def test_a_silent_leader_leaves_the_outcome_unknown(server: FakeServer, router: Router) -> None:
     server.silent = lambda endpoint, request: isinstance(request, TransferRequest)
     with pytest.raises(DeadlineExceeded, match="may still complete") as refusal:
-        await router.admin.transfer(SHARD, 2, timeout_seconds=0.3)
+        await router.admin.transfer(SHARD, 2, timeout_seconds=1)
     assert refusal.value.applied == "unknown"
 
 
