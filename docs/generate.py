@@ -7,7 +7,7 @@ import importlib
 import inspect
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
@@ -92,7 +92,7 @@ def _amount(name: str, value: int) -> str:
 def _python_api() -> Iterator[str]:
     client = _exports("shardraft_router")
     errors = {name: each for name, each in client.items() if inspect.isclass(each) and issubclass(each, Exception)}
-    sections = {
+    sections: dict[str, Mapping[str, object]] = {
         "Client": {name: each for name, each in client.items() if name not in errors},
         "Errors and warnings": dict(sorted(errors.items())),
         "Embedding": _exports("shardraft", _SERVER_NAMES),
