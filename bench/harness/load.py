@@ -32,7 +32,10 @@ async def run_load(operation: Operation, in_flight: int, seconds: float) -> Load
 
     async def work() -> None:
         nonlocal operations
-        while (start := clock()) < end:
+        # Starting many tasks can use up a short run. Each still makes one call, so that all of them contend.
+        is_first = True
+        while (start := clock()) < end or is_first:
+            is_first = False
             done = await operation()
             latencies.append(clock() - start)
             # Not in one statement with the await, which would add to the sum as it was before the call.

@@ -1,5 +1,8 @@
 """The rows with contention notice wrong results."""
 
+import anyio
+
+from bench.harness.load import run_load
 from bench.harness.workers import count_wrong
 
 
@@ -12,3 +15,10 @@ def test_overlapping_holders_and_falling_fencing_numbers_are_found():
 def test_a_lost_or_repeated_increment_is_found():
     assert count_wrong("counter", [2, 3, 1]) == 0
     assert count_wrong("counter", [1, 2, 2]) == count_wrong("counter", [1, 2, 4]) == 1
+
+
+def test_every_contender_makes_a_call_even_if_it_starts_after_the_time_is_over():
+    async def call():
+        return 1
+
+    assert anyio.run(run_load, call, 50, 0).operations == 50
