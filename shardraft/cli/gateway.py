@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardraft.cli.common import endpoint, target_of, target_options
+from shardraft.cli.common import endpoint, log_format_option, target_of, target_options
 from shardraft.cli.serve import allowed_hosts_option, insecure_option, tunnel_options
 from shardraft.types import Endpoint
 from shardraft_router.endpoints import find_credentials
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     "--near",
     type=endpoint,
     metavar="HOST:PORT",
-    help="The host or learner to stand for: it answers reads where it can, and /readyz and /metrics speak of it "
+    help="The host or learner to represent: it answers reads where it can, and /readyz and /metrics describe it "
     "alone.  [default: the whole cluster]",
 )
 @insecure_option
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     type=click.Choice(["allow", "require"]),
     help="With --certificates: allow also serves plain HTTP, with the gateway's own rights.  [default: require]",
 )
-@click.option("--log-format", type=click.Choice(["text", "json"]), default="text", show_default=True)
+@log_format_option
 @click.option("--socket", "inherited", type=int, hidden=True, help="Serve on this descriptor until the input ends.")
 @click.option("--founding-id", default="", hidden=True, help="The founding id of the --near process, in hex.")
 @click.option("--member", "members", multiple=True, hidden=True, help="An address in the options of --near.")
@@ -61,8 +61,8 @@ def gateway_command(
 ) -> int:
     """Serve a cluster over HTTP: keys, watches, locks, health and metrics.
 
-    "shardraft dev" runs a gateway, and so does a host or learner with --http. This command is for one that stands
-    elsewhere, such as beside a program.
+    "shardraft dev" runs a gateway, and so does a host or learner with --http. Use this command to run one separately,
+    for example as a sidecar of an application.
 
     \b
     shardraft gateway --endpoint 10.0.0.1:7400

@@ -17,7 +17,7 @@ from shardraft.platform.processes import child_environment
 from shardraft.tls.credentials import Credentials
 from shardraft_router import waiting_trio
 from shardraft_router.event_loops import AsyncioWaiting, waiting_here
-from tests.dev_cluster import SHARDRAFT
+from tests.dev_cluster import SHARDRAFT, dev_cluster
 from tests.platform.imitation import run_at_startup
 from tests.router import test_waiting
 
@@ -39,6 +39,21 @@ assert state() == before
 def test_importing_the_client_changes_and_prints_nothing(prepare, tmp_path):
     command = [sys.executable, "-c", IMPORT.format(prepare=prepare)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+DAEMON = """
+import os
+from shardraft_router.blocking import open_router
+from shardraft.wire.schema import load
+os.closerange(3, 100)
+for name in ("client", "common", "peer", "rescue", "stored"):
+    load(name)
+"""
+
+
+def test_a_daemon_may_close_all_descriptors_after_importing_the_client():
+    done = subprocess.run([sys.executable, "-c", DAEMON], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
 
 
@@ -69,6 +84,21 @@ def test_dev_fails_if_its_gateway_cannot_start(tmp_path, monkeypatch):
     assert done.returncode == 1
     assert "gateway does not start" in done.stderr
     assert "ready after" not in done.stdout
+
+
+REPORT_LISTENING = """
+import socket, sys
+if "gateway" in sys.argv:
+    host, port = sys.argv[sys.argv.index("--endpoint") + 1].split(":")
+    with socket.socket() as probe:
+        print("host is listening:", probe.connect_ex((host, int(port))) == 0, file=sys.stderr)
+"""
+
+
+def test_dev_starts_its_gateway_after_the_hosts_so_that_it_does_not_warn(tmp_path, monkeypatch):
+    run_at_startup(REPORT_LISTENING, tmp_path, monkeypatch)
+    with dev_cluster(tmp_path, "--hosts=1", "--shards=1", "--learners=0") as cluster:
+        assert "host is listening: True" in cluster.output.read_text()
 
 
 @pytest.mark.parametrize(
