@@ -7,7 +7,7 @@ import pytest
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import ChangesRequest, Consistency
 from shardraft.sim.cluster import Cluster
-from shardraft.sim.disaster import Disaster, _Aftermath
+from shardraft.sim.disaster import Aftermath, Disaster
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft_router.core import RouterLimits
@@ -105,7 +105,7 @@ def test_foreign_tokens_and_those_from_before_a_recovery_are_left_to_hosts():
     assert is_local(client, replica, old)
     assert not is_local(client, replica, Demand(None, old.indexes, b"else"))
     Disaster(world).run()
-    world.invariants = _Aftermath(world)
+    world.invariants = Aftermath(world)
     world.absent.update(node for node, process in world.processes.items() if not process.is_up)
     cluster.heal()
     cluster.run_until(lambda: is_local(client, replica))
