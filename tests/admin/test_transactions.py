@@ -19,7 +19,7 @@ from shardraft.requests import StatusRequest
 from shardraft.requests.recovery import PAUSE_MS_MAX, FetchRequest, PauseRequest, RescueReply
 from shardraft.sim.cluster import Cluster
 from shardraft.sim.copies import StagedCopy
-from shardraft.sim.disaster import _Aftermath
+from shardraft.sim.disaster import Aftermath
 from shardraft.sim.procedures import SimAdmin
 
 
@@ -233,7 +233,7 @@ def test_recovery_frees_all_keys_and_applies_nothing_twice(shard, is_answered, r
     cluster, survivor = story.cluster, story.cluster.host(1)
     healthy, replica = survivor.replicas[3 - shard].machine, survivor.voters[shard]
     revision, last_index, step = healthy.revision, replica.log.last_index + received, survivor._peer_message
-    story.world.invariants = _Aftermath(story.world)
+    story.world.invariants = Aftermath(story.world)
 
     def step_unless_lost(host, message, now_us):
         if not (getattr(message, "entries", None) and replica.log.last_index >= last_index):
