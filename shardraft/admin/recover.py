@@ -290,7 +290,7 @@ def plan_recovery(found: Inventory, backup: SavedBackup | None, wall_us: int) ->
 
 
 def _map_for(found: Inventory, backup: SavedBackup | None) -> ShardMap:
-    return recovered_map(found.shard_map, None if backup is None else backup.shard_map, _holdings_of(found, backup))
+    return recovered_map(found, None if backup is None else backup.shard_map, _holdings_of(found, backup))
 
 
 def _holdings_of(found: Inventory, backup: SavedBackup | None) -> list[Holding]:

@@ -17,7 +17,7 @@ from shardraft.requests.placement import TellMapRequest
 from shardraft.requests.recovery import Holding
 from shardraft.shards.lineage import SMALL_GAP
 from shardraft.shards.shard_map import ShardMap
-from shardraft.shards.splits import Split
+from shardraft.shards.splits import SPLITS_LEVEL, Split
 from shardraft.types import ShardId
 
 POLL_US: Final = 50_000
@@ -45,11 +45,13 @@ def _is_splitting(holding: Holding, shard_map: ShardMap, serving: Sequence[Shard
     return bool(holding.replica) and shard_map.shard_by_id(holding.shard) is None
 
 
-def recovered_map(known: ShardMap, backup_map: ShardMap | None, holdings: Sequence[Holding]) -> ShardMap:
+def recovered_map(found: Inventory, backup_map: ShardMap | None, holdings: Sequence[Holding]) -> ShardMap:
     """The newest ranges, at an epoch above all that the lost hosts may have told routers and learners."""
+    known = found.shard_map
     newest = known if backup_map is None or backup_map.epoch <= known.epoch else backup_map
-    if not newest.may_split:
-        return known
+    level = max(node.map_reply.feature_level for node in found.nodes.values())
+    if not newest.splits and not (newest.may_split and level >= SPLITS_LEVEL):
+        return known  # Nothing can have been split, and hosts at a lower level would refuse another epoch.
     shard_map = known.with_splits(newest.splits, newest.epoch + SMALL_GAP)
     for shard in shard_map.shards:
         best = max([each for each in holdings if each.shard == shard.shard], key=lambda each: each.rank, default=None)
