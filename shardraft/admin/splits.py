@@ -125,7 +125,9 @@ def _check_level() -> Procedure[None]:
         level = view_of(replies).level
         if not replies or level.in_use >= SPLITS_LEVEL:
             return  # Without a reply, the next step reports why the hosts are unreachable.
-        if level.known < SPLITS_LEVEL or level.awaited or (yield from now()) + 2 * _POLL_US >= deadline_us:
+        # An unreachable host may be starting. One that replies and is awaited is outdated or held, which lasts.
+        is_lasting = level.known < SPLITS_LEVEL or any(reply.host in dict(level.awaited) for reply in replies)
+        if is_lasting or (yield from now()) + 2 * _POLL_US >= deadline_us:
             raise Conflict(
                 f"splits need feature level {SPLITS_LEVEL}, but {level_in_words(level)}: upgrade and start all hosts, "
                 "and end any hold with shardraft level --release"
