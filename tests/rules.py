@@ -44,7 +44,7 @@ ROOMS: dict[str, frozenset[str]] = {
     "bulk": KEYS | {ROUTER_FACES, ROUTER_CORE},
     "local": SHELL | {ROUTER_FACES},
     "cli": SHELL | {"sim", "gateway", "bulk", "local", ROUTER_FACES, ROUTER_CORE},
-    "embedding": SHELL | {"cli", "local", ROUTER_FACES},
+    "embedding": SHELL | {"local", ROUTER_FACES},
     "testing": SHELL | {"local", ROUTER_FACES},
     ROUTER_CORE: KEYS | {"requests"},
     ROUTER_FACES: KEYS | {"requests", "placement", "admin", ROUTER_CORE, "wire", "tls", "tunnel", "platform"},

@@ -120,7 +120,7 @@ class Dispatcher:
         return max(1, timeout_us)
 
     def closed_error(self) -> RuntimeError:
-        error = RuntimeError("the Router is closed" if self.fault is None else "the Router broke down")
+        error = RuntimeError("the Router is closed" if self.fault is None else "the Router failed")
         error.__cause__ = self.fault
         return error
 

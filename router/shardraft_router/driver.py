@@ -314,8 +314,8 @@ class Driver(ABC):
         self.dispatcher.end_turns()
 
     def _ended(self, applied: Applied) -> Unavailable:
-        state = "closed" if self.fault is None else "broke down"
-        ended = Unavailable(f"the Router {state} while the call was under way", applied=applied)
+        state = "closed" if self.fault is None else "failed"
+        ended = Unavailable(f"the Router {state} while the call was in flight", applied=applied)
         ended.__cause__ = self.fault
         return ended
 

@@ -18,7 +18,7 @@ import click
 import trio
 
 from shardraft import why_plain
-from shardraft.cli.common import endpoint, host_count
+from shardraft.cli.common import endpoint, host_count, log_format_option, log_level_option
 from shardraft.cli.serve import config_of
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.local.layout import (
@@ -117,10 +117,8 @@ class DevOptions:
     help="Write the cluster's addresses and process ids to this file, as JSON, once it is ready.",
 )
 @click.option("--no-restart", is_flag=True, help="Do not restart processes that exit.")
-@click.option(
-    "--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info", show_default=True
-)
-@click.option("--log-format", type=click.Choice(["text", "json"]), default="text", show_default=True)
+@log_level_option
+@log_format_option
 def dev_command(
     hosts: int | None,
     shards: int | None,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import runpy
 import select
 import shutil
 import sys
@@ -11,7 +12,6 @@ from pathlib import Path
 from typing import Final
 
 from shardraft import __version__
-from shardraft.cli.main import run
 from shardraft.embedding.directory import SUPERVISOR_MODULE, Directory
 from shardraft.embedding.supervisor import log_line
 from shardraft.storage.directory import rename_file, sync_directory
@@ -33,6 +33,18 @@ def _create_certificates(folder: Path) -> None:
     rename_file(temporary, folder)
 
 
+def _run_command(arguments: list[str]) -> int | str | None:
+    """Run ``python -m shardraft`` in this process, and return its exit status."""
+    own_arguments, sys.argv = sys.argv, ["shardraft", *arguments]
+    try:
+        runpy.run_module("shardraft", run_name="__main__")
+    except SystemExit as stopped:
+        return stopped.code
+    finally:
+        sys.argv = own_arguments
+    return 0
+
+
 def main() -> None:
     path, _alive, kind, *arguments = sys.argv[1:]
     directory = Directory(Path(path))
@@ -40,7 +52,7 @@ def main() -> None:
         os.write(2, log_line("info", f"starting version={__version__}\n").encode())
     if kind == "local" and not directory.certificates.exists():
         _create_certificates(directory.certificates)
-    code = run(["learner" if kind == "learner" else "host", *arguments, "--exit-with-parent"])
+    code = _run_command(["learner" if kind == "learner" else "host", *arguments, "--exit-with-parent"])
     if code == 0 and select.select([0], [], [], 0)[0]:
         # Standard input has ended, so the supervisor was killed. There may still be users: replace it.
         os.execv(sys.executable, [sys.executable, "-m", SUPERVISOR_MODULE, *sys.argv[1:]])

@@ -239,7 +239,9 @@ class Machine:
             and sessions.size_bytes >= self._limits.session_results_bytes_max
             and batch.session not in sessions
         ):
-            raise Overloaded("the shard remembers as many results of its clients as it may", retry_after_ms=1000)
+            raise Overloaded(
+                "the shard has reached its limit for session results (session_results_bytes_max)", retry_after_ms=1000
+            )
         check_batch(batch, self._limits, self.shard, self.key_range, self.epoch, slot_bytes)
 
     def renews_more_than(self, batch: Batch, bytes_max: int) -> bool:

@@ -52,7 +52,7 @@ def test_the_count_is_what_the_stored_state_takes(seed: int) -> None:
 def test_a_shard_that_remembers_too_much_opens_no_session_and_serves_those_it_has() -> None:
     replica = Replica(LIMITS)
     fill(replica)
-    with pytest.raises(Overloaded, match="remembers as many results"):
+    with pytest.raises(Overloaded, match="limit for session results"):
         replica.machine.check(batch_of(put(b"k"), session=OTHER_SESSION))
     replica.machine.check(batch_of(put(b"k"), session=SESSION, sequence=60, answered_below=60))
     replica.write(put(b"k"), sequence=60, answered_below=60)

@@ -222,5 +222,5 @@ def test_what_is_not_a_whole_token_is_refused() -> None:
     token = encode_token(b"abcd", {1: 5, 2: 700})
     cut = [token[:length] for length in range(len(token))]
     for bad in (*cut, token.swapcase(), "é", token + " " * TOKEN_CHARACTERS_MAX, encode_token(b"abcd", {1: 1 << 64})):
-        with pytest.raises(InvalidArgument, match="no causal token"):
+        with pytest.raises(InvalidArgument, match="truncated causal token"):
             decode_token(bad)

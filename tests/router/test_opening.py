@@ -155,7 +155,7 @@ async def test_an_operators_calls_end_too_when_the_router_is_closed(
     ended: list[Unavailable] = []
 
     async def ask(router: Router) -> None:
-        with pytest.raises(Unavailable, match="the Router closed while the call was under way") as closed:
+        with pytest.raises(Unavailable, match="the Router closed while the call was in flight") as closed:
             await call(router)
         ended.append(closed.value)
 
@@ -257,9 +257,9 @@ async def test_a_bug_inside_reaches_every_caller_and_leaves_nothing_running(
         async with open_router(server.endpoints) as router:
             await router.put(b"key", b"value")
             monkeypatch.setattr(router._driver.core, "flush", broken)
-            with pytest.raises(Unavailable, match="broke down"):
+            with pytest.raises(Unavailable, match="the Router failed"):
                 await router.get(b"key")
-            with pytest.raises(RuntimeError, match="broke down"):
+            with pytest.raises(RuntimeError, match="the Router failed"):
                 await router.get(b"key")
 
     with pytest.raises(ExceptionGroup) as raised:

@@ -102,7 +102,7 @@ async def test_a_reading_says_where_it_came_from(router: Router, server: FakeSer
 
 async def test_policies_that_no_host_offers_are_refused(router: Router) -> None:
     for policy in (Bounded(-0.2), Bounded(float("nan")), AtLeast(b"token")):
-        with pytest.raises(InvalidArgument, match=r"0 seconds or more|no causal token"):
+        with pytest.raises(InvalidArgument, match=r"0 seconds or more|truncated causal token"):
             await router.read(b"key", policy)
     with pytest.raises(TypeError, match="read policy"):
         await router.read(b"key", "stale")  # type: ignore[arg-type]

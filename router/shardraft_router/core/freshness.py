@@ -17,7 +17,7 @@ UNKNOWN_INDEX: Final = INTEGER_MAX
 """The index of a write whose host was too old to tell it. Only a linearizable read is sure to see that."""
 TOKEN_CHARACTERS_MAX: Final = 1 << 20
 """A longer text is InvalidArgument without being looked at."""
-FOREIGN_TOKEN: Final = "this token is of another cluster, or from before this one was restored"
+FOREIGN_TOKEN: Final = "this token is from another cluster, or from before this one was restored"
 
 _TOKEN_FORMAT: Final = b"\x70"
 """A token's text begins with "c" for it, so never with a dash that a command would take for a flag."""
@@ -138,7 +138,7 @@ def decode_token(token: str, is_causal: bool = False) -> Demand:
         body = _body_of(token)
         numbers = _varints(body[5:])
     except ValueError:
-        raise InvalidArgument(f"{token[:40]!r} is no causal token, or not all of one") from None
+        raise InvalidArgument(f"invalid or truncated causal token: {token[:40]!r}") from None
     indexes = {numbers[place]: numbers[place + 1] for place in range(0, len(numbers), 2)}
     return Demand(None, indexes, body[1:5], is_causal)
 

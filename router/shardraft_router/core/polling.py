@@ -341,7 +341,7 @@ class Poller:
         """What follows ``cursor`` is gone. Members that are ahead of it may go on."""
         for watcher in self._dissolve(cohort):
             if watcher.floor.lowest(cursor.key_range) < cursor.first:
-                self._on_gap(watcher, Compacted(f"{why}: read the keys afresh, as follow does", shard=cursor.shard))
+                self._on_gap(watcher, Compacted(f"{why}: read the keys again, or use follow", shard=cursor.shard))
             else:
                 self.join(watcher)
 
@@ -372,7 +372,10 @@ class Poller:
         if cursor.silent_holds < PROOF_HOLDS:
             return
         outage_us = cursor.silent_holds * self._hold_us
-        message = f"the watch has had no news of shard {cursor.shard} for {outage_us / 1e6:g} s ({cursor.cause})"
+        message = (
+            f"the watch has had no up-to-date replica of shard {cursor.shard} for {outage_us / 1e6:g} s "
+            f"({cursor.cause})"
+        )
         for watcher in cohort.watchers():
             if outage_us >= watcher.outage_us_max and watcher.floor.lowest(cursor.key_range) < UNWATCHED:
                 watcher.fail(Unavailable(message, shard=cursor.shard))

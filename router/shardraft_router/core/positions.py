@@ -100,9 +100,9 @@ def decode_token(token: str | bytes, cluster_id: bytes, keys: KeyRange) -> Watch
     except struct.error:
         raise InvalidArgument("this is not the token of a watch") from None
     if not cluster_id.startswith(cluster) or digests_differ(founding, digest_of(cluster_id[_CLUSTER_ID_BYTES:])):
-        raise InvalidArgument("the token is of another cluster, or from before this one was restored")
+        raise InvalidArgument("the token is from another cluster, or from before this one was restored")
     if digest != _digest(keys):
-        raise InvalidArgument("the token is of a watch of other keys: resume with the same prefix, key or range")
+        raise InvalidArgument("the token is from a watch of other keys: resume with the same prefix, key or range")
     if b"" not in steps:
         raise Compacted("the token is from the middle of a list of keys, where nothing can resume: follow them again")
     return _of_steps(steps)

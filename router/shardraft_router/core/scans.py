@@ -44,7 +44,7 @@ _CURSOR: Final = b"s"
 
 @attrs.frozen(slots=True)
 class Item:
-    """A key with its value, the revision that ``if_revision`` takes, and an age as that of a ``Reading``."""
+    """A key with its value, its revision, and its age as in ``Reading``."""
 
     key: bytes
     value: bytes
@@ -54,7 +54,7 @@ class Item:
 
 @attrs.frozen(slots=True)
 class ScanItem:
-    """A key of a scan with its value, its revision and the time that it has left; None when it does not expire."""
+    """A key of a scan with its value, revision and remaining TTL, which is None if it does not expire."""
 
     key: bytes
     value: bytes
@@ -83,10 +83,10 @@ def cursor_after(key: bytes) -> str:
 def start_of(cursor: Given, wanted: KeyRange) -> bytes:
     """Where a scan of ``wanted`` goes on. Raises TypeError or ``InvalidArgument`` for what is no cursor of it."""
     if not isinstance(cursor, str | bytes):
-        raise TypeError(f"a cursor is the text that a page gave, not {type(cursor).__name__}")
+        raise TypeError(f"a cursor must be the str from ScanPage.cursor, not {type(cursor).__name__}")
     key = unseal(_CURSOR, cursor, "the cursor of a scan")
     if not wanted.holds(key):
-        raise InvalidArgument("the cursor is of a scan of other keys")
+        raise InvalidArgument("the cursor is from a scan of other keys")
     return key + b"\0"
 
 
