@@ -66,3 +66,16 @@ def test_a_snapshot_is_validated_if_the_function_also_reads_outside_it(router):
         return inside == router.get_many(KEYS)
 
     assert router.transact(audit)
+
+
+def test_a_function_whose_body_would_never_run_is_refused(router):
+    def generator(transaction):
+        yield transaction.put("key", "value")
+
+    async def coroutine(transaction):
+        transaction.put("key", "value")
+
+    for function in (generator, coroutine):
+        for target in (router, router.bucket("refused/")):
+            with pytest.raises(TypeError, match="plain function"):
+                target.transact(function)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from functools import wraps
-from inspect import iscoroutinefunction
+from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, cast
 
 from shardraft_router import bucket as original
@@ -19,6 +19,12 @@ if TYPE_CHECKING:
     from shardraft_router.blocking.twins import BlockingRouter, BlockingScan, BlockingTransaction, BlockingWatch
 
 Arguments = ParamSpec("Arguments")
+
+
+def check_plain_function(function: Callable[..., object]) -> None:
+    """Calling any other kind of function would not run its body, so the transaction would silently do nothing."""
+    if iscoroutinefunction(function) or isgeneratorfunction(function) or isasyncgenfunction(function):
+        raise TypeError("a blocking transaction takes a plain function: write def, without async or yield")
 
 
 class _AwaitableRouter:
@@ -203,8 +209,7 @@ class Bucket(Generic[Value]):
         self, function: Callable[[BucketTransaction[Value]], Result], *, timeout_seconds: float | None = None
     ) -> Result:
         """Run ``function`` as a transaction. See ``Router.transact``."""
-        if iscoroutinefunction(function):
-            raise TypeError("a blocking bucket runs a plain function: write def, not async def")
+        check_plain_function(function)
         return self._router.transact(
             lambda raw: function(BucketTransaction(raw, self._encoding)), timeout_seconds=timeout_seconds
         )

@@ -7,7 +7,6 @@ import threading
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import wraps
-from inspect import iscoroutinefunction
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -25,7 +24,7 @@ from typing import (
 import shardraft_router as original
 from shardraft.platform.processes import after_fork_in_child
 from shardraft_router import environment
-from shardraft_router.blocking.bucket import Bucket, BucketScan, BucketTransaction, BucketWatch
+from shardraft_router.blocking.bucket import Bucket, BucketScan, BucketTransaction, BucketWatch, check_plain_function
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.replica import Replica
 from shardraft_router.blocking.signals import SIGNALS
@@ -327,8 +326,7 @@ class BlockingTransaction(_Twin[original.Transaction]):
 def _transact(
     twin: _Twin[Any], function: Callable[[BlockingTransaction], Result], timeout_seconds: float | None
 ) -> Result:
-    if iscoroutinefunction(function):
-        raise TypeError("a blocking router runs a plain function: write def, not async def")
+    check_plain_function(function)
     driver, inner = twin._find()
 
     async def attempt(transaction: original.Transaction) -> Result:
