@@ -36,6 +36,8 @@ MEASURE_US_MAX: Final = 900_000_000
 """How long a split waits for the leader to find the middle of the shard."""
 _POLL_US: Final = 50_000
 _RETRY_US: Final = 250_000
+_RETRY_CANCELLED_US: Final = 1_000_000
+"""Each attempt holds the shard's new transactions back for a moment, so attempts must not follow each other closely."""
 
 
 @attrs.frozen(slots=True)
@@ -202,7 +204,7 @@ def _is_led(replies: Sequence[SurveyReply], shard: ShardId) -> bool:
 def _try_to_split(
     replies: Sequence[SurveyReply], shard: ShardId, boundary: bytes, deadline_us: int, on_progress: OnProgress
 ) -> Procedure[None]:
-    """Record the split and finish it. Until the deadline, another split or a backup in the way is not an error."""
+    """Record the split and finish it. Until the deadline, an obstacle such as a backup or a transaction is no error."""
     shard_map, request = map_of(replies), starting_request(replies, shard, boundary, ATTEMPT_MS)
     intended = _result(shard_map, decode_splits(request.intent)[-1])
     try:
@@ -213,7 +215,13 @@ def _try_to_split(
         yield Sleep(_RETRY_US)
         return
     yield from report(on_progress, f"splitting shard {shard} at {intended.boundary_in_words}")
-    yield from _finish(replies, SplitRequest(0, shard, ATTEMPT_MS, request.intent))
+    try:
+        yield from _finish(replies, SplitRequest(0, shard, ATTEMPT_MS, request.intent))
+    except Conflict as error:
+        if (yield from now()) + _RETRY_CANCELLED_US >= deadline_us:
+            raise
+        yield from report(on_progress, f"trying again, because {error}")
+        yield Sleep(_RETRY_CANCELLED_US)
 
 
 def _finish_pending(replies: Sequence[SurveyReply], request: SplitRequest, on_progress: OnProgress) -> Procedure[None]:

@@ -10,6 +10,7 @@ from shardraft.admin.procedure import ask_all
 from shardraft.admin.splits import reshape, split
 from shardraft.admin.view import is_mid_split, view_of
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, Unavailable
+from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.placement.splits import starting_request
 from shardraft.placement.state import state_of
 from shardraft.requests import StatusReply, StatusRequest
@@ -174,3 +175,24 @@ def test_a_member_change_includes_a_shard_that_is_created_meanwhile():
 
     results = admin.run(change_hosts(MemberChange(add=4), on_progress=split_before_the_first_request))
     assert [(each.shard, each.voters) for each in results] == [(1, (1, 2, 3, 4)), (2, (1, 2, 3, 4))]
+
+
+def test_a_split_is_tried_again_while_transactions_are_open_until_the_timeout():
+    cluster, admin = started(shards=2)
+    client, leader = cluster.client(), cluster.host(cluster.leader(1)).voters[1]
+    writes = [(PUT, key_in(slot), b"new", ANY_REVISION) for slot in (400, 600)]
+    call = client.core.write_atomic(writes, client.clock.now_us() + 60_000_000)
+    call.waiter = None
+    client.pump()
+    records = leader.machine.transactions.records
+    assert any(cluster.run(seconds=0.0001) or any(r.is_committed for r in records.values()) for _ in range(20_000))
+    cluster.world.silenced.add(2)
+    with pytest.raises(Conflict, match="open transactions"):
+        admin.run(split(1, key_in(300)))
+
+    def heal_after_a_cancellation(event):
+        if "trying again" in event.message:
+            cluster.heal()
+
+    assert admin.run(split(1, key_in(300), heal_after_a_cancellation)).slot == 300
+    assert cluster.read(key_in(400)) == cluster.read(key_in(600)) == b"new"
