@@ -316,3 +316,16 @@ def test_learners_that_come_later_are_found_while_stale_reads_go_on() -> None:
     seen.pass_time(RouterLimits().learners_refresh_ms / 1000)
     served_by(seen, 2)
     assert served_by(seen) == [learner_at(21)]
+
+
+def test_a_timeout_does_not_blame_a_change_of_leader_that_is_over() -> None:
+    seen = world()
+    seen.cluster.lead(2)
+    redirected = seen.read(b"key 0")
+    seen.settle()
+    assert redirected.served_by == at(2)
+    seen.lose = lambda endpoint, request: isinstance(request, ReadRequest)
+    call = seen.read(b"key 0", seconds=0.1)
+    seen.pass_time(0.2)
+    assert type(call.error) is DeadlineExceeded
+    assert "not the leader" not in str(call.error)

@@ -360,6 +360,7 @@ class ReadLane:
 
     def _reached(self, attempt: ReadWave | PageAttempt, link: Link, reply: ReadReply | ScanReply, now_us: int) -> None:
         self._ended(attempt)
+        self._cause = None  # A later timeout must not be blamed on a problem that is over.
         self._exchange.frontier.read(self.route.shard.shard, reply.applied_index, reply.age_us == 0, attempt.sent_us)
         self._target.reached(link)
         self._exchange.queue(self)
