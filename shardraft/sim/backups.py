@@ -6,7 +6,7 @@ from random import Random
 from typing import Final, TypeAlias
 
 from shardraft.admin.backup import back_up
-from shardraft.errors import ShardraftError
+from shardraft.errors import CopyRefused, ShardraftError
 from shardraft.kv.commands import Stored
 from shardraft.kv.machine import MachineState
 from shardraft.shards.shard_map import ShardMap
@@ -65,7 +65,7 @@ class BackupOperator:
         self._history = history
         self._random = Random(f"backups {world.options.seed}")
         self._taken: list[tuple[int, _Snapshots]] = []
-        self._error: ShardraftError | None = None
+        self._error: Exception | None = None
 
     def start(self) -> None:
         self._world.agenda.after(self._random.randrange(_INTERVAL_US_MAX), self._tick)
@@ -88,7 +88,7 @@ class BackupOperator:
         try:
             yield from run_as_task(client, back_up(endpoints, sink, 0, stale=False))
             self._taken.append((began, sink.snapshots))
-        except ShardraftError as error:
+        except (ShardraftError, CopyRefused) as error:  # A real backup also fails if a disk damaged a snapshot.
             self._error = error
         self._world.agenda.after(0, self.stop)
 
