@@ -1,9 +1,10 @@
-"""Capacity and throughput as hosts join a cluster of three, and what the moves cost meanwhile.
+"""One shard on three hosts grows by itself to 16 or more on five: capacity, throughput, and what that costs meanwhile.
 
-    python examples/scaling.py [--hosts 5] [--megabytes 150] [--seconds 4]
+    python examples/scaling.py [--hosts 5] [--megabytes 150] [--seconds 4] [--plot growth.png]
 
-It brings its own cluster, fills it, and then starts one host after the other with ``shardraft host --join`` while a
-client puts as fast as it can. Everything else is the planner's doing.
+It starts its own cluster and fills it, so that the shard is split again and again. Then it starts one host after the
+other with ``shardraft host --join``. All the while a client puts as fast as it can. The planner does everything else.
+The growth is plotted in the terminal, and with ``--plot`` also in a picture, which needs matplotlib.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ import tempfile
 import time
 from collections import Counter
 from contextlib import ExitStack
+from importlib.util import find_spec
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
@@ -25,23 +28,34 @@ from shardraft.placement.planner import plan
 from shardraft.placement.state import ClusterState, state_of
 from shardraft_router import Router, open_router
 
-SHARDS = 20
+SHARDS_MIN = 16
 WRITERS = 128
 VALUE = bytes(1000)
 MOVE_SECONDS_MAX = 600
-CONFIG = "[limits]\nlog_bytes_max = 2000000\n[planner]\nsettle_ms = 500\nfree_bytes_min = 1000000000\n"
-"""Logs are short, so that shards move as full copies, as large ones do."""
+SAMPLE_SECONDS = 0.5
+PLOT_COLUMNS, PLOT_ROWS = 72, 4
+CONFIG = """
+[limits]
+log_bytes_max = 2000000
+[planner]
+split_bytes = {split_bytes}
+together_ms = 1000
+rest_ms = 1000
+settle_ms = 500
+free_bytes_min = 1000000000
+"""
+"""Small shards and short waits, so that a day's growth takes a minute. Short logs make shards move as snapshots."""
 
 
 class Hosts:
     """Host processes on loopback, which end with ``stack``, or with this program."""
 
-    def __init__(self, directory: Path, count: int, stack: ExitStack) -> None:
+    def __init__(self, directory: Path, count: int, split_bytes: int, stack: ExitStack) -> None:
         ports = free_ports(())
         self.endpoints = [f"{LOOPBACK}:{next(ports)}" for _ in range(count)]
         self._directory = directory
         self._stack = stack
-        (directory / "config.toml").write_text(CONFIG)
+        (directory / "config.toml").write_text(CONFIG.format(split_bytes=split_bytes))
 
     def start(self, host: int) -> None:
         command = [
@@ -55,7 +69,7 @@ class Hosts:
         ]
         command += [f"--data-dir={self._directory / str(host)}", f"--config={self._directory / 'config.toml'}"]
         if host <= 3:
-            command += [f"--shards={SHARDS}", *(f"--peer={peer}={self.endpoints[peer - 1]}" for peer in (1, 2, 3))]
+            command += ["--shards=1", *(f"--peer={peer}={self.endpoints[peer - 1]}" for peer in (1, 2, 3))]
         else:
             command += [f"--join={self.endpoints[0]}"]
         process = subprocess.Popen([*command, "--log-level=error", "--exit-with-parent"], stdin=subprocess.PIPE)
@@ -67,6 +81,7 @@ class Load:
     """Small puts to a fixed set of keys, so that the data stays as large as it is."""
 
     def __init__(self) -> None:
+        self.all_puts = 0
         self.begin()
 
     def begin(self) -> None:
@@ -82,67 +97,133 @@ class Load:
             await router.put(b"load/%d/%d" % (writer, self.puts % 64), VALUE[:100])
             self.longest = max(self.longest, time.monotonic() - began)
             self.puts += 1
+            self.all_puts += 1
+
+
+class Sample(NamedTuple):
+    seconds: float
+    shards: int
+    hosts: int
+    megabytes: float
+    puts_per_second: float
+
+
+TITLES = ("shards", "hosts with replicas", "MB on the fullest host", "puts per second")
+
+
+def fullest_megabytes(state: ClusterState) -> float:
+    return max(sum(shard.size_bytes for shard in state.shards if host in shard.voters) for host in state.hosts) / 1e6
+
+
+async def record(router: Router, load: Load, samples: list[Sample]) -> None:
+    began = time.monotonic()
+    while True:
+        puts, since = load.all_puts, time.monotonic()
+        await trio.sleep(SAMPLE_SECONDS)
+        state, now = state_of(await router.admin.survey()), time.monotonic()
+        hosts = len({host for shard in state.shards for host in shard.voters})
+        rate = (load.all_puts - puts) / (now - since)
+        samples.append(Sample(now - began, len(state.shards), hosts, fullest_megabytes(state), rate))
 
 
 async def fill(router: Router, megabytes: int) -> None:
     for part in range(megabytes):
         await router.put_many({b"data/%d/%d" % (part, number): VALUE for number in range(1000)})
-    for host in (1, 2, 3):
-        await router.admin.snapshot(1, host)  # So that no flush of all this falls into the first measurement.
 
 
 async def spread(router: Router, count: int, load: Load) -> ClusterState:
-    """Wait until ``count`` hosts hold replicas and the planner is silent. ``load`` counts from the first move on."""
+    """Wait until ``count`` hosts hold replicas and the planner is idle. ``load`` counts from the first move on."""
     with trio.move_on_after(MOVE_SECONDS_MAX):
         while True:
             state = state_of(await router.admin.survey())
             if len({host for shard in state.shards for host in shard.hosts}) < count:
                 load.begin()
-            elif not plan(state) and not any(shard.heir for shard in state.shards):
+            elif len(state.shards) >= SHARDS_MIN and not plan(state) and not any(each.heir for each in state.shards):
                 return state
             await trio.sleep(0.5)
     raise SystemExit(f"error: the shards did not spread: {[step.reason for step in plan(state)]}")
 
 
-async def grow(hosts: Hosts, megabytes: int, seconds: float) -> None:
+async def grow(hosts: Hosts, megabytes: int, seconds: float) -> list[Sample]:
+    samples: list[Sample] = []
     async with open_router(hosts.endpoints[:3], timeout_seconds=60) as router, trio.open_nursery() as nursery:
-        await fill(router, megabytes)
+        await router.admin.reshape(on=True)  # It is on in a new cluster; this waits until the cluster has started.
         load, before = Load(), 0.0
+        nursery.start_soon(record, router, load, samples)
         for writer in range(WRITERS):
             nursery.start_soon(load.write, router, writer)
-        print("hosts  replicas  leaders  MB a host  capacity   puts/s  | moving: seconds   puts/s  share  slowest put")
+        await fill(router, megabytes)
+        print("hosts  shards  replicas  leaders  capacity   puts/s  | growing: seconds   puts/s  share  slowest put")
         for count in range(3, len(hosts.endpoints) + 1):
             if count > 3:
                 hosts.start(count)
             state = await spread(router, count, load)
-            took, moving, slowest = time.monotonic() - load.began, load.rate, load.longest
+            took, growing, slowest = time.monotonic() - load.began, load.rate, load.longest
             load.begin()
             await trio.sleep(seconds)
             holds = max(Counter(host for shard in state.shards for host in shard.voters).values())
             leads = max(Counter(shard.leader for shard in state.shards).values())
-            line = f"{count:5}{holds:10}{leads:9}{megabytes * holds / SHARDS:11.0f}{SHARDS / holds:9.2f}x"
-            line += f"{load.rate:9,.0f}"
-            if count > 3:
-                line += f"  |{took:16.1f}{moving:9,.0f}{2 * moving / (before + load.rate):7.0%}{slowest * 1e3:10.0f} ms"
-            print(line, flush=True)
+            share = 2 * growing / ((before or load.rate) + load.rate)
+            line = f"{count:5}{len(state.shards):8}{holds:10}{leads:9}{len(state.shards) / holds:9.2f}x"
+            print(
+                f"{line}{load.rate:9,.0f}  |{took:17.1f}{growing:9,.0f}{share:7.0%}{slowest * 1e3:10.0f} ms", flush=True
+            )
             before = load.rate
         nursery.cancel_scope.cancel()
+    return samples
+
+
+def print_plot(samples: list[Sample]) -> None:
+    end = samples[-1].seconds
+    times = [end * (column + 1) / PLOT_COLUMNS for column in range(PLOT_COLUMNS)]
+    columns = [min(samples, key=lambda sample: abs(sample.seconds - seconds)) for seconds in times]
+    for field, title in enumerate(TITLES, 1):
+        top = max(sample[field] for sample in columns) or 1
+        print(f"\n{'':9}{title}")
+        for row in range(PLOT_ROWS, 0, -1):
+            fills = [sample[field] / top * PLOT_ROWS - (row - 1) for sample in columns]
+            bars = "".join(" .:#"[min(3, max(0, round(3 * fill)))] for fill in fills)
+            print(f"{f'{top:,.0f}' if row == PLOT_ROWS else '':>7} |{bars}")
+    print(f"{'':9}0 s{f'{end:.0f} s':>{PLOT_COLUMNS - 3}}")
+
+
+def save_plot(samples: list[Sample], path: Path) -> None:
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(9, 9), layout="constrained")
+    for field, axes in enumerate(figure.subplots(len(TITLES), sharex=True), 1):
+        axes.step([sample.seconds for sample in samples], [sample[field] for sample in samples])
+        axes.set_title(TITLES[field - 1], loc="left")
+        axes.set_ylim(bottom=0)
+    figure.supxlabel("seconds")
+    figure.savefig(path)
+    print(f"\nThe picture is in {path}.")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Capacity and throughput as hosts join a cluster of three.")
+    parser = argparse.ArgumentParser(description="One shard on three hosts grows to 16 or more on five.")
     parser.add_argument("--hosts", type=int, default=5, choices=range(4, 11), help="grow to so many (default: 5)")
     parser.add_argument("--megabytes", type=int, default=150, help="of data (default: 150)")
     parser.add_argument("--seconds", type=float, default=4.0, help="of each measurement (default: 4)")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="also save the plot as a .png, .svg or .pdf file")
     arguments = parser.parse_args()
+    if arguments.megabytes < 1:
+        parser.error("--megabytes must be at least 1")
+    if arguments.plot and find_spec("matplotlib") is None:
+        parser.error("--plot needs matplotlib: pip install matplotlib")
+    split_bytes = arguments.megabytes * 1_400_000 // SHARDS_MIN  # Between the sizes of 16 equal shards and of 8.
     with tempfile.TemporaryDirectory(prefix="shardraft-scaling-") as directory, ExitStack() as stack:
-        hosts = Hosts(Path(directory), arguments.hosts, stack)
+        hosts = Hosts(Path(directory), arguments.hosts, split_bytes, stack)
         for host in (1, 2, 3):
             hosts.start(host)
-        trio.run(grow, hosts, arguments.megabytes, arguments.seconds)
+        samples = trio.run(grow, hosts, arguments.megabytes, arguments.seconds)
+    print_plot(samples)
+    if arguments.plot:
+        save_plot(samples, arguments.plot)
     print(
-        "\nReplicas, leaders and MB are those of the fullest host; capacity is how much more fits until it is full."
-        "\nShare compares the puts while shards move with the mean of those before and after."
+        "\nReplicas and leaders are those of the fullest host; capacity is how much more fits until it is full."
+        "\nThe cluster grows by filling and splitting in the first row, and by moving shards in the others."
+        "\nShare compares the puts meanwhile with the mean of those before and after."
         f"\nAll hosts and the client share {os.cpu_count()} cores and one disk here. That shows that each host holds"
         "\nand leads less, and what moves cost. It cannot show more puts: those take cores and a disk for every host,"
         "\nand several clients. On two cores, more processes make puts slower."
