@@ -9,12 +9,12 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-seeds test-planted test-bank test-splits test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
+.PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
 
 help:
 	@echo "Everyday"
 	@echo "  make demo            start a cluster, import files, kill -9 a host halfway, and compare every byte"
-	@echo "  make test            all tests except test-seeds, test-planted and those that need other programs; TESTS=PATH for a part"
+	@echo "  make test            the everyday tests, in under eight minutes; TESTS=PATH runs a part, including its slow tests"
 	@echo "  make check           ruff, the formatter and mypy --strict"
 	@echo "  make docs            build the manual in build/docs"
 	@echo "  make wheel           build a wheel with the compiled core in dist"
@@ -32,6 +32,7 @@ help:
 	@echo "  make sim-soak        new seeds on all cores for 30 minutes, or MINUTES=N"
 	@echo
 	@echo "Further tests"
+	@echo "  make test-slow       real clusters that are killed, damaged and upgraded, and the manual's examples"
 	@echo "  make test-compiled   the tests of the compiled core; needs a C compiler and five minutes"
 	@echo "  make test-newest     version-sensitive tests on the newest installed Python"
 	@echo "  make test-install    the README's steps in fresh environments: checkout, git URL, sdist, wheels, no compiler"
@@ -66,7 +67,10 @@ demo: $(VENV)/running
 # "make test TESTS=tests/cli" runs a part of them.
 TESTS ?= tests
 test: $(VENV)/developing
-	$(BIN)/python -m pytest -n 2 --dist worksteal --durations 10 -m "not seeds and not planted" $(TESTS)
+	$(BIN)/python -m pytest -n 2 --dist worksteal --durations 10 -m "not seeds and not planted$(if $(TESTS),, and not slow)" $(TESTS)
+
+test-slow: $(VENV)/developing
+	$(BIN)/python -m pytest -n 2 --dist worksteal --durations 10 -m "slow and not seeds and not planted"
 
 test-planted: $(VENV)/developing
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m planted tests/planted

@@ -27,12 +27,14 @@ from shardraft.requests.placement import SurveyReply
 from shardraft.shards.marks import AWAY_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
-from shardraft_router.cluster_view import collect_state, collect_view
+from shardraft_router.cluster_view import collect_state, collect_view, discover
 from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import check_key
 from shardraft_router.driver import Driver
 from shardraft_router.procedures import ProcedureRunner
 from shardraft_router.values import HostUnreachable
+
+_NEW_MAP_SECONDS = 1.0
 
 
 class Admin:
@@ -190,7 +192,9 @@ class Admin:
         key = None if at is None else encode_key(at)
         if key is not None:
             check_key(key, self._driver.limits)
-        return await self._run(splits.split(shard, key, on_progress), timeout_seconds)
+        result = await self._run(splits.split(shard, key, on_progress), timeout_seconds)
+        await discover(self._driver, self._driver.begin(_NEW_MAP_SECONDS))  # So that ``shard_of`` knows the new shard.
+        return result
 
     async def reshape(self, on: bool | None = None, *, timeout_seconds: float | None = None) -> Reshaping:
         """Allow or forbid new splits, both manual and automatic. None changes nothing and only returns the setting.

@@ -18,6 +18,8 @@ from shardraft_router.blocking import open_router
 from tests.dev_cluster import SHARDRAFT, DevCluster, dev_cluster, runs
 from tests.eventually import eventually
 
+pytestmark = pytest.mark.slow
+
 ALONE = ("--hosts", "1", "--shards", "2", "--learners", "0", "--no-http")
 RANGES = ("--partitioning", "range")
 

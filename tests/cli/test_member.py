@@ -19,6 +19,8 @@ from tests.cli.test_commands import out
 from tests.dev_cluster import SHARDRAFT, DevCluster, dev_cluster
 from tests.eventually import eventually
 
+pytestmark = pytest.mark.slow
+
 
 class Newcomer:
     """One ``shardraft host --join``."""

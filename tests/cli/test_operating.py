@@ -7,9 +7,13 @@ import signal
 import subprocess
 from typing import Any
 
+import pytest
+
 from tests.cli.test_commands import out, refused
 from tests.dev_cluster import SHARDRAFT, DevCluster
 from tests.eventually import eventually
+
+pytestmark = pytest.mark.slow
 
 
 def leaders(cluster: DevCluster) -> dict[int, int | None]:

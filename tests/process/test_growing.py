@@ -23,6 +23,8 @@ from tests.process.cluster import ProcessCluster, free_endpoint, process_cluster
 from tests.process.server_process import ServerProcess
 from tests.upgrade import load, released
 
+pytestmark = pytest.mark.slow
+
 QUICK = "[limits]\nlog_bytes_max = 20000\n[planner]\nsettle_ms = 500\nlook_ms = 200\nfree_bytes_min = 0\n"
 """Logs are so short that newcomers need copies."""
 SECONDS_MAX = 90

@@ -18,6 +18,8 @@ from shardraft_router.blocking import open_router
 from tests.eventually import eventually
 from tests.process.cluster import free_endpoint, process_cluster
 
+pytestmark = pytest.mark.slow
+
 
 def empty(cluster, *hosts):
     for host in hosts:

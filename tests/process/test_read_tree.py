@@ -6,8 +6,12 @@ import json
 import signal
 import subprocess
 
+import pytest
+
 from shardraft.testing import cluster
 from tests.dev_cluster import SHARDRAFT
+
+pytestmark = pytest.mark.slow
 
 PATIENT = {"limits": {"silence_ms_max": 30_000, "parent_patience_ms": 30_000, "parent_lacks_ms_max": 30_000}}
 """On a busy machine nobody is left for being slow."""

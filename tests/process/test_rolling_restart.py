@@ -16,6 +16,8 @@ from shardraft_router.blocking import open_router
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster(tmp_path):

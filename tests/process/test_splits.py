@@ -37,6 +37,7 @@ def test_a_new_hash_cluster_splits_and_restarts_with_its_first_command_line(tmp_
         assert router.admin.reshape().on
         assert json.loads(command(cluster.endpoints, "split 1 --json").out)["new_shard"] == 2
         assert router.admin.split(2).new_shard == 3
+        assert {router.admin.shard_of(b"key-%d" % number) for number in range(100)} == {1, 2, 3}
         assert router.admin.health().findings == ()
         with urllib.request.urlopen(f"http://{cluster.places['http']}/v1/kv/%7Buser007%7D/name") as response:
             assert response.read() == b"7"

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import trio
 
 from shardraft_router import open_router
 from tests.process.cluster import ProcessCluster
+
+pytestmark = pytest.mark.slow
 
 
 def test_copies_and_entries_pass_through_both_programs(tmp_path: Path, released: Path) -> None:
