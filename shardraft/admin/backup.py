@@ -205,7 +205,8 @@ class _Backup:
                 yield from invoke(self._sink.discard_shard)
                 continue
             yield from invoke(self._sink.commit_shard)
-            line = f"shard {shard.shard} of {len(self._shards)}: {size_bytes / 1e6:,.1f} MB from {node.name}"
+            position = f"{self._shards.index(shard) + 1} of {len(self._shards)}"
+            line = f"shard {shard.shard} ({position}): {size_bytes / 1e6:,.1f} MB from {node.name}"
             yield from report(self._on_progress, line)
             return
         raise Unavailable(f"cannot back up shard {shard.shard} ({'; '.join(errors) or 'no replica is reachable'})")

@@ -64,7 +64,7 @@ class Story:
 
         def on_progress(event):
             self.messages.append(event.message)
-            if event.message.startswith("shard 1 of"):
+            if event.message.startswith("shard 1 (1 of"):
                 after_first_shard()
 
         return self.admin.run(back_up(self.endpoints, Sink(), 0, stale=stale, on_progress=on_progress))
@@ -258,3 +258,12 @@ def test_recovery_frees_all_keys_and_applies_nothing_twice(shard, is_answered, r
         table = each.machine.transactions
         assert table.records == table.holds == table.receipts == {}
     story.transact()
+
+
+def test_the_progress_of_a_backup_counts_shards_whatever_their_ids():
+    story = Story(splits=True)
+    story.cluster.split(1, (100).to_bytes(2, "big"))
+    story.cluster.settle()
+    story.back_up()
+    saved = [each.partition(":")[0] for each in story.messages if "MB from" in each]
+    assert saved == ["shard 1 (1 of 3)", "shard 3 (2 of 3)", "shard 2 (3 of 3)"]
