@@ -65,7 +65,7 @@ demo: $(VENV)/running
 	$(BIN)/python examples/demo.py
 
 # "make test TESTS=tests/cli" runs a part of them.
-TESTS ?= tests
+TESTS ?=
 test: $(VENV)/developing
 	$(BIN)/python -m pytest -n 2 --dist worksteal --durations 10 -m "not seeds and not planted$(if $(TESTS),, and not slow)" $(TESTS)
 
