@@ -79,7 +79,6 @@ def test_a_failed_snapshot_is_wanted_again_after_a_sign_of_life() -> None:
 
 
 def test_a_follower_that_needs_no_snapshot_and_refuses_it_is_found_out() -> None:
-    """A new leader whose connection closes before anybody has answered knows of nothing that matches."""
     cluster = Cluster()
     cluster.elect(1)
     for number in range(4):
@@ -94,11 +93,15 @@ def test_a_follower_that_needs_no_snapshot_and_refuses_it_is_found_out() -> None
     leader.peer_disconnected(3, cluster.now_us)
     leader.peer_connected(3, cluster.now_us)
     node.take()
+    assert node.copies_wanted == [], "a closed connection alone is no reason for a snapshot"
+    assert leader.leading is not None
+    leader.leading.progress[3].become_probe()
+    leader.peer_connected(3, cluster.now_us)
+    node.take()
     assert node.copies_wanted == [3]
     node.copies_wanted.clear()
     leader.copy_finished(3, None)
     cluster.heartbeat(2)
-    assert leader.leading is not None
     assert leader.leading.progress[3].match_index == leader.log.last_index == 6
 
 
