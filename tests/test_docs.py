@@ -130,6 +130,7 @@ def test_every_block_is_run_or_excused() -> None:
     assert set(NOT_RUN) <= {block.first_line for block in BLOCKS}
 
 
+@pytest.mark.slow
 def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, desk: Path) -> None:
     """In order, the README first, because a block may use what an earlier one stored."""
     said = []
@@ -148,6 +149,7 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, desk: Path) -> 
     assert (desk / "copy.png").read_bytes() == (desk / "logo.png").read_bytes()
 
 
+@pytest.mark.slow
 def test_the_tutorial_prints_what_it_shows(tmp_path: Path) -> None:
     start, *steps = [Block(language, text) for language, text in FENCED.findall(TUTORIAL)]
     assert start.text == "shardraft dev --no-restart --ready-file ready.json\n"
@@ -209,6 +211,7 @@ def process(arguments: list[str], log: Path) -> Iterator[subprocess.Popen[bytes]
         assert running.wait(30) == 0, log.read_text()
 
 
+@pytest.mark.slow
 def test_three_machines_make_a_cluster_two_more_follow_it_and_one_joins(tmp_path: Path) -> None:
     machines = Machines(tmp_path, free_ports(()))
     servers = [block.text for block in BLOCKS if block.is_server and block.text in OPERATING]

@@ -14,6 +14,8 @@ import pytest
 from tests.dev_cluster import SHARDRAFT, DevCluster
 from tests.eventually import eventually
 
+pytestmark = pytest.mark.slow
+
 BINARY = bytes(range(256))
 
 

@@ -12,6 +12,7 @@ def test_the_code_has_every_pinned_name(kind):
     assert sorted(names.pinned(kind) - set(names.FROM_CODE[kind]())) == []
 
 
+@pytest.mark.slow
 def test_a_cluster_reports_every_pinned_metric_and_json_field(tmp_path):
     with dev_cluster(tmp_path, *names.CLUSTER) as cluster:
         for kind, list_names in names.FROM_CLUSTER.items():
