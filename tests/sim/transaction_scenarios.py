@@ -29,7 +29,7 @@ PARTICIPANT_HOST = 4
 
 def scenario(function):
     def run(seed):
-        function(Scene(seed))
+        function(Scene(seed, splits="split" in function.__name__))
 
     SCENARIOS[function.__name__] = run
     return function
@@ -41,8 +41,8 @@ class Scene:
     The leader of shard 2 has no replica of shard 1, so all steps cross the network, where they can be intercepted.
     """
 
-    def __init__(self, seed):
-        cluster = self.cluster = Cluster(shards=2, spares=1, seed=seed)
+    def __init__(self, seed, splits):
+        cluster = self.cluster = Cluster(shards=2, spares=1, seed=seed, splits=splits)
         world = self.world = cluster.world
         cluster.settle()
         cluster.change_members(add=PARTICIPANT_HOST, shard=2)
@@ -50,6 +50,9 @@ class Scene:
         self.a, self.b = self.key_in(1), self.key_in(2)
         oracles = {shard: world.invariants.oracle(shard) for shard in (1, 2)}
         self.history = TransactionHistory(world.shard_map, oracles, b"txn-")
+        world.split_listeners.append(
+            lambda parent, child: self.history.add_child(world.shard_map, world.invariants.oracle(child))
+        )
         self.client = self.add_client()
         self.calls = []
         self.dropped = set()
@@ -407,3 +410,27 @@ def pause_of_a_backup_expires(scene):
     scene.dropped = {Apply}
     scene.write(scene.a, scene.b)
     finish_backup(scene, backups)
+
+
+def split_before(scene, step):
+    """Shard 2 is asked to give ``b`` to a child while the transaction waits for ``step``."""
+    cluster = scene.cluster
+    scene.dropped.add(step)
+    call = scene.write(scene.a, scene.b)
+    scene.first(step)
+    scene.world.splitter.split(2, scene.world.shard_map.routing_key(scene.b)[:2])
+    cluster.run(seconds=0.6)
+    scene.dropped.clear()
+    scene.wait(call)
+    if call.error is not None or cluster.read(scene.a) != cluster.read(scene.b):
+        raise scene.world.failure(f"a split broke a transaction: {call.error or 'it is applied in part'}")
+
+
+@scenario
+def a_split_overtakes_prepare(scene):
+    split_before(scene, Prepare)
+
+
+@scenario
+def a_split_meets_a_hold(scene):
+    split_before(scene, Apply)
