@@ -100,6 +100,17 @@ class StoreSplitsContract(StoreStories):
         assert_holds(again, CHILD, HIGH)
         assert again.due(3, 99, 10) == rows_of(HIGH)
 
+    def test_a_wider_snapshot_of_the_parent_leaves_the_child_alone(self, world, whole):
+        target = world.make_store()
+        target.save_shard_map(SHARD_MAP)
+        split(prepare_split(started(target)))
+        newer = {b"f": Expiring(9, b"newer", 20), b"g": HIGH[b"f"]}
+        flush(target, CHILD, newer, number=2)
+        target.install_copy(1, *send_copy(whole, 1, target, level=SPLITS_LEVEL))
+        assert dict(scanned(target, 1)) == LOW | HIGH
+        assert dict(scanned(target, 3)) == HIGH | newer
+        assert dict(scanned(started(world.crash(target)), 3)) == HIGH | newer
+
     def test_a_flush_that_narrows_a_range_gives_up_the_other_keys(self, world, whole):
         flush(whole, PARENT, {}, number=2)
         assert_holds(whole, PARENT, LOW)
