@@ -22,7 +22,8 @@ from shardraft.requests import (
 from shardraft.types import HostId, ShardId
 from shardraft.wire.client import CapnpBatchCodec
 from shardraft.wire.hello import decode_hello_reply
-from tests.process.cluster import ProcessCluster
+from tests.eventually import eventually
+from tests.process.cluster import READY_SECONDS_MAX, ProcessCluster, process_cluster
 from tests.process.wire_client import WireClient
 
 GROWTH_BYTES_MAX = 48 << 20
@@ -33,6 +34,27 @@ BYSTANDER = b"\x00\x02bystander"
 KEY = b"\x00\x01key"
 """Routing keys: a slot, and the user's key."""
 KEY_OF_ANOTHER_SHARD = b"\x03\x00key"
+ATTACKED = """
+[transport]
+handshake_timeout_ms = 400
+frame_timeout_ms = 800
+linger_ms = 300
+
+[limits]
+outbox_bytes_max = 4000000
+feed_link_bytes_in_flight_max = 2000000
+connections_max = 100
+"""
+"""Short patience and small buffers, so that running out of them takes no time."""
+
+
+@contextmanager
+def cluster_to_attack(directory: Path) -> Iterator[ProcessCluster]:
+    """Three hosts, two shards, and a learner of host 1."""
+    with process_cluster(directory, shards=2, learners={101: (1,)}, limits=ATTACKED) as cluster:
+        # On a busy machine another may be elected first; that the preferred one takes over would look like harm done.
+        eventually(lambda: [cluster.leader_of(shard) for shard in (1, 2)] == [1, 2], within_seconds=READY_SECONDS_MAX)
+        yield cluster
 
 
 def batch(keys: list[bytes], values: list[bytes]) -> Batch:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 
 import attrs
 import pytest
@@ -17,11 +18,18 @@ from shardraft.wire.client import encode_request
 from shardraft.wire.hello import Hello, Role
 from shardraft.wire.peer import decode_link_frame, encode_link_frame, encode_peer_frame
 from tests.eventually import eventually
-from tests.process.attack import KEY, SHARD, batch, others_unharmed, write
+from tests.process.attack import KEY, SHARD, batch, cluster_to_attack, others_unharmed, write
 from tests.process.cluster import ProcessCluster
 from tests.process.wire_client import WireClient
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def attacked(tmp_path: Path) -> Iterator[ProcessCluster]:
+    """One cluster per test: in a shared log, an earlier test's line could match, or use up the limit on warnings."""
+    with cluster_to_attack(tmp_path) as cluster:
+        yield cluster
 
 
 @attrs.frozen
@@ -67,15 +75,29 @@ def impostor(attacked: ProcessCluster) -> Iterator[Impostor]:
         (lambda i: Heartbeat(SHARD, 2**64 - 1, i.host, i.target, 0, 1), f"term {2**64 - 1} is impossible"),
         (lambda i: AppendEntries(SHARD, i.term, i.host, i.target, 2**63, 1, 0), "an impossible index or term"),
         (lambda i: Heartbeat(SHARD, i.term, i.target, i.target, 0, 1), "for another replica"),
-        (lambda i: Heartbeat(SHARD, i.term, i.host, 99, 0, 1), "for another replica"),
-        (lambda i: Heartbeat(99, i.term, i.host, i.target, 0, 1), "for another replica"),
     ],
-    ids=["term of a vote", "term of a heartbeat", "index", "from itself", "to nobody", "of no shard"],
+    ids=["term of a vote", "term of a heartbeat", "index", "from itself"],
 )
 def test_an_impossible_message_changes_nothing_and_is_noted(
     attacked: ProcessCluster, impostor: Impostor, message, reason: str
 ) -> None:
     impostor.send_until_logged(attacked, encode_peer_frame((message(impostor),)), "refused", reason=reason)
+
+
+@pytest.mark.parametrize("unknown", [{"to_replica": 99}, {"shard": 99}], ids=["replica", "shard"])
+def test_a_heartbeat_for_an_unknown_replica_changes_nothing(
+    attacked: ProcessCluster, impostor: Impostor, unknown
+) -> None:
+    """It is not logged, because it may just have overtaken the news of a member change or a split."""
+    before = attacked.shard_status(impostor.target, SHARD)
+    heartbeat = Heartbeat(SHARD, impostor.term + 1, impostor.host, impostor.target, 0, 1)
+    # A frame is handled in order, so the refusal of its second message shows that the first was handled.
+    from_itself = Heartbeat(SHARD, impostor.term, impostor.target, impostor.target, 0, 1)
+    frame = encode_peer_frame((attrs.evolve(heartbeat, **unknown), from_itself))
+    impostor.send_until_logged(attacked, frame, "refused", reason="for another replica")
+    after = {each.shard: each for each in attacked.status(impostor.target).shards}
+    assert sorted(after) == [1, 2]
+    assert (after[SHARD].replica, after[SHARD].term) == (before.replica, before.term)
 
 
 def test_an_entry_with_a_wrong_checksum_ends_the_connection(impostor: Impostor, attacked: ProcessCluster) -> None:
