@@ -45,6 +45,8 @@ class Inventory:
 
     shard_map: ShardMap
     nodes: dict[HostId, Node]
+    used_epoch: int = 0
+    """The highest epoch known to be used by a split. A cancelled split uses one without changing any map."""
 
     @property
     def endpoints(self) -> list[str]:

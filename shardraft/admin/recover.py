@@ -21,7 +21,7 @@ from shardraft.admin.procedure import (
     now,
     report,
 )
-from shardraft.admin.recover_splits import POLL_US, recovered_map, settled_inventory, tell_ranges
+from shardraft.admin.recover_splits import POLL_US, final_inventory, recovered_map, settled_inventory, tell_ranges
 from shardraft.config import CLIENT_TIMEOUT_MS_MAX
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable, Unimplemented
 from shardraft.requests import PlaceReply, PlaceRequest
@@ -127,7 +127,7 @@ def recover(
     yield from hold_splits(before, is_held=True)
     try:
         # Plan again: until they were fenced, the lost hosts could still have sent entries.
-        after = yield from settled_inventory(before.endpoints, plan.healthy_shards)
+        after = yield from final_inventory(before, plan.healthy_shards)
         for host, node in before.nodes.items():
             if host not in after.nodes:
                 raise Unavailable(f"{node.name} became unreachable and may have the newest data: start it, then retry")

@@ -7,13 +7,18 @@ its parent gets the whole range back. Every shard is then recovered with the ran
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
+import attrs
+
 from shardraft.admin.inventory import Inventory, take_inventory
-from shardraft.admin.procedure import Procedure, Sleep, ask, new_deadline, now
-from shardraft.errors import Unavailable
+from shardraft.admin.operations import ATTEMPT_MS, ask_leader
+from shardraft.admin.procedure import Procedure, Sleep, ask, ask_all, new_deadline, now
+from shardraft.errors import Conflict, Unavailable
+from shardraft.placement.splits import finishing_request
 from shardraft.requests import PlaceReply
-from shardraft.requests.placement import TellMapRequest
+from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, latest_intent
 from shardraft.requests.recovery import Holding
 from shardraft.shards.lineage import SMALL_GAP
 from shardraft.shards.shard_map import ShardMap
@@ -38,6 +43,26 @@ def settled_inventory(endpoints: Sequence[str], serving: Sequence[ShardId] = ())
         yield Sleep(POLL_US)
 
 
+def final_inventory(before: Inventory, serving: Sequence[ShardId]) -> Procedure[Inventory]:
+    """The inventory to recover from, taken while splits are held.
+
+    A host forgets the hold when it restarts. So a recorded split of a ``serving`` shard is ended first: carried out
+    after the inventory, it would give keys to a shard that the new map does not have.
+    """
+    replies: list[SurveyReply] = []
+    if before.shard_map.may_split:
+        outcomes = yield from ask_all([before.nodes[host].endpoint for host in before.hosts], SurveyRequest(0))
+        replies = [each for each in outcomes if isinstance(each, SurveyReply)]
+    request = finishing_request(replies, ATTEMPT_MS)
+    if request is not None and request.shard in serving:
+        with suppress(Conflict):  # The expected outcome: the hold makes the leader cancel the split.
+            yield from ask_leader(request.shard, request, before.shard_map)
+    epochs = [each.epoch for each in latest_intent(replies)]
+    epochs += [each.epoch for reply in replies for each in reply.replicas]
+    found = yield from settled_inventory(before.endpoints, serving)
+    return attrs.evolve(found, used_epoch=max(epochs, default=0))
+
+
 def _is_splitting(holding: Holding, shard_map: ShardMap, serving: Sequence[ShardId]) -> bool:
     if holding.split_index:
         return holding.split_index <= holding.commit_index or holding.shard in serving
@@ -52,7 +77,7 @@ def recovered_map(found: Inventory, backup_map: ShardMap | None, holdings: Seque
     level = max(node.map_reply.feature_level for node in found.nodes.values())
     if not newest.splits and not (newest.may_split and level >= SPLITS_LEVEL):
         return known  # Nothing can have been split, and hosts at a lower level would refuse another epoch.
-    shard_map = known.with_splits(newest.splits, newest.epoch + SMALL_GAP)
+    shard_map = known.with_splits(newest.splits, max(newest.epoch, found.used_epoch) + SMALL_GAP)
     for shard in shard_map.shards:
         best = max([each for each in holdings if each.shard == shard.shard], key=lambda each: each.rank, default=None)
         if best is not None and best.end and not best.covers(shard.key_range):

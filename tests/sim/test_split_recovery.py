@@ -4,6 +4,7 @@ import attrs
 import pytest
 
 from shardraft.admin.backup import back_up
+from shardraft.admin.operations import ask_leader, host_reports, set_mark
 from shardraft.admin.procedure import Send
 from shardraft.admin.recover import recover
 from shardraft.errors import Conflict
@@ -17,10 +18,16 @@ from shardraft.kv.transactions.steps import (
     part_to_apply,
     part_to_prepare,
 )
+from shardraft.placement.splits import starting_request
 from shardraft.raft.entry import EntryKind
 from shardraft.requests.placement import TellMapRequest
 from shardraft.requests.recovery import FetchRequest, Holding, HoldSplitsRequest
+from shardraft.requests.splits import RecordSplitRequest
+from shardraft.shards.lineage import SMALL_GAP
+from shardraft.shards.marks import MarkKind
 from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.splits import Split, encode_splits
+from shardraft.sim.cluster import Cluster
 from shardraft.sim.copies import StagedCopy
 from shardraft.sim.disaster import Aftermath
 from shardraft.sim.options import SimulationOptions
@@ -119,7 +126,7 @@ class Rescue(Scene):
         self.cluster.run(seconds=0.1)
 
 
-def before_each_fetch(action):
+def before_each_request(action):
     def wrap(procedure):
         value = None
         while True:
@@ -127,11 +134,15 @@ def before_each_fetch(action):
                 effect = procedure.send(value)
             except StopIteration as stop:
                 return stop.value
-            if isinstance(effect, Send) and isinstance(effect.request, FetchRequest) and not effect.request.number:
-                action()
+            if isinstance(effect, Send):
+                action(effect.request)
             value = yield effect
 
     return wrap
+
+
+def before_each_fetch(action):
+    return before_each_request(lambda request: isinstance(request, FetchRequest) and not request.number and action())
 
 
 # Backups.
@@ -220,6 +231,53 @@ def test_a_split_that_no_survivor_knows_to_be_committed_is_undone():
     assert shard_map.epoch > scene.world.shard_map.epoch
     assert shard_map.next_shard > CHILD
     assert scene.cluster.read(scene.high) == b"later"
+
+
+def test_the_new_epoch_is_above_those_that_cancelled_splits_have_used():
+    scene = Rescue()
+    admin, _ = scene.admin()
+    scene.cluster.host(scene.a).split_leader.are_splits_held = lambda now_us: bool(
+        scene.world.invariants.splits.recorded
+    )
+    late = Split(5 * SMALL_GAP, PARENT, CHILD, BOUNDARY)
+    admin.run(ask_leader(PARENT, RecordSplitRequest(0, PARENT, 1_000, 0, encode_splits((late,)))))
+    scene.cluster.run_until(lambda: scene.replica(scene.c, PARENT).machine.epoch == late.epoch)
+    scene.cluster.host(scene.a).split_leader.are_splits_held = lambda now_us: False
+    lose_with_an_unconfirmed_end(scene, has_the_split=True)
+    scene.recover()
+    assert scene.cluster.process(scene.c).disk.store.shard_map.epoch > scene.world.shard_map.epoch > late.epoch
+
+
+def test_a_healthy_shard_does_not_split_behind_the_recovery_when_its_hosts_forget_the_hold():
+    cluster = Cluster(spares=2, shards=2, splits=True)
+    cluster.settle()
+    world, lost = cluster.world, [4, 5]
+    endpoints = [cluster.process(host).endpoint for host in (1, 2, 3)]
+    other, phases = SimAdmin(world, endpoints), []
+    other.run(set_mark(MarkKind.PLANNER_OFF, 0, 1))
+    cluster.change_members(add=4, remove=1, shard=2)
+    cluster.change_members(add=5, remove=3, shard=2)
+    cluster.settle()
+    cluster.crash(*lost)
+    cluster.run(seconds=3)
+    world.invariants = Aftermath(world)
+
+    def interfere(request):
+        if isinstance(request, HoldSplitsRequest) and not phases:
+            phases.append("recorded")
+            other.run(ask_leader(1, starting_request(other.run(host_reports()), 1, b"\x00\x10", 1_000)))
+        elif isinstance(request, TellMapRequest) and phases == ["recorded"]:
+            phases.append("forgotten")  # As after a restart, or while the operator's machine is suspended.
+            for host in (1, 2, 3):
+                cluster.host(host).backups._split_holds_us.clear()
+            cluster.run(seconds=5)
+
+    SimAdmin(world, endpoints).run(before_each_request(interfere)(recover(endpoints, lost, WALL_US)))
+    cluster.run(seconds=5)
+    assert phases == ["recorded", "forgotten"]
+    for host in (1, 2, 3):
+        shard_map = cluster.process(host).disk.store.shard_map
+        assert cluster.host(host).replicas[1].machine.key_range == shard_map.shard_by_id(1).key_range
 
 
 @pytest.mark.parametrize("has_the_split", [False, True])
