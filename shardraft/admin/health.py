@@ -11,6 +11,7 @@ from shardraft.admin.view import ClusterView, ShardView
 from shardraft.placement.reshaping import dominant_shard
 from shardraft.placement.state import ClusterState
 from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, StatusReply, StuckTransactions, named
+from shardraft.shards.marks import DRAIN_LOST, MarkKind
 from shardraft.shards.splits import SPLITS_LEVEL
 from shardraft.types import NO_HOST, HostId, ShardId
 
@@ -22,6 +23,7 @@ LEARNER_AGE_SECONDS_MAX: Final = 30
 
 _WORST_FIRST: Final = ("unavailable", "degraded", "warning")
 _CONFLICT: Final = "founding-conflict"
+_LOST_REMEDY: Final = "`shardraft recover` fenced it, so it cannot return: replace or remove it with `shardraft member`"
 _REMEDIES: Final = {
     "cluster-unreachable": "check the endpoints and certificates, and that the hosts are running",
     "addresses-unreachable": "check again from the cluster's own network; the other hosts cannot be judged from here",
@@ -29,7 +31,7 @@ _REMEDIES: Final = {
     "no-leader": "wait for the election; if none succeeds, check the network between the hosts, and their disks",
     "replicas-missing": "bring the host back, or replace it with `shardraft member replace`",
     "replicas-behind": "wait; if the lag in `shardraft status` does not shrink, check that host's network and disk",
-    "host-unreachable": "start it; if it is gone for good, see `shardraft member --help`",
+    "host-unreachable": "start it or correct the error shown; if it is gone for good, see `shardraft member --help`",
     "learner-unreachable": "start it, or check the address that it advertises",
     "learner-stale": "find the slow or broken link with `shardraft tree`",
     "transactions-stuck": "repair the shard that they wait for, or the network between the leaders; they then finish",
@@ -193,11 +195,15 @@ def _replicas(view: ClusterView) -> Iterator[Finding]:
 
 def _unreachable(view: ClusterView) -> Iterator[Finding]:
     voting = {host for shard in view.shards for host in shard.voting}
+    marks = view.shard_map.marks if view.shard_map else ()
+    lost = {mark.host for mark in marks if mark.kind is MarkKind.DRAIN and mark.value == DRAIN_LOST}
     for each in view.unreachable:
         if each.host != NO_HOST:
             kind = "learner" if each.is_learner else "host"
             severity: Severity = "degraded" if each.is_learner or each.host in voting else "warning"
-            yield _finding(severity, f"{kind}-unreachable", f"{kind} {each.host} is unreachable ({each})", [each.host])
+            reason = f"{kind} {each.host} is unreachable ({each})"
+            finding = _finding(severity, f"{kind}-unreachable", reason, [each.host])
+            yield attrs.evolve(finding, remedy=_LOST_REMEDY) if each.host in lost else finding
 
 
 def _stale_learners(view: ClusterView) -> Iterator[Finding]:

@@ -68,5 +68,6 @@ def why_unavailable(view: ClusterView) -> str:
         if shard.leader == NO_HOST and shard.voters and not shard.is_quorum(running):
             voters, left = (" ".join(map(str, sorted(hosts))) for hosts in (shard.voting, shard.voting & running))
             reached, rest = (f"only {left}", "the others") if left else ("none", "them")
-            return f"there is no majority: of hosts {voters} {reached} can be reached ({places}); start {rest}"
+            cause = f"of hosts {voters} {reached} can be reached ({places})"
+            return f"there is no majority for shard {shard.shard}: {cause}; start {rest}"
     return ""

@@ -10,9 +10,11 @@ from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, IN_SYNC_SILENCE_MS_MAX
 from shardraft.cli.status import as_value
 from shardraft.requests import FollowerStatus, Readiness, Refused, RoomStatus
 from shardraft.requests.admin import NAMED_MAX, named
+from shardraft.shards.marks import DRAIN_LOST, Mark, MarkKind
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.types import Membership
 from tests.admin.test_view import JOINT, THREE, process, shard
+from tests.gateway.reports import ReportedCluster
 
 COMMIT = 5_000
 
@@ -48,6 +50,15 @@ def test_a_dead_voter_has_an_unknown_lag_and_protects_the_others():
     view = view_of(cluster()[:2], None, [Unreachable(3, "h:3", "refused")])
     assert (judged(view), stoppable(view)) == (["degraded", "host-unreachable", "replicas-missing"], [3])
     assert view.shards[0].follower_lags == {2: 0, 3: None}
+
+
+def test_nobody_is_told_to_start_a_fenced_host():
+    shard_map = attrs.evolve(ReportedCluster(shards=1)._map(), marks=(Mark(MarkKind.DRAIN, 3, 1, DRAIN_LOST),))
+    down = [Unreachable(host, f"h:{host}", "refused") for host in (2, 3)]
+    findings = health_of(view_of(cluster()[:1], shard_map, down)).findings
+    remedies = {each.hosts: each.remedy for each in findings if each.code == "host-unreachable"}
+    assert remedies[2,].startswith("start it")
+    assert "cannot return" in remedies[3,]
 
 
 @pytest.mark.parametrize(

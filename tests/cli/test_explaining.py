@@ -26,7 +26,7 @@ def test_where_nobody_answers_it_is_said_how_to_start_a_cluster() -> None:
 def test_too_few_hosts_are_no_majority() -> None:
     alone = process(3, shard(1, "candidate"), shard(2, "follower"))
     said = what_is_missing([alone, *REFUSED])
-    assert said.startswith("there is no majority: of hosts 1 2 3 only 3 can be reached (a:1: Connection refused, ")
+    assert said.startswith("there is no majority for shard 1: of hosts 1 2 3 only 3 can be reached (a:1: Connection ")
     assert said.endswith("; start the others")
 
 

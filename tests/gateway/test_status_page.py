@@ -11,6 +11,8 @@ from shardraft.errors import Unavailable
 from shardraft.gateway import Gateway
 from shardraft.gateway.ui import lock_list
 from shardraft.gateway.ui.survey import GAP_SECONDS_MAX, HISTORY_SECONDS_MAX, SharedSurvey
+from shardraft.requests.admin import LevelStatus
+from shardraft.shards.splits import SPLITS_LEVEL
 from shardraft_router import blocking
 from tests.eventually import eventually
 from tests.gateway.calling import served
@@ -133,6 +135,17 @@ async def test_the_page_suggests_reshaping_and_does_not_invent_loads():
     placement = (await cluster.after(0))["placement"]
     assert "shardraft reshape --on" in placement["advice"]
     assert (placement["is_reshaping"], placement["loads"]) == (False, {1: None})
+
+
+@pytest.mark.trio
+async def test_the_verdict_has_the_findings_about_splits_while_the_planner_reports():
+    cluster = Surveyed(shards=1)
+    report, reply = cluster._report, cluster._reply
+    cluster._report = lambda host, shard: attrs.evolve(report(host, shard), size_bytes=1 << 30)
+    cluster._reply = lambda *arguments: attrs.evolve(reply(*arguments), level=LevelStatus(*[SPLITS_LEVEL] * 3))
+    assert [each["code"] for each in (await cluster.after(0))["health"]["findings"]] == ["shard-dominant"]
+    cluster.survey_error = Unavailable("no answer")
+    assert not (await cluster.after(2))["health"]["findings"]
 
 
 @pytest.mark.trio

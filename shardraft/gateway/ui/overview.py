@@ -6,7 +6,7 @@ from typing import Any
 
 import attrs
 
-from shardraft.admin.health import health_of
+from shardraft.admin.health import health_of, needs_planner_state
 from shardraft.admin.view import ClusterView, ShardView, change_of
 from shardraft.gateway.ui.rates import Rates
 from shardraft.placement.planner import Action, describe, plan
@@ -16,10 +16,10 @@ from shardraft.requests.admin import named
 from shardraft.types import NO_HOST, HostId, ShardId
 
 
-def overview_of(view: ClusterView, rates: Rates) -> dict[str, Any]:
-    """What every reader may see. None stands for unknown."""
+def overview_of(view: ClusterView, rates: Rates, state: ClusterState | None = None) -> dict[str, Any]:
+    """What every reader may see. None stands for unknown. ``state`` adds the findings about splits."""
     return {
-        "health": health_of(view).as_value(),
+        "health": health_of(view, None, state if needs_planner_state(view) else None).as_value(),
         "hosts": _hosts(view),
         "shards": [_shard(shard, rates) for shard in view.shards],
         "learners": _learners(view),

@@ -17,7 +17,7 @@ from shardraft.admin.view import ClusterView, view_of
 from shardraft.errors import ShardraftError
 from shardraft.gateway.ui.overview import overview_of, placement_of
 from shardraft.gateway.ui.rates import Rates, rates_between
-from shardraft.placement.state import state_of
+from shardraft.placement.state import ClusterState, state_of
 from shardraft.requests.kinds import Right
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.roles import RIGHTS
@@ -45,6 +45,7 @@ class SharedSurvey:
         self._lock = anyio.Lock()
         self._view = view_of([])
         self._overview: dict[str, Any] = {}
+        self._state: ClusterState | None = None
         self._placement: dict[str, Any] = {}
         self._history: deque[tuple[float, dict[str, object]]] = deque()
         self._learners_seen_at: dict[HostId, float] = {}
@@ -89,7 +90,7 @@ class SharedSurvey:
         except ExceptionGroup as group:
             raise group.exceptions[0] from None  # The gateway turns only plain errors into responses.
         rates = rates_between(self._view, view) if is_consecutive else Rates()
-        self._view, self._overview = view, overview_of(view, rates)
+        self._view, self._overview = view, overview_of(view, rates, self._state)
         replicas = sum(len(shard.hosts) + len(self._overview["learners"]) for shard in view.shards)
         self._interval_seconds = max(INTERVAL_SECONDS_MIN, replicas / REPLICAS_PER_SECOND_MAX)
         self._finished_at = self._clock()
@@ -103,6 +104,7 @@ class SharedSurvey:
             self._history.popleft()
 
     async def _refresh_placement(self) -> None:
+        self._state = None
         # Checked here, because every host would log a warning for each denied request.
         if self._credentials and Right.PLAN not in RIGHTS[self._credentials.certificate.principal.role]:
             self._placement = {"error": "the gateway's certificate needs the admin role"}
@@ -112,4 +114,5 @@ class SharedSurvey:
         except ShardraftError as error:
             self._placement = {"error": str(error)}
         else:
-            self._placement = placement_of(state_of(reports))
+            self._state = state_of(reports)
+            self._placement = placement_of(self._state)
