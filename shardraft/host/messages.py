@@ -48,7 +48,7 @@ class OrderedChunk(CopyChunk):
 class CopyOrder(ShardMessage):
     """The leader of ``term`` lets replica ``source`` send ``target`` a copy at ``index_min`` or later.
 
-    See docs/protocol.md, "Full copies".
+    See docs/protocol.md, "Snapshot transfers".
 
     It goes to both of them. ``order`` is above every number that the leader's host used before, so of two orders
     for one target in one term the higher counts. An order that names the leader as its source withdraws the former.

@@ -33,7 +33,7 @@ class RecoveredShard:
     """One shard as the store holds it at start, already reconciled.
 
     Reconciled: a log that ends below the state's ``last_applied``, or differs from it in term there, was
-    reset there (docs/protocol.md, "Full copies"). ``replica`` is the number under which this host holds it;
+    reset there (docs/protocol.md, "Snapshot transfers"). ``replica`` is the number under which this host holds it;
     ``NO_REPLICA`` on a learner, and where an earlier program made it: then it is the one that the map says.
     """
 

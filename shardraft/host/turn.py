@@ -119,10 +119,10 @@ class SplitStates:
 class InstallCopy:
     """Replace the state of ``shard`` by the staged chunks, then reset its log to (``index``, ``term``).
 
-    State first, then the log, hard state kept (docs/protocol.md, "Full copies"); answered with ``CopyInstalled(shard,
-    number)``. The store refuses (StorageError) chunks that do not make up the state at ``index``. With a ``life``,
-    that begins at ``index``. With a ``split`` there are no chunks: ``shard`` is its child. ``host.ports.install`` does
-    the first half.
+    State first, then the log, hard state kept (docs/protocol.md, "Snapshot transfers"); answered with
+    ``CopyInstalled(shard, number)``. The store refuses (StorageError) chunks that do not make up the state at
+    ``index``. With a ``life``, that begins at ``index``. With a ``split`` there are no chunks: ``shard`` is its child.
+    ``host.ports.install`` does the first half.
     """
 
     shard: ShardId

@@ -1,4 +1,4 @@
-"""The coordinator: turns host reports into the requests that carry out the plan (docs/protocol.md, "The steward").
+"""Turns host reports into the requests that carry out the plan (docs/protocol.md, "The placement coordinator").
 
 It remembers only how far changes had come and which hosts failed. Losing that costs time and nothing else, so it is
 neither stored nor handed over.

@@ -1,4 +1,4 @@
-"""What the steward asks of hosts, and what they answer (docs/protocol.md, "The steward")."""
+"""What the steward asks of hosts, and what they answer (docs/protocol.md, "The placement coordinator")."""
 
 from __future__ import annotations
 

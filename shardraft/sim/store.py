@@ -93,7 +93,7 @@ class KeptLog:
     def reconcile(self, applied: Index, applied_term: Term) -> None:
         """What recovery does with a log that ends below the state, or differs from it there.
 
-        See docs/protocol.md, "Full copies".
+        See docs/protocol.md, "Snapshot transfers".
         """
         if self.first_index > applied + 1:
             raise StorageError(f"the log begins at {self.first_index} and the state ends at {applied}: a gap")

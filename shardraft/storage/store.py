@@ -379,7 +379,7 @@ def recover_shard(log: SegmentedLog, stored: StoredLog, state: MachineState, rep
 
     The state may be ahead of the log in one way only: a copy was installed (state first) and the process ended
     before the log was reset. Then the log ends below ``last_applied``, or has another term there, and is reset there
-    (docs/protocol.md, "Full copies"). Everything else that does not fit means that one of the two is not the one
+    (docs/protocol.md, "Snapshot transfers"). Everything else that does not fit means that one of the two is not the one
     that was written last.
 
     One shard with its log reset where it must be, durably. Raises ``StorageError``.

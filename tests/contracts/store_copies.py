@@ -94,7 +94,7 @@ class StoreCopiesContract(StoreStories):
     ) -> None:
         """State first, then the log: the log still ends at 3 and the state is at 40.
 
-        See docs/protocol.md, "Full copies".
+        See docs/protocol.md, "Snapshot transfers".
         """
         target.install_copy(1, *send_copy(filled, 1, target))
         again = started(world.crash(target))

@@ -1,6 +1,6 @@
 """Copies that a leader orders from a follower: who sends, who takes over, and what nobody takes.
 
-See docs/protocol.md, "Full copies".
+See docs/protocol.md, "Snapshot transfers".
 """
 
 from __future__ import annotations

@@ -221,7 +221,7 @@ def test_reporting_a_write_that_was_never_taken_is_a_bug() -> None:
 def test_a_term_learned_from_a_snapshot_only_is_adopted_and_written() -> None:
     """State first, then the log; a crash in between may leave an older hard state behind.
 
-    See docs/protocol.md, "Full copies".
+    See docs/protocol.md, "Snapshot transfers".
     """
     cluster = Cluster()
     node = cluster.nodes[1]

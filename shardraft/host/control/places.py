@@ -2,7 +2,7 @@
 
 The map that a host keeps has the hosts, the operators' marks, and for shards that lie elsewhere the configuration that
 the steward told last. Those of its own shards are replicated state, and the kept map may be far behind them. Clients
-are told the kept map with the configurations that are committed here (docs/protocol.md, "Places of hosts").
+are told the kept map with the configurations that are committed here (docs/protocol.md, "Host addresses").
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A host's part in planning: what it reports to the steward, and when it is the steward itself.
+"""A host's part in planning: what it reports to the coordinator, and when it is the coordinator itself.
 
-See docs/protocol.md, "The steward". The host sends nothing for it: its driver asks ``is_due`` whenever it is awake
-anyway, carries the survey out, and gives the replies to ``steward``.
+See docs/protocol.md, "The placement coordinator". The host sends no requests itself: its driver checks ``is_due``
+whenever it is awake, carries the survey out, and gives the replies to ``steward``.
 """
 
 from __future__ import annotations

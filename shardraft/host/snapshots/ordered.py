@@ -1,6 +1,6 @@
 """Copies that a leader ordered from a follower, at their source and at their target.
 
-docs/protocol.md, "Full copies". The copy itself is one of ``outbound``, like those of a leader, and keeps to the
+docs/protocol.md, "Snapshot transfers". The copy itself is one of ``outbound``, like those of a leader, and keeps to the
 same limits.
 """
 
@@ -164,7 +164,7 @@ class CopyAdmission:
     """The target's side of copies that a leader ordered from another follower: whose chunks are taken.
 
     It keeps the last order for each replica. Nothing that is refused here changes a term, and nothing that is taken:
-    who leads which term is what the leader itself says. See docs/protocol.md, "Full copies".
+    who leads which term is what the leader itself says. See docs/protocol.md, "Snapshot transfers".
     """
 
     def __init__(self) -> None:

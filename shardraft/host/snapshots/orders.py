@@ -1,7 +1,7 @@
-"""The leader's side of copies that others send: whom it ordered to send one to whom, and when it does so itself.
+"""The leader's side of snapshots that followers send to each other (docs/protocol.md, "Snapshot transfers").
 
-docs/protocol.md, "Full copies". A follower that needs a copy gets it from another that is caught up; the leader only
-says so, asks now and then how it goes, and sends the copy itself where nobody can, or where nothing happens.
+A follower that needs a snapshot gets it from one that has caught up. The leader orders the transfer and polls its
+progress. It sends the snapshot itself if no follower can, or if the transfer stalls.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Copies of whole shards, as the host sees them: who needs one, who is receiving one, and when it is installed.
+"""Connects snapshot transfers to Raft, the learner feed, state flushes and the outbox.
 
-``outbound`` and ``copy`` hold the transfers; ``orders``, ``ordered`` and ``admission`` are a leader's, a source's and a
-target's side of those that a leader lets others send (docs/protocol.md, "Full copies"); ``CopyRetries`` says when a
-follower gets another after one that failed. This file ties them to Raft, to the feed, to the flush of applied state and
-to the outbox.
+``outbound`` and ``transfer`` hold the transfers. For one that a leader delegates, ``orders``, ``ordered`` and
+``admission`` are the leader's, the source's and the target's side (docs/protocol.md, "Snapshot transfers").
+``CopyRetries`` decides when a failed transfer is repeated.
 """
 
 from __future__ import annotations
