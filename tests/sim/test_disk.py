@@ -202,7 +202,7 @@ def test_a_copy_is_installed_state_first_and_then_the_log_behind_what_was_submit
 
 
 def test_a_crash_may_fall_between_the_halves_of_an_install() -> None:
-    """The state is the snapshot's and the log is not; recovery repairs that (docs/protocol.md, "Snapshot transfers")."""
+    """The state is the snapshot's, the log is not; recovery repairs that (docs/protocol.md, "Snapshot transfers")."""
     seen = set()
     for seed in range(60):
         source, bench = DiskBench(), DiskBench(seed)
