@@ -3,6 +3,7 @@
 from functools import partial
 from itertools import count
 from random import Random
+from statistics import mean
 
 import pytest
 
@@ -10,6 +11,7 @@ from shardraft.errors import Conflict, DeadlineExceeded
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEY_HELD, PUT
 from shardraft.requests import Consistency
 from shardraft.sim.cluster import Cluster
+from shardraft.sim.disk import LOG_COMMIT_US
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.blocked_calls import PROBES_MAX, RETRY_US
 from shardraft_router.core.freshness import UNKNOWN_INDEX, Demand, decode_token
@@ -145,3 +147,36 @@ def test_slow_commits_cause_no_extra_attempts():
         repeat(client, partial(transfer, [key_in(cluster, shard) for shard in (1, 2, 3, 4)]), 2, done)
     cluster.run_until(lambda: len(done) == 8, seconds_max=60)
     assert sum(each.run.attempts for each in done) <= 2.2 * len(done)
+
+
+def slow_snapshot_read(seconds):
+    """A router that has just sent a snapshot read of four shards, which the hosts need about ``seconds`` for."""
+    cluster = Cluster(hosts=1, shards=4, router=RouterLimits(silence_ms_max=100, unanswered_ms_max=200))
+    cluster.settle()
+    keys, client = [key_in(cluster, shard) for shard in (1, 2, 3, 4)], cluster.client()
+    cluster.wait(batch(cluster, keys))
+    cluster.settle()
+    cluster.process(1).disk.log_slowness = int(seconds * 1e6 / (len(keys) + 1) / mean(LOG_COMMIT_US))
+    call = client.core.read_snapshot(keys, client.clock.now_us() + 10_000_000)
+    client.pump()
+    return cluster, call
+
+
+@pytest.mark.parametrize("has_other_replies", [False, True])
+def test_a_snapshot_read_finishes_although_it_takes_longer_than_the_router_waits_for_a_reply(has_other_replies):
+    cluster, call = slow_snapshot_read(seconds=0.6)
+    while not call.done:
+        if has_other_replies:
+            cluster.get(b"other", stale=True)
+        cluster.run(seconds=0.05)
+    assert (call.error, call.values) == (None, [b"new"] * 4)
+
+
+def test_a_slow_snapshot_read_does_not_delay_the_detection_of_a_silent_host():
+    cluster, call = slow_snapshot_read(seconds=3)
+    cluster.run(seconds=1.5)
+    [link] = cluster.client().core._links.up_voters()
+    cluster.process(1).pause(5_000_000)
+    cluster.get(b"other")
+    cluster.run_until(lambda: not link.up, seconds_max=0.15)
+    assert not call.done

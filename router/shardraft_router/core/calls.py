@@ -164,6 +164,16 @@ class ReadCall(Call):
         """With ``wants_ttl``, that of the only key, as in ``Reading``."""
 
 
+class SnapshotCall(ReadCall):
+    """A read of keys in any shards as of one moment. Its next attempt gets ``extra_us`` more time for the reply."""
+
+    __slots__ = ("extra_us",)
+
+    def __init__(self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int) -> None:
+        super().__init__(keys, consistency, deadline_us)
+        self.extra_us = 0
+
+
 class PageCall(Call):
     """One page of a scan: up to ``limit`` keys in [``start``, ``end``), routing keys; an empty ``end`` means no end.
 

@@ -22,6 +22,7 @@ from shardraft_router.core.calls import (
     Question,
     ReadCall,
     ReadGroup,
+    SnapshotCall,
     WriteCall,
     WriteGroup,
 )
@@ -31,12 +32,13 @@ from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.host_calls import HostAttempt, HostCalls, MapSource
 from shardraft_router.core.lanes import Lanes, to_routing_keys
 from shardraft_router.core.limits import Given, RouterLimits, check_key, check_keys, check_puts, check_value
-from shardraft_router.core.links import Link, Links, LinkState
+from shardraft_router.core.links import Attempt, Link, Links, LinkState
 from shardraft_router.core.local_replica import LocalReplica, ReplicaOptions
 from shardraft_router.core.lock_queries import LockQuery
 from shardraft_router.core.locks import Locks
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.polling import PollAttempt
+from shardraft_router.core.reads import ReadWave
 from shardraft_router.core.replicas import Replicas
 from shardraft_router.core.reservations import ReserveAttempt
 from shardraft_router.core.scans import Scan, plan_scan, wanted_range
@@ -47,6 +49,13 @@ from shardraft_router.core.writes import WriteLane
 
 _DOUBT_US: Final = 50_000
 """How often one looks whether a request that is long unanswered was passed over."""
+
+
+def _is_held_by_host(attempt: Attempt) -> bool:
+    """Whether ``left_us`` includes a time for which the host may keep the request without answering."""
+    if isinstance(attempt, ReadWave):
+        return attempt.lane.extra_us(attempt) > 0
+    return isinstance(attempt, (PollAttempt, LockQuery, ReserveAttempt))
 
 
 class RouterCore:
@@ -196,7 +205,7 @@ class RouterCore:
 
     def read_snapshot(self, keys: Sequence[bytes], deadline_us: int) -> ReadCall:
         """Read keys of any shards, at least one, as of one moment. Writers of those keys wait meanwhile."""
-        call = ReadCall(keys, Consistency.SNAPSHOT, deadline_us)
+        call = SnapshotCall(keys, Consistency.SNAPSHOT, deadline_us)
         self._start(call)
         return call
 
@@ -517,7 +526,7 @@ class RouterCore:
                 self._drop(link, now_us, f"it said nothing for {self.limits.silence_ms_max} ms")
                 return
             lost_us = attempt.left_us + unanswered_us
-            if now_us < lost_us and isinstance(attempt, (PollAttempt, LockQuery, ReserveAttempt)):
+            if now_us < lost_us and _is_held_by_host(attempt):
                 # Its time counts from the end of its hold, so what is sent after it may be due before it.
                 self._exchange.wake_at(min(silent_us, lost_us, now_us + silence_us))
                 continue

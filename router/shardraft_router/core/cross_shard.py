@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from shardraft.errors import InvalidArgument, Overloaded, ShardraftError, Unimplemented
+from shardraft.errors import InvalidArgument, Overloaded, ShardraftError, Unavailable, Unimplemented
 from shardraft.kv.commands import OUTCOME_LOST, TRANSACTIONS_NOT_IN_USE
 from shardraft.requests import ClientReply, Consistency, ReadReply, WriteReply
 from shardraft_router.core.batches import FrozenBatch, SessionSource
-from shardraft_router.core.calls import AtomicCall, PageCall, ReadCall
+from shardraft_router.core.calls import AtomicCall, PageCall, ReadCall, SnapshotCall
 from shardraft_router.core.exchange import Exchange, refusal
 from shardraft_router.core.links import Link
 from shardraft_router.core.pacing import Pace, Pacing
@@ -81,6 +81,11 @@ class SnapshotLane(ReadLane):
     def _may_send_wave(self) -> bool:
         return bool(self.pending) and len(self.under_way) < self._exchange.limits.transactions_in_flight_max
 
+    def extra_us(self, wave: ReadWave) -> int:
+        call = wave.calls[0]
+        assert isinstance(call, SnapshotCall)
+        return call.extra_us
+
     def wave_answered(self, wave: ReadWave, link: Link, reply: ReadReply, now_us: int) -> None:
         self._note_seen(wave.calls[0].keys, now_us)
         super().wave_answered(wave, link, reply, now_us)
@@ -93,8 +98,14 @@ class SnapshotLane(ReadLane):
         error: ShardraftError,
         now_us: int,
     ) -> None:
+        call = calls[0]
+        assert isinstance(call, SnapshotCall)
         if self._is_final(error):
-            self._exchange.fail(calls[0], _explained(error))
+            self._exchange.fail(call, _explained(error))
+        elif isinstance(error, Unavailable):
+            # The read takes one commit per shard and has no session, so a retry starts from the beginning. If every
+            # attempt got the same time, a read of many shards or on slow disks would never finish.
+            call.extra_us = max(call.extra_us, 2 * (now_us - attempt.sent_us))
         super().refused(attempt, calls, link, error, now_us)
 
     def _is_blocked(self, error: ShardraftError) -> bool:

@@ -254,6 +254,11 @@ class ReadLane:
             exchange.take_request_id(), shard, epoch, timeout_ms, consistency, keys, age_us_max, index_min, wants_ttls
         )
         exchange.send(link, wave, request, now_us)
+        wave.left_us += self.extra_us(wave)
+
+    def extra_us(self, wave: ReadWave) -> int:
+        """How much longer than usual the host may take to answer."""
+        return 0
 
     def _take_pending(self, calls_max: int) -> list[ReadCall]:
         keys_max = self._exchange.limits.read_keys_max
