@@ -6,6 +6,7 @@ from shardraft.config import HostConfig, PlannerConfig
 from shardraft.errors import Conflict, NotYet, TooStale, WrongShard
 from shardraft.kv.commands import ABSENT, ANY_REVISION, PUT
 from shardraft.requests import Consistency, MapRequest, ReadRequest, ScanRequest
+from shardraft.requests.reservations import ReserveRequest
 from shardraft.shards.keyspace import KeyRange
 from shardraft.sim.cluster import Cluster
 from shardraft.sim.network import LinkQuality
@@ -251,11 +252,8 @@ def test_a_lock_stays_held_and_its_waiter_is_told_at_once(scene):
     assert holder.fencing < waiter.fencing == fencing
 
 
-def test_a_write_from_before_the_split_cannot_land_after_the_release(scene):
-    client = scene.router(silence_ms_max=200)
-    holder = claim(scene, client)
-    scene.split(1, MIDDLE)
-    scene.settle()
+def release_while_the_write_hangs(scene, client, holder, write):
+    """The write is cancelled on its way to the child, and arrives there two seconds later."""
     sent = client._send
 
     def delay_at_the_child(endpoint, request):
@@ -265,14 +263,40 @@ def test_a_write_from_before_the_split_cannot_land_after_the_release(scene):
         sent(endpoint, request)
 
     client._send = delay_at_the_child
-    write = client.core.write(PUT, scene.high + b"/data", b"late", ANY_REVISION, scene.deadline(client))
     scene.finish(client, write)
     scene.run(seconds=0.1)
     holder.release()
     client.pump()
     scene.run_until(lambda: holder.is_released, seconds_max=1.5)
     scene.run(seconds=3)
-    assert scene.versions(scene.high + b"/data") == []
+
+
+def test_a_write_from_before_the_split_cannot_land_after_the_release(scene):
+    client, key = scene.router(silence_ms_max=200), scene.high + b"/data"
+    holder = claim(scene, client)
+    scene.split(1, MIDDLE)
+    scene.settle()
+    write = client.core.write(PUT, key, b"late", ANY_REVISION, scene.deadline(client))
+    release_while_the_write_hangs(scene, client, holder, write)
+    assert scene.versions(key) == []
+
+
+def test_a_write_that_is_retried_at_the_parent_after_the_split_cannot_land_after_the_release(scene):
+    client, key, leader = scene.router(silence_ms_max=1000), scene.high + b"/data", scene.leader()
+    holder, keys = claim(scene, client), (scene.world.shard_map.routing_key(key),)
+    # A reservation blocks the write. The refusal arrives after the new map, and the retry gets a new sequence number.
+    scene.ask(leader, lambda number: ReserveRequest(number, 1, 1, (), keys, duration_ms=50, blocks_writes=True))
+    scene.world.network.special[leader, client.node] = LinkQuality(delay_us=700_000)
+    write = client.core.write(PUT, key, b"late", ANY_REVISION, scene.deadline(client))
+    client.pump()
+    scene.run(seconds=0.06)
+    scene.world.network.special.clear()
+    scene.split(1, MIDDLE)
+    scene.settle()
+    scene.finish(client, client.core.ask_host(scene.process(scene.followers()[0]).endpoint, MapRequest, NEVER_US))
+    assert (client.core.shard_map.epoch, write.done) == (2, False)
+    release_while_the_write_hangs(scene, client, holder, write)
+    assert scene.versions(key) == []
 
 
 @pytest.mark.seeds

@@ -153,7 +153,9 @@ class Lanes:
         batch.session.divide(batch.sequence, len(pieces))
         for shard, piece in pieces.items():
             lane = self._transaction_lane(shard) if cross_shard else self.writes[shard]
-            piece.has_moved |= lane is not batch.lane
+            if lane is not batch.lane:
+                piece.has_moved = True
+                lane.inherit_batch(piece)
             lane.accept(piece)
         for call in spread:
             self.route(call)

@@ -221,7 +221,8 @@ class Locks:
                 yield barrier
                 if barrier.error is not None:
                     return
-            lane.inherited.pop(session, None)
+            if lane.inherited.get(session) == sent_below:  # Otherwise a further batch has moved here meanwhile.
+                del lane.inherited[session]
         yield self.write(DELETE, key, b"", ANY_REVISION, deadline_us)
 
     def _await_settled(self, session: Session, below: int, deadline_us: int) -> Generator[Call, None, bool]:

@@ -127,6 +127,10 @@ class WriteLane:
         if ancestor.session.outstanding:
             self.inherited[ancestor.session] = ancestor.session.next_sequence
 
+    def inherit_batch(self, batch: FrozenBatch) -> None:
+        """An ancestor's lane may number a batch even after the split, when it retries a call that was refused."""
+        self.inherited[batch.session] = max(self.inherited.get(batch.session, 0), batch.sequence + 1)
+
     def submit_in(self, session: Session, call: WriteCall) -> None:
         """Send ``call`` in an inherited session, which tells the shard to refuse late copies of its settled batches."""
         batch = freeze(session, [call], self)
