@@ -3,9 +3,7 @@
 import attrs
 import pytest
 
-from shardraft.admin.backup import back_up
 from shardraft.admin.operations import ask_leader, host_reports, set_mark
-from shardraft.admin.procedure import Send
 from shardraft.admin.recover import recover
 from shardraft.errors import Conflict
 from shardraft.host.control.backups import FETCH_IDLE_US_MAX
@@ -21,143 +19,17 @@ from shardraft.kv.transactions.steps import (
 from shardraft.placement.splits import starting_request
 from shardraft.raft.entry import EntryKind
 from shardraft.requests.placement import TellMapRequest
-from shardraft.requests.recovery import FetchRequest, Holding, HoldSplitsRequest
-from shardraft.requests.splits import RecordSplitRequest
-from shardraft.shards.lineage import SMALL_GAP
+from shardraft.requests.recovery import HoldSplitsRequest
 from shardraft.shards.marks import MarkKind
-from shardraft.shards.shard_map import ShardMap
-from shardraft.shards.splits import Split, encode_splits
 from shardraft.sim.cluster import Cluster
-from shardraft.sim.copies import StagedCopy
 from shardraft.sim.disaster import Aftermath
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.procedures import SimAdmin
 from shardraft.sim.run import simulate
 from tests.kv.replica import batch_of, put
-from tests.sim.split_scenarios import BOUNDARY, CHILD, PARENT, Scene
-
-WALL_US = 1_800_000_000_000_000
-
-
-class MemoryBackup:
-    """Both a ``BackupSink`` and a ``SavedBackup``."""
-
-    founding_id = b""
-    attempts = 0
-
-    def begin(self, shard_map: ShardMap, taken_us, founding_id):
-        self.shard_map, self.holdings, self.items, self._chunks, self._open = shard_map, [], {}, {}, []
-        self.attempts += 1
-
-    def write(self, chunk):
-        self._open.append(chunk)
-
-    def commit_shard(self):
-        staged = StagedCopy()
-        for number, chunk in enumerate(self._open):
-            staged.add(number, chunk)
-        state, items, _ = staged.decode()
-        assert state.key_range == self.shard_map.shards[len(self.holdings)].key_range
-        index = state.last_applied
-        held = Holding(0, state.shard, 0, state.last_applied_term, index, index, state.revision, state.last_replica)
-        self.holdings.append(attrs.evolve(held, end=state.key_range.end))
-        self.items.update(items)
-        self._chunks[state.shard], self._open = self._open, []
-
-    def discard_shard(self):
-        self._open = []
-
-    def finish(self):
-        return self
-
-    def read_shard(self, shard):
-        return iter(self._chunks[shard])
-
-
-class Rescue(Scene):
-    """Host c is the one that survives."""
-
-    def __init__(self, log_bytes_max=1 << 20):
-        super().__init__(1, log_bytes_max)
-        self.learners = self.cluster.learners()
-
-    def admin(self):
-        endpoints = [process.endpoint for process in self.world.processes.values() if process.is_up]
-        return SimAdmin(self.world, endpoints), endpoints
-
-    def back_up(self, *, stale=False, wrap=lambda procedure: procedure):
-        admin, endpoints = self.admin()
-        return admin.run(wrap(back_up(endpoints, MemoryBackup(), 0, stale=stale)))
-
-    def lose(self, *others):
-        self.cluster.crash(self.a, self.b, 4, 5, *others)
-        self.reconnect()
-        self.world.silenced.clear()
-        self.cluster.run(seconds=2)
-
-    def recover(self, **arguments):
-        """Returns where each shard came from."""
-        if not isinstance(self.world.invariants, Aftermath):
-            self.world.invariants = Aftermath(self.world)
-        admin, endpoints = self.admin()
-        plan = admin.run(recover(endpoints, [self.a, self.b, 4, 5], WALL_US, **arguments))
-        self.cluster.run(seconds=5)
-        return {step.shard: (step.source_name, step.request.staged_shard) for step in plan.shards}
-
-    def values(self):
-        """Of both keys. Every process that runs must have the same, in the shards of the newest map."""
-        shard_map = self.cluster.process(self.c).disk.store.shard_map
-        found = set()
-        for process in [each for each in self.world.processes.values() if each.is_up]:
-            replicas = {shard: each for shard, each in process.host.replicas.items() if each.serving}
-            assert {shard: each.machine.key_range for shard, each in replicas.items()} == {
-                each.shard: each.key_range for each in shard_map.shards
-            }
-            owners = [shard_map.locate(key) for key in (self.low, self.high)]
-            stored = [replicas[shard.shard].machine.get(key) for shard, key in owners]
-            found.add(tuple(each and each.value for each in stored))
-        (values,) = found
-        return values
-
-    def tell_c_the_map(self):
-        self.world.operator.tell(
-            self.cluster.process(self.c), lambda number: TellMapRequest(number, self.world.shard_map)
-        )
-        self.cluster.run(seconds=0.1)
-
-
-def before_each_request(action):
-    def wrap(procedure):
-        value = None
-        while True:
-            try:
-                effect = procedure.send(value)
-            except StopIteration as stop:
-                return stop.value
-            if isinstance(effect, Send):
-                action(effect.request)
-            value = yield effect
-
-    return wrap
-
-
-def before_each_fetch(action):
-    return before_each_request(lambda request: isinstance(request, FetchRequest) and not request.number and action())
-
+from tests.sim.split_scenarios import CHILD, PARENT, WALL_US, Rescue, before_each_request, lose_with_an_unconfirmed_end
 
 # Backups.
-
-
-def test_a_backup_holds_splits_off_until_it_ends():
-    scene = Rescue()
-
-    def try_to_split():
-        scene.world.splitter.split(PARENT, BOUNDARY)
-        scene.cluster.run(seconds=1)
-
-    backup = scene.back_up(wrap=before_each_fetch(try_to_split))
-    assert (backup.attempts, scene.world.shard_map.splits) == (1, ())
-    assert scene.cluster.split(PARENT, BOUNDARY) == CHILD
 
 
 def test_a_hold_on_splits_expires():
@@ -167,20 +39,6 @@ def test_a_hold_on_splits_expires():
     backups, now_us = scene.cluster.host(scene.a).backups, scene.cluster.process(scene.a).clock.now_us()
     assert backups.are_splits_held(now_us)
     assert not backups.are_splits_held(now_us + FETCH_IDLE_US_MAX)
-
-
-def test_a_backup_starts_again_after_a_split_that_it_could_not_hold_off():
-    scene = Rescue()
-
-    def split_once():
-        if not scene.world.shard_map.splits:
-            for process in scene.world.voters():
-                process.host.backups._split_holds_us.clear()
-            scene.split()
-            scene.cluster.run(seconds=1)
-
-    backup = scene.back_up(wrap=before_each_fetch(split_once))
-    assert (backup.attempts, len(backup.holdings), len(backup.items)) == (2, 2, 2)
 
 
 def test_a_stale_backup_uses_the_ranges_that_the_survivor_has():
@@ -196,32 +54,6 @@ def test_a_stale_backup_uses_the_ranges_that_the_survivor_has():
 # Recovery.
 
 
-def lose_with_an_unconfirmed_end(scene, *, has_the_split):
-    """Host c has an acknowledged write, and perhaps the split after it, but restarts without knowing them committed."""
-    cluster = scene.cluster
-    cluster.crash(*scene.learners)
-    disk = cluster.process(scene.c).disk
-    cluster.run(seconds=0.3)
-    before = disk.store.old_copy()
-    cluster.write(scene.high, b"later")
-    if not has_the_split:
-        cluster.run(seconds=0.05)
-        cluster.isolate(scene.c)
-    scene.split()
-    cluster.write(scene.low, b"later")
-    cluster.run(seconds=0.05)
-    scene.lose(scene.c)
-    # Only the log was written. A child, a map and a flushed state would each show that the entries are committed.
-    log = disk.store.logs[PARENT]
-    log.hard_state = before.logs[PARENT].hard_state
-    disk.store.logs, disk.store.states, disk.store.replicas = {PARENT: log}, before.states, before.replicas
-    disk.store.shard_map = before.shard_map
-    scene.world.invariants = Aftermath(scene.world)
-    cluster.restart(scene.c)
-    cluster.run(seconds=1)
-    assert scene.replica(scene.c, PARENT).machine.get(scene.world.shard_map.routing_key(scene.high)).value == b"high"
-
-
 def test_a_split_that_no_survivor_knows_to_be_committed_is_undone():
     scene = Rescue()
     lose_with_an_unconfirmed_end(scene, has_the_split=True)
@@ -231,21 +63,6 @@ def test_a_split_that_no_survivor_knows_to_be_committed_is_undone():
     assert shard_map.epoch > scene.world.shard_map.epoch
     assert shard_map.next_shard > CHILD
     assert scene.cluster.read(scene.high) == b"later"
-
-
-def test_the_new_epoch_is_above_those_that_cancelled_splits_have_used():
-    scene = Rescue()
-    admin, _ = scene.admin()
-    scene.cluster.host(scene.a).split_leader.are_splits_held = lambda now_us: bool(
-        scene.world.invariants.splits.recorded
-    )
-    late = Split(5 * SMALL_GAP, PARENT, CHILD, BOUNDARY)
-    admin.run(ask_leader(PARENT, RecordSplitRequest(0, PARENT, 1_000, 0, encode_splits((late,)))))
-    scene.cluster.run_until(lambda: scene.replica(scene.c, PARENT).machine.epoch == late.epoch)
-    scene.cluster.host(scene.a).split_leader.are_splits_held = lambda now_us: False
-    lose_with_an_unconfirmed_end(scene, has_the_split=True)
-    scene.recover()
-    assert scene.cluster.process(scene.c).disk.store.shard_map.epoch > scene.world.shard_map.epoch > late.epoch
 
 
 def test_a_healthy_shard_does_not_split_behind_the_recovery_when_its_hosts_forget_the_hold():
