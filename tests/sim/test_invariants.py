@@ -198,7 +198,29 @@ def test_a_pre_vote_by_a_voter_that_hears_its_leader_is_noticed(cluster: Cluster
     pre_votes.check(voter, [granted])
 
 
+def test_a_voter_may_grant_a_pre_vote_after_a_higher_term_in_the_same_frame(cluster: Cluster) -> None:
+    voter, asker = cluster.followers()
+    term, pre_votes = cluster.term(voter) + 1, cluster.world.invariants.pre_votes
+    messages = (AppendEntriesReply(1, term, asker, voter, False, 0), RequestPreVote(1, term + 1, asker, voter, 99, 99))
+    pre_votes.taken(cluster.host(voter), PeerFrameReceived(cluster.process(voter).clock.now_us(), asker, messages))
+    assert pre_votes.asked == {(1, asker): False}
+
+
 # Who leads.
+
+
+@pytest.mark.replaces_code
+def test_a_late_leader_may_lack_the_entries_of_later_terms(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its votes arrive after a pause, during which another leader has committed entries."""
+    late, successor = cluster.followers()
+    invariants, term = cluster.world.invariants, cluster.term(late)
+    cluster.isolate(late)
+    cluster.answer(cluster.transfer(successor))
+    cluster.write(b"k", b"v")
+    monkeypatch.setattr(invariants, "_note_leader", lambda *arguments: None)
+    invariants.check_turn(cluster.process(late), Turn(1, notes=(BecameLeader(1, term),)))
+    with pytest.raises(SimulationFailure, match="leader completeness"):
+        invariants.check_turn(cluster.process(late), Turn(1, notes=(BecameLeader(1, term + 2),)))
 
 
 def test_two_leaders_of_one_term_are_noticed(cluster: Cluster) -> None:

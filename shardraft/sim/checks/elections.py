@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from shardraft.host.events import PeerFrameReceived
 from shardraft.host.host import Host
 from shardraft.host.messages import PeerMessage
-from shardraft.raft.messages import RequestPreVote, RequestPreVoteReply
+from shardraft.raft.messages import RequestPreVote, RequestPreVoteReply, ShardMessage
 from shardraft.raft.ready import BecameLeader
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process
@@ -59,12 +59,17 @@ class PreVotes:
 
     def taken(self, host: Host, event: PeerFrameReceived) -> None:
         """A frame is about to be stepped."""
+        outdated: set[ShardId] = set()  # An earlier message of this frame will make the voter forget its leader.
         for message in event.messages:
-            if type(message) is RequestPreVote and message.shard in host.voters:
-                raft = host.voters[message.shard].raft
+            if not isinstance(message, ShardMessage) or message.shard not in host.voters:
+                continue
+            raft = host.voters[message.shard].raft
+            if type(message) is RequestPreVote:
                 raft.advance(event.now_us)
-                asked = message.shard, message.from_replica
-                self.asked[asked] = raft.state.hears_leader() and self.asked.get(asked, True)
+                asked, hears_leader = (message.shard, message.from_replica), raft.state.hears_leader()
+                self.asked[asked] = hears_leader and message.shard not in outdated and self.asked.get(asked, True)
+            elif message.term > raft.term:
+                outdated.add(message.shard)
 
     def check(self, host: HostId, messages: Iterable[PeerMessage]) -> None:
         """Answers leave. Raises ``SimulationFailure``."""

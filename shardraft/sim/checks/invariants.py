@@ -373,6 +373,8 @@ class Invariants:
         assert process.host is not None
         log, shard = process.host.voters[note.shard].log, self._shards[note.shard]
         index = shard.commit_index
+        if shard.committed[index] > note.term:
+            return  # Its votes arrived late. A leader needs only what was committed in earlier terms.
         if log.first_index <= index + 1 and log.term_at(index) != shard.committed[index]:
             raise SimulationFailure(
                 f"leader completeness: host {process.node} leads shard {note.shard} in term {note.term} without"
