@@ -139,6 +139,22 @@ def test_keys_that_are_never_absent_together_are_never_seen_so(cluster):
     assert seen == [[None, None], [b"", None]]
 
 
+def test_a_map_of_one_shard_does_not_rule_out_transactions_across_shards():
+    """Other routers may know of a split that this one has had no reason to notice."""
+    cluster = Cluster(hosts=1, splits=True)
+    cluster.settle()
+    client = cluster.client()
+    cluster.write(b"before", b"")
+    child = cluster.split(1, b"\x02\x00")
+    absent = [key_in(cluster, 1, name) for name in (b"a", b"b")]
+    cluster.settle()
+    log = cluster.host(1).voters[1].log
+    last_index = log.last_index
+    assert finish(cluster, start(client, [lambda run: run.read(run.workspace, absent)]))
+    assert client.core.shard_map.shard_by_id(child) is None
+    assert log.last_index > last_index, "only a snapshot read, which takes holds, checks both keys at one moment"
+
+
 def test_slow_commits_cause_no_extra_attempts():
     cluster, done = Cluster(shards=4), []
     cluster.settle()

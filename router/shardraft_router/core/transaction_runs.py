@@ -209,9 +209,12 @@ class TransactionRun:
         return shard_map
 
     def _needs_snapshot(self, keys: Sequence[bytes]) -> bool:
-        """A plain read checks several keys at one moment only in one shard, and while no transaction spans shards."""
+        """A plain read checks several keys at one moment only in one shard, and while no transaction spans shards.
+
+        A map with a single shard does not rule those out, because it may be from before a split.
+        """
         shard_map = self._shard_map
-        if len(keys) < 2 or len(shard_map.shards) == 1:
+        if len(keys) < 2:
             return False
         return self._has_snapshots() or len({shard_map.locate(key)[0].shard for key in keys}) > 1
 
