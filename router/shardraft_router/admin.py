@@ -35,13 +35,28 @@ from shardraft_router.procedures import ProcedureRunner
 from shardraft_router.values import HostUnreachable
 
 _NEW_MAP_SECONDS = 1.0
+_ID_MAX = 2**32 - 1
+
+
+def _check_number(name: str, value: object, lowest: int = 0, highest: int = _ID_MAX) -> None:
+    """Refuses what a request cannot encode, and ids that are text, which would match no host or shard."""
+    if not isinstance(value, int) or not lowest <= value <= highest:
+        raise InvalidArgument(f"{name} must be an int from {lowest} to {highest}, not {value!r}")
+
+
+def _check_ids(**ids: object) -> None:
+    """None stands for an optional argument that was left out."""
+    for name, value in ids.items():
+        if value is not None:
+            _check_number(name, value)
 
 
 class Admin:
     """Administers a running cluster; available as ``Router.admin``.
 
-    Every call is safe to repeat, including after a failure. Calls raise ``InvalidArgument`` for an unknown shard or
-    host, and ``DeadlineExceeded`` on a timeout; a change that has already started then continues in the cluster.
+    Every call is safe to repeat, including after a failure, except ``split`` without ``at``. Calls raise
+    ``InvalidArgument`` for an unknown shard or host, including one that was already removed, and ``DeadlineExceeded``
+    on a timeout; a change that has already started then continues in the cluster.
 
     In the long operations, ``timeout_seconds`` applies to each step, and ``on_progress`` is called with ``Progress``
     events. The async client calls it, and does file I/O, in a worker thread.
@@ -68,6 +83,7 @@ class Admin:
 
         With ``can_stop``, the result's ``can_stop.safe`` says whether that host can be stopped now.
         """
+        _check_ids(can_stop=can_stop)
         deadline_us = self._driver.begin(timeout_seconds)
         view = await collect_view(self._driver, deadline_us, prove_ages=True, learners=True)
         state = await collect_state(self._driver, view, deadline_us) if needs_planner_state(view) else None
@@ -79,10 +95,12 @@ class Admin:
         Returns the new leader, which may be another host that won the election. Raises ``Conflict`` if ``host`` does
         not take over within an election timeout (the old leader then continues), or another transfer is in progress.
         """
+        _check_ids(shard=shard, host=host)
         return await self._run(operations.transfer(shard, host), timeout_seconds)
 
     async def snapshot(self, shard: ShardId, host: HostId, *, timeout_seconds: float | None = None) -> SnapshotReply:
         """Make ``host`` flush the state of ``shard`` to disk and compact its log."""
+        _check_ids(shard=shard, host=host)
         return await self._run(operations.compact(shard, host), timeout_seconds)
 
     async def change_members(
@@ -99,6 +117,7 @@ class Admin:
         Raises ``Conflict`` if another change is in progress or the new voters would have no quorum, and
         ``InvalidArgument`` for an impossible change, such as removing the last voter.
         """
+        _check_ids(shard=shard, add=add, remove=remove)
         return await self._run(operations.change_members(shard, add, remove), timeout_seconds)
 
     async def shard_of(self, key: Key, *, timeout_seconds: float | None = None) -> ShardId:
@@ -122,6 +141,7 @@ class Admin:
         address when ``host`` connects to them. Raises ``Conflict`` if a different host responds at ``endpoint``, or if
         the host to remove may still hold a replica.
         """
+        _check_ids(host=host)
         missed = await self._run(operations.set_address(host, endpoint), timeout_seconds)
         return tuple(HostUnreachable(*each) for each in missed.items())
 
@@ -133,6 +153,8 @@ class Admin:
         Returns the hosts that could not be updated, including those whose version predates feature levels. Raises
         ``Conflict`` if a host is already above ``level``.
         """
+        if level is not None:
+            _check_number("level", level, highest=LEVEL_NOT_HELD)
         missed = await self._run(operations.hold_level(LEVEL_NOT_HELD if level is None else level), timeout_seconds)
         return tuple(HostUnreachable(*each) for each in missed.items())
 
@@ -151,6 +173,7 @@ class Admin:
         With ``check``, raises ``Conflict`` if the planner is off or too few hosts would remain. Without it, the drain
         is accepted and waits until it becomes possible.
         """
+        _check_ids(host=host)
         precondition = checks.check_drain if check and not undo else None
         await self._run(operations.set_mark(MarkKind.DRAIN, host, int(not undo), precondition), timeout_seconds)
 
@@ -161,7 +184,10 @@ class Admin:
 
         With ``check``, raises ``Conflict`` if a shard would lose its quorum while the host is down.
         """
-        if not 0 <= seconds * 1000 <= AWAY_MS_MAX:
+        _check_ids(host=host)
+        if seconds < 0:
+            raise InvalidArgument(f"seconds must be 0 or more, not {seconds}")
+        if not seconds * 1000 <= AWAY_MS_MAX:
             raise InvalidArgument(
                 f"maintenance can last at most {AWAY_MS_MAX // 86_400_000} days: drain the host instead"
             )
@@ -189,6 +215,7 @@ class Admin:
         Raises ``InvalidArgument`` for a boundary that is not inside the shard. Raises ``Conflict`` if reshaping is off,
         an upgrade is unfinished, the cluster has 1,024 shards, or the shard cannot be split at the moment.
         """
+        _check_ids(shard=shard)
         key = None if at is None else encode_key(at)
         if key is not None:
             check_key(key, self._driver.limits)
@@ -222,6 +249,8 @@ class Admin:
         The host must be running; give ``address`` only if it has moved. Returns the shards that changed. If some
         shards fail, the others continue and the first error is raised at the end.
         """
+        _check_number("host", host, lowest=1)
+        _check_ids(shard=shard)
         procedure = change_hosts(
             MemberChange(add=host), shard=shard, address=address, within_seconds=within_seconds, on_progress=on_progress
         )
@@ -237,6 +266,8 @@ class Admin:
         timeout_seconds: float | None = None,
     ) -> tuple[ShardChange, ...]:
         """Remove ``host`` from ``shard``, or from all shards and from the cluster. Otherwise like ``add_host``."""
+        _check_number("host", host, lowest=1)
+        _check_ids(shard=shard)
         procedure = change_hosts(
             MemberChange(remove=host), shard=shard, within_seconds=within_seconds, on_progress=on_progress
         )
@@ -254,6 +285,9 @@ class Admin:
         timeout_seconds: float | None = None,
     ) -> tuple[ShardChange, ...]:
         """Move the replicas of ``host``, which may be dead, to the host ``by``. Otherwise like ``add_host``."""
+        _check_number("host", host, lowest=1)
+        _check_number("by", by, lowest=1)  # 0 means "no host" below, which would only remove the old one.
+        _check_ids(shard=shard)
         procedure = change_hosts(
             MemberChange(by, host), shard=shard, address=address, within_seconds=within_seconds, on_progress=on_progress
         )
@@ -300,6 +334,11 @@ class Admin:
         hosts, which are fenced permanently. ``backup``, from ``shardraft.storage.backup_file.read_backup``, is used
         where it is newer than every survivor. ``allow_empty`` lets a shard with no data left restart empty.
         """
+        lost = list(lost)
+        for host in lost:
+            _check_number("each host in lost", host, lowest=1)
+        if backup is not None and not hasattr(backup, "read_shard"):
+            raise TypeError(f"backup must come from shardraft.storage.backup_file.read_backup, not {backup!r}")
         procedure = recover(
             self._snapshot_endpoints(),
             sorted(set(lost)),

@@ -182,3 +182,29 @@ async def test_a_host_that_does_not_listen_there_yet_is_waited_for(server: FakeS
     assert await router.admin.place(4, "d:1") == ()
     assert asked(server, PlaceRequest) == [1, 1, 1, 2, 3]
     assert await router.admin.places() == {server.cluster.host_of(each)[0]: each for each in server.endpoints}
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments", "text"),
+    [
+        # Inside the procedures 0 means "no host", which would turn these replacements into a removal or an addition.
+        ("replace_host", (3, 0), "by must be an int from 1 to 4294967295, not 0"),
+        ("replace_host", (0, 3), "host must be an int from 1"),
+        ("add_host", (0,), "host must be an int from 1"),
+        ("remove_host", ("3",), "host must be an int from 1 to 4294967295, not '3'"),
+        ("transfer", (SHARD, "2"), "host must be an int"),
+        ("transfer", ("1", 2), "shard must be an int"),
+        ("place", (-1, ""), "host must be an int"),
+        ("hold_level", (70_000,), "level must be an int from 0 to 65535"),
+        ("away", (2, -1), "seconds must be 0 or more"),
+        ("recover", ("2,3",), "each host in lost must be an int"),
+    ],
+)
+async def test_an_invalid_number_is_refused_by_name(router: Router, method, arguments, text) -> None:
+    with pytest.raises(InvalidArgument, match=text):
+        await getattr(router.admin, method)(*arguments)
+
+
+async def test_recover_says_how_to_read_a_backup_when_given_a_path(router: Router) -> None:
+    with pytest.raises(TypeError, match="read_backup"):
+        await router.admin.recover([2], backup="monday.backup")
