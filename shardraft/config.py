@@ -252,11 +252,11 @@ class Limits:
         for name in ("session_timeout_ms", "session_idle_ms_min"):
             check_least(self, name, resent_ms + 1, "clients may send a write again until then: it would apply twice")
         if self.key_bytes_max > KEY_BYTES_STORED_MAX:
-            raise ValueError(f"key_bytes_max must be at most {KEY_BYTES_STORED_MAX}: no longer key can be stored")
+            raise ValueError(f"key_bytes_max must be at most {KEY_BYTES_STORED_MAX}: longer keys cannot be stored")
         if self.batch_operations_max > POSITIONS_MAX:
-            raise ValueError(f"batch_operations_max must be at most {POSITIONS_MAX}: further ones have no number")
+            raise ValueError(f"batch_operations_max must be at most {POSITIONS_MAX}: the protocol allows no more")
         check_least(self, "copy_again_ms_max", self.copy_again_ms_min, "waits grow up to it")
-        check_least(self, "disk_free_bytes_min", self.delete_free_bytes_min, "deletes make room")
+        check_least(self, "disk_free_bytes_min", self.delete_free_bytes_min, "deletes free disk space")
 
     def copy_again_us(self, failures: int) -> int:
         """The wait before a copy that came to nothing so often is tried again."""
@@ -353,7 +353,7 @@ class HostConfig:
         check_least(limits, "frame_bytes_max", frame_bytes, "the largest message would not fit")
         fed_bytes = limits.feed_link_bytes_in_flight_max
         check_least(limits, "outbox_bytes_max", fed_bytes + 1, "links to learners would be closed")
-        check_least(limits, "silence_ms_max", 2 * raft.heartbeat_ms, "learners would leave parents that have no news")
-        check_least(limits, "copy_silence_ms_max", limits.copy_retry_ms + 1, "no receiver would be asked again")
+        check_least(limits, "silence_ms_max", 2 * raft.heartbeat_ms, "learners would leave parents that are only idle")
+        check_least(limits, "copy_silence_ms_max", limits.copy_retry_ms + 1, "no snapshot chunk would ever be resent")
         if (limits.page_bytes_max + limits.value_bytes_max) * 5 // 4 > CLIENT_FRAME_BYTES_MAX:
             raise ValueError("page_bytes_max and value_bytes_max are too large together: no client takes a full page")

@@ -219,7 +219,7 @@ class Lease:
         return claim.error or claim.loss()
 
     async def acquire_detached(self) -> tuple[bytes, int]:
-        """Take the lock without a body, for a holder that lives elsewhere; its ``key`` and ``fencing``.
+        """Acquire the lock for a holder in another process, and return its ``key`` and ``fencing``.
 
         Nothing renews it. The holder calls ``keep`` with that revision, counts its lease from before each such call,
         and deletes the key to release.

@@ -129,7 +129,7 @@ class Router:
         ttl_seconds: float | None = None,
         timeout_seconds: float | None = None,
     ) -> int:
-        """Write ``value`` under ``key``; the key's revision from here on.
+        """Write ``value`` under ``key``, and return the key's new revision.
 
         With ``if_unchanged=reading`` the write applies only if the key is as ``read`` found it, present or absent. With
         ``if_revision`` the key must be at that revision (0: absent), and with ``if_absent`` it must be absent.
@@ -280,7 +280,7 @@ class Router:
     async def batch(
         self, writes: Sequence[Put | Delete | Keep], *, timeout_seconds: float | None = None
     ) -> tuple[int, ...]:
-        """Apply all ``writes`` or none, in order; the revision of each (of a ``Keep``, the one it names).
+        """Apply all ``writes`` or none, in order, and return their revisions (for a ``Keep``, the one it names).
 
         The keys may be in any shards; a common ``{tag}`` keeps them in one, which is faster. Raises ``Conflict`` when a
         condition does not hold, and ``TooLarge`` for more than 4,096 writes or 4 MiB.
@@ -361,7 +361,7 @@ class Router:
     async def transact(
         self, function: Callable[[Transaction], Awaitable[Result]], *, timeout_seconds: float | None = None
     ) -> Result:
-        """Run ``await function(transaction)`` and commit its writes if nothing that it read has changed; its result.
+        """Run ``await function(transaction)`` and return its result. Its writes commit if nothing it read has changed.
 
         On a conflict the function runs again, until the timeout, so it should have no other effects. If it raises,
         nothing is written. Its keys may be in any shards. Conflicting transactions take turns; one that is nested in

@@ -11,7 +11,7 @@ from shardraft.types import HostId
 
 def find_host(state: ClusterState, host: HostId) -> HostState:
     if host not in state.hosts:
-        raise InvalidArgument(f"there is no host {host} in this cluster: it has {listed(state.hosts)}")
+        raise InvalidArgument(f"there is no host {host} in this cluster: its hosts are {listed(state.hosts)}")
     return state.hosts[host]
 
 

@@ -54,6 +54,12 @@ class MemberChange:
         has_joined = not self.add or self.add in shard.voters
         return has_joined and self.remove not in shard.voters and not shard.is_changing and shard.is_settled
 
+    def in_progress(self) -> str:
+        """Describes a change that was only requested, and may still be refused."""
+        if self.add and self.remove:
+            return f"replacing host {self.remove} with host {self.add}"
+        return f"adding host {self.add}" if self.add else f"removing host {self.remove}"
+
     def __str__(self) -> str:
         if self.add and self.remove:
             return f"host {self.add} replaces host {self.remove}"
@@ -91,7 +97,7 @@ def change_hosts(
         cluster = yield from _await_new_host(change.add, cluster, on_progress)
     shards = [each for each in cluster.shards if shard in (None, each.shard)]
     if not shards:
-        raise InvalidArgument(f"no host holds shard {shard}")
+        raise InvalidArgument(f"no host holds shard {shard} (see shardraft shards)")
     yield from _check_removed_host_exists(change, cluster)
     if address is not None:
         yield from _announce(change.add, address, on_progress)
@@ -144,7 +150,9 @@ def _check_removed_host_exists(change: MemberChange, cluster: ClusterView) -> Pr
     known.update([each.host for each in shard_map.hosts], [each.host for each in cluster.hosts])
     is_replaced_already = all(change.add in shard.voters for shard in cluster.shards)
     if change.remove and change.remove not in known and not is_replaced_already:
-        raise InvalidArgument(f"there is no host {change.remove} in this cluster: it has {listed(sorted(known))}")
+        raise InvalidArgument(
+            f"there is no host {change.remove} in this cluster: its hosts are {listed(sorted(known))}"
+        )
 
 
 def _announce(host: HostId, address: str, on_progress: OnProgress) -> Procedure[None]:
@@ -213,7 +221,7 @@ class _Rollout:
             while queue and len(self._active) < CONCURRENT_SHARDS_MAX:
                 task = _Task(queue.popleft(), self._change, (yield from now()))
                 self._active[task.shard] = task
-                yield from report(self._on_progress, f"shard {task.shard}: {task.change}")
+                yield from report(self._on_progress, f"shard {task.shard}: {task.change.in_progress()}")
                 yield from self._guarded(task, self._request(task, may_retry=self._is_planner_on))
             views = {each.shard: each for each in (yield from _view()).shards}
             if self._is_for_all_shards:

@@ -249,8 +249,8 @@ def staging_in_words(staging: StagingView) -> str:
     """A host that is catching up, and how far it is."""
     if staging.copying:
         return f"{staging.host} (receiving a snapshot)"
-    lag = "unknown" if staging.lag_entries is None else f"{staging.lag_entries:,}"
-    return f"{staging.host} ({lag} behind)"
+    lag = "lag unknown" if staging.lag_entries is None else f"{staging.lag_entries:,} behind"
+    return f"{staging.host} ({lag})"
 
 
 def _numbers(hosts: Sequence[HostId]) -> str:

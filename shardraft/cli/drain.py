@@ -68,7 +68,7 @@ def drain_command(
             if not no_wait:
                 await _await_empty(router, host, within_seconds)
                 condition = "drained"
-                line = f"holds no replicas: it can be stopped (shardraft member remove --host {host} forgets it)"
+                line = f"holds no replicas: it can be stopped (shardraft member remove --host {host} removes it)"
         print_done(json_of({"id": host, "state": condition}) if as_json else f"host {host} {line}")
         return 0
 

@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 def hosts_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> None:
     """Show each voter host: its state, its replicas and leaders, their size, its free disk space and its load.
 
+    The state is up, silent (unreachable, but not yet considered dead), dead, away (in maintenance), draining or
+    drained.
+
     Sizes are estimates. Load is the writes per second that its replicas apply, measured for half a second.
     """
     state, loads = with_router(target_of(endpoints, timeout_seconds), measure_load)

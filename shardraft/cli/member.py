@@ -74,7 +74,7 @@ def add_command(host: HostId, address: Endpoint | None, **options: Any) -> int:
     shardraft member add --host 4
     shardraft member add --host 3 --at 10.0.0.7:7400
 
-    The second line tells the cluster that a host which votes already has moved.
+    The second example tells the cluster the new address of an existing voter.
     """
     return _change(Admin.add_host, host=host, address=address and str(address), **options)
 

@@ -61,7 +61,7 @@ def plan_command(on: bool | None, as_json: bool, endpoints: tuple[str, ...], tim
     elif advice := reshape_advice(state):
         print(advice)
     if not can_heal:
-        print("this cluster cannot heal: that takes three voters per shard and a free host (shardraft host --join)")
+        print("this cluster cannot heal: that needs three voters per shard and a spare host (shardraft host --join)")
 
 
 def _splits_as_json(state: ClusterState) -> dict[str, object]:

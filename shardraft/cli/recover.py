@@ -25,7 +25,7 @@ def host_ids(text: str) -> tuple[HostId, ...]:
     """The type of ``--lost``."""
     parts = [part.strip() for part in text.split(",")]
     if not all(part.isdecimal() and 0 < int(part) < 2**32 for part in parts):
-        raise click.BadParameter(f"{text} is not a list of host ids, as 2,3")
+        raise click.BadParameter(f"{text} is not a list of host ids, such as 2,3")
     return tuple(map(int, parts))
 
 

@@ -90,7 +90,9 @@ def restore_command(path: Path, data_dir: Path, config_path: Path | None, as_jso
     places = [HostPlace(number, str(endpoint)) for number, endpoint in sorted(peers)] or list(backup.shard_map.hosts)
     ids = [place.host for place in places]
     if host is not None and host not in ids:
-        raise click.UsageError(f"--id {host} is none of the hosts {', '.join(map(str, ids))}; --peer names others")
+        raise click.UsageError(
+            f"--id {host} is not one of the hosts {', '.join(map(str, ids))}; name other hosts with --peer"
+        )
     now_us = time.time_ns() // 1000
     restore = (
         Restore.draw(backup, places, now_us) if ticket is None else Restore.of_ticket(backup, places, ticket, now_us)

@@ -268,7 +268,7 @@ class Clients:
     def _map(self, connection: int, request: MapRequest, now_us: int) -> None:
         shard_map = self._places.present or self._places.shard_map
         if shard_map is None:
-            error = Unavailable("this learner has not heard the shard map yet")
+            error = Unavailable("this learner has not received the shard map yet")
             self._pending.refuse(connection, request, error)
             return
         learners = self._tree.learner_places()

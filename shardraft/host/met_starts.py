@@ -49,7 +49,7 @@ class MetStarts:
                 ErrorCode.STALE_DISK,
                 f"host {host} shows start {start.incarnation} of its disk and was met in start {known.incarnation}: "
                 "the disk was wiped or is an old copy, and votes it gave may be forgotten; bring back its newest data "
-                "directory, or put a host under a new id in its place (copies of directories are no backup: see "
+                "directory, or put a host under a new id in its place (copies of directories are not backups: see "
                 "shardraft backup and shardraft restore, and shardraft recover for a majority that is lost)",
             )
         self._starts[host] = start

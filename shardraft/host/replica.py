@@ -166,7 +166,7 @@ class Replica:
             self._apply_split_step(entry)
         else:
             raise UnknownEntryKind(
-                f"shard {self.shard}: entry {entry.index} is of kind {entry.kind}, which a newer program wrote; "
+                f"shard {self.shard}: entry {entry.index} is of kind {entry.kind}, which a newer version wrote; "
                 "upgrade this host and start it again"
             )
 
@@ -430,7 +430,7 @@ class AnswerableReads:
                 elif not pending.answered:
                     ready.append((replica, pending))  # Behind the others: they cost less.
             else:
-                error = Unavailable("a copy of the shard is being installed here", shard=replica.shard)
+                error = Unavailable("a snapshot of the shard is being installed here", shard=replica.shard)
                 self._pending.fail(pending, error)
         if not ready:
             self._gone.clear()

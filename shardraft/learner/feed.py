@@ -172,7 +172,7 @@ class Feed:
         fed = sum([not link.is_guest for link in others])
         is_crowded = len(others) >= limits.children_max + limits.guests_max
         if is_crowded or (fed >= limits.children_max and level < HEALING_LEVEL):
-            text = f"host {self.host} has no room for learner {child}: it already feeds {fed}"
+            text = f"host {self.host} has no capacity for learner {child}: it already feeds {fed}"
             raise ProtocolError(ErrorCode.OVERLOADED, text)
 
     def hand_over(self) -> None:

@@ -303,7 +303,7 @@ class Learner:
     def _parent_hello(self, link: Uplink, message: ParentHello) -> None:
         heard, known = message.shard_map, self.shard_map
         if heard is not None and known is not None and heard.cluster_id != known.cluster_id:
-            raise BadParent("the parent is of another cluster")
+            raise BadParent("the parent belongs to another cluster")
         if self.host in message.path and not link.is_guest:
             raise BadParent(f"host {message.parent} is below this learner: a loop")
         if link.host not in (NO_HOST, message.parent):
@@ -348,7 +348,7 @@ class Learner:
     def _referral(self, link: Uplink, message: Referral, now_us: int) -> None:
         if message.reason is ReferralReason.FULL:
             self._parents.referred = message.endpoints
-            self._close(link, "the parent has no room for another learner", now_us)
+            self._close(link, "the parent has no capacity for another learner", now_us)
             self._parents.shun(link.endpoint, now_us + self._shun_us)
         elif message.reason is ReferralReason.LEADS:
             self._sources.relieve(link, now_us)

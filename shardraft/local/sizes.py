@@ -19,7 +19,9 @@ def tiers(text: str) -> tuple[int, ...]:
     """The type of ``--learners``: how many in tier 1, in tier 2 and so on; 0 for none."""
     parts = [part.strip() for part in text.split(",")]
     if not all(part.isdecimal() and int(part) <= LEARNERS_PER_TIER_MAX for part in parts):
-        raise click.BadParameter(f"{text} is not a list of numbers up to {LEARNERS_PER_TIER_MAX}, one per tier, as 2,2")
+        raise click.BadParameter(
+            f"{text} is not a list of numbers up to {LEARNERS_PER_TIER_MAX}, one per tier, such as 2,2"
+        )
     counts = tuple(int(part) for part in parts)
     while counts and counts[-1] == 0:
         counts = counts[:-1]

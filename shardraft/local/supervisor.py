@@ -142,7 +142,7 @@ class Supervisor:
             steady = time.monotonic() - started >= STEADY_SECONDS
             child.quick_deaths = 0 if steady else child.quick_deaths + 1
             back_off = BACK_OFF_SECONDS if steady else min(2 * back_off, BACK_OFF_SECONDS_MAX)
-            what_next = f"starting it again in {back_off:.1f} s" if self._restart else "leaving it dead"
+            what_next = f"starting it again in {back_off:.1f} s" if self._restart else "not restarting it"
             self._say(f"{child.name} (pid {child.pid}) {ending_of(code)}; {what_next}")
             child.pid = 0
             if not self._restart:

@@ -217,7 +217,7 @@ class _Replicas:
         if self._state.is_dead(host):
             return f"host {host} is dead"
         if host in self._draft.going and not self._draft.follows(shard, host):
-            return f"host {host} is drained and silent"
+            return f"host {host} is drained and unreachable"
         if each.away_ms:
             return ""
         if host in shard.stopped:

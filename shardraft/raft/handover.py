@@ -60,12 +60,12 @@ class Handover:
         """
         raft = self._leader.raft
         if replica is not None and (replica == raft.replica or replica not in raft.membership.voters):
-            raise InvalidArgument(f"replica {replica} is no other voter of this group", shard=raft.shard)
+            raise InvalidArgument(f"replica {replica} is not another voter of this group", shard=raft.shard)
         if self.target != NO_REPLICA:
             if replica in (None, self.target):
                 self._keep |= keep
                 return
-            raise Conflict(f"the leadership is being handed to replica {self.target}", shard=raft.shard)
+            raise Conflict(f"the leadership is being transferred to replica {self.target}", shard=raft.shard)
         self._leader.wake()
         target = self._best() if replica is None else self._leader.progress[replica]
         if target is None:

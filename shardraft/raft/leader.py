@@ -350,7 +350,7 @@ class Leader(RoleState):
     def _check_room(self) -> None:
         raft = self.raft
         if self._uncommitted_bytes_max < 0:
-            raise Overloaded("the leadership is being handed over", retry_after_ms=HANDOVER_MS, shard=raft.shard)
+            raise Overloaded("the leadership is being transferred", retry_after_ms=HANDOVER_MS, shard=raft.shard)
         if self._uncommitted_bytes:
             raise Overloaded(f"{self._uncommitted_bytes} bytes wait to be committed", shard=raft.shard)
 

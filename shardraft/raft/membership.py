@@ -117,14 +117,14 @@ def _edited(membership: Membership, edits: Sequence[Edit]) -> Membership:
     voters, staging = set(membership.voters), set(membership.staging)
     for edit in edits:
         if not NO_REPLICA < edit.replica <= _NUMBER_MAX:
-            raise InvalidArgument(f"{edit.replica} is no replica number")
+            raise InvalidArgument(f"{edit.replica} is not a replica number")
         voters.discard(edit.replica)
         staging.discard(edit.replica)
         if edit.kind is EditKind.REMOVE:
             continue
         (voters if edit.kind is EditKind.VOTE else staging).add(edit.replica)
         if hosts.setdefault(edit.replica, edit.host) == NO_HOST:
-            raise InvalidArgument(f"replica {edit.replica} is no member and no host was named for it")
+            raise InvalidArgument(f"replica {edit.replica} is not a member and no host was named for it")
     if not voters:
         raise InvalidArgument("no voter would remain")
     return _configuration(hosts, voters, membership.voters_outgoing, staging)
@@ -186,18 +186,18 @@ def _check_change(membership: Membership, change: MembershipChange, members_max:
         raise InvalidArgument("a change names at least one replica")
     for replica in change.remove:
         if replica not in membership.voters:
-            raise InvalidArgument(f"replica {replica} is no member")
+            raise InvalidArgument(f"replica {replica} is not a member")
     if len(set(change.remove)) < len(change.remove):
         raise InvalidArgument("a replica to remove is named twice")
     replicas = {member.replica for member in membership.members}
     hosts = {member.host for member in membership.members}
     for member in change.add:
         if not NO_REPLICA < member.replica <= _NUMBER_MAX or not NO_HOST < member.host <= _NUMBER_MAX:
-            raise InvalidArgument(f"replica {member.replica} on host {member.host}: these are no numbers of such")
+            raise InvalidArgument(f"replica {member.replica} on host {member.host}: invalid replica number or host id")
         if member.replica in replicas:
             raise InvalidArgument(f"replica {member.replica} is a member already, or named twice")
         if member.host in hosts:
-            raise InvalidArgument(f"host {member.host} would hold two replicas of this shard")
+            raise InvalidArgument(f"host {member.host} would hold two replicas of this shard: choose another host")
         replicas.add(member.replica)
         hosts.add(member.host)
     if not change.add and set(change.remove) == set(membership.voters):

@@ -74,7 +74,7 @@ class Reconfiguration:
         leader, raft = self._leader, self._leader.raft
         try:
             if leader.handover.target != NO_REPLICA or not raft.is_voter:
-                raise Conflict("the leadership is being handed over")
+                raise Conflict("the leadership is being transferred")
             if not leader.committed_own_term:
                 raise Conflict("the leader has not committed an entry of its own term")
             if raft.membership_index > raft.commit_index:

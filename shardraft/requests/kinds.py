@@ -13,7 +13,7 @@ class Right(Enum):
     MAP = "ask for the shard map"
     READ = "read"
     WRITE = "write"
-    PLAN = "survey hosts or move replicas"
+    PLAN = "read host reports or move replicas"
     ADMINISTER = "administer"
     COPY = "back up or recover whole shards"
     VOTE = "speak as a voter host"

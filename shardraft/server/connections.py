@@ -126,7 +126,7 @@ class Connections:
             places.readmit(host)
         if not places.welcomes(host, hello.endpoint):
             guard.check_barred(host, hello.identity)
-            text = f"host {host} is no voter host of this cluster besides host {self._identity.host}"
+            text = f"host {host} is not a voter host of this cluster other than host {self._identity.host}"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
         if hello.identity is None and not guard.may_dial(host) and places.lacks(host):
             self._inbox.put(HostMet(now_us(), host, hello.endpoint))  # It is admitted once it has been probed there.
@@ -170,7 +170,7 @@ class Connections:
         try:
             Endpoint.of(hello.endpoint)
         except ValueError as error:
-            text = f"host {hello.host} advertises what is no address: {error}"
+            text = f"host {hello.host} advertises an invalid address: {error}"
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, text) from None
 
     async def serve(self, connection: Connection, hello: Hello) -> None:

@@ -68,7 +68,7 @@ async def hear_shard_map(options: ServerOptions, telemetry: Telemetry) -> ShardM
         frames = await connection.receive_frames()
         reply = decode_reply(frames[0]) if frames else None
         if not isinstance(reply, MapReply):
-            raise ProtocolError(ErrorCode.UNAVAILABLE, "it told no shard map")
+            raise ProtocolError(ErrorCode.UNAVAILABLE, "it sent no shard map")
         return reply.shard_map
 
     return await _ask_in_turn(options.join, options.config.limits.frame_bytes_max, ask, options, telemetry)

@@ -116,7 +116,7 @@ class Watch:
         if silence is None:
             connection.end_if_cut_off()
         elif silence.is_too_long(connection.bytes_sent, received, is_sending=connection.outbox_bytes > 0):
-            text = f"nothing has come back for {self._seconds_max:g} s on a connection that stands"
+            text = f"nothing has come back for {self._seconds_max:g} s on an open connection"
             connection.give_up(ProtocolError(ErrorCode.DEADLINE_EXCEEDED, text))
 
     def ask(self) -> None:

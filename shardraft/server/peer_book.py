@@ -51,7 +51,7 @@ class PeerBook:
             ) from error
         if version != _FORMAT_VERSION:
             raise StorageError(
-                f"{self._path} has format {version} and this program knows {_FORMAT_VERSION}: use the newer program"
+                f"{self._path} has format {version} and this program knows {_FORMAT_VERSION}: use the newer version"
             )
         return starts
 

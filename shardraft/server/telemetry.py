@@ -208,7 +208,7 @@ class Telemetry:
             del fields["shard"]
         elif isinstance(note, StateLost):
             fields["advice"] = (
-                "replace this host under a new id; copies of data directories are no backup: "
+                "replace this host under a new id; copies of data directories are not backups: "
                 "see shardraft backup and shardraft restore"
             )
         return fields

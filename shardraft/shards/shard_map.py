@@ -319,7 +319,7 @@ def _check_hosts(hosts: tuple[HostPlace, ...]) -> None:
         raise ValueError(f"host {host} is in the map twice")
     for place in hosts:
         if not 1 <= place.host <= _HOST_ID_MAX:
-            raise ValueError(f"{place.host} is no host id: these are 1 to {_HOST_ID_MAX}")
+            raise ValueError(f"{place.host} is not a valid host id: host ids are 1 to {_HOST_ID_MAX}")
 
 
 def _check_coverage(shards: tuple[Shard, ...]) -> None:
@@ -352,7 +352,7 @@ def _check_splits(shard_map: ShardMap) -> None:
 
 def _check_shard(shard: Shard, hosts: dict[HostId, HostPlace]) -> None:
     if not META_SHARD < shard.shard <= _SHARD_ID_MAX:
-        raise ValueError(f"{shard.shard} is no id of a shard of user keys: these are 1 to {_SHARD_ID_MAX}")
+        raise ValueError(f"{shard.shard} is not a valid shard id: shard ids are 1 to {_SHARD_ID_MAX}")
     membership = shard.membership
     replicas = {member.replica for member in membership.members}
     if not membership.voters or not replicas.issuperset(

@@ -95,12 +95,12 @@ class StagedCopy:
     def add(self, number: int, data: bytes) -> None:
         """Take the next chunk; raises ``CopyRefused`` when it is damaged or not the next of the same snapshot."""
         if len(data) < _HEADER.size or zlib.crc32(memoryview(data)[4:]) != int.from_bytes(data[:4], "little"):
-            raise CopyRefused(f"chunk {number} of a copy is damaged")
+            raise CopyRefused(f"chunk {number} of a snapshot is damaged")
         _, its_number, count, whole_checksum = _HEADER.unpack_from(data)
         if not self._pieces:
             self._count, self._whole_checksum = count, whole_checksum
         if its_number != number or number != len(self._pieces):
-            raise CopyRefused(f"chunk {its_number} of a copy came where chunk {len(self._pieces)} was due")
+            raise CopyRefused(f"chunk {its_number} of a snapshot came where chunk {len(self._pieces)} was due")
         if (count, whole_checksum) != (self._count, self._whole_checksum):
             raise CopyRefused(f"chunk {number} belongs to another copy than those before it")
         self._pieces.append(data[_HEADER.size :])

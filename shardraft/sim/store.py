@@ -435,7 +435,7 @@ class SimStore:
         taken = sum(sum(map(len, chunks)) for chunks in self._spooled.values())
         taken += sum(staged.size_bytes for staged in self._staged.values())
         if taken + size_bytes > self.room_bytes:
-            raise CopyFailed(f"a copy takes {size_bytes} bytes, and the disk has {self.room_bytes - taken} for copies")
+            raise CopyFailed(f"a snapshot takes {size_bytes} bytes, and the disk has {self.room_bytes - taken} free")
 
     def read_chunk(self, copy_id: int, number: int) -> bytes:
         """One chunk of a spooled snapshot."""

@@ -95,11 +95,11 @@ def decode_manifest(chunk: bytes) -> Manifest:
     is_short = chunk[_KIND_AT : _KIND_AT + 1] == bytes([_SHORT_MANIFEST_KIND])
     payload = _open(chunk, _SHORT_MANIFEST_KIND if is_short else _MANIFEST_KIND, 0)
     if len(payload) < _MANIFEST.size:
-        raise CopyRefused("the manifest of a copy is too short")
+        raise CopyRefused("the manifest of a snapshot is too short")
     shard, chunks, keys, digest, state_bytes = _MANIFEST.unpack_from(payload)
     rest = payload[_MANIFEST.size :]
     if len(rest) != (_FOLLOWING.size if is_short else state_bytes) or chunks < 1 or not state_bytes:
-        raise CopyRefused("the manifest of a copy has another length than it says")
+        raise CopyRefused("the manifest of a snapshot has another length than it says")
     if is_short:
         return Manifest(shard, chunks, keys, digest, state_bytes, following_bytes=_FOLLOWING.unpack(rest)[0])
     return Manifest(shard, chunks, keys, digest, state_bytes, rest)
@@ -145,12 +145,12 @@ def decode_records(chunk: bytes, number: int) -> list[Record]:
     at, end = 0, len(payload)
     while at < end:
         if end - at < _RECORD.size:
-            raise CopyRefused(f"chunk {number} of a copy ends within a record")
+            raise CopyRefused(f"chunk {number} of a snapshot ends within a record")
         key_bytes, record_bytes = _RECORD.unpack_from(payload, at)
         middle = at + _RECORD.size + key_bytes
         at = middle + record_bytes
         if at > end or not 0 < key_bytes <= ROUTING_KEY_BYTES_MAX or record_bytes < RECORD_HEADER_BYTES:
-            raise CopyRefused(f"chunk {number} of a copy holds a record of impossible length")
+            raise CopyRefused(f"chunk {number} of a snapshot holds a record of impossible length")
         records.append((payload[middle - key_bytes : middle], payload[middle:at]))
     return records
 
@@ -182,12 +182,12 @@ def decode_expiries(chunk: bytes, number: int) -> list[Expiry]:
     at = 0
     while at < len(payload):
         if len(payload) - at < _EXPIRY.size:
-            raise CopyRefused(f"chunk {number} of a copy ends within a row")
+            raise CopyRefused(f"chunk {number} of a snapshot ends within a row")
         expires_ms, key_bytes = _EXPIRY.unpack_from(payload, at)
         begin = at + _EXPIRY.size
         at = begin + key_bytes
         if at > len(payload) or not 0 < key_bytes <= EXPIRING_KEY_BYTES_MAX:
-            raise CopyRefused(f"chunk {number} of a copy holds a row of impossible length")
+            raise CopyRefused(f"chunk {number} of a snapshot holds a row of impossible length")
         expiries.append((expires_ms, payload[begin:at]))
     return expiries
 
@@ -214,22 +214,22 @@ def _enclose(kind: int, number: int, payload: bytes) -> bytes:
 
 def _open(chunk: bytes, kind: int | None, number: int) -> bytes:
     if len(chunk) < _HEADER.size or crc32(chunk, 0, _CHECKSUM.size) != chunk_checksum(chunk):
-        raise CopyRefused(f"chunk {number} of a copy is damaged: its checksum does not match")
+        raise CopyRefused(f"chunk {number} of a snapshot is damaged: its checksum does not match")
     _, version, its_kind, _, its_number = _HEADER.unpack_from(chunk)
     if version != FORMAT_VERSION:
         raise CopyRefused(
-            f"a copy has format {version}, this program understands {FORMAT_VERSION}: "
-            "update this host, or have a host of this version send the copy"
+            f"a snapshot has format {version}, this program understands {FORMAT_VERSION}: "
+            "update this host, or have a host of this version send the snapshot"
         )
     if its_number != number or kind not in (None, its_kind):
-        raise CopyRefused(f"chunk {its_number} of a copy came where chunk {number} belongs")
+        raise CopyRefused(f"chunk {its_number} of a snapshot came where chunk {number} belongs")
     return chunk[_HEADER.size :]
 
 
 def no_room(shard: ShardId, size: str, room_bytes: int) -> CopyFailed:
     """What to raise when a copy does not fit."""
     return CopyFailed(
-        f"a copy of shard {shard} takes {size}, and the disk has {in_mib(room_bytes)} "
+        f"a snapshot of shard {shard} takes {size}, and the disk has {in_mib(room_bytes)} "
         "above what is kept free for the log and the state: free some disk space"
     )
 

@@ -140,7 +140,7 @@ def _compare_homes(name: bytes, found: HomeDigests, kept: HomeDigests) -> None:
         if digest != kept_digest:
             rows, kept_rows = digest // DIGEST_OF_A_ROW, kept_digest // DIGEST_OF_A_ROW
             instead = "not those that were written" if rows == kept_rows else f"should have {kept_rows}"
-            raise StorageError(f"home {prefix.hex()} has {rows} {name.decode()} and {instead}: {CHANGED}")
+            raise StorageError(f"storage prefix {prefix.hex()} has {rows} {name.decode()} and {instead}: {CHANGED}")
 
 
 def _add(digests: HomeDigests, rows: Sequence[Row], sign: int) -> None:

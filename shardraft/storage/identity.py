@@ -190,7 +190,7 @@ def check_directory(directory: DataDirectory, cluster_id: bytes | None, host: Ho
 def _without_identity(directory: DataDirectory) -> str:
     if directory.log.exists() or directory.state.exists():
         return (
-            f"{directory.path} has data and no identity file, so nobody can say whose it is: "
+            f"{directory.path} has data and no identity file, so its host is unknown: "
             f"put the file back if it was moved, otherwise {REPLACE_HOST}"
         )
     if not directory.path.is_dir():
@@ -199,7 +199,7 @@ def _without_identity(directory: DataDirectory) -> str:
             "id again on an empty directory, but a new host under a new id"
         )
     return (
-        f"{directory.path} is blank, it holds no identity of a host: check that the disk is mounted; if it was lost, "
+        f"{directory.path} is blank (no identity file): check the path and that the disk is mounted; if it was lost, "
         "never start this host id again on an empty directory, but a new host under a new id"
     )
 
@@ -240,7 +240,7 @@ def check_holders(
         raise StorageError(
             f"{holder.path} was last used by start {found.incarnation} of this host, {directory.identity} by start "
             f"{expected[-1].incarnation}: one of them is an older copy; put back what belongs together, "
-            f"otherwise {REPLACE_HOST} (copies of directories are no backup: see shardraft backup and restore)"
+            f"otherwise {REPLACE_HOST} (copies of directories are not backups: see shardraft backup and restore)"
         )
 
 

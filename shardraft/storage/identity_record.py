@@ -46,7 +46,7 @@ def read_record(data_dir: Path) -> IdentityRecord | None:
         if content.pop("checksum") != _checksum(content):
             raise ValueError("wrong checksum")
         if content["format"] != _FORMAT_VERSION:
-            raise StorageError(f"{path} has format {content['format']}: use the newer program that wrote it")
+            raise StorageError(f"{path} has format {content['format']}: use the newer version that wrote it")
         return _decode(content)
     except FileNotFoundError:
         return None

@@ -46,7 +46,7 @@ class CheckedCopy:
     def __init__(self, shard: ShardId, manifest: bytes) -> None:
         self._manifest = decode_manifest(manifest)
         if self._manifest.shard != shard:
-            raise CopyRefused(f"a copy of shard {self._manifest.shard} came for shard {shard}")
+            raise CopyRefused(f"a snapshot of shard {self._manifest.shard} came for shard {shard}")
         self.chunks = self._manifest.chunks
         """How many there are, the manifest included."""
         self.next_number = 1
@@ -61,9 +61,9 @@ class CheckedCopy:
         try:
             state = decode_machine_state(stored)
         except StorageError as error:
-            raise CopyRefused(f"the machine state of a copy cannot be read: {error}") from error
+            raise CopyRefused(f"the machine state of a snapshot cannot be read: {error}") from error
         if state.shard != self._manifest.shard:
-            raise CopyRefused("a copy names two shards")
+            raise CopyRefused("a snapshot names two shards")
         return state
 
     def bytes_to_come(self, chunk: bytes, chunk_bytes: int) -> int:
@@ -79,9 +79,11 @@ class CheckedCopy:
         """The records in the next chunk, and the rows of keys that expire."""
         shard = self._manifest.shard
         if number != self.next_number:
-            raise CopyRefused(f"chunk {number} of a copy of shard {shard} came where chunk {self.next_number} belongs")
+            raise CopyRefused(
+                f"chunk {number} of a snapshot of shard {shard} came where chunk {self.next_number} belongs"
+            )
         if number >= self.chunks:
-            raise CopyRefused(f"a copy of shard {shard} has more chunks than the {self.chunks} it announced")
+            raise CopyRefused(f"a snapshot of shard {shard} has more chunks than the {self.chunks} it announced")
         records: list[Record] = []
         expiries: list[Expiry] = []
         if self._state is None:
@@ -109,10 +111,10 @@ class CheckedCopy:
         last = self._last_key
         for key, _ in records:
             if key <= last:
-                raise CopyRefused(f"the keys of a copy of shard {self._manifest.shard} do not ascend")
+                raise CopyRefused(f"the keys of a snapshot of shard {self._manifest.shard} do not ascend")
             last = key
         if records and not self._state.key_range.holds_all([records[0][0], last]):
-            raise CopyRefused(f"a copy of shard {self._manifest.shard} holds a key outside its range")
+            raise CopyRefused(f"a snapshot of shard {self._manifest.shard} holds a key outside its range")
         self._last_key = last
         self._keys += len(records)
         return records
@@ -122,11 +124,13 @@ class CheckedCopy:
         manifest, state = self._manifest, self._state
         if state is None or self.next_number != manifest.chunks or self._digest != manifest.digest:
             raise CopyRefused(
-                f"the copy of shard {manifest.shard} is not whole: {self.next_number} of {manifest.chunks} chunks, "
+                f"snapshot of shard {manifest.shard} is incomplete: {self.next_number} of {manifest.chunks} chunks, "
                 f"digest {self._digest:08x}, announced {manifest.digest:08x}"
             )
         if self._keys != manifest.keys:
-            raise CopyRefused(f"a copy of shard {manifest.shard} has {self._keys} keys, announced were {manifest.keys}")
+            raise CopyRefused(
+                f"a snapshot of shard {manifest.shard} has {self._keys} keys, announced were {manifest.keys}"
+            )
         return state
 
     def finish(self, index: Index, term: Term) -> MachineState:
@@ -134,7 +138,7 @@ class CheckedCopy:
         state = self.whole_state()
         if (state.last_applied, state.last_applied_term) != (index, term):
             raise CopyRefused(
-                f"the copy of shard {state.shard} is of index {state.last_applied} in term {state.last_applied_term}, "
+                f"snapshot of shard {state.shard} is at index {state.last_applied}, term {state.last_applied_term}, "
                 f"wanted was {index} in term {term}"
             )
         return state
@@ -212,7 +216,9 @@ class _InFile:
     def take(self, number: int, chunk: bytes) -> None:
         _, expiries = self.copy.take(number, chunk)
         if expiries:
-            raise CopyRefused("a copy has keys that expire: this host is not raised to the feature level that has them")
+            raise CopyRefused(
+                "a snapshot has keys that expire: this host is not raised to the feature level that has them"
+            )
         self._file.write(number, chunk)
 
     def install(self, index: Index, term: Term, convert: Convert) -> MachineState:
@@ -261,7 +267,9 @@ class IncomingCopies:
         """Keep one chunk: 0 starts anew, any other follows the last. Raises ``CopyFailed`` and forgets the copy."""
         try:
             if len(data) > self._chunk_bytes_max:
-                raise CopyRefused(f"chunk {number} of a copy has {len(data)} bytes, {self._chunk_bytes_max} at most")
+                raise CopyRefused(
+                    f"chunk {number} of a snapshot has {len(data)} bytes, {self._chunk_bytes_max} at most"
+                )
             if number == 0:
                 self._begin(shard, data)
             else:
@@ -288,7 +296,7 @@ class IncomingCopies:
     def _continue(self, shard: ShardId, number: int, data: bytes) -> None:
         arrival = self._arrivals.get(shard)
         if arrival is None:
-            raise CopyRefused(f"chunk {number} of a copy of shard {shard} came where chunk 0 belongs")
+            raise CopyRefused(f"chunk {number} of a snapshot of shard {shard} came where chunk 0 belongs")
         to_come = arrival.copy.bytes_to_come(data, self._chunk_bytes)
         self._check_room(shard, arrival.needed_bytes(to_come), arrival.room_bytes)
         arrival.take(number, data)
@@ -306,7 +314,7 @@ class IncomingCopies:
         arrival = self._arrivals.get(shard)
         refused = self._refused.pop(shard, None)
         if arrival is None:
-            raise CopyRefused(str(refused) if refused is not None else f"no copy of shard {shard} is staged")
+            raise CopyRefused(str(refused) if refused is not None else f"no snapshot of shard {shard} is staged")
         try:
             return arrival.install(index, term, convert)
         finally:

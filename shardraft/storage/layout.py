@@ -134,7 +134,7 @@ def check_format(record: bytes, purpose: bytes) -> int:
     if level > FEATURE_LEVEL:
         raise StorageError(
             f"this data directory is raised to feature level {level}, this program knows {FEATURE_LEVEL}: "
-            "start the newer program that raised it"
+            "start the newer version that raised it"
         )
     return level
 
@@ -250,7 +250,7 @@ def encode_next_home(number: int) -> bytes:
 
 def decode_next_home(record: bytes) -> int:
     """The number of ``encode_next_home``; raises ``StorageError``."""
-    _check(record, _NEXT_HOME.size, _NEXT_HOME_KIND, "count of homes")
+    _check(record, _NEXT_HOME.size, _NEXT_HOME_KIND, "count of storage prefixes")
     number: int = _NEXT_HOME.unpack(record)[4]
     return number
 
@@ -261,7 +261,7 @@ def _check(record: bytes, size: int, kind: int, name: str, version_max: int = FO
     if not FORMAT_VERSION <= record[4] <= version_max:
         raise StorageError(
             f"the stored {name} has format {record[4]}, this program understands {version_max}: "
-            "start the newer program that wrote it"
+            "start the newer version that wrote it"
         )
     if len(record) != size:
         raise StorageError(f"the stored {name} is damaged: do not start this host from it; give it a new id and disk")

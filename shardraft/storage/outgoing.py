@@ -130,7 +130,7 @@ class OutgoingCopies:
         if len(manifest) > self._chunk_bytes_max:
             raise CopyFailed(
                 f"shard {shard} remembers {in_mib(len(machine))} of results for its clients, more than one message "
-                "holds: it can be copied once those clients were idle for a while, or every host runs this program"
+                "holds: it can be copied once those clients were idle for a while, or every host runs this version"
             )
         self._write(file, shard, 0, manifest)
         return state.last_applied, state.last_applied_term, chunks

@@ -76,7 +76,7 @@ def _checked_key(cursor: Any) -> bytes:
 def misled(place: bytes) -> StorageError:
     """What to raise when a search for ``place`` leads astray."""
     return StorageError(
-        f"the keys around {place[SHARD_KEY.size :][:64]!r} are damaged, a search among them leads astray: the disk "
+        f"the keys around {place[SHARD_KEY.size :][:64]!r} are damaged, so lookups fail: the disk "
         "changed them; replace this host under a new id and check the disk"
     )
 

@@ -108,7 +108,7 @@ def shrink_state(directory: Path, limits: Limits) -> tuple[int, int]:
         rename_file(new, old)
         return before.st_size, old.stat().st_size
     except (OSError, lmdb.Error) as error:
-        raise StorageError(f"{old} cannot be written anew ({error}): check the disk") from error
+        raise StorageError(f"{old} cannot be rewritten ({error}): check the disk") from error
     finally:
         shutil.rmtree(places.copies, ignore_errors=True)
         lock.release()

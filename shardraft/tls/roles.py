@@ -131,7 +131,7 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int | None) -> Iterato
     if NEEDED[type(request)] not in (Right.READ, Right.WRITE) or isinstance(request, requests.StatusRequest):
         return
     if slot_bytes is None:
-        raise Unavailable("this learner has not heard the shard map yet")
+        raise Unavailable("this learner has not received the shard map yet")
     if isinstance(request, requests.WriteRequest):
         yield from (only(key[slot_bytes:]) for key in _CODEC.decode_batch(request.payload).keys)
     elif isinstance(request, requests.ReadRequest):

@@ -91,7 +91,7 @@ async def shake_hands_as_server(connection: Connection, admit: Admission, tls: T
             raise ProtocolError(ErrorCode.UNAVAILABLE, "closed before it said hello")
         hello = decode_hello(frames[0])
         if len(frames) > 1:
-            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "it spoke on before its hello was answered")
+            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "it sent more data before its hello was answered")
         if connection.tls is not None:
             connection.tls.principal.check_hello(hello)
         version = choose_version(hello)

@@ -76,7 +76,7 @@ class CapnpBatchCodec:
         except InvalidArgument:
             raise
         except MALFORMED:
-            raise InvalidArgument("the batch is no message of this protocol") from None
+            raise InvalidArgument("the batch is not a message of this protocol") from None
         fault = _fault(batch)
         if fault:
             raise InvalidArgument(fault)

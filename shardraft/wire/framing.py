@@ -99,7 +99,7 @@ class FrameDecoder:
             words = sum(struct.unpack_from(f"<{count}I", data, start + _COUNT_BYTES))
             size = table + words * WORD_BYTES
         if words == 0:
-            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a frame of length 0 is no message")
+            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a frame of length 0 is not a message")
         if size > self.frame_bytes_max:
             raise ProtocolError(
                 ErrorCode.TOO_LARGE, f"a frame of {size} bytes is above the limit of {self.frame_bytes_max} here"
@@ -117,4 +117,4 @@ def _describe(head: bytes, count: int) -> str:
     for prefix, name in _FOREIGN:
         if head.startswith(prefix):
             return f"this is {name}; a shardraft host speaks its own protocol here"
-    return f"this is no frame of this protocol: {count} segments"
+    return f"this is not a frame of this protocol: {count} segments"

@@ -114,7 +114,7 @@ def decode_hello(frame: bytes) -> Hello:
     try:
         message = open_message(load("common").Hello, frame)
         if message.magic != MAGIC:
-            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "this is no hello of this protocol: its magic is wrong")
+            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "this is not a hello of this protocol: its magic is wrong")
         role: int = message.role.raw
         if role > Role.LEARNER:
             raise ProtocolError(ErrorCode.UNIMPLEMENTED, f"this host knows no role {role}")
@@ -133,7 +133,7 @@ def decode_hello(frame: bytes) -> Hello:
             is_probe=message.isProbe,
         )
     except MALFORMED:
-        raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "this is no hello of this protocol") from None
+        raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "this is not a hello of this protocol") from None
 
 
 def encode_hello_reply(reply: HelloReply) -> bytes:
@@ -174,7 +174,7 @@ def decode_hello_reply(frame: bytes) -> HelloReply:
             identity=_read_identity(message.identity),
         )
     except MALFORMED:
-        raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the answer to the hello is none of this protocol") from None
+        raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the hello's answer does not follow this protocol") from None
 
 
 def _write_identity(message: Any, founding_id: bytes, identity: PeerIdentity | None) -> None:

@@ -66,7 +66,7 @@ def _decode(form: FrameForm, kinds: Mapping[int, Kind], frame: bytes) -> tuple[A
             messages = read_frame(LibraryReader(open_message(form.schema, frame)), kinds)
         return messages
     except MALFORMED:
-        raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the frame is none of this protocol") from None
+        raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the frame does not follow this protocol") from None
 
 
 def _decode_quickly(form: FrameForm, kinds: Mapping[int, Kind], frame: bytes) -> tuple[Any, ...] | None:

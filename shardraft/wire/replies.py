@@ -86,7 +86,7 @@ def decode_reply(frame: bytes) -> ClientReply:
     try:
         return _read_reply(open_message(load("client").Reply, frame))
     except MALFORMED:
-        raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the frame is no reply of this protocol") from None
+        raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the frame is not a reply of this protocol") from None
 
 
 def _read_reply(message: Any) -> ClientReply:

@@ -58,7 +58,7 @@ def decode_request(frame: bytes) -> ClientRequest:
     try:
         return _read_request(open_message(load("client").Request, frame))
     except MALFORMED:
-        raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the frame is no request of this protocol") from None
+        raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the frame is not a request of this protocol") from None
 
 
 def _read_request(message: Any) -> ClientRequest:

@@ -277,7 +277,7 @@ def _check_envelope(stored: bytes, kind: int) -> None:
     if version != FORMAT_VERSION:
         raise StorageError(
             f"the stored {_NAMES[kind]} has format {version}, this program understands {FORMAT_VERSION}: "
-            "start the newer program that wrote it"
+            "start the newer version that wrote it"
         )
 
 

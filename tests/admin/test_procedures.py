@@ -30,7 +30,7 @@ def test_a_dead_host_is_replaced_in_a_limited_number_of_shards_at_a_time():
     results = admin.run(change_hosts(MemberChange(4, 3), on_progress=events.append))
     assert [each.voters for each in results] == [(1, 2, 4)] * shards
     first_result = next(number for number, event in enumerate(events) if event.result)
-    assert sum("replaces" in event.message for event in events[:first_result]) == CONCURRENT_SHARDS_MAX
+    assert sum("replacing" in event.message for event in events[:first_result]) == CONCURRENT_SHARDS_MAX
     assert admin.run(change_hosts(MemberChange(4, 3))) == ()
 
 

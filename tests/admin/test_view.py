@@ -170,7 +170,7 @@ def test_a_change_of_voters_is_told_with_how_far_the_new_ones_are() -> None:
 def test_without_a_leader_the_latest_configuration_that_anybody_knows_is_told() -> None:
     old, new = shard(1, "follower", membership=THREE, index=4), shard(1, "follower", membership=STAGING, index=8)
     for statuses in ((old, new), (new, old)):
-        assert change(*statuses) == "staging 9 (unknown behind), then 3 leaves"
+        assert change(*statuses) == "staging 9 (lag unknown), then 3 leaves"
 
 
 def test_the_json_tells_a_change_by_hosts() -> None:

@@ -105,7 +105,7 @@ def test_with_no_restart_a_dead_host_stays_dead(tmp_path: Path) -> None:
     with dev_cluster(tmp_path, *ALONE, "--no-restart") as cluster:
         (pid,) = cluster.pids
         os.kill(pid, signal.SIGKILL)
-        eventually(lambda: "leaving it dead" in cluster.output.read_text())
+        eventually(lambda: "not restarting it" in cluster.output.read_text())
         assert cluster.shardraft("get", "k", "--timeout", "0.5").returncode == 3
         assert cluster.process.poll() is None
         assert cluster.stop() == 0

@@ -123,7 +123,7 @@ def test_what_cannot_be_changed_is_refused_and_said(cluster: DevCluster) -> None
         assert (ran.returncode, ran.stdout) == (code, b"")
         return ran.stderr.decode().splitlines()[-1]
 
-    assert last_line(2, "remove", "--host", "9") == "error: there is no host 9 in this cluster: it has 1 2 3"
+    assert last_line(2, "remove", "--host", "9") == "error: there is no host 9 in this cluster: its hosts are 1 2 3"
     missing = last_line(2, "replace", "--host", "3", "--by", "9", "--timeout", "1")
     assert missing.startswith("error: host 9 cannot be reached: start it")
     second = cluster.endpoints[1]

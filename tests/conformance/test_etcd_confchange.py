@@ -69,7 +69,7 @@ EXCEPTIONS = {
     ),
     ("zero", "simple v1 r0 v0 l0"): Otherwise(
         "replica 0 means nobody; whoever asks to change it made a mistake, and is told so instead of being ignored",
-        "InvalidArgument: 0 is no replica number",
+        "InvalidArgument: 0 is not a replica number",
     ),
 }
 

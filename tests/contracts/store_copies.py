@@ -259,7 +259,7 @@ class StoreCopiesContract(StoreStories):
     def test_a_copy_without_room_is_not_made_and_can_be_once_there_is(self, world: StoreWorld, filled: Store) -> None:
         world.fill_disk(filled, is_full=True)
         for copy_id in (1, 2):
-            with pytest.raises(CopyFailed, match="a copy"):
+            with pytest.raises(CopyFailed, match="a snapshot"):
                 filled.spool_copy(1, copy_id)
         flush(filled, state_at(1, 41, 3), {b"000": Stored(99, b"goes on")}, number=3)
         world.fill_disk(filled, is_full=False)
@@ -273,7 +273,7 @@ class StoreCopiesContract(StoreStories):
         target.stage_chunk(1, 0, filled.read_chunk(7, 0))
         target.stage_chunk(1, 1, filled.read_chunk(7, 1))
         world.fill_disk(target, is_full=True)
-        with pytest.raises(CopyFailed, match="a copy"):
+        with pytest.raises(CopyFailed, match="a snapshot"):
             target.stage_chunk(1, 2, filled.read_chunk(7, 2))
         with pytest.raises(CopyRefused):
             target.install_copy(1, index, term)

@@ -174,7 +174,7 @@ def test_a_copy_that_the_store_rejects_changes_nothing_and_another_is_made(clust
 
     def reject_once(*arguments: int) -> MachineState:
         learner.store.install_copy = install  # type: ignore[method-assign]
-        raise CopyRefused("chunk 1 of a copy is damaged")
+        raise CopyRefused("chunk 1 of a snapshot is damaged")
 
     learner.store.install_copy = reject_once  # type: ignore[method-assign]  # A disk that damages one chunk.
     before = learner.host.replicas[SHARD].machine.last_applied

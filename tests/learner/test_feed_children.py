@@ -39,7 +39,7 @@ def test_who_asks_for_room_beforehand_hears_the_same_and_a_child_keeps_its_own()
     parent = Parent(Limits(children_max=1))
     parent.child(1, host=50)
     parent.feed.check_room(50)
-    with pytest.raises(ProtocolError, match="host 1 has no room for learner 51: it already feeds 1"):
+    with pytest.raises(ProtocolError, match="host 1 has no capacity for learner 51: it already feeds 1"):
         parent.feed.check_room(51)
 
 

@@ -116,7 +116,7 @@ async def test_a_dead_child_stays_dead_when_nothing_is_restarted(tmp_path: Path,
         await eventually_async(is_dead)
         assert await stage.supervisor.stop()
         nursery.cancel_scope.cancel()
-    assert stage.said[0].endswith("leaving it dead")
+    assert stage.said[0].endswith("not restarting it")
     assert stage.changes == 1
 
 
@@ -159,7 +159,7 @@ async def test_what_a_child_says_is_in_its_log_and_warnings_are_repeated(tmp_pat
         nursery.cancel_scope.cancel()
     assert (tmp_path / "0.log").read_text().count("\n") == 2
     assert stage.said[0] == "child-0: 2026-01-01 10:00:00,124 warning disk-slow ms=900"
-    assert stage.said[1].endswith("ended with exit code 0; leaving it dead")
+    assert stage.said[1].endswith("ended with exit code 0; not restarting it")
 
 
 async def test_a_child_waits_for_those_it_comes_after(tmp_path: Path, lock: int) -> None:

@@ -82,7 +82,7 @@ SCAN = ScanRequest(7, SHARD, 1, 10_000, Consistency.LINEARIZABLE, b"", b"", 10)
         (write(attrs.evolve(batch([KEY], [b"v"]), kinds=bytes([DELETE]))), InvalidArgument, "a delete carries a value"),
         (write(attrs.evolve(batch([KEY], [b""]), kinds=bytes([PUT, PUT]))), InvalidArgument, "not of one length"),
         (write(attrs.evolve(batch([KEY], [b""]), answered_below=9)), InvalidArgument, "sequence 1 lies below 9"),
-        (write(b"no batch at all"), InvalidArgument, "the batch is no message of this protocol"),
+        (write(b"no batch at all"), InvalidArgument, "the batch is not a message of this protocol"),
         (write(batch([KEY], [b""]), timeout_ms=0), DeadlineExceeded, "the deadline had passed on arrival"),
         (write(batch([KEY], [b""]), shard=99), WrongShard, "this host does not hold the shard"),
         (write(batch([KEY_OF_ANOTHER_SHARD], [b""])), WrongShard, "wrong shard"),
@@ -107,7 +107,7 @@ def test_a_request_that_makes_no_sense_is_refused_and_the_connection_goes_on(
 @pytest.mark.parametrize(
     ("said", "error", "text"),
     [
-        (b"\xde\xad\xbe\xef" * 1000, InvalidArgument, "this is no frame of this protocol"),
+        (b"\xde\xad\xbe\xef" * 1000, InvalidArgument, "this is not a frame of this protocol"),
         (b"\x00\x00\x00\x00\xff\xff\xff\x1f", TooLarge, "a frame of 4294967296 bytes is above the limit"),
         (b"\x00\x00\x00\x00\x02\x00\x00\x00" + bytes(16), InvalidArgument, "the request asks for nothing"),
         (encode_peer_frame((Heartbeat(SHARD, 9, 2, 1, 0, 1),)), InvalidArgument, ""),

@@ -32,14 +32,14 @@ def stranger(attacked: ProcessCluster) -> Iterator[WireClient]:
 @pytest.mark.parametrize(
     ("said", "code", "text"),
     [
-        (b"\xde\xad\xbe\xef" * 1000, ErrorCode.INVALID_ARGUMENT, "this is no frame of this protocol"),
+        (b"\xde\xad\xbe\xef" * 1000, ErrorCode.INVALID_ARGUMENT, "this is not a frame of this protocol"),
         (b"GET / HTTP/1.1\r\nHost: shardraft\r\n\r\n", ErrorCode.INVALID_ARGUMENT, "this is an HTTP request"),
         (TLS_HELLO, ErrorCode.INVALID_ARGUMENT, "this is a TLS handshake"),
         (b"SSH-2.0-OpenSSH_9.6\r\n", ErrorCode.INVALID_ARGUMENT, "this is an SSH connection"),
-        (bytes(64), ErrorCode.INVALID_ARGUMENT, "a frame of length 0 is no message"),
+        (bytes(64), ErrorCode.INVALID_ARGUMENT, "a frame of length 0 is not a message"),
         (FOUR_GIB, ErrorCode.TOO_LARGE, "a frame of 4294967296 bytes is above the limit of 4096 here"),
-        (b"\x00\x00\x00\x00\x02\x00\x00\x00" + bytes(16), ErrorCode.INVALID_ARGUMENT, "this is no hello"),
-        (encode_hello(Hello(role=Role.CLIENT)) * 2, ErrorCode.INVALID_ARGUMENT, "it spoke on before its hello"),
+        (b"\x00\x00\x00\x00\x02\x00\x00\x00" + bytes(16), ErrorCode.INVALID_ARGUMENT, "this is not a hello"),
+        (encode_hello(Hello(role=Role.CLIENT)) * 2, ErrorCode.INVALID_ARGUMENT, "it sent more data before its hello"),
     ],
     ids=["garbage", "HTTP", "TLS", "SSH", "zeros", "4 GiB", "an empty message", "two hellos"],
 )
@@ -72,13 +72,13 @@ def test_a_hello_that_is_cut_off_ends_the_connection(stranger: WireClient) -> No
         ),
         (Hello(role=Role.CLIENT, cluster_id=b"x" * 16), ErrorCode.PERMISSION_DENIED, "of cluster 7878"),
         (Hello(role=Role.PEER, host=2, cluster_id=b"x" * 16), ErrorCode.PERMISSION_DENIED, "of cluster 7878"),
-        (Hello(role=Role.PEER, host=9), ErrorCode.PERMISSION_DENIED, "host 9 is no voter host of this cluster"),
+        (Hello(role=Role.PEER, host=9), ErrorCode.PERMISSION_DENIED, "host 9 is not a voter host of this cluster"),
         (
             Hello(role=Role.PEER, host=HOST),
             ErrorCode.PERMISSION_DENIED,
-            "host 1 is no voter host of this cluster besides",
+            "host 1 is not a voter host of this cluster other than",
         ),
-        (Hello(role=Role.PEER), ErrorCode.PERMISSION_DENIED, "host 0 is no voter host of this cluster"),
+        (Hello(role=Role.PEER), ErrorCode.PERMISSION_DENIED, "host 0 is not a voter host of this cluster"),
         (
             Hello(role=Role.PEER, host=2),
             ErrorCode.STALE_DISK,
@@ -87,12 +87,12 @@ def test_a_hello_that_is_cut_off_ends_the_connection(stranger: WireClient) -> No
         (
             Hello(role=Role.PEER, host=9, endpoint="http://a:1"),
             ErrorCode.INVALID_ARGUMENT,
-            "host 9 advertises what is no address: http://a:1 is not of the form HOST:PORT",
+            "host 9 advertises an invalid address: http://a:1 is not of the form HOST:PORT",
         ),
         (
             Hello(role=Role.LEARNER, host=101, endpoint="[http://a]:1"),
             ErrorCode.INVALID_ARGUMENT,
-            "host 101 advertises what is no address: [http://a]:1 is not of the form HOST:PORT",
+            "host 101 advertises an invalid address: [http://a]:1 is not of the form HOST:PORT",
         ),
         (Hello(role=Role.LEARNER, host=2), ErrorCode.PERMISSION_DENIED, "a learner needs an id that no voter host has"),
         (Hello(role=Role.LEARNER), ErrorCode.PERMISSION_DENIED, "a learner needs an id that no voter host has, not 0"),

@@ -113,7 +113,7 @@ def test_commands_are_refused_in_a_sentence_or_carried_out(tmp_path: Path, capsy
         operator = Operator(cluster, capsys)
         operator.awaits_level()
         assert "cannot heal" in operator.types("plan")
-        assert "there is no host 9 in this cluster: it has 1 2 3" in operator.types("drain 9", code=2)
+        assert "there is no host 9 in this cluster: its hosts are 1 2 3" in operator.types("drain 9", code=2)
         assert "was not drained" in operator.types("drain 2 --undo")
         assert "such as 90s" in operator.types("away 2 --for soon", code=2)
         assert "at most 30 days" in operator.types("away 2 --for 31d", code=2)

@@ -83,7 +83,7 @@ def test_the_only_voter_can_be_replaced() -> None:
     ("asked", "why"),
     [
         (change(), "at least one"),
-        (change(remove=(9,)), "replica 9 is no member"),
+        (change(remove=(9,)), "replica 9 is not a member"),
         (change(remove=(1, 1)), "named twice"),
         (change(remove=(1, 2, 3)), "no voter would remain"),
         (change(add=(3,)), "replica 3 is a member already"),
@@ -92,10 +92,10 @@ def test_the_only_voter_can_be_replaced() -> None:
         (MembershipChange((Member(4, 101),)), "host 101 would hold two"),
         (MembershipChange((Member(4, 101),), (1,)), "host 101 would hold two"),
         (MembershipChange((Member(4, 7), Member(5, 7))), "host 7 would hold two"),
-        (MembershipChange((Member(0, 7),)), "no numbers"),
-        (MembershipChange((Member(4, 0),)), "no numbers"),
-        (MembershipChange((Member(2**32, 7),)), "no numbers"),
-        (MembershipChange((Member(4, -1),)), "no numbers"),
+        (MembershipChange((Member(0, 7),)), "invalid replica"),
+        (MembershipChange((Member(4, 0),)), "invalid replica"),
+        (MembershipChange((Member(2**32, 7),)), "invalid replica"),
+        (MembershipChange((Member(4, -1),)), "invalid replica"),
         (change(add=tuple(range(4, 34))), "33 replicas, 32 at most"),
     ],
 )

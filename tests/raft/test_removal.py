@@ -25,7 +25,7 @@ def test_a_removed_leader_takes_no_proposals_and_does_not_count_itself() -> None
     cluster.elect(1)
     cluster.isolate(3)
     cluster.change(1, remove=(1,))
-    with pytest.raises(Overloaded, match="handed over"):
+    with pytest.raises(Overloaded, match="being transferred"):
         cluster.propose(1, "x")
     cluster.stabilize()
     assert (cluster.raft(1).role, cluster.raft(1).commit_index) == (Role.LEADER, 1), "2 alone is no majority of (2 3)"

@@ -84,7 +84,7 @@ def test_no_proposal_is_taken_during_a_transfer_and_reads_go_on() -> None:
     cluster.isolate(3)
     cluster.propose(1, "x")
     leader.transfer(3, cluster.now_us)
-    with pytest.raises(Overloaded, match="handed over") as refusal:
+    with pytest.raises(Overloaded, match="being transferred") as refusal:
         cluster.propose(1, "y")
     assert (refusal.value.applied, refusal.value.shard, leader.log.last_index) == ("no", SHARD, 2)
     leader.read_index(5, cluster.now_us)
@@ -154,7 +154,7 @@ def test_only_another_voter_can_be_the_target(target: int) -> None:
     cluster.isolate(4)
     cluster.change(1, add=(4,))
     cluster.stabilize()
-    with pytest.raises(InvalidArgument, match=f"replica {target} is no other voter"):
+    with pytest.raises(InvalidArgument, match=f"replica {target} is not another voter"):
         leader.transfer(target, cluster.now_us)
     assert leader.transferee == 0
 
@@ -222,7 +222,7 @@ def test_no_change_of_membership_begins_or_goes_on_during_a_transfer() -> None:
     cluster.isolate(3)
     cluster.propose(1, "x")
     leader.transfer(3, cluster.now_us)
-    with pytest.raises(Conflict, match="handed over"):
+    with pytest.raises(Conflict, match="being transferred"):
         cluster.change(1, remove=(4,))
     cluster.heal()
     cluster.isolate(3)

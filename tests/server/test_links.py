@@ -283,7 +283,7 @@ async def test_a_learner_without_room_is_refused_with_the_reason_before_it_is_le
     identity = Identity(b"c" * 16, 1, 1, 1)
     connections = Connections(cast(Host, Full()), identity, PeerBook(tmp_path), inbox, Network(), NO_CHECKS, member(1))
     assert connections.admit(Hello(role=Role.LEARNER, host=50)).host == 1
-    with pytest.raises(ProtocolError, match="no room for learner 51"):
+    with pytest.raises(ProtocolError, match="no capacity for learner 51"):
         connections.admit(Hello(role=Role.LEARNER, host=51, feature_level=0))
     inbox.close()
 

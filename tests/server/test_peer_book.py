@@ -64,7 +64,7 @@ def test_a_damaged_book_is_refused_with_what_to_do(book: PeerBook, tmp_path: Pat
 def test_a_book_of_a_newer_format_is_refused(book: PeerBook, tmp_path: Path) -> None:
     path = tmp_path / "peers.json"
     path.write_text(path.read_text().replace('"format": 1', '"format": 2'))
-    with pytest.raises(StorageError, match="has format 2 and this program knows 1: use the newer program"):
+    with pytest.raises(StorageError, match="has format 2 and this program knows 1: use the newer version"):
         PeerBook(tmp_path)
 
 

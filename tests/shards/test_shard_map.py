@@ -194,8 +194,8 @@ def with_first(shard_map: ShardMap, **changes: Any) -> ShardMap:
     ("changes", "text"),
     [
         ({"shard": 2}, "shard 2 is in the map twice"),
-        ({"shard": 0}, "0 is no id of a shard"),
-        ({"shard": 2**32}, "is no id of a shard"),
+        ({"shard": 0}, "0 is not a valid shard id"),
+        ({"shard": 2**32}, "is not a valid shard id"),
         ({"membership": Membership.of({1: 10, 2: 99})}, "host 99, which is not in the map"),
         ({"membership": Membership.of({1: 10, 2: 10})}, "two replicas on host 10"),
         ({"membership": Membership.of({})}, "has no voters"),
@@ -212,7 +212,7 @@ def test_a_shard_with_an_impossible_id_or_membership_is_refused(changes: dict[st
     ("changes", "text"),
     [
         ({"hosts": (*hosts(3), HostPlace(10, "elsewhere:1"))}, "host 10 is in the map twice"),
-        ({"hosts": (*hosts(3), HostPlace(0, "elsewhere:1"))}, "0 is no host id"),
+        ({"hosts": (*hosts(3), HostPlace(0, "elsewhere:1"))}, "0 is not a valid host id"),
         ({"hosts": hosts(2)}, "host 12, which is not in the map"),
         ({"slots": 0}, "not 0"),
         ({"slots": 65_537}, "not 65537"),

@@ -178,7 +178,7 @@ LOG_DAMAGES: dict[str, tuple[Damage, str]] = {
     "first block garbage": (overwrite(0, b"\xa5" * 4096), "its first block is damaged or missing"),
     "first block zero": (overwrite(0, bytes(512)), "its first block is damaged or missing"),
     "all zero": (overwrite(0, bytes(1 << 20)), "its first block is damaged or missing"),
-    "a flipped bit": (lambda path: flip_everywhere(path, b"entry-needle"), "and no crash leaves it so"),
+    "a flipped bit": (lambda path: flip_everywhere(path, b"entry-needle"), "which a crash cannot cause"),
 }
 
 

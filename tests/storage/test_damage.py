@@ -179,7 +179,7 @@ def test_a_record_of_a_newer_format_is_refused_at_start(
 
 
 def check_newer_is_refused(store: DiskStore, what: str = "format 2") -> None:
-    with pytest.raises(StorageError, match=rf"{what}.*start the newer program that wrote it") as caught:
+    with pytest.raises(StorageError, match=rf"{what}.*start the newer version that wrote it") as caught:
         store.recover()
     assert "new host id" not in str(caught.value)
 
@@ -221,13 +221,13 @@ def test_a_directory_that_a_newer_program_raised_is_refused(used: Path, disk_wor
 def test_a_log_of_a_newer_format_is_refused(used: Path, disk_world: DiskWorld) -> None:
     path = used / "log" / "identity"
     path.write_bytes(newer(encode_format(b"log")) + path.read_bytes()[FORMAT_BYTES:])
-    with pytest.raises(StorageError, match=r"format 2, .* start the newer program that wrote it"):
+    with pytest.raises(StorageError, match=r"format 2, .* start the newer version that wrote it"):
         disk_world.open(used)
 
 
 def test_an_identity_file_of_a_newer_format_is_refused(used: Path) -> None:
     (used / "identity").write_bytes(newer((used / "identity").read_bytes()))
-    with pytest.raises(StorageError, match=r"identity has format 2, .* start the newer program that wrote it"):
+    with pytest.raises(StorageError, match=r"identity has format 2, .* start the newer version that wrote it"):
         open_store(used, cluster_id=CLUSTER, host=HOST)
 
 
@@ -239,7 +239,7 @@ def test_a_copy_of_a_newer_format_is_refused_and_the_host_goes_on(
     store.spool_copy(1, 1)
     for before in range(number):
         store.stage_chunk(1, before, store.read_chunk(1, before))
-    with pytest.raises(CopyRefused, match="a copy has format 2, this program understands 1: update this host"):
+    with pytest.raises(CopyRefused, match="a snapshot has format 2, this program understands 1: update this host"):
         store.stage_chunk(1, number, newer(store.read_chunk(1, number)))
     assert store.get(1, b"007") is not None
 

@@ -24,7 +24,7 @@ def test_who_has_no_room_for_a_copy_hears_its_size_and_the_room(
     store = disk_world.open(used)
     flush(store, state_at(1, 50, 2), {b"%03d" % number: Stored(1, b"x" * (MIB // 10)) for number in range(100)})
     monkeypatch.setattr(store._outgoing, "_room_bytes", lambda: 3 * MIB)
-    with pytest.raises(CopyFailed, match=r"a copy of shard 1 takes 10\.\d MiB, and the disk has 3\.0 MiB above"):
+    with pytest.raises(CopyFailed, match=r"a snapshot of shard 1 takes 10\.\d MiB, and the disk has 3\.0 MiB above"):
         store.spool_copy(1, 1)
     assert list((used / "copies").iterdir()) == []
 
@@ -88,7 +88,7 @@ def test_an_error_of_the_disk_under_a_copy_ends_the_copy(
     with pytest.raises(CopyFailed, match="cannot be read"):
         store.read_chunk(1, 1)
     monkeypatch.undo()
-    with pytest.raises(CopyRefused, match="no copy of shard 1 is staged"):
+    with pytest.raises(CopyRefused, match="no snapshot of shard 1 is staged"):
         store.install_copy(1, 30, 2)
 
 
@@ -115,7 +115,7 @@ def test_the_install_of_a_copy_with_a_bad_chunk_says_what_was_bad(used: Path, di
     for number, chunk in ((1, b"of another program"), (2, store.read_chunk(1, 2))):
         with pytest.raises(CopyRefused):
             store.stage_chunk(1, number, chunk)
-    with pytest.raises(CopyRefused, match="chunk 1 of a copy is damaged"):
+    with pytest.raises(CopyRefused, match="chunk 1 of a snapshot is damaged"):
         store.install_copy(1, index, term)
 
 

@@ -147,7 +147,7 @@ def test_a_copy_without_room_is_refused_at_its_first_chunks(
     disks[target.directory] = used_bytes(target.directory) + target._disk_free_bytes_min + 1_000_000
     source.spool_copy(1, 1, level)
     staged = 0
-    with pytest.raises(CopyFailed, match=r"a copy of shard 1 takes .* MiB more, and the disk has"):  # noqa: PT012
+    with pytest.raises(CopyFailed, match=r"a snapshot of shard 1 takes .* MiB more, and the disk has"):  # noqa: PT012
         for staged in range(100):
             target.stage_chunk(1, staged, source.read_chunk(1, staged))
     assert staged <= (0 if level else 12), "a manifest of level 0 does not say how large the copy is"

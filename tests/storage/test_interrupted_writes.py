@@ -131,7 +131,7 @@ def test_a_lost_sector_with_whole_blocks_behind_it_is_damage(log: SegmentedLog) 
     for end in ends[4:18]:
         after = (end // SECTOR_BYTES + 1) * SECTOR_BYTES
         path.write_bytes(content[:end] + bytes(after - end) + content[after:])
-        with pytest.raises(StorageError, match="and no crash leaves it so"):
+        with pytest.raises(StorageError, match="which a crash cannot cause"):
             found_terms(log.path)
 
 

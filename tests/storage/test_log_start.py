@@ -155,7 +155,7 @@ def test_a_torn_block_that_a_later_one_calls_durable_is_damage(
                 content[block.at : block.at + len(encoded)] = encoded
         segment.write_bytes(content)
         if is_damage:
-            with pytest.raises(StorageError, match="and no crash leaves it so"):
+            with pytest.raises(StorageError, match="which a crash cannot cause"):
                 read_log(segment.parent, CLUSTER, HOST)
         else:
             assert len(read_log(segment.parent, CLUSTER, HOST).logs.logs[1].terms) == 50 + torn

@@ -79,7 +79,7 @@ def test_nothing_is_finished_where_nothing_was_given(writer: Writer) -> None:
 def test_more_writes_than_the_limit_are_refused_until_some_were_taken(writer: Writer, fd: int) -> None:
     for number in range(WRITES_MAX):
         writer.write(fd, (b"x",), number)
-    with pytest.raises(RuntimeError, match="too many writes are under way"):
+    with pytest.raises(RuntimeError, match="too many writes are in flight"):
         writer.write(fd, (b"y",), 0)
     taken = len(finished(writer, 1))
     writer.write(fd, (b"z",), 0)

@@ -40,7 +40,7 @@ class Told:
 
     def received(self, frames: list[bytes]) -> None:
         if BAD_FRAME in frames:
-            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the frame is none of this protocol")
+            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the frame does not follow this protocol")
         if FAULTY_FRAME in frames:
             raise ZeroDivisionError("a fault")
         self.events.append(frames)

@@ -90,7 +90,7 @@ async def test_a_newer_client_is_told_which_versions_there_are() -> None:
 @pytest.mark.parametrize(
     ("first_bytes", "code", "sentence"),
     [
-        (FRAMES[0], ErrorCode.INVALID_ARGUMENT, "no hello of this protocol"),
+        (FRAMES[0], ErrorCode.INVALID_ARGUMENT, "not a hello of this protocol"),
         (b"GET / HTTP/1.1\r\n\r\n", ErrorCode.INVALID_ARGUMENT, "an HTTP request"),
         (b"\x16\x03\x01\x02\x00\x01", ErrorCode.INVALID_ARGUMENT, "a TLS handshake"),
         (bytes(8), ErrorCode.INVALID_ARGUMENT, "length 0"),

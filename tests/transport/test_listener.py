@@ -183,14 +183,14 @@ async def test_a_fault_of_the_handler_ends_one_connection() -> None:
 
 async def test_a_protocol_error_of_the_handler_is_told_to_the_client() -> None:
     async def refuse(_: Connection, __: Hello) -> None:
-        raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the frame is no request of this protocol")
+        raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the frame is not a request of this protocol")
 
     async with trio.open_nursery() as nursery:
         connection = await server_in(nursery, refuse).greeted()
         [answer] = await connection.receive_frames()
         reply = decode_reply(answer)
         assert isinstance(reply, ErrorReply)
-        assert str(reply.error) == "the frame is no request of this protocol"
+        assert str(reply.error) == "the frame is not a request of this protocol"
         nursery.cancel_scope.cancel()
 
 

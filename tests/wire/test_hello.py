@@ -47,7 +47,7 @@ def test_a_hello_fits_where_a_stranger_may_send() -> None:
 
 @pytest.mark.parametrize("foreign", [encode_request(request) for request in REQUESTS.values()])
 def test_any_other_message_is_no_hello(foreign: bytes) -> None:
-    with pytest.raises(ProtocolError, match="no hello") as raised:
+    with pytest.raises(ProtocolError, match="not a hello") as raised:
         decode_hello(foreign)
     assert raised.value.code is ErrorCode.INVALID_ARGUMENT
 

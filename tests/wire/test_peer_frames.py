@@ -90,7 +90,7 @@ def test_an_entry_of_another_shard_is_refused() -> None:
 
 @pytest.mark.parametrize(("carried", "announced"), [(1, 0), (1, 2), (0, 1), (3, 2), (1, 2**32 - 1)])
 def test_another_number_of_entries_than_announced_is_refused(carried: int, announced: int) -> None:
-    with pytest.raises(ProtocolError, match="none of this protocol"):
+    with pytest.raises(ProtocolError, match="does not follow this protocol"):
         decode_peer_frame(frame_of([ENTRY.encoded] * carried, announced))
 
 
@@ -99,7 +99,7 @@ def test_another_number_of_records_than_kinds_is_refused(kinds: bytes, records_b
     frame = load("peer").PeerFrame.new_message()
     frame.kinds = kinds
     frame.timeoutNows = bytes(records_bytes)
-    with pytest.raises(ProtocolError, match="none of this protocol"):
+    with pytest.raises(ProtocolError, match="does not follow this protocol"):
         decode_peer_frame(frame.to_bytes())
 
 

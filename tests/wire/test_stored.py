@@ -41,7 +41,7 @@ def test_a_newer_format_is_refused_with_a_sentence(name: str) -> None:
     newer = encoded(name)
     newer[4] = 2
     newer[:4] = struct.pack("<I", zlib.crc32(newer[4:]))
-    with pytest.raises(StorageError, match="has format 2, this program understands 1: start the newer program"):
+    with pytest.raises(StorageError, match="has format 2, this program understands 1: start the newer version"):
         FORMATS[name].decode(bytes(newer))
 
 

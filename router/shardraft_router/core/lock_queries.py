@@ -43,7 +43,7 @@ class LockQuery:
         elif isinstance(reply, ErrorReply):
             self.error = reply.error
         else:
-            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"{type(reply).__name__} is no reply to a lock request")
+            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"{type(reply).__name__} is not a reply to a lock request")
         self._on_done()
 
     def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:

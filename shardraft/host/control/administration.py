@@ -164,7 +164,7 @@ class Administration:
         voter = self._voters.get(shard)
         if voter is None:
             if shard in self._replicas:
-                raise NotLeader("a learner leads nothing")
+                raise NotLeader("a learner cannot lead a shard")
             raise WrongShard("this host does not hold the shard")
         if voter.raft.role is not Role.LEADER:
             raise NotLeader(leader=voter.raft.leader_host)
@@ -326,11 +326,11 @@ def change_members(voter: Voter, request: ChangeMembersRequest, now_us: int) -> 
 
     ``voter`` leads. Raises ``InvalidArgument`` for what makes no sense, ``Conflict`` for another change
     while one is under way and for one after which no majority would be alive, and ``Overloaded`` while the
-    leader is too young, or is handing over, to begin any.
+    leader is too young, or is transferring its leadership, to begin any.
     """
     raft = voter.raft
     if request.add == request.remove:
-        raise InvalidArgument("a change names a host to add or one to remove, or two different ones")
+        raise InvalidArgument("a change needs a host to add, a host to remove, or both with different ids")
     if _is_under_way(raft.membership, request.add, request.remove):
         return
     _propose(voter, (request.add,) if request.add else (), (request.remove,) if request.remove else (), now_us)
@@ -354,7 +354,7 @@ def _propose(voter: Voter, add: tuple[HostId, ...], remove: tuple[HostId, ...], 
     leading = raft.leading
     assert leading is not None, "only a leader is asked"
     if not leading.committed_own_term or raft.transferee != NO_REPLICA:
-        raise Overloaded("the leader has just been elected, or is handing over", retry_after_ms=_RETRY_MS)
+        raise Overloaded("the leader has just been elected, or is transferring leadership", retry_after_ms=_RETRY_MS)
     change = _change(voter, add, remove)
     _check_quorum(voter, change, now_us)
     raft.propose_membership(change, now_us)

@@ -117,7 +117,7 @@ class Places:
         assert kept is not None, "only voter hosts are told"
         try:
             if told.cluster_id != kept.cluster_id:
-                raise ValueError("it is of another cluster")
+                raise ValueError("it belongs to another cluster")
             if told.epoch > kept.epoch:
                 kept = _with_ranges_of(told, kept, self.present or kept)
         except ValueError as error:
@@ -167,7 +167,7 @@ class Places:
             self._forget(host)
             return
         if host == NO_HOST:
-            raise InvalidArgument("0 is no host id")
+            raise InvalidArgument("0 is not a valid host id")
         try:
             endpoint = str(Endpoint.of(request.endpoint))
         except ValueError as error:  # Every client would be told it.

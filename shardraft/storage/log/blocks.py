@@ -57,7 +57,7 @@ BODY_BYTES_MAX: Final = 1 << 30
 
 
 class ItemKind(IntEnum):
-    """What an item says. Numbers are never reused; a kind that is not known is a newer program's."""
+    """What an item says. Numbers are never reused; a kind that is not known is a newer version's."""
 
     ENTRY = 1
     HARD_STATE = 2
@@ -124,7 +124,7 @@ def read_header(content: bytes, at: int) -> BlockHeader | None:
     if version != FORMAT_VERSION:
         raise StorageError(
             f"a block has format {version}, this program understands {FORMAT_VERSION}: "
-            "start the newer program that wrote it"
+            "start the newer version that wrote it"
         )
     return BlockHeader(segment, number, body_bytes, under_way)
 

@@ -193,7 +193,7 @@ class ShardLogs:
         elif kind in _OF_A_LOG:
             self._take_of_a_log(kind, body, start, end)
         else:
-            raise StorageError(f"an item has kind {kind}: start the newer program that wrote it")
+            raise StorageError(f"an item has kind {kind}: start the newer version that wrote it")
         self.has_freed = True
 
     def _take_of_a_log(self, kind: int, body: bytes, start: int, end: int) -> None:

@@ -267,7 +267,7 @@ class _SegmentReader:
     def _check_torn(self, rest: bytes) -> None:
         """Raises ``StorageError`` unless ``rest``, which follows the last whole block, is one that a crash tore."""
         if self.is_sealed or self.number < self._newest - 1:
-            raise self._damaged("and it was whole when the next segment was begun")
+            raise self._damaged("and it was intact when the next segment was started")
         if self.number < self._newest and len(rest) > SEAL_BYTES:
             raise self._damaged("where nothing but a seal may be missing")
         header = read_header(self._content, self._end)
@@ -278,7 +278,7 @@ class _SegmentReader:
             misses_its_end = not self._content[block_end - 1 : block_end].strip(b"\0")  # No block ends with a zero.
             misses = misses_its_end or self._misses_a_sector(block_end)
         if not misses or shows_durable(self._content, self._end, self.number, self.blocks):
-            raise self._damaged("and no crash leaves it so")
+            raise self._damaged("which a crash cannot cause")
 
     def _misses_a_sector(self, end: int) -> bool:
         """Whether some sector of what lies between the last block and ``end`` was never written."""
@@ -301,7 +301,7 @@ def verify_entry(path: Path, shard: ShardId, index: Index, encoded: bytes) -> No
         entry = decode_entry(encoded, shard)
     except EntryError as error:
         is_newer = encoded[4:5] > bytes([FORMAT_VERSION]) and "newer" in str(error)
-        advice = "start the newer program that wrote it" if is_newer else REPLACE_HOST
+        advice = "start the newer version that wrote it" if is_newer else REPLACE_HOST
         raise StorageError(f"{where}: {error}; {advice}") from error
     if entry.index != index:
         raise StorageError(f"{where} says that its index is {entry.index}: {REPLACE_HOST}")

@@ -72,7 +72,7 @@ class ThreadsWriter:
 
     def write(self, fd: int, parts: tuple[bytes, ...], at: int, /) -> None:
         if self._is_stopped or len(self._under_way) == WRITES_MAX:
-            raise RuntimeError("the writer was stopped" if self._is_stopped else "too many writes are under way")
+            raise RuntimeError("the writer was stopped" if self._is_stopped else "too many writes are in flight")
         write = _Write(fd, parts, at)
         self._under_way.append(write)
         self._given.put(write)
