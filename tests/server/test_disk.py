@@ -127,10 +127,16 @@ async def test_a_piece_of_work_at_rest_is_followed_by_a_pause_many_times_as_long
     thread = DiskThread("disk", unreached, call_soon, at_rest=at_rest, rest_seconds=0.001, clock=clock)
     await rested.wait()
     done = trio.Event()
-    thread.submit(lambda: done.set)
+
+    def job():
+        pieces.append("job")
+        return done.set
+
+    thread.submit(job)
     await done.wait()
     assert await thread.stop()
-    assert pieces == ["rest"]
+    # After the job the thread may become idle again before it is stopped, so later pieces prove nothing.
+    assert pieces[:2] == ["rest", "job"]
 
 
 async def test_a_failure_at_rest_is_a_failure_of_the_disk() -> None:
