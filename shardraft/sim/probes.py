@@ -74,7 +74,7 @@ class Probes:
                 )
 
     def demand_readiness(self) -> None:
-        """The world is healed, so every running process must become ready."""
+        """The world is healed, so every running process must become ready, unless a fault has left it diverged."""
         world = self._world
         deadline_us = world.agenda.now_us + _READY_US_MAX
         for process in world.processes.values():
@@ -85,4 +85,6 @@ class Probes:
                 world.run(0.1)
 
     def _why_not_ready(self, process: Process) -> str:
-        return "" if process.host is None else process.host.readiness.status(process.clock.now_us()).reason
+        if process.host is None or process.stopped:
+            return ""
+        return process.host.readiness.status(process.clock.now_us()).reason

@@ -70,9 +70,9 @@ class AgeObserver:
 
     def check(self, claim: str, shard: ShardId, index: Index, age_us: int | None, at_us: int) -> None:
         """The state at ``index`` lacks nothing that was committed more than ``age_us`` before ``at_us``."""
-        if age_us is None:
+        times_us = self._committed_us.get(shard)
+        if age_us is None or times_us is None:  # No history is kept of a shard that is created after a disaster.
             return
-        times_us = self._committed_us[shard]
         if index < bisect_left(times_us, at_us - age_us):
             raise SimulationFailure(
                 f"an answer is too old: {claim} {age_us} us, and entry {index + 1} of shard {shard}, which it lacks,"

@@ -149,6 +149,8 @@ class Simulation:
 
     def _is_too_impatient(self, client: SimClient) -> bool:
         """A healthy host may hold a watcher's read without a word for longer than some simulated clients wait."""
+        if client.receives_from_us:
+            return True  # Its workload has delayed replies, so hosts did look silent.
         watchers, config = self.world.watchers, self.world.config
         drift = (1e6 + config.raft.rho_ppm) / (1e6 - config.raft.rho_ppm)
         held_ms = config.limits.replica_wait_ms_max * drift

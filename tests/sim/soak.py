@@ -30,6 +30,7 @@ from shardraft.sim.run import Simulation, shrink, simulate
 from tests.sim.kept import DIRECTORY, save
 
 SAY_SECONDS = 10.0
+POLL_SECONDS = 0.1
 MOVES = ("give number twice", "remove beside stopped", "replace all others", "return unheard")
 LINKS = ("forget connections", "narrow link")
 """Only worlds that name these kinds of faults have them."""
@@ -71,7 +72,12 @@ def run(options: SimulationOptions) -> tuple[SimulationOptions, Failed | None]:
         simulate(options)
     except SimulationFailure as failure:
         shrunk = shrink(options)
-        return options, (options, failure.reason) if shrunk is None else (shrunk.options, shrunk.failure.reason)
+        if shrunk is None:
+            return options, (options, failure.reason)
+        reason = shrunk.failure.reason
+        if reason != failure.reason:  # Fewer faults may have led to another failure, which must not hide this one.
+            reason += f"\n  with all faults: {failure.reason}"
+        return options, (shrunk.options, reason)
     return options, None
 
 
@@ -122,10 +128,14 @@ def soak(minutes: float, first: int, processes: int) -> Soak:
     said = time.monotonic()
     source = worlds(first, said + 60 * minutes)
     with multiprocessing.Pool(processes, ignore_interrupts) as pool:
-        # One world per process is under way: given all of them, a pool would draw every seed at once.
+        # One world per process is in flight: given all of them, a pool would draw every seed at once.
         waiting = deque(pool.apply_async(run, (world,)) for world in islice(source, processes))
         try:
             while waiting:
+                waiting[0].wait(POLL_SECONDS)
+                if not waiting[0].ready():
+                    waiting.rotate()  # A long world must not leave the other processes idle.
+                    continue
                 running.heard(*waiting.popleft().get())
                 waiting.extend(pool.apply_async(run, (world,)) for world in islice(source, 1))
                 if time.monotonic() - said > SAY_SECONDS:

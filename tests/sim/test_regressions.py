@@ -15,9 +15,10 @@ from tests.sim.kept import DIRECTORY, load, save
 from tests.sim.soak import Soak, world_of
 
 
-def test_what_was_mended_stays_mended() -> None:
-    for path in sorted(DIRECTORY.glob("*.json")):
-        simulate(load(path))
+@pytest.mark.seeds
+@pytest.mark.parametrize("path", sorted(DIRECTORY.glob("*.json")), ids=lambda path: path.stem)
+def test_a_world_that_failed_once_passes(path: Path) -> None:
+    simulate(load(path))
 
 
 @pytest.mark.parametrize("only", [None, (), (3, 17)])
