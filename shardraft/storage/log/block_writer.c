@@ -192,7 +192,7 @@ static PyObject *writer_write(BlockWriter *self, PyObject *args) {
     int is_stopping = shared->is_stopping;
     pthread_mutex_unlock(&shared->mutex);
     if (is_full || is_stopping) {
-        PyErr_SetString(PyExc_RuntimeError, is_full ? "too many writes are under way" : "the writer was stopped");
+        PyErr_SetString(PyExc_RuntimeError, is_full ? "too many writes are in flight" : "the writer was stopped");
         return NULL;
     }
     /* No thread looks at it before `given` is raised. */
