@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 import socket
@@ -143,6 +144,15 @@ def test_a_thread_that_is_struck_while_it_drives_hands_over(cluster: BlockingClu
     assert (driver_of(router), driver.dispatcher.in_flight) == (driver, 0)
 
 
+@pytest.fixture
+def no_garbage_collection() -> Iterator[None]:
+    """A collection may run the finalizers of earlier tests, and Python ignores an exception that is raised in one."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("no_garbage_collection")
 def test_a_signal_at_any_point_of_a_call_harms_nothing(router: Router) -> None:
     router.put(b"anywhere", b"")
     driver, left = driver_of(router), 0
@@ -154,6 +164,7 @@ def test_a_signal_at_any_point_of_a_call_harms_nothing(router: Router) -> None:
             signal.raise_signal(signal.SIGUSR1)
 
     with handling(raise_time_limit):
+        router.put(b"anywhere", b"")  # Frees the handler of an earlier test, which may also run a finalizer.
         for calls in range(1, 150):
             left, struck = calls, False
             try:

@@ -78,8 +78,8 @@ def test_a_lock_guards_a_batch(call):
     ],
 )
 def test_an_invalid_operation_fails_the_batch(call, operation, detail):
-    assert detail in batch(call, put("untouched"), operation).problem(400)["detail"]
-    assert call("GET", "/v1/kv/untouched").status == 404
+    assert detail in batch(call, put("in-an-invalid-batch"), operation).problem(400)["detail"]
+    assert call("GET", "/v1/kv/in-an-invalid-batch").status == 404
 
 
 def test_the_body_and_its_headers_are_checked(call):
