@@ -16,6 +16,9 @@ EXIT_UNKNOWN: Final = 4
 """It is unknown whether a write was applied."""
 EXIT_INTERRUPTED: Final = 130
 
+CANNOT_LISTEN: Final = "cannot listen"
+"""Starts the error of a host that cannot bind a port. ``shardraft.testing`` finds it in the host's log and retries."""
+
 
 def exit_code_of(error: ShardraftError) -> int:
     """The exit code of ``error``: an unknown outcome counts for more than its cause."""

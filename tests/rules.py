@@ -202,14 +202,23 @@ def _loaded_by(module: Module) -> list[str]:
 
 
 def too_long(name: str, text: str) -> list[tuple[str, int]]:
-    """The file and functions above the limits, as (name, lines)."""
-    lines = text.count("\n")
-    problems = [(name, lines)] if lines > FILE_LINES_MAX else []
+    """The file and functions above the limits, as (name, lines of code)."""
+    code = _code_lines(text)
+    problems = [(name, len(code))] if len(code) > FILE_LINES_MAX else []
     for scope, node in _functions(_parse(text)):
-        length = (node.end_lineno or node.lineno) - node.lineno + 1
+        length = len(code.intersection(range(node.lineno, node.end_lineno + 1)))
         if length > FUNCTION_LINES_MAX:
             problems.append((f"{name}:{scope}", length))
     return problems
+
+
+def _code_lines(text: str) -> set[int]:
+    """The numbers of the lines that are not blank, a comment or part of a docstring."""
+    lines = {number for number, line in enumerate(text.split("\n"), 1) if line.strip()[:1] not in ("", "#")}
+    for node in ast.walk(_parse(text)):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
+            lines.difference_update(range(node.lineno, node.end_lineno + 1))
+    return lines
 
 
 def _functions(tree: ast.AST, scope: str = "") -> Iterator[tuple[str, ast.FunctionDef | ast.AsyncFunctionDef]]:

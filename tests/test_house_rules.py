@@ -132,8 +132,14 @@ def test_files_and_functions_are_small() -> None:
 
 def test_a_long_file_and_a_long_function_are_found() -> None:
     body = "\n".join("    x = 1" for _ in range(60))
-    text = f"class A:\n  def f(self):\n{body}\n" + "\n" * 700
+    text = f"class A:\n  def f(self):\n{body}\n" + "y = 2\n" * 700
     assert rules.too_long("a.py", text) == [("a.py", 762), ("a.py:A.f", 61)]
+
+
+def test_comments_and_docstrings_do_not_count_towards_the_length() -> None:
+    docstring = '    """' + "text\n" * 800 + '    """\n'
+    text = "def f():\n" + docstring + "    # why\n\n    x = 1\n" * 59
+    assert rules.too_long("a.py", text) == []
 
 
 def test_no_test_sleeps() -> None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import pickle
+import socket
 from typing import Any
 
 import anyio
 import pytest
 
 import shardraft
+from shardraft.local.layout import LOOPBACK, settle
 from shardraft.testing import AsyncCluster, BlockingCluster, cluster
 from shardraft.testing.fixtures import shardraft_cluster  # noqa: F401
 from shardraft_router.blocking import DeadlineExceeded, InvalidArgument, Put, Stale, TooLarge, Unavailable, open_router
@@ -32,6 +34,22 @@ def test_a_cluster_outlives_its_leader_and_leaves_nothing(backend: str) -> None:
         assert not running.data_dir.exists()
 
     anyio.run(main, backend=backend)
+
+
+def test_a_cluster_starts_again_if_a_port_is_taken_before_its_host_listens(monkeypatch) -> None:
+    layouts = []
+
+    def settle_and_take_the_first_port(data_dir, wish):
+        layouts.append(settle(data_dir, wish))
+        if len(layouts) == 1:
+            intruder.bind((LOOPBACK, layouts[0].hosts[0].endpoint.port))
+            intruder.listen()
+        return layouts[-1]
+
+    monkeypatch.setattr("shardraft.testing.clusters.settle", settle_and_take_the_first_port)
+    with socket.socket() as intruder, cluster(hosts=1, shards=1) as running, open_router(running.endpoints) as router:
+        router.put(b"key", b"value")
+    assert len(layouts) == 2
 
 
 def test_both_kinds_have_the_same_names() -> None:

@@ -11,6 +11,7 @@ import attrs
 from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, ask, ask_all, expect
 from shardraft.errors import Conflict, Unavailable, Unimplemented
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
+from shardraft.requests.error_texts import is_cluster_mismatch
 from shardraft.requests.recovery import FetchRequest, Holding, HoldSplitsRequest, InventoryRequest, RescueReply
 from shardraft.shards.marks import newest
 from shardraft.shards.shard_map import ShardMap
@@ -96,7 +97,7 @@ def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
                 node = _node_of(endpoint, outcomes)
             except Unavailable as error:
                 # The router keeps whichever cluster answers first. That race must not decide what gets recovered.
-                if endpoint in endpoints and isinstance(outcomes[0], Unavailable) and _is_other_cluster(error):
+                if endpoint in endpoints and isinstance(outcomes[0], Unavailable) and is_cluster_mismatch(str(error)):
                     raise Conflict(f"the endpoints belong to different clusters: correct them ({error})") from error
                 failures.append(str(error))
                 continue
@@ -131,11 +132,6 @@ def _node_of(endpoint: str, outcomes: list[Outcome]) -> Node:
     reply = expect(status, StatusReply)
     leads = frozenset(each.shard for each in reply.shards if each.role == "leader")
     return Node(reply.host, endpoint, expect(map_reply, MapReply), holdings, leads)
-
-
-def _is_other_cluster(error: Unavailable) -> bool:
-    """Connection errors carry only text. Every identity check names the cluster, and no network error does."""
-    return " cluster" in str(error)
 
 
 def hold_splits(found: Inventory, *, is_held: bool) -> Procedure[None]:

@@ -12,9 +12,9 @@ from typing import Any
 from uvicorn.protocols.http.flow_control import HIGH_WATER_LIMIT, FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
-from shardraft.errors import ProtocolError
+from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.gateway.exchange import PROBLEM, Problem, Receive, Scope, Send
-from shardraft.tunnel.websocket import BROWSERS_REFUSED, ServerWebSocket
+from shardraft.tunnel.websocket import ServerWebSocket
 
 
 class UpgradedConnection:
@@ -27,7 +27,9 @@ class UpgradedConnection:
         try:
             self._websocket.open(request)
         except ProtocolError as error:
-            raise Problem(403 if str(error) == BROWSERS_REFUSED else 400, "tunnel_refused", str(error)) from None
+            raise Problem(
+                403 if error.code is ErrorCode.PERMISSION_DENIED else 400, "tunnel_refused", str(error)
+            ) from None
         self._received = bytearray()
         self._changed = asyncio.Event()
         self._is_announced = self._is_accepted = self._is_closed = False

@@ -27,7 +27,7 @@ from shardraft.host.transactions.service import Transactions
 from shardraft.host.transactions.status import stuck_transactions, transaction_counters
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter, followers_of
-from shardraft.kv.commands import LEVEL_NOT_IN_USE, TRANSACTIONS_LEVEL, TRANSACTIONS_NOT_IN_USE, Batch, level_of
+from shardraft.kv.commands import TRANSACTIONS_LEVEL, TRANSACTIONS_NOT_IN_USE, Batch, level_of
 from shardraft.requests import (
     UNKNOWN_MEMBERSHIP,
     ChangeMembersRequest,
@@ -47,6 +47,7 @@ from shardraft.requests import (
     TransferRequest,
     WriteRequest,
 )
+from shardraft.requests.error_texts import LEVEL_NOT_IN_USE
 from shardraft.requests.placement import MoveRequest, SurveyRequest, TellMapRequest
 from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import HostId, ShardId

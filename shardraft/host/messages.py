@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 
 import attrs
 
-from shardraft.learner.messages import LearnerMessage
+from shardraft.learner.messages import Attach, ChildHello, Detach, FeedAck, LearnerMessage
 from shardraft.raft.contact import Place
 from shardraft.raft.messages import ShardMessage
 from shardraft.types import HostId, Index, ReplicaId, ShardId, Term
@@ -192,3 +192,6 @@ PeerMessage: TypeAlias = ShardMessage | Round | RoundReply | LevelNotice | Ask |
 
 LinkMessage: TypeAlias = LearnerMessage | CopyChunk | CopyReply | LevelNotice | Ask | Proof
 """What travels between a parent and a child of the read tree."""
+
+MESSAGES_TO_PARENT: Final[tuple[type, ...]] = (ChildHello, Attach, Detach, FeedAck, CopyReply, Ask)
+"""The link messages that a learner's certificate permits it to send to its parent."""

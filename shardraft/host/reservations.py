@@ -15,8 +15,9 @@ from shardraft.config import Limits
 from shardraft.errors import NotLeader, Overloaded, ShardraftError, TooLarge
 from shardraft.host.outbox import Outbox
 from shardraft.host.voter import Voter
-from shardraft.kv.commands import KEEP, KEY_HELD, BatchCodec
+from shardraft.kv.commands import KEEP, BatchCodec
 from shardraft.requests import ErrorReply, WriteRequest
+from shardraft.requests.error_texts import KEY_HELD
 from shardraft.requests.reservations import RESERVATION_MS_MAX, ReserveReply, ReserveRequest
 from shardraft.shards.keyspace import SLOT_BYTES
 from shardraft.types import NEVER_US, ShardId

@@ -212,15 +212,10 @@ class BatchCodec(Protocol):
         ...
 
 
-LEVEL_NOT_IN_USE: Final = "expiry, keep and locks need feature level 1, which is not in use yet: see `shardraft level`"
-"""Routers know this refusal by its text, and send the plain writes of the batch by themselves."""
 TRANSACTIONS_NOT_IN_USE: Final = (
     "a transaction across shards needs feature level 2, which is not in use yet: finish the upgrade (see "
     "`shardraft level`), or give the keys a common {tag}"
 )
-KEY_HELD: Final = "a key is held by an unfinished transaction"
-"""Routers recognize this ``Overloaded`` by its text, and send the other keys of the request separately."""
-OUTCOME_LOST: Final = "the outcome of the transaction was lost when one of its shards was recovered"
 
 
 def level_of(batch: Batch) -> int:

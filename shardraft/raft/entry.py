@@ -53,6 +53,10 @@ class EntryError(ValueError):
     """The bytes are no entry of this format: wrong checksum, length, format version or impossible numbers."""
 
 
+class NewerEntryFormat(EntryError):
+    """The entry is intact, but a newer version wrote it."""
+
+
 @attrs.frozen(slots=True, eq=False)
 class Entry:
     """One log entry. ``encoded`` is the whole of it, header included; the other fields are read from there.
@@ -103,7 +107,8 @@ def decode_entry(encoded: bytes, shard: ShardId) -> Entry:
     if crc32(encoded, 0, _CHECKSUM.size) != checksum:
         raise EntryError("the checksum of an entry does not match")
     if version != FORMAT_VERSION:
-        raise EntryError(f"entry format {version} is newer than this program understands ({FORMAT_VERSION})")
+        text = f"entry format {version} is newer than this program understands ({FORMAT_VERSION})"
+        raise NewerEntryFormat(text) if version > FORMAT_VERSION else EntryError(text)
     if its_shard != shard or payload_bytes != len(encoded) - HEADER_BYTES:
         raise EntryError("an entry is of another shard or length than it says")
     if not 0 < index <= TERM_MAX or not 0 < term <= TERM_MAX:

@@ -20,6 +20,7 @@ from shardraft.errors import InvalidArgument, StorageError
 from shardraft.host.identity.rejoin import RejoinPlan
 from shardraft.host.ports import Recovered
 from shardraft.platform.files import raise_open_files_limit
+from shardraft.reporting import CANNOT_LISTEN
 from shardraft.server.boot import (
     is_first_start,
     open_joining_store,
@@ -180,13 +181,13 @@ class ServerProcess:
         try:
             return await open_listeners(options.listen, insecure=options.may_listen_anywhere)
         except OSError as error:
-            raise PortRefused(f"cannot listen on {options.listen}: {why_not_connected(error)}") from error
+            raise PortRefused(f"{CANNOT_LISTEN} on {options.listen}: {why_not_connected(error)}") from error
 
     async def _gateway_at(self, http: Endpoint) -> GatewayProcess:
         try:
             listener = await wait_for_port(http)
         except OSError as error:
-            raise PortRefused(f"cannot listen for HTTP on {http}: {why_not_connected(error)}") from error
+            raise PortRefused(f"{CANNOT_LISTEN} for HTTP on {http}: {why_not_connected(error)}") from error
         arguments = gateway_arguments(self._options)
         return GatewayProcess(listener, arguments, lambda text: self._telemetry.warn("gateway-ended", reason=text))
 

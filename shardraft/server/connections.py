@@ -20,7 +20,7 @@ from shardraft.host.events import (
 )
 from shardraft.host.host import Host
 from shardraft.host.identity.guard import IdentityGuard
-from shardraft.host.messages import LevelNotice
+from shardraft.host.messages import MESSAGES_TO_PARENT, LevelNotice
 from shardraft.host.met_starts import Start
 from shardraft.host.turn import FenceHosts
 from shardraft.requests import ClientRequest, ErrorReply, PlaceRequest, StatusRequest
@@ -284,7 +284,7 @@ class Connections:
     def _put_permitted(self, child: Principal, event: Event) -> None:
         if isinstance(event, LinkFrameReceived):
             for message in event.messages:
-                child.check_message(message)
+                child.check_message(message, MESSAGES_TO_PARENT)
         self._inbox.put(event)
 
     def judge(self, reply: HelloReply, expected: HostId) -> None:

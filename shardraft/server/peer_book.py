@@ -9,6 +9,7 @@ from typing import Final
 
 from shardraft.errors import ErrorCode, ProtocolError, StorageError
 from shardraft.host.met_starts import MetStarts, Start
+from shardraft.requests.error_texts import THIS_IS_CLUSTER
 from shardraft.storage.directory import DataDirectory, replace_file
 from shardraft.types import HostId
 from shardraft.wire.hello import Hello, Role
@@ -68,7 +69,7 @@ class PeerBook:
         if hello.cluster_id not in (b"", cluster_id) and self.is_restored:
             raise ProtocolError(
                 ErrorCode.PERMISSION_DENIED,
-                f"this is cluster {cluster_id.hex()}, restored from a backup, and not {hello.cluster_id.hex()}: "
+                f"{THIS_IS_CLUSTER} {cluster_id.hex()}, restored from a backup, and not {hello.cluster_id.hex()}: "
                 f"unless the address is wrong, {_AFTER_RESTORE[hello.role]}",
             )
 

@@ -25,6 +25,7 @@ from shardraft.host.turn import (
 )
 from shardraft.learner.ready import WHOLE_LINK, LearnerNote
 from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
+from shardraft.server.event_names import EVENT_NAMES
 from shardraft.transport.notes import ConnectFailed, ConnectionRefused, HandlerFailed, TransportNote
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Membership, ReplicaId, ShardId
 
@@ -143,7 +144,7 @@ class Telemetry:
 
     def record_transport(self, note: TransportNote) -> None:
         """Write down what happened to a connection; of attempts that go on in vain only some."""
-        event = _event_name(type(note).__name__)
+        event = EVENT_NAMES[type(note)]
         if isinstance(note, HandlerFailed):
             if self._may_speak(event):
                 fields = {"fields": {"host": self._host, "remote": note.remote}}
@@ -170,7 +171,7 @@ class Telemetry:
     def record(self, notes: tuple[HostNote, ...]) -> None:
         """Write down what the host said in one turn."""
         for note in notes:
-            event = _event_name(type(note).__name__)
+            event = EVENT_NAMES[type(note)]
             if isinstance(note, Refused | OutdatedBackup):
                 self._warn_provoked(event, _fields_of(note))
                 continue
@@ -244,8 +245,3 @@ def _hosts_of(membership: Membership) -> dict[str, object]:
         for name, replicas in parts.items()
         if replicas or name == "voters"
     }
-
-
-def _event_name(class_name: str) -> str:
-    words = "".join(f"-{letter.lower()}" if letter.isupper() else letter for letter in class_name)
-    return words.strip("-").removesuffix("-note")

@@ -14,18 +14,9 @@ from typing import Final
 import attrs
 
 from shardraft.errors import Conflict, ShardraftError
-from shardraft.kv.commands import (
-    ABSENT,
-    ANY_REVISION,
-    DELETE,
-    KEEP,
-    OUTCOME_LOST,
-    PUT,
-    PUT_EXPIRING,
-    TRANSACTIONS_LEVEL,
-    with_ttl,
-)
+from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, TRANSACTIONS_LEVEL, with_ttl
 from shardraft.requests import Consistency
+from shardraft.requests.error_texts import OUTCOME_LOST
 from shardraft.shards.keyspace import prefix_range
 from shardraft.sim.backups import BackupOperator
 from shardraft.sim.checks.transactions import Attempt, TransactionHistory

@@ -23,6 +23,7 @@ from shardraft.errors import InvalidArgument, Unavailable
 from shardraft.local.fork_server import FORK_SERVER, Fork
 from shardraft.local.layout import ASK_SECONDS_MAX, Layout, Place, Wish, all_work, settle
 from shardraft.local.sizes import check_host_count, tiers
+from shardraft.reporting import CANNOT_LISTEN
 from shardraft.requests import StatusReply
 from shardraft.server.config_file import read_config
 from shardraft.shards.splits import SHARDS_MAX
@@ -234,7 +235,7 @@ class _Starting:
                 try:
                     return self._start()
                 except (Unavailable, click.UsageError) as error:
-                    if isinstance(error, Unavailable) and "cannot listen" not in str(error):
+                    if isinstance(error, Unavailable) and CANNOT_LISTEN not in str(error):
                         raise
             return self._start()
 

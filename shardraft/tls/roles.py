@@ -35,8 +35,6 @@ RIGHTS: Final = {
 }
 NEEDED: Final = {request: kind.right for request, kind in REQUEST_KINDS.items()}
 _TO_CONNECT: Final = {Role.CLIENT: Right.MAP, Role.PEER: Right.VOTE, Role.LEARNER: Right.FOLLOW}
-_TO_PARENTS: Final = frozenset({"ChildHello", "Attach", "Detach", "FeedAck", "CopyReply", "Ask"})
-"""What a learner may send upwards. By name, since a client's installation does not have these classes."""
 
 
 @attrs.frozen(slots=True)
@@ -110,10 +108,13 @@ class Principal:
         if reply.error is None:
             self._check_is("learner" if reply.tier else "host", reply.host)
 
-    def check_message(self, message: object) -> None:
-        """Whether it may say this to its parent in the read tree. Raises ``ProtocolError``."""
-        name = type(message).__name__
-        if name not in _TO_PARENTS:
+    def check_message(self, message: object, permitted: tuple[type, ...]) -> None:
+        """Raise ``ProtocolError`` unless this learner may send ``message`` to its parent.
+
+        The caller passes the ``permitted`` classes, because a client's installation does not have them.
+        """
+        if not isinstance(message, permitted):
+            name = type(message).__name__
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, f"the certificate {self} may not send {name} to a parent")
         self._check_is("learner", getattr(message, "child", self.host))
 

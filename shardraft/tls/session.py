@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 from shardraft.errors import ErrorCode, InvalidArgument, ProtocolError
+from shardraft.requests.error_texts import ANOTHER_CLUSTER
 from shardraft.tls.credentials import TRUSTED, Certificate, Credentials
 from shardraft.tls.roles import Principal
 from shardraft.wire.hello import decode_hello_reply
@@ -131,7 +132,7 @@ class TlsSession:
                 raise _denied(str(error)) from None
             cluster = self._credentials.certificate.principal.cluster
             if peer.principal.cluster != cluster:
-                raise _denied(f"the certificate {peer.principal} belongs to another cluster than {cluster}")
+                raise _denied(f"the certificate {peer.principal} belongs to {ANOTHER_CLUSTER} than {cluster}")
             if not self._accepts and not peer.principal.host:
                 raise _denied(f"what answers has a client's certificate, {peer.principal}: is it an HTTP gateway?")
             self.peer = peer

@@ -14,6 +14,7 @@ import attrs
 import trio
 
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.requests.error_texts import THIS_IS_CLUSTER
 from shardraft.tls.credentials import HOST_PROTOCOL, Credentials
 from shardraft.transport.connection import Connection
 from shardraft.wire.hello import (
@@ -130,7 +131,7 @@ async def shake_hands_as_client(connection: Connection, hello: Hello) -> HelloRe
 def check_cluster(theirs: bytes, ours: bytes) -> None:
     """Refuse another cluster than ours; an empty id means that the other side does not know its cluster yet."""
     if theirs and theirs != ours:
-        text = f"of cluster {theirs.hex()}, and this is cluster {ours.hex()}: a wrong address?"
+        text = f"of cluster {theirs.hex()}, and {THIS_IS_CLUSTER} {ours.hex()}: a wrong address?"
         raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
 
 

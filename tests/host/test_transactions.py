@@ -17,7 +17,6 @@ from shardraft.kv.commands import (
     ANY_REVISION,
     DELETE,
     KEEP,
-    KEY_HELD,
     PUT_EXPIRING,
     TRANSACTIONS_NOT_IN_USE,
     Outcome,
@@ -28,6 +27,7 @@ from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
 from shardraft.kv.transactions.table import RECORDS_MAX
 from shardraft.raft.ready import Refused
 from shardraft.requests import Consistency, ReadRequest, ScanRequest, SnapshotRequest, WriteRequest
+from shardraft.requests.error_texts import KEY_HELD
 from shardraft.shards.keyspace import KeyRange
 from shardraft.tls.roles import Principal
 from shardraft.wire.batch import CapnpBatchCodec

@@ -23,7 +23,8 @@ from shardraft.config import HostConfig
 from shardraft.gateway.metrics import TLS_GAUGES
 from shardraft.gateway.routes import ROUTES
 from shardraft.host.turn import HostNote
-from shardraft.server.telemetry import _event_name
+from shardraft.requests import error_texts
+from shardraft.server.event_names import EVENT_NAMES
 from shardraft.transport.notes import TransportNote
 from tests.dev_cluster import dev_cluster
 from tests.rules import ROOT
@@ -109,7 +110,7 @@ def route_names():
 
 def log_event_names():
     for event in typing.get_args(HostNote) + typing.get_args(TransportNote):
-        yield (name := _event_name(event.__name__))
+        yield (name := EVENT_NAMES[event])
         yield from (f"{name} {field.name}" for field in attrs.fields(event))
     for path in (ROOT / "shardraft" / "server").rglob("*.py"):
         for call in ast.walk(ast.parse(path.read_text())):
@@ -117,6 +118,10 @@ def log_event_names():
             if is_logging and call.args and isinstance(call.args[0], ast.Constant):
                 yield (name := call.args[0].value)
                 yield from (f"{name} {keyword.arg}" for keyword in call.keywords if keyword.arg)
+
+
+def error_text_values():
+    return [text for name, text in vars(error_texts).items() if name.isupper()]
 
 
 def metric_names(cluster):
@@ -160,6 +165,7 @@ FROM_CODE = {
     "settings": setting_names,
     "routes": route_names,
     "log_events": log_event_names,
+    "error_texts": error_text_values,
 }
 FROM_CLUSTER = {"metrics": metric_names, "json": json_names}
 

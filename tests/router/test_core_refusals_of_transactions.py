@@ -3,8 +3,9 @@
 import pytest
 
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, Unavailable
-from shardraft.kv.commands import ANY_REVISION, KEY_HELD, OUTCOME_LOST, PUT
+from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import ErrorReply, WriteRequest
+from shardraft.requests.error_texts import KEY_HELD, OUTCOME_LOST
 from tests.router.cluster import FakeCluster, World
 
 

@@ -8,8 +8,9 @@ from statistics import mean
 import pytest
 
 from shardraft.errors import Conflict, DeadlineExceeded
-from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEY_HELD, PUT
+from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT
 from shardraft.requests import Consistency
+from shardraft.requests.error_texts import KEY_HELD
 from shardraft.sim.cluster import Cluster
 from shardraft.sim.disk import LOG_COMMIT_US
 from shardraft_router.core import RouterLimits

@@ -11,7 +11,7 @@ from shardraft import requests as r
 from shardraft import testing
 from shardraft.admin.procedure import ask
 from shardraft.errors import InvalidArgument, PermissionDenied, ProtocolError, ShardraftError
-from shardraft.host.messages import LinkMessage
+from shardraft.host.messages import MESSAGES_TO_PARENT, LinkMessage
 from shardraft.learner.messages import ChildHello
 from shardraft.requests import placement, recovery, splits
 from shardraft.shards.keyspace import KeyRange, prefix_range
@@ -116,8 +116,9 @@ def test_who_may_connect_answer_and_speak_as_a_host_or_learner(role: str) -> Non
     messages = {type(each): each for each in given}
     assert set(messages) == set(get_args(LinkMessage))
     upwards = {"ChildHello", "Attach", "Detach", "FeedAck", "CopyReply", "Ask"} if role == "learner" else set()
-    assert {kind.__name__ for kind, each in messages.items() if passes(principal.check_message, each)} == upwards
-    assert not passes(principal.check_message, ChildHello(8, "", ()))
+    permitted = [each for each in messages.values() if passes(principal.check_message, each, MESSAGES_TO_PARENT)]
+    assert {type(each).__name__ for each in permitted} == upwards
+    assert not passes(principal.check_message, ChildHello(8, "", ()), MESSAGES_TO_PARENT)
 
 
 def test_a_prefix_covers_its_keys_and_those_of_its_locks() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.errors import Overloaded, ShardraftError
-from shardraft.kv.commands import KEY_HELD
+from shardraft.requests.error_texts import KEY_HELD
 from shardraft.types import NEVER_US, ShardId
 from shardraft_router.core.batches import FrozenBatch
 from shardraft_router.core.exchange import Exchange, Stray, expire_calls

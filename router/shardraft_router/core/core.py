@@ -9,6 +9,7 @@ from typing import Final
 from shardraft.errors import InvalidArgument, ProtocolError, TooLarge, Unavailable
 from shardraft.kv.commands import BatchCodec
 from shardraft.requests import ClientReply, Consistency, LearnerPlace, MapReply
+from shardraft.requests.error_texts import ANOTHER_CLUSTER
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId
 from shardraft_router.core.batches import FrozenBatch, SessionSource
@@ -480,7 +481,7 @@ class RouterCore:
     def _heard_map(self, link: Link, reply: MapReply, now_us: int) -> None:
         shard_map = reply.shard_map
         if self._lanes is not None and shard_map.cluster_id != self._lanes.shard_map.cluster_id:
-            self._drop(link, now_us, "it belongs to another cluster")
+            self._drop(link, now_us, f"it belongs to {ANOTHER_CLUSTER}")
             return
         self._replicas.report(link, reply.learners)
         if reply.value_bytes_max > self.limits.value_bytes_max:

@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from shardraft.errors import InvalidArgument, Overloaded, ShardraftError, Unavailable, Unimplemented
-from shardraft.kv.commands import OUTCOME_LOST, TRANSACTIONS_NOT_IN_USE
+from shardraft.kv.commands import TRANSACTIONS_NOT_IN_USE
 from shardraft.requests import ClientReply, Consistency, ReadReply, WriteReply
+from shardraft.requests.error_texts import OUTCOME_LOST, UNKNOWN_FLAG
 from shardraft_router.core.batches import FrozenBatch, SessionSource
 from shardraft_router.core.calls import AtomicCall, PageCall, ReadCall, SnapshotCall
 from shardraft_router.core.exchange import Exchange, refusal
@@ -22,7 +23,7 @@ from shardraft_router.core.writes import WriteLane
 
 def _explained(error: ShardraftError) -> ShardraftError:
     """Hosts of 0.1.0 report an unknown flag or consistency, which would not tell the user what to do."""
-    if isinstance(error, Unimplemented) or "a flag that this program does not know" in str(error):
+    if isinstance(error, Unimplemented) or UNKNOWN_FLAG in str(error):
         return InvalidArgument(TRANSACTIONS_NOT_IN_USE, shard=error.shard)
     return error
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.requests.error_texts import DIFFERENT_CLUSTER
 from shardraft.shards.founding import describe_founding, is_complete, may_match
 
 
@@ -21,7 +22,7 @@ class FoundingPin:
         if not may_match(self._seen, founding_id):
             raise ProtocolError(
                 ErrorCode.PERMISSION_DENIED,
-                f"it belongs to a different cluster ({describe_founding(founding_id)}) than {self._source} "
+                f"it belongs to a {DIFFERENT_CLUSTER} ({describe_founding(founding_id)}) than {self._source} "
                 f"({describe_founding(self._seen)}): check the addresses and forwarded ports",
             )
         if len(founding_id) <= len(self._seen):

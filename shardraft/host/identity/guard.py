@@ -13,6 +13,7 @@ from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.host.identity.founding import next_vote, supporters, with_new_ballot
 from shardraft.host.identity.record import IdentityRecord
 from shardraft.host.met_starts import BARRED, MetStarts, Start
+from shardraft.requests.error_texts import DIFFERENT_CLUSTER
 from shardraft.shards.founding import (
     FOUNDERS_MAX,
     FOUNDING_ID_BYTES,
@@ -199,7 +200,7 @@ class IdentityGuard:
 
     def _difference(self, other: str, founding_id: bytes) -> str:
         return (
-            f"host {self.host} and {other} belong to different clusters that were started with the same options: "
+            f"host {self.host} and {other} belong to {DIFFERENT_CLUSTER}s that were started with the same options: "
             f"host {self.host} has {describe_founding(self.record.founding_id)}, "
             f"{other} has {describe_founding(founding_id)}"
         )

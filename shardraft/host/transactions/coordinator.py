@@ -14,7 +14,7 @@ from shardraft.host.transactions.participant import read_part
 from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.turn import TransactionOutcomeLost
 from shardraft.host.voter import Voter
-from shardraft.kv.commands import KEY_HELD, OUTCOME_LOST, BatchResult
+from shardraft.kv.commands import BatchResult
 from shardraft.kv.transactions.apply import whole_conflict
 from shardraft.kv.transactions.steps import (
     LOST_RESULT,
@@ -31,6 +31,7 @@ from shardraft.kv.transactions.steps import (
 )
 from shardraft.kv.transactions.table import TransactionRecord
 from shardraft.requests import ReadReply, WriteReply
+from shardraft.requests.error_texts import KEY_HELD, OUTCOME_LOST
 from shardraft.types import NEVER_US, ShardId
 
 RESEND_US: Final = 100_000

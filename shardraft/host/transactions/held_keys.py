@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.errors import Overloaded
-from shardraft.kv.commands import KEY_HELD
 from shardraft.kv.transactions.table import Hold, TransactionTable
 from shardraft.requests import Consistency, ReadRequest, ScanRequest
+from shardraft.requests.error_texts import KEY_HELD
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.types import Index, ShardId
 

@@ -25,8 +25,8 @@ from typing import Final
 import attrs
 
 from shardraft.errors import StorageError
-from shardraft.raft.entry import FORMAT_VERSION, EntryError, decode_entry
 from shardraft.raft.entry import HEADER as ENTRY_HEADER
+from shardraft.raft.entry import EntryError, NewerEntryFormat, decode_entry
 from shardraft.storage.inspection import REPLACE_HOST
 from shardraft.storage.log.blocks import (
     BLOCK_EXTRA_BYTES,
@@ -300,8 +300,7 @@ def verify_entry(path: Path, shard: ShardId, index: Index, encoded: bytes) -> No
     try:
         entry = decode_entry(encoded, shard)
     except EntryError as error:
-        is_newer = encoded[4:5] > bytes([FORMAT_VERSION]) and "newer" in str(error)
-        advice = "start the newer version that wrote it" if is_newer else REPLACE_HOST
+        advice = "start the newer version that wrote it" if isinstance(error, NewerEntryFormat) else REPLACE_HOST
         raise StorageError(f"{where}: {error}; {advice}") from error
     if entry.index != index:
         raise StorageError(f"{where} says that its index is {entry.index}: {REPLACE_HOST}")

@@ -1,0 +1,30 @@
+"""Error texts that the receiver recognizes, because the error code alone does not identify the cause.
+
+They are part of the wire format: released hosts send them and released routers match them, so they must not be
+reworded. ``tests/interface/pinned/error_texts.txt`` pins them.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+LEVEL_NOT_IN_USE: Final = "expiry, keep and locks need feature level 1, which is not in use yet: see `shardraft level`"
+"""The router then sends the plain writes of the batch separately."""
+KEY_HELD: Final = "a key is held by an unfinished transaction"
+"""Part of an ``Overloaded``. The router then sends the other keys of the request separately."""
+OUTCOME_LOST: Final = "the outcome of the transaction was lost when one of its shards was recovered"
+"""Part of an ``Unavailable``. The router then fails the transaction instead of retrying it."""
+UNKNOWN_FLAG: Final = "a flag that this program does not know"
+"""Part of the ``InvalidArgument`` with which a host of 0.1.0 refuses a transaction across shards."""
+
+ANOTHER_CLUSTER: Final = "another cluster"
+"""The certificate or the shard map of the other side belongs to another cluster."""
+DIFFERENT_CLUSTER: Final = "different cluster"
+"""The founding ids differ."""
+THIS_IS_CLUSTER: Final = "this is cluster"
+"""The cluster ids differ."""
+
+
+def is_cluster_mismatch(text: str) -> bool:
+    """Returns whether a connection failed because its two sides belong to different clusters."""
+    return ANOTHER_CLUSTER in text or DIFFERENT_CLUSTER in text or THIS_IS_CLUSTER in text

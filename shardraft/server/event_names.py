@@ -1,0 +1,67 @@
+"""The name under which each log event is logged. Operators' alerts match these names, so they never change."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.host.turn import (
+    CopyImpossible,
+    CopyNote,
+    DiskSpaceNote,
+    LevelChanged,
+    OutdatedBackup,
+    ReplicaJoined,
+    ReplicaLeft,
+    ReplicaStopped,
+    ShardForceRecovered,
+    ShardSplit,
+    TransactionOutcomeLost,
+)
+from shardraft.learner.ready import LearnerNote
+from shardraft.raft.ready import (
+    BecameFollower,
+    BecameLeader,
+    Campaigned,
+    Reconfigured,
+    Refused,
+    StateLost,
+    TransferBegan,
+    TransferGivenUp,
+    Truncated,
+)
+from shardraft.transport.notes import (
+    ClientCertificateEnds,
+    ConnectFailed,
+    ConnectionRefused,
+    HandlerFailed,
+    RequestDenied,
+)
+
+EVENT_NAMES: Final[dict[type, str]] = {
+    BecameLeader: "became-leader",
+    BecameFollower: "became-follower",
+    Campaigned: "campaigned",
+    Truncated: "truncated",
+    Refused: "refused",
+    StateLost: "state-lost",
+    Reconfigured: "reconfigured",
+    TransferBegan: "transfer-began",
+    TransferGivenUp: "transfer-given-up",
+    LearnerNote: "learner",
+    CopyNote: "copy",
+    CopyImpossible: "copy-impossible",
+    ShardForceRecovered: "shard-force-recovered",
+    OutdatedBackup: "outdated-backup",
+    ReplicaStopped: "replica-stopped",
+    ReplicaJoined: "replica-joined",
+    ReplicaLeft: "replica-left",
+    ShardSplit: "shard-split",
+    LevelChanged: "level-changed",
+    DiskSpaceNote: "disk-space",
+    TransactionOutcomeLost: "transaction-outcome-lost",
+    ConnectionRefused: "connection-refused",
+    HandlerFailed: "handler-failed",
+    ConnectFailed: "connect-failed",
+    RequestDenied: "request-denied",
+    ClientCertificateEnds: "client-certificate-ends",
+}
