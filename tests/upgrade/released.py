@@ -11,6 +11,7 @@ OLDEST = "ca600a7c9af13212e0a6a706f9e4006ce8cdc2b2"
 LEVELS = {
     OLDEST: 0,  # A development version before 0.1.0.
     "7388d5c131e9f5e5252c19ef96062543df442cff": 1,  # 0.1.0
+    "7a4c35419aed54d902cb8b12d9147767ab079631": 2,  # 0.2.0
 }
 """The commits that clusters are upgraded from, and their feature levels. Each release adds its own."""
 

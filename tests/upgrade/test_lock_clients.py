@@ -1,4 +1,4 @@
-"""Clients of 0.1.0 and of this version exclude each other on one lock, on hosts of either version."""
+"""Clients of a release and of this version exclude each other on one lock, on hosts of either version."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.upgrade.released import unpack
+from tests.upgrade.released import LEVELS, unpack
 
 HOSTS = """
 import sys
@@ -45,8 +45,9 @@ with open_router(sys.argv[1], timeout_seconds=60) as router, ThreadPoolExecutor(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts_are_old", [False, True])
-def test_no_update_under_the_lock_is_lost(tmp_path: Path, hosts_are_old: bool) -> None:
-    if reason := unpack(tmp_path, "7388d5c"):
+@pytest.mark.parametrize("commit", [each for each, level in LEVELS.items() if level], ids=lambda commit: commit[:7])
+def test_no_update_under_the_lock_is_lost(tmp_path: Path, commit: str, hosts_are_old: bool) -> None:
+    if reason := unpack(tmp_path, commit):
         pytest.skip(reason)
 
     def start(is_old, *arguments):

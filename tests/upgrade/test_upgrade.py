@@ -15,7 +15,7 @@ import pytest
 from shardraft.cli.main import run as command
 from shardraft.shards.founding import is_complete
 from shardraft.storage.identity_record import read_record
-from shardraft.types import HostId
+from shardraft.types import FEATURE_LEVEL, HostId
 from tests.eventually import eventually
 from tests.process.cluster import BEHIND_UNDER_LOAD_MAX, ProcessCluster
 from tests.process.server_process import environment_of, python_of
@@ -172,11 +172,10 @@ def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade
 
     endpoints = ",".join(cluster.voter_endpoints)
     assert command(["level", "--release", "--endpoint", endpoints]) == 0
-    eventually(lambda: [upgrade.level(host) for host in cluster.hosts] == [2, 2, 2])
+    eventually(lambda: [upgrade.level(host) for host in cluster.hosts] == [FEATURE_LEVEL] * 3)
 
-    # The learner was not upgraded first: it is told so.
-    learner = cluster.processes[LEARNER]
-    learner.heard("connection-refused", text="uses feature level 2")
+    if old_level < FEATURE_LEVEL:  # The learner was not upgraded first, so its parents refuse it.
+        cluster.processes[LEARNER].heard("connection-refused", text=f"uses feature level {FEATURE_LEVEL}")
     upgrade.change_program(LEARNER, None)
 
     def founding_ids():
@@ -185,8 +184,12 @@ def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade
     eventually(lambda: all(map(is_complete, founding_ids())))
     assert len(founding_ids()) == 1
 
-    upgrade.finish()
+    if old_level == FEATURE_LEVEL:  # No format has changed, so a host can still return to the release.
+        upgrade.change_program(3, released)
+        upgrade.finish()
+        return
 
+    upgrade.finish()
     host = cluster.processes[3]
     assert host.stop() == 0
     host.program, host.more_arguments = released, ()
