@@ -16,7 +16,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 sys.path.insert(0, str(Path(__file__).parent))  # Hatchling loads this file by its path.
 
 from compiling.metadata import BUILD_INFO, build_info, must_compile, source_version, why_not_compile
-from compiling.rooms import generated_files
+from compiling.modules import generated_files
 from compiling.toolchain import error_of
 
 

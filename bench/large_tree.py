@@ -16,11 +16,11 @@ import attrs
 from shardraft.config import HostConfig, Limits
 from shardraft.host.messages import CopyChunk, PeerMessage
 from shardraft.host.turn import Turn
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.faults.parents import is_following, read_at
 from shardraft.sim.process import Process
 from shardraft.types import HostId
 from shardraft.wire.peer import encode_link_frame, encode_peer_frame
+from tests.sim.cluster import Cluster
 
 SECONDS = 4
 STEPS_PER_SECOND = 10

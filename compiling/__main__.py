@@ -7,7 +7,7 @@ import gc
 import time
 from pathlib import Path
 
-from compiling.rooms import generated_files
+from compiling.modules import generated_files
 from compiling.toolchain import why_unusable
 from compiling.tree import bring_up_to_date, is_up_to_date
 

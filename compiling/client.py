@@ -14,7 +14,7 @@ from typing import Any, Final
 from hatchling.builders.wheel import WheelBuilder
 
 from compiling.metadata import BUILD_INFO, build_info, source_version
-from compiling.rooms import PACKAGES, SCHEMA
+from compiling.modules import PACKAGES, SCHEMA
 
 NEEDED: Final = ("anyio", "attrs", "pycapnp", "websockets")
 """Of the project's dependencies. trio is imported only in a program that runs it."""

@@ -12,8 +12,8 @@ from typing import Final
 
 from compiling.compiler import compile_in_place
 from compiling.metadata import source_digest
+from compiling.modules import DESCRIBED, NOT_COMPILED_IN_WHEELS, PACKAGES, SCHEMA, WRITTEN_IN_C, compiled_modules
 from compiling.names import bind, bind_members, members_of
-from compiling.rooms import DESCRIBED, NOT_COMPILED_IN_WHEELS, PACKAGES, SCHEMA, WRITTEN_IN_C, compiled_modules
 from compiling.toolchain import error_of
 from compiling.values import Plain
 

@@ -18,7 +18,7 @@ from shardraft.config import HostConfig
 from shardraft.server.collector import spare_the_collector
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
-from shardraft.sim.workload import WorkloadOptions
+from shardraft.sim.workloads.keys import WorkloadOptions
 from shardraft.sim.world import World
 
 WARM_UP_SIMULATED_SECONDS = 2.0

@@ -65,11 +65,11 @@ if TYPE_CHECKING:
         Codec,
     )
     from shardraft_router.conditions import UNCONDITIONAL, UnconditionalWriteWarning
-    from shardraft_router.core.cohorts import Change
-    from shardraft_router.core.locks import Contender
+    from shardraft_router.core.locks.claims import Contender
     from shardraft_router.core.machines.definition import command
     from shardraft_router.core.machines.errors import Diverged, Outdated
     from shardraft_router.core.scans import Item, ScanItem, ScanPage
+    from shardraft_router.core.watches.cohorts import Change
     from shardraft_router.lock import Lease
     from shardraft_router.machine import Machine
     from shardraft_router.readings import Reading
@@ -186,7 +186,7 @@ _HOMES: Final = {
     "shardraft_router.bucket_values": "BucketChange BucketItem BucketPage BucketReading Codec BYTES JSON TEXT",
     "shardraft_router.conditions": "UNCONDITIONAL UnconditionalWriteWarning",
     "shardraft_router.readings": "Reading",
-    "shardraft_router.core.locks": "Contender",
+    "shardraft_router.core.locks.claims": "Contender",
     "shardraft_router.lock": "Lease",
     "shardraft_router.machine": "Machine",
     "shardraft_router.core.machines.definition": "command",
@@ -195,7 +195,7 @@ _HOMES: Final = {
     "shardraft_router.router": "Router",
     "shardraft_router.scan": "Scan",
     "shardraft_router.core.scans": "Item ScanItem ScanPage",
-    "shardraft_router.core.cohorts": "Change",
+    "shardraft_router.core.watches.cohorts": "Change",
     "shardraft_router.watch": "Watch",
     "shardraft_router.transaction": "Transaction",
     "shardraft_router.values": (

@@ -27,11 +27,11 @@ from shardraft.requests.placement import SurveyReply
 from shardraft.shards.marks import AWAY_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
-from shardraft_router.cluster_view import collect_state, collect_view, discover
 from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import check_key
-from shardraft_router.driver import Driver
-from shardraft_router.procedures import ProcedureRunner
+from shardraft_router.runtime.cluster_view import collect_state, collect_view, discover
+from shardraft_router.runtime.driver import Driver
+from shardraft_router.runtime.procedures import ProcedureRunner
 from shardraft_router.values import HostUnreachable
 
 _NEW_MAP_SECONDS = 1.0

@@ -10,9 +10,9 @@ from typing import Any, Final, Generic, TypeVar
 import attrs
 
 from shardraft.errors import InvalidArgument
-from shardraft_router.core.cohorts import Change
 from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.scans import ScanItem
+from shardraft_router.core.watches.cohorts import Change
 from shardraft_router.readings import Reading
 
 Value = TypeVar("Value")

@@ -13,8 +13,8 @@ import attrs
 
 from shardraft.errors import InvalidArgument
 from shardraft_router import endpoints as lookup
-from shardraft_router.driver import Settings
 from shardraft_router.endpoints import Certificates, find_credentials, find_endpoints
+from shardraft_router.runtime.driver import Settings
 
 
 class Resettable(Protocol):

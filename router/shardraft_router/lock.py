@@ -1,4 +1,4 @@
-"""A lock in the hands of a program; ``core.locks`` has the rules."""
+"""A lock in the hands of a program; ``core.locks.claims`` has the rules."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from shardraft.types import NEVER_US
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision
 from shardraft_router.core.keys import Key
 from shardraft_router.core.limits import ttl_ms_of
-from shardraft_router.core.locks import Claim
-from shardraft_router.dispatcher import now_us
+from shardraft_router.core.locks.claims import Claim
+from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.runtime.waiting import Signal
 from shardraft_router.transaction import Result, Transaction, transact
 from shardraft_router.values import Delete, Keep, Put, operation_of
-from shardraft_router.waiting import Signal
 
 if TYPE_CHECKING:
-    from shardraft_router.driver import Driver, LeaseScope
+    from shardraft_router.runtime.driver import Driver, LeaseScope
 
 _ENTERED: Final[ContextVar[tuple[weakref.ref[Lease], ...]]] = ContextVar("shardraft leases", default=())
 """The leases in whose body the running code is, or was started. Weak, so that an abandoned lease is collected."""

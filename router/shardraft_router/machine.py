@@ -15,8 +15,8 @@ from shardraft_router.core.machines.local_copy import LocalCopy
 from shardraft_router.core.machines.values import IMMUTABLE_SCALARS
 from shardraft_router.core.machines.writer import LogWriter
 from shardraft_router.core.tasks import Steps
-from shardraft_router.dispatcher import now_us
-from shardraft_router.driver import Driver
+from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.runtime.driver import Driver
 from shardraft_router.values import LINEARIZABLE, ReadPolicy, consistency_of
 
 State = TypeVar("State")

@@ -11,9 +11,9 @@ from shardraft.types import NEVER_US
 from shardraft_router.core.calls import UNPROVED_US, ReadCall, ReadGroup
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import RouterLimits
-from shardraft_router.core.local_replica import LocalReplica
 from shardraft_router.core.scans import Item
-from shardraft_router.dispatcher import now_us
+from shardraft_router.core.watches.local_replica import LocalReplica
+from shardraft_router.runtime.dispatcher import now_us
 
 SERVED_LOCALLY: Final = "local"
 """The ``served_by`` of an answer from an in-memory replica."""

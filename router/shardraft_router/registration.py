@@ -1,4 +1,4 @@
-"""A key that exists for as long as its program runs; ``core.renewals`` has the rules."""
+"""A key that exists for as long as its program runs; ``core.locks.renewals`` has the rules."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from shardraft.errors import InvalidArgument
 from shardraft_router.core.limits import ttl_ms_of
-from shardraft_router.core.renewals import KeyRenewal
-from shardraft_router.dispatcher import now_us
+from shardraft_router.core.locks.renewals import KeyRenewal
+from shardraft_router.runtime.dispatcher import now_us
 
 if TYPE_CHECKING:
     from shardraft_router.router import Router

@@ -11,14 +11,14 @@ from shardraft.errors import InvalidArgument, Unreachable
 from shardraft.requests import Consistency
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.keys import Key, encode_key, encode_keys
-from shardraft_router.core.local_replica import REPLICA_AGE_US_MIN, LocalReplica, ReplicaOptions
-from shardraft_router.dispatcher import now_us
+from shardraft_router.core.watches.local_replica import REPLICA_AGE_US_MIN, LocalReplica, ReplicaOptions
 from shardraft_router.readings import Reading, age_since, direct_reading, direct_value, read_locally
+from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.values import Bounded, ReadPolicy, consistency_of
 
 if TYPE_CHECKING:
-    from shardraft_router.driver import Driver
     from shardraft_router.router import Router
+    from shardraft_router.runtime.driver import Driver
 
 _YIELD_SECONDS: Final = 0.001
 

@@ -11,22 +11,22 @@ from shardraft.requests import Consistency, LearnerPlace, StatusReply, StatusReq
 from shardraft_router.admin import Admin
 from shardraft_router.bucket import Bucket
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
-from shardraft_router.cluster_view import PROVE_AGES_MS, ask_hosts, ask_statuses, discover
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision, condition_of, warn_if_unconditional
 from shardraft_router.core import Call, HostCall, WriteGroup
 from shardraft_router.core.keys import Key, encode_items, encode_key, encode_keys, encode_range
 from shardraft_router.core.limits import check_scan, expiring, ttl_ms_of
-from shardraft_router.core.local_replica import REPLICA_BYTES_MAX
-from shardraft_router.core.locks import Contender
+from shardraft_router.core.locks.claims import Contender
 from shardraft_router.core.machines.writer import STATE_BYTES_MAX
 from shardraft_router.core.scans import Item, ScanPage, plan_scan, start_of, wanted_range
-from shardraft_router.driver import Driver
+from shardraft_router.core.watches.local_replica import REPLICA_BYTES_MAX
 from shardraft_router.endpoints import parse_endpoint, parse_endpoints
 from shardraft_router.lock import Lease
 from shardraft_router.machine import Machine, State
 from shardraft_router.readings import Reading, items_of, reading_of
 from shardraft_router.registration import Registration
 from shardraft_router.replica import Replica
+from shardraft_router.runtime.cluster_view import PROVE_AGES_MS, ask_hosts, ask_statuses, discover
+from shardraft_router.runtime.driver import Driver
 from shardraft_router.scan import Scan, delete_prefix, first_page
 from shardraft_router.transaction import Result, Transaction, transact
 from shardraft_router.values import (

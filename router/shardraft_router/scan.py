@@ -16,7 +16,7 @@ from shardraft_router.core.scans import PAGE_BYTES_MAX, Row, ScanItem, ScanPage,
 from shardraft_router.readings import age_since
 
 if TYPE_CHECKING:
-    from shardraft_router.driver import Driver
+    from shardraft_router.runtime.driver import Driver
 
 
 class Scan:

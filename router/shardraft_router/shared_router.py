@@ -8,11 +8,11 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from shardraft_router import environment
-from shardraft_router.async_driver import AsyncDriver
-from shardraft_router.driver import Settings
 from shardraft_router.endpoints import Certificates, find_credentials, parse_endpoints
-from shardraft_router.event_loops import current_loop
 from shardraft_router.router import Router
+from shardraft_router.runtime.async_driver import AsyncDriver
+from shardraft_router.runtime.driver import Settings
+from shardraft_router.runtime.event_loops import current_loop
 
 
 def open_router(

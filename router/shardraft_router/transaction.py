@@ -10,12 +10,12 @@ from shardraft.errors import DeadlineExceeded, InvalidArgument, ShardraftError, 
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.core.limits import check_key, check_value, ttl_ms_of
 from shardraft_router.core.tasks import Steps
-from shardraft_router.core.transaction_runs import Pause, TransactionRun
-from shardraft_router.dispatcher import calls_started, now_us
-from shardraft_router.waiting import Signal
+from shardraft_router.core.transactions.runs import Pause, TransactionRun
+from shardraft_router.runtime.dispatcher import calls_started, now_us
+from shardraft_router.runtime.waiting import Signal
 
 if TYPE_CHECKING:
-    from shardraft_router.driver import Driver
+    from shardraft_router.runtime.driver import Driver
 
 Result = TypeVar("Result")
 

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 from shardraft.errors import InvalidArgument
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NEVER_US
-from shardraft_router.core.cohorts import Change, Watcher
 from shardraft_router.core.keys import Key, encode_key, encode_range
 from shardraft_router.core.limits import check_key
 from shardraft_router.core.scans import wanted_range
-from shardraft_router.dispatcher import now_us
+from shardraft_router.core.watches.cohorts import Change, Watcher
+from shardraft_router.runtime.dispatcher import now_us
 
 if TYPE_CHECKING:
-    from shardraft_router.driver import Driver
+    from shardraft_router.runtime.driver import Driver
 
 
 class Watch:

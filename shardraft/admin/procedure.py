@@ -1,7 +1,7 @@
 """The building blocks of administrative procedures.
 
 A procedure is a generator. It yields *effects* and is resumed with their results, so it never touches a socket, a file
-or a clock. ``shardraft_router.procedures`` runs procedures against a real cluster, ``sim.procedures`` in the simulator.
+or a clock. ``shardraft_router.runtime.procedures`` runs procedures against a real cluster, ``sim.operators.procedures`` in the simulator.
 """
 
 from __future__ import annotations

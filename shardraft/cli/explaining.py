@@ -13,7 +13,7 @@ from shardraft.errors import DeadlineExceeded, ShardraftError
 from shardraft.reporting import line_of
 from shardraft.requests import StatusReply
 from shardraft.types import NO_HOST
-from shardraft_router.cluster_view import address_problem
+from shardraft_router.runtime.cluster_view import address_problem
 
 if TYPE_CHECKING:
     from shardraft_router import HostUnreachable, Router

@@ -17,7 +17,7 @@ from shardraft.tls.credentials import Credentials
 from shardraft_router import Router, open_router
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.twins import BlockingRouter, _Opened
-from shardraft_router.driver import Settings
+from shardraft_router.runtime.driver import Settings
 
 
 def open_local(

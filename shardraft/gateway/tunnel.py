@@ -21,8 +21,8 @@ from shardraft.tunnel.allow_list import AllowList
 from shardraft.tunnel.urls import TUNNEL_PATH
 from shardraft.types import Endpoint, is_endpoint
 from shardraft_router import Router
-from shardraft_router.driver import why_failed
-from shardraft_router.members import hosts_require_tls, member_addresses, refresh_members
+from shardraft_router.runtime.driver import why_failed
+from shardraft_router.runtime.members import hosts_require_tls, member_addresses, refresh_members
 
 LOOKUP_SECONDS_MAX: Final = 1.0
 DIAL_SECONDS_MAX: Final = 1.5

@@ -9,24 +9,24 @@ import attrs
 
 from shardraft import __version__, build
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
+from shardraft.host.control.addresses import Places
 from shardraft.host.control.administration import Administration
 from shardraft.host.control.levels import Levels
-from shardraft.host.control.places import Places
-from shardraft.host.control.surveys import Surveys
+from shardraft.host.control.reports import Surveys
 from shardraft.host.disk_space import RoomWatch
 from shardraft.host.events import RequestReceived
 from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.readiness import ReadinessCheck
-from shardraft.host.reads.polls import Polls
 from shardraft.host.reads.proofs import Proofs, lineage_refusal
 from shardraft.host.replica import Replica
-from shardraft.host.reservations import Reservations
+from shardraft.host.transactions.reservations import Reservations
 from shardraft.host.transactions.service import Transactions
 from shardraft.host.transactions.status import stuck_transactions, transaction_counters
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter, followers_of
+from shardraft.host.watches.polls import Polls
 from shardraft.kv.commands import TRANSACTIONS_LEVEL, TRANSACTIONS_NOT_IN_USE, Batch, level_of
 from shardraft.requests import (
     UNKNOWN_MEMBERSHIP,

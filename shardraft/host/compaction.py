@@ -16,7 +16,7 @@ from shardraft.config import Limits
 from shardraft.host.flushing import Flushing
 from shardraft.host.outbox import Outbox
 from shardraft.host.replica import Replica
-from shardraft.host.snapshots.transfers import Copying
+from shardraft.host.snapshots.service import Copying
 from shardraft.host.turn import CopyNote, Room
 from shardraft.host.voter import Voter
 from shardraft.raft.log import RaftLog

@@ -1,7 +1,7 @@
 """What a host does when its disk has little room: others lead, and what makes room is still taken.
 
 A host whose disk is full ends, and one that refuses what others could take stops their shards. So leaderships go to
-hosts with room (``raft.handover``). Where none has any, puts are refused, and deletes are taken out of a reserve. The
+hosts with room (``raft.transfer``). Where none has any, puts are refused, and deletes are taken out of a reserve. The
 log gives way on its own: the less room there is, the sooner it is cut (``host.compaction``).
 """
 

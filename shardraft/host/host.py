@@ -10,17 +10,17 @@ from shardraft.host import events
 from shardraft.host.clients import Clients
 from shardraft.host.commits import Commits
 from shardraft.host.compaction import Compaction
+from shardraft.host.control.addresses import Places
 from shardraft.host.control.administration import Administration, CompactionOnRequest, Departure
 from shardraft.host.control.backups import Backups
 from shardraft.host.control.fencing import Fencing
 from shardraft.host.control.levels import Levels
-from shardraft.host.control.measuring import Measuring
-from shardraft.host.control.places import Places
 from shardraft.host.control.recovery import Recovery
-from shardraft.host.control.surveys import Surveys
+from shardraft.host.control.reports import Surveys
 from shardraft.host.disk_space import RoomWatch
 from shardraft.host.flushing import Flushing
 from shardraft.host.lifecycle import ReplicaLifecycle, ReplicaMaker
+from shardraft.host.lock_queues import LockQueues
 from shardraft.host.messages import (
     Ask,
     CopyChunk,
@@ -39,23 +39,23 @@ from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, first_state
 from shardraft.host.readiness import ReadinessCheck
-from shardraft.host.reads.lock_queues import LockQueues
-from shardraft.host.reads.polls import Polls
 from shardraft.host.reads.proofs import Proofs
 from shardraft.host.replica import AnswerableReads, Replica
-from shardraft.host.reservations import Reservations
 from shardraft.host.rounds import Rounds
 from shardraft.host.snapshots.outbound import OutboundCopies
-from shardraft.host.snapshots.transfers import Copying
+from shardraft.host.snapshots.service import Copying
 from shardraft.host.splits.leader import SplitLeader
 from shardraft.host.splits.local import LocalSplits
+from shardraft.host.splits.measuring import Measuring
 from shardraft.host.timing import Deadlines, DiskWatch, Piggybacking, Timing
 from shardraft.host.transactions.context import Context
 from shardraft.host.transactions.messenger import Messenger
+from shardraft.host.transactions.reservations import Reservations
 from shardraft.host.transactions.service import Transactions
 from shardraft.host.tree import Tree
 from shardraft.host.turn import LevelTurn, LogBatch, Outcome, StateBatch, Turn
 from shardraft.host.voter import Voter
+from shardraft.host.watches.polls import Polls
 from shardraft.kv.expiries import NEVER_MS
 from shardraft.learner.learner import Learner
 from shardraft.raft.messages import RequestPreVote, ShardMessage

@@ -16,7 +16,7 @@ import attrs
 
 from shardraft.config import HostConfig
 from shardraft.host.commits import Commits
-from shardraft.host.control.places import Places
+from shardraft.host.control.addresses import Places
 from shardraft.host.events import ReplicaCreated, ReplicaRemoved
 from shardraft.host.flushing import Flushing
 from shardraft.host.messages import CopyChunk, CopyReply, RemovalNotice
@@ -25,7 +25,7 @@ from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, empty_state, with_membership
 from shardraft.host.replica import LearnerReplica, Replica
 from shardraft.host.rounds import Rounds
-from shardraft.host.snapshots.transfers import Copying
+from shardraft.host.snapshots.service import Copying
 from shardraft.host.tree import Tree
 from shardraft.host.turn import CreateReplica, RemoveReplica, ReplicaJoined, ReplicaLeft
 from shardraft.host.voter import Voter

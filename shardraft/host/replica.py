@@ -15,7 +15,6 @@ import attrs
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, ShardraftError, Unavailable, WrongShard
 from shardraft.host.pending import Pending, PendingRequests
-from shardraft.host.reads.history import ChangeHistory
 from shardraft.host.reads.scans import scan_page
 from shardraft.host.transactions.held_keys import (
     HOLD_WAIT_US_MAX,
@@ -24,6 +23,7 @@ from shardraft.host.transactions.held_keys import (
     is_linearizable,
     key_held_error,
 )
+from shardraft.host.watches.history import ChangeHistory
 from shardraft.kv.commands import ApplyResult, Batch, BatchCodec, Expiring, Stored
 from shardraft.kv.machine import HASH_CHECKS_MAX, Machine, MachineImage, MachineState
 from shardraft.kv.splits import FLUSH, decode_split_step

@@ -12,7 +12,7 @@ from shardraft.host.flushing import Flushing
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.rounds import Rounds
-from shardraft.host.snapshots.transfers import Copying
+from shardraft.host.snapshots.service import Copying
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter
 from shardraft.types import NEVER_US, HostId, ShardId

@@ -11,11 +11,11 @@ from shardraft.config import HostConfig
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, SessionExpired, ShardraftError, TooLarge
 from shardraft.host.commits import Commits
 from shardraft.host.expiry import ExpiryTimer
-from shardraft.host.load import Load
 from shardraft.host.messages import CopyOrderReply, CopyReply, HashCheck, OrderedChunk
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.replica import AnswerableReads, Comparing, Replica
+from shardraft.host.splits.load import Load
 from shardraft.host.turn import ReplicaStopped
 from shardraft.kv.commands import DELETE, KEEP, ApplyResult, Batch, BatchCodec, Refusal, level_of
 from shardraft.kv.machine import Machine

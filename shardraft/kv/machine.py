@@ -95,7 +95,7 @@ class MachineState:
     lineage: bytes = b""
     splits: bytes = b""
     history: bytes = attrs.field(default=b"", eq=False, repr=False)
-    """What this host knows for watchers of the last entries (``host.reads.history``); it differs between replicas."""
+    """What this host knows for watchers of the last entries (``host.watches.history``); it differs between replicas."""
     founding_id: bytes = b""
     """Set only in the lowest shard of a cluster that got its founding id in an upgrade."""
     transactions: bytes = b""

@@ -23,7 +23,6 @@ from typing import Final
 
 from shardraft.config import Limits
 from shardraft.errors import ErrorCode, ProtocolError
-from shardraft.learner.lending import Lending
 from shardraft.learner.messages import (
     HEALING_LEVEL,
     Attach,
@@ -38,6 +37,7 @@ from shardraft.learner.messages import (
     Referral,
     ReferralReason,
 )
+from shardraft.learner.peer_snapshots import Lending
 from shardraft.learner.ready import (
     NOTHING_TO_FEED,
     WHOLE_LINK,

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, ClassVar, Final
 from shardraft.errors import Overloaded
 from shardraft.raft.contact import Contact, Place
 from shardraft.raft.entry import Entry, EntryKind, encode_entry
-from shardraft.raft.handover import Handover
 from shardraft.raft.membership import quorum_index
 from shardraft.raft.messages import AppendEntries, AppendEntriesReply, CommitAdvance, Heartbeat, HeartbeatReply
 from shardraft.raft.progress import Progress
@@ -16,6 +15,7 @@ from shardraft.raft.read_index import Lease, ReadIndex
 from shardraft.raft.ready import ReadState, Role
 from shardraft.raft.reconfiguration import Reconfiguration
 from shardraft.raft.role import RoleState
+from shardraft.raft.transfer import Handover
 from shardraft.types import NEVER_US, NO_HOST, NO_REPLICA, HostId, Index, ReplicaId
 
 if TYPE_CHECKING:

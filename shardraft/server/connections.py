@@ -20,8 +20,8 @@ from shardraft.host.events import (
 )
 from shardraft.host.host import Host
 from shardraft.host.identity.guard import IdentityGuard
+from shardraft.host.identity.incarnations import Start
 from shardraft.host.messages import MESSAGES_TO_PARENT, LevelNotice
-from shardraft.host.met_starts import Start
 from shardraft.host.turn import FenceHosts
 from shardraft.requests import ClientRequest, ErrorReply, PlaceRequest, StatusRequest
 from shardraft.requests.kinds import Right
@@ -36,7 +36,7 @@ from shardraft.tls.roles import NEEDED, Principal
 from shardraft.transport.connection import Connection
 from shardraft.transport.flow import nothing
 from shardraft.transport.handshake import check_cluster
-from shardraft.transport.notes import Record, RequestDenied
+from shardraft.transport.log_events import Record, RequestDenied
 from shardraft.types import Endpoint, HostId, Identity
 from shardraft.wire.client import encode_reply
 from shardraft.wire.hello import Hello, HelloReply, Role

@@ -13,20 +13,20 @@ from shardraft.errors import ErrorCode, ProtocolError, StorageError, Unavailable
 from shardraft.host.events import Tick
 from shardraft.host.host import Host
 from shardraft.host.identity.guard import IdentityGuard
+from shardraft.host.identity.incarnations import Start
 from shardraft.host.identity.rejoin import RejoinPlan, plan_rejoin, replacement_steps
 from shardraft.host.identity.upgrade import acquire_founding_id
-from shardraft.host.met_starts import Start
 from shardraft.requests import ClientRequest
 from shardraft.requests.placement import REJOIN_SURVEY, SurveyReply, map_of
 from shardraft.server.joining import converse_once
 from shardraft.server.links import PeerLinks, Surroundings
-from shardraft.server.stewardship import reply_in
+from shardraft.server.placement import reply_in
 from shardraft.shards.founding import FRESH, is_complete
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft.storage.log.clock import now_us
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import shake_hands_as_client
-from shardraft.transport.notes import ConnectFailed, ConnectionRefused
+from shardraft.transport.log_events import ConnectFailed, ConnectionRefused
 from shardraft.transport.sockets import why_not_connected
 from shardraft.types import Endpoint, HostId, is_endpoint
 from shardraft.wire.hello import HELLO_BYTES_MAX, HelloReply

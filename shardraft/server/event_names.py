@@ -29,7 +29,7 @@ from shardraft.raft.ready import (
     TransferGivenUp,
     Truncated,
 )
-from shardraft.transport.notes import (
+from shardraft.transport.log_events import (
     ClientCertificateEnds,
     ConnectFailed,
     ConnectionRefused,

@@ -18,7 +18,7 @@ from shardraft.storage.log.clock import now_us
 from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import shake_hands_as_client
-from shardraft.transport.notes import ConnectFailed, ConnectionRefused
+from shardraft.transport.log_events import ConnectFailed, ConnectionRefused
 from shardraft.transport.sockets import connect_tcp, why_not_connected
 from shardraft.transport.via import dial
 from shardraft.tunnel.urls import TunnelUrl

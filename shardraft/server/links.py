@@ -27,7 +27,7 @@ from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection, Readers
 from shardraft.transport.dialer import Caller, Dialer
 from shardraft.transport.flow import nothing
-from shardraft.transport.notes import ConnectFailed, ConnectionRefused, Record, TransportNote
+from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, Record, TransportNote
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import NO_HOST, Endpoint, HostId
 from shardraft.wire.hello import Hello, HelloReply

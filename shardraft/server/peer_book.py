@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from shardraft.errors import ErrorCode, ProtocolError, StorageError
-from shardraft.host.met_starts import MetStarts, Start
+from shardraft.host.identity.incarnations import MetStarts, Start
 from shardraft.requests.error_texts import THIS_IS_CLUSTER
 from shardraft.storage.directory import DataDirectory, replace_file
 from shardraft.types import HostId

@@ -27,7 +27,7 @@ from shardraft.server.joining import PlaceChecks
 from shardraft.server.links import ParentLinks, PeerLinks, Surroundings
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
-from shardraft.server.stewardship import Stewardship
+from shardraft.server.placement import Stewardship
 from shardraft.server.systemd import notify
 from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
@@ -35,7 +35,7 @@ from shardraft.storage.log.clock import now_us
 from shardraft.storage.store import DiskStore
 from shardraft.transport.handshake import TlsAcceptor
 from shardraft.transport.listener import Listener
-from shardraft.transport.notes import HandlerFailed, TransportNote
+from shardraft.transport.log_events import HandlerFailed, TransportNote
 from shardraft.types import NO_HOST, HostId, ReplicaId, ShardId
 from shardraft.wire.client import CapnpBatchCodec
 from shardraft.wire.hello import Hello, Role

@@ -26,7 +26,7 @@ from shardraft.host.turn import (
 from shardraft.learner.ready import WHOLE_LINK, LearnerNote
 from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
 from shardraft.server.event_names import EVENT_NAMES
-from shardraft.transport.notes import ConnectFailed, ConnectionRefused, HandlerFailed, TransportNote
+from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed, TransportNote
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Membership, ReplicaId, ShardId
 
 PROVOKED_LINES_MAX: Final = 20

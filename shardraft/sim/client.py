@@ -14,8 +14,8 @@ from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.network import Network, Node, Stream, StreamEnd
 from shardraft.sim.process import Process
 from shardraft_router.core import NEVER_US, RouterCore
+from shardraft_router.core.call_slots import Places, Turn
 from shardraft_router.core.calls import Call
-from shardraft_router.core.places import Places, Turn
 
 _LOOKS: Final = 8
 """How often a client looks at what has left, within the time in which it finds a silent host."""

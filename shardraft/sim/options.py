@@ -8,7 +8,7 @@ import attrs
 
 from shardraft.config import HostConfig, Limits, PlannerConfig, RaftConfig
 from shardraft.errors import InvalidArgument
-from shardraft.sim.workload import WorkloadOptions
+from shardraft.sim.workloads.keys import WorkloadOptions
 from shardraft_router.core import RouterLimits
 
 
@@ -20,21 +20,21 @@ class SimulationOptions:
     ``readers`` are further clients that read at every replica under every policy, and have all ages checked.
     ``watchers`` are further clients that watch and follow keys, and have every change checked.
     ``upgrades``: hosts and learners begin with older programs, are upgraded one by one, and may go back.
-    ``disaster``: in the end a majority is lost for good, and the rest recovered (``sim.disaster``).
+    ``disaster``: in the end a majority is lost for good, and the rest recovered (``sim.scenarios.disaster``).
     ``faults`` off gives a world in which nothing breaks; ``only_faults`` names, by their numbers, those of the
     seed's faults that strike, where not all of them shall; ``kinds`` names the kinds of faults, as reports call
     them, where the seed shall not choose. ``config`` and ``workload``
     None let the seed choose: limits small enough that logs are compacted and copies sent within seconds.
     ``locks``: further clients contend for a lock, keep keys alive, and close their sessions.
     ``contention``: further clients compete for keys with transactions, counters and prefix deletions.
-    ``transactions``: further clients run transactions across shards while backups are taken (``sim.cross_shard``).
+    ``transactions``: further clients run transactions across shards while backups are taken (``sim.workloads.cross_shard``).
     ``machines``: further clients share a replicated object, and have every result and query checked.
     ``local_replicas``: further clients keep prefixes in memory, and have their states and ages checked.
     ``planner``: the real stewards run, the spares join, and hosts are drained and lost for good.
-    ``addresses``: a learner starts late, addresses are reused, and the cluster moves (``sim.addresses``).
-    ``splits``: an operator splits shards, and the coordinators run to finish that (``sim.splits``).
+    ``addresses``: a learner starts late, addresses are reused, and the cluster moves (``sim.scenarios.addresses``).
+    ``splits``: an operator splits shards, and the coordinators run to finish that (``sim.operators.splits``).
     ``probes``: an operator probes readiness, which is checked, and compacts logs.
-    ``empty_disks``: first, a separate cluster is founded among crashes and has disks emptied (``sim.empty_disks``).
+    ``empty_disks``: first, a separate cluster is founded among crashes and has disks emptied (``sim.scenarios.empty_disks``).
     ``crowded``: clients have more tasks than may call at a time, slow lines, and hosts with limits unknown to them.
     """
 

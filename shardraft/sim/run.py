@@ -10,23 +10,23 @@ import attrs
 
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import Consistency
-from shardraft.sim.addresses import AddressChanges
 from shardraft.sim.checks.history import Operation, OperationKind
 from shardraft.sim.checks.linearizable import check
 from shardraft.sim.client import SimClient
-from shardraft.sim.contention import ContentionWorkload
-from shardraft.sim.cross_shard import CrossShardWorkload
-from shardraft.sim.disaster import Disaster
-from shardraft.sim.empty_disks import EmptyDisks
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.schedule import Faults
-from shardraft.sim.local_replicas import ReplicaWorkload
-from shardraft.sim.machines import MachineWorkload
+from shardraft.sim.operators.probes import Probes
 from shardraft.sim.options import SimulationOptions
-from shardraft.sim.probes import Probes
 from shardraft.sim.report import Report
+from shardraft.sim.scenarios.addresses import AddressChanges
+from shardraft.sim.scenarios.disaster import Disaster
+from shardraft.sim.scenarios.empty_disks import EmptyDisks
 from shardraft.sim.trace import Listener
-from shardraft.sim.workload import COLD_KEYS, HOT_KEYS, TAGGED_KEYS
+from shardraft.sim.workloads.contention import ContentionWorkload
+from shardraft.sim.workloads.cross_shard import CrossShardWorkload
+from shardraft.sim.workloads.keys import COLD_KEYS, HOT_KEYS, TAGGED_KEYS
+from shardraft.sim.workloads.local_replicas import ReplicaWorkload
+from shardraft.sim.workloads.machines import MachineWorkload
 from shardraft.sim.world import World
 from shardraft.types import ShardId
 from shardraft_router.core.calls import ReadCall, WriteCall

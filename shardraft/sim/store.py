@@ -13,7 +13,7 @@ from typing import Final
 import attrs
 
 from shardraft.errors import CopyFailed, StorageError
-from shardraft.host.met_starts import MetStarts, Start
+from shardraft.host.identity.incarnations import MetStarts, Start
 from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone, first_state, shards_kept_on
 from shardraft.host.turn import LogBatch, Room, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
@@ -25,7 +25,7 @@ from shardraft.raft.entry import EntryError, decode_entry
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.shards.shard_map import ShardMap
-from shardraft.sim.copies import StagedCopy, encode_copy
+from shardraft.sim.snapshots import StagedCopy, encode_copy
 from shardraft.types import INTEGER_MAX, LEVEL_NOT_HELD, NO_REPLICA, Identity, Index, ReplicaId, ShardId, Term
 
 COPY_NONCES: Final = 1 << 32

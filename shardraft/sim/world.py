@@ -40,11 +40,12 @@ from shardraft.sim.codec import PlainCodec
 from shardraft.sim.disk import SimDisk
 from shardraft.sim.failure import TRAIL_LINES, SimulationFailure
 from shardraft.sim.faults.crash_points import CrashPoint
-from shardraft.sim.faults.programs import Programs
+from shardraft.sim.faults.upgrades import Programs
 from shardraft.sim.levels import LevelLinks
-from shardraft.sim.locks import LockWorkload
 from shardraft.sim.network import LinkQuality, Network, Node
-from shardraft.sim.operator import Operator
+from shardraft.sim.operators.operator import Operator
+from shardraft.sim.operators.placement import Stewards
+from shardraft.sim.operators.splits import Splitter
 from shardraft.sim.options import (
     SimulationOptions,
     crowd,
@@ -56,14 +57,13 @@ from shardraft.sim.options import (
 )
 from shardraft.sim.peers import ParentDialer, PeerLinks
 from shardraft.sim.process import Process
-from shardraft.sim.readers import ReplicaReaders
 from shardraft.sim.report import FULL, REFUSED, SENT_BY_FOLLOWER, STOPPED, TORN
-from shardraft.sim.splits import Splitter
-from shardraft.sim.stewards import Stewards
 from shardraft.sim.store import SimStore
 from shardraft.sim.trace import Listener, Standings, Trace, show
-from shardraft.sim.watchers import WatchingPrograms
-from shardraft.sim.workload import Workload
+from shardraft.sim.workloads.keys import Workload
+from shardraft.sim.workloads.locks import LockWorkload
+from shardraft.sim.workloads.readers import ReplicaReaders
+from shardraft.sim.workloads.watchers import WatchingPrograms
 from shardraft.types import FEATURE_LEVEL, HostId, ShardId
 from shardraft_router.core import Call, RouterCore, RouterLimits
 

@@ -35,7 +35,7 @@ from shardraft.requests.recovery import Holding
 from shardraft.shards.founding import FOUNDING_ID_BYTES
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.storage.directory import rename_file
-from shardraft.storage.incoming import CheckedCopy
+from shardraft.storage.snapshots.incoming import CheckedCopy
 from shardraft.types import NO_HOST, ShardId
 from shardraft.wire.stored import decode_shard_map, encode_shard_map
 

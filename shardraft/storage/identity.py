@@ -33,7 +33,7 @@ from shardraft.storage.directory import (
 from shardraft.storage.environment import NEW_MAP_BYTES
 from shardraft.storage.inspection import REPLACE_HOST
 from shardraft.storage.log.log import SegmentedLog
-from shardraft.storage.state import StateEnvironment
+from shardraft.storage.state.writing import StateEnvironment
 from shardraft.types import HostId, Identity
 from shardraft.wire.stored import decode_identity, encode_identity
 

@@ -140,7 +140,7 @@ def check_format(record: bytes, purpose: bytes) -> int:
 
 
 def encode_runs(runs: tuple[int, ...]) -> bytes:
-    """Which runs hold flushed records, the newest first (``storage.runs``)."""
+    """Which runs hold flushed records, the newest first (``storage.state.runs``)."""
     body = _RUNS_HEAD.pack(_RUNS_FORMAT, _RUNS_KIND, len(runs)) + bytes(runs)
     return _CHECKSUM.pack(crc32(body)) + body
 
@@ -172,7 +172,7 @@ def are_former_runs(record: bytes | None) -> bool:
 
 @attrs.define(slots=True)
 class Digests:
-    """What the state holds when each shard is at its index in ``indexes`` (``storage.digests``).
+    """What the state holds when each shard is at its index in ``indexes`` (``storage.state.digests``).
 
     ``runs`` has the newest first. ``start`` is the CRC-32 of the identity that was stored beside them. Each start
     changes that, so digests are known to be outdated after a program that does not keep them.

@@ -23,15 +23,15 @@ from shardraft.platform.files import sync
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
-from shardraft.storage.copies import in_mib
 from shardraft.storage.directory import DataDirectory, DirectoryLock, rename_file
 from shardraft.storage.identity import begin_incarnation, check_directory, condemn
-from shardraft.storage.incoming import IncomingCopies
 from shardraft.storage.inspection import REPLACE_HOST, drop_cached, dry_run, inspect_data_file
-from shardraft.storage.log.former import take_over
 from shardraft.storage.log.log import SegmentedLog, StoredLog
-from shardraft.storage.outgoing import OutgoingCopies
-from shardraft.storage.state import StateEnvironment
+from shardraft.storage.log.migration import take_over
+from shardraft.storage.snapshots.files import in_mib
+from shardraft.storage.snapshots.incoming import IncomingCopies
+from shardraft.storage.snapshots.outgoing import OutgoingCopies
+from shardraft.storage.state.writing import StateEnvironment
 from shardraft.types import NO_REPLICA, HostId, Identity, Index, ReplicaId, ShardId, Term
 
 MAP_OF_STATE: Final = 2

@@ -13,7 +13,7 @@ from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection, Readers
 from shardraft.transport.handshake import shake_hands_as_client
-from shardraft.transport.notes import ConnectFailed, ConnectionRefused, HandlerFailed, Record
+from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed, Record
 from shardraft.transport.sockets import connect_tcp, why_not_connected
 from shardraft.transport.via import Connect, Dialed, dial
 from shardraft.tunnel.urls import TunnelUrl

@@ -16,7 +16,7 @@ from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.requests import ErrorReply
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import Admission, TlsAcceptor, refuse, shake_hands_as_server
-from shardraft.transport.notes import ClientCertificateEnds, ConnectionRefused, HandlerFailed, Record
+from shardraft.transport.log_events import ClientCertificateEnds, ConnectionRefused, HandlerFailed, Record
 from shardraft.transport.sockets import EagerListener, remote_name, tune
 from shardraft.wire.client import encode_reply, refusal_of
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role

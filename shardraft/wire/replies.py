@@ -56,9 +56,9 @@ from shardraft.wire.changes import decode_changes_reply, encode_changes_reply
 from shardraft.wire.flat import FlatCodecs
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
 from shardraft.wire.reads import decode_read_reply, encode_read_reply
-from shardraft.wire.rescue import decode_rescue_reply, encode_rescue_reply
+from shardraft.wire.recovery import decode_rescue_reply, encode_rescue_reply
+from shardraft.wire.reports import decode_survey, encode_survey
 from shardraft.wire.schema import MALFORMED, data_list, items_bytes, load, open_message, pack_numbers, unpack_numbers
-from shardraft.wire.surveys import decode_survey, encode_survey
 from shardraft.wire.writes import decode_write_reply, encode_write_reply
 
 _FIXED_WORDS: Final = 32

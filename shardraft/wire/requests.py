@@ -18,9 +18,9 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.wire.changes import decode_changes_request, encode_changes_request
 from shardraft.wire.flat import FlatCodecs
 from shardraft.wire.reads import decode_read_request, encode_read_request
-from shardraft.wire.rescue import decode_rescue_request, encode_rescue_request
+from shardraft.wire.recovery import decode_rescue_request, encode_rescue_request
+from shardraft.wire.reports import decode_tell_map, encode_tell_map
 from shardraft.wire.schema import MALFORMED, data_list, load, open_message
-from shardraft.wire.surveys import decode_tell_map, encode_tell_map
 from shardraft.wire.writes import decode_write_request, pieces_of_write_request
 
 _FIXED_WORDS: Final = 24

@@ -114,7 +114,7 @@ def decode_shard_map(stored: bytes) -> ShardMap:
 def encode_machine_state(state: MachineState, home: int = 0) -> bytes:
     """The state with its sessions as columns: 36 bytes a session, 24 and one per operation a remembered result.
 
-    ``home`` is where a host keeps the shard's keys (``storage.homes``), 0 in copies.
+    ``home`` is where a host keeps the shard's keys (``storage.state.namespaces``), 0 in copies.
     """
     columns = _session_columns(state.sessions)
     fields = (state.membership, state.history, state.transactions, *attrs.astuple(columns))

@@ -9,8 +9,8 @@ from shardraft.admin.procedure import Send, ask
 from shardraft.errors import DeadlineExceeded, ShardraftError, Unavailable
 from shardraft.host.control.backups import APPLY_US_MAX
 from shardraft.requests.recovery import FetchRequest, RescueReply
-from shardraft.sim.cluster import Cluster
-from shardraft.sim.procedures import SimAdmin
+from shardraft.sim.operators.procedures import SimAdmin
+from tests.sim.cluster import Cluster
 
 ENDPOINTS = [f"node{host}:7000" for host in (1, 2, 3)]
 

@@ -19,8 +19,8 @@ from shardraft.requests.splits import MeasureRequest
 from shardraft.shards.keyspace import slot_of
 from shardraft.shards.marks import MarkKind
 from shardraft.shards.splits import SHARDS_MAX
-from shardraft.sim.cluster import Cluster
-from shardraft.sim.procedures import SimAdmin
+from shardraft.sim.operators.procedures import SimAdmin
+from tests.sim.cluster import Cluster
 
 ENDPOINTS = [f"node{host}:7000" for host in (1, 2, 3)]
 

@@ -17,10 +17,10 @@ from shardraft.host.transactions.status import STUCK_US
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import StatusRequest
 from shardraft.requests.recovery import PAUSE_MS_MAX, FetchRequest, PauseRequest, RescueReply
-from shardraft.sim.cluster import Cluster
-from shardraft.sim.copies import StagedCopy
-from shardraft.sim.disaster import Aftermath
-from shardraft.sim.procedures import SimAdmin
+from shardraft.sim.operators.procedures import SimAdmin
+from shardraft.sim.scenarios.disaster import Aftermath
+from shardraft.sim.snapshots import StagedCopy
+from tests.sim.cluster import Cluster
 
 
 class Story:

@@ -4,7 +4,7 @@ import pytest
 
 from shardraft import testing
 from shardraft_router.blocking import LeaseLost, Put, open_router
-from shardraft_router.core.transaction_runs import SNAPSHOT_AFTER_LOSSES
+from shardraft_router.core.transactions.runs import SNAPSHOT_AFTER_LOSSES
 
 KEYS = [b"%d/account" % number for number in range(8)]
 

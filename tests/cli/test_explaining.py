@@ -67,6 +67,6 @@ async def test_one_silent_host_leaves_time_to_ask_the_others(monkeypatch: pytest
         return []
 
     async with serving() as server, open_router(server.endpoints) as router:
-        monkeypatch.setattr("shardraft_router.cluster_view.ask_hosts", ask)
+        monkeypatch.setattr("shardraft_router.runtime.cluster_view.ask_hosts", ask)
         await router.status(timeout_seconds=60)
     assert deadlines[-1] - deadlines[0] > 10_000_000

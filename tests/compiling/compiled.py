@@ -136,7 +136,10 @@ def test_the_compiled_rooms_pass_their_tests() -> None:
     ran = run(["-m", "pytest", "-n", "2", *options, *tests])
     assert ran.returncode == 0, ran.stdout[-4000:]
     # A roster that is compiled takes no group of a test's own, so these tests fail, and what passed above was compiled.
-    assert run(["-m", "pytest", *options[:-2], "tests/host/test_roster.py"]).returncode == pytest.ExitCode.TESTS_FAILED
+    assert (
+        run(["-m", "pytest", *options[:-2], "tests/host/test_replica_hosts.py"]).returncode
+        == pytest.ExitCode.TESTS_FAILED
+    )
 
 
 def test_frozen_values_stay_frozen() -> None:

@@ -18,11 +18,11 @@ from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Stored
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
 from shardraft.shards.shard_map import Partitioning, ShardMap
-from tests.contracts.store_copies import StoreCopiesContract
 from tests.contracts.store_expiries import StoreExpiriesContract
 from tests.contracts.store_levels import StoreLevelsContract
 from tests.contracts.store_log import StoreLogContract
 from tests.contracts.store_replicas import StoreReplicasContract
+from tests.contracts.store_snapshots import StoreCopiesContract
 from tests.contracts.store_splits import StoreSplitsContract
 from tests.contracts.store_world import (
     CHUNK_BYTES,

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from shardraft.sim.cluster import Cluster
 from shardraft_router.core.machines.format import FORMAT
 from tests.machines.simulated import EVERY_TYPE, Copy, Table
+from tests.sim.cluster import Cluster
 
 
 @pytest.mark.parametrize("version", range(1, FORMAT + 1))

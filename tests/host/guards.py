@@ -4,8 +4,8 @@ from itertools import count
 from random import Random
 
 from shardraft.host.identity.guard import IdentityGuard, JoinPolicy
+from shardraft.host.identity.incarnations import MetStarts
 from shardraft.host.identity.record import IdentityRecord
-from shardraft.host.met_starts import MetStarts
 from shardraft.shards.founding import FRESH, Directory
 
 OURS = FRESH + b"a" * 15

@@ -12,8 +12,8 @@ from shardraft.kv.prefetch import PREFETCH_TURN_BYTES_MAX
 from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWED_BYTES_MAX
 from shardraft.requests import WriteReply
 from tests.host.cluster import Cluster, write_request
+from tests.host.test_disk_space import LOW, measure
 from tests.host.test_host import SHARD
-from tests.host.test_room import LOW, measure
 from tests.kv.replica import batch_of, delete, put
 from tests.kv.test_counters import add
 from tests.kv.test_expiry import expiring, keep

@@ -9,7 +9,7 @@ from shardraft.errors import CopyFailed
 from shardraft.host.events import CopyNotSpooled, CopySpooled
 from shardraft.host.snapshots.outbound import OutboundCopies
 from shardraft.host.turn import CopyImpossible, DropCopy, SpoolCopy
-from tests.host.test_outbound_copies import FIRST_ID, FOLLOWER, SECOND_US, Source, learner
+from tests.host.test_outbound_snapshots import FIRST_ID, FOLLOWER, SECOND_US, Source, learner
 
 
 def test_a_snapshot_that_cannot_be_made_fails_for_all_who_want_it_and_is_not_tried_at_once() -> None:

@@ -7,8 +7,8 @@ import pytest
 
 from shardraft.errors import ErrorCode, ProtocolError, Unavailable
 from shardraft.host.identity.guard import CONFLICT_SECONDS
+from shardraft.host.identity.incarnations import BARRED, Start
 from shardraft.host.identity.rejoin import plan_rejoin
-from shardraft.host.met_starts import BARRED, Start
 from shardraft.shards.founding import FOUNDERS_MAX, RESTORED, UPGRADED, is_complete
 from shardraft.shards.shard_map import HostPlace
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role, decode_hello, encode_hello

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from shardraft.host.load import HALF_SHARE_MIN, SAMPLES_MAX, Load
+from shardraft.host.splits.load import HALF_SHARE_MIN, SAMPLES_MAX, Load
 from shardraft.requests import Consistency, ReadRequest
 from shardraft.shards.keyspace import Partitioning
 from tests.host.cluster import Cluster, put_batch, write_request

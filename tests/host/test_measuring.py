@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.errors import InvalidArgument, NotLeader
-from shardraft.host.control.measuring import STEP_KEYS_MAX
+from shardraft.host.splits.measuring import STEP_KEYS_MAX
 from shardraft.kv.records import HEADER_BYTES
 from shardraft.requests.splits import MeasureRequest
 from shardraft.shards.boundaries import CANDIDATES_MAX, MiddleFinder, boundary_between

@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from shardraft.config import HostConfig, Limits, PlannerConfig
-from shardraft.host.control.measuring import HALF_SHARE_MIN, REST_PER_WALK
-from shardraft.host.control.sizes import REFRESH_US, REMEASURE_SHARE
 from shardraft.host.events import DiskSpace
+from shardraft.host.splits.measuring import HALF_SHARE_MIN, REST_PER_WALK
+from shardraft.host.splits.sizes import REFRESH_US, REMEASURE_SHARE
 from shardraft.kv.records import HEADER_BYTES
 from shardraft.kv.splits import CANCEL, SplitStep, encode_split_step
 from shardraft.placement.planner import describe, plan

@@ -25,7 +25,7 @@ from shardraft.gateway.routes import ROUTES
 from shardraft.host.turn import HostNote
 from shardraft.requests import error_texts
 from shardraft.server.event_names import EVENT_NAMES
-from shardraft.transport.notes import TransportNote
+from shardraft.transport.log_events import TransportNote
 from tests.dev_cluster import dev_cluster
 from tests.rules import ROOT
 

@@ -5,7 +5,7 @@ import pytest
 from shardraft.errors import ProtocolError
 from shardraft.requests.error_texts import is_cluster_mismatch
 from shardraft.transport.handshake import check_cluster
-from shardraft_router.core.founding import FoundingPin
+from shardraft_router.core.routing.founding import FoundingPin
 
 
 def test_a_different_cluster_id_is_a_mismatch():

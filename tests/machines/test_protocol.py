@@ -5,12 +5,12 @@ from itertools import count
 
 import pytest
 
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft_router import Compacted, DeadlineExceeded, Diverged, InvalidArgument, Outdated, TooLarge, command
 from shardraft_router.core.freshness import Demand
 from tests.machines.simulated import EVERY_TYPE, KEYS, TIMEOUT_US, Copy, Table, stored
+from tests.sim.cluster import Cluster
 
 CLOCK = count()
 

@@ -15,8 +15,8 @@ from shardraft.local.certificates import certify_local_cluster
 from shardraft.local.layout import Wish, settle
 from shardraft.platform.processes import child_environment
 from shardraft.tls.credentials import Credentials
-from shardraft_router import waiting_trio
-from shardraft_router.event_loops import AsyncioWaiting, waiting_here
+from shardraft_router.runtime import waiting_trio
+from shardraft_router.runtime.event_loops import AsyncioWaiting, waiting_here
 from tests.dev_cluster import SHARDRAFT, dev_cluster
 from tests.platform.imitation import run_at_startup
 from tests.router import test_waiting

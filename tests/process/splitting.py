@@ -14,7 +14,7 @@ from shardraft.errors import LockHeld
 from shardraft.placement.planner import plan
 from shardraft.placement.state import state_of
 from shardraft_router import Stale, open_router
-from shardraft_router.core.polling import Poller
+from shardraft_router.core.watches.polling import Poller
 from tests.eventually import eventually, eventually_async
 from tests.process.cluster import process_cluster
 from tests.process.test_growing import Operator

@@ -60,7 +60,7 @@ async def lose_and_keep_the_error(router, lease):
 @pytest.mark.parametrize("body", [lose, lose_quietly, lose_in_another_task, lose_and_keep_the_error])
 async def test_a_lost_lease_stops_its_body_once_and_cleanup_runs(router, body, monkeypatch):
     limit = 0.01 if body is lose_and_keep_the_error else LONG
-    monkeypatch.setattr("shardraft_router.lease_scopes.CLEANUP_SECONDS_MAX", limit)
+    monkeypatch.setattr("shardraft_router.runtime.lease_scopes.CLEANUP_SECONDS_MAX", limit)
     cleaned = []
 
     async def hold():

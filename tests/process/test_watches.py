@@ -29,9 +29,9 @@ from shardraft_router import (
     Unavailable,
     Watch,
     blocking,
-    driver,
     open_router,
 )
+from shardraft_router.runtime import driver
 
 pytestmark = pytest.mark.anyio
 

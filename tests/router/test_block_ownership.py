@@ -2,7 +2,7 @@
 
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 
-from shardraft_router.block_ownership import block_stays_in_task
+from shardraft_router.runtime.block_ownership import block_stays_in_task
 
 
 class Expect(nullcontext):

@@ -12,9 +12,9 @@ import anyio
 import pytest
 from anyio.abc import SocketAttribute, SocketStream
 
-from shardraft_router.async_driver import Outbox
-from shardraft_router.event_loops import RECEIVE_BYTES, Channel, waiting_here
-from shardraft_router.waiting import Signal
+from shardraft_router.runtime.async_driver import Outbox
+from shardraft_router.runtime.event_loops import RECEIVE_BYTES, Channel, waiting_here
+from shardraft_router.runtime.waiting import Signal
 from tests.router.server import has_arrived
 
 pytestmark = pytest.mark.anyio

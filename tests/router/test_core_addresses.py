@@ -8,7 +8,7 @@ from shardraft.cli.explaining import what_is_missing, why_unavailable
 from shardraft.requests import LearnerPlace, MapRequest, StatusRequest
 from shardraft.shards.shard_map import HostPlace, ShardMap
 from shardraft_router import HostUnreachable
-from shardraft_router.cluster_view import address_problem
+from shardraft_router.runtime.cluster_view import address_problem
 from tests.router.cluster import CLUSTER_ID, FakeCluster, World, at, learner_at
 
 SERVICE = "service:7000"

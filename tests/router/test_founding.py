@@ -5,8 +5,8 @@ import pytest
 from shardraft.errors import InvalidArgument, ProtocolError
 from shardraft.shards.founding import UPGRADED
 from shardraft.shards.keyspace import KeyRange
-from shardraft_router.core.founding import FoundingPin
-from shardraft_router.core.positions import WatchPosition, decode_token, encode_token
+from shardraft_router.core.routing.founding import FoundingPin
+from shardraft_router.core.watches.positions import WatchPosition, decode_token, encode_token
 from tests.host.guards import OTHER, OURS
 
 

@@ -22,7 +22,7 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft_router import Router, open_router
-from shardraft_router.async_driver import AsyncConnection
+from shardraft_router.runtime.async_driver import AsyncConnection
 from tests.router.server import FakeServer, serving
 
 

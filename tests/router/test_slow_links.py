@@ -15,10 +15,10 @@ from shardraft.wire.client import CapnpBatchCodec, decode_request, encode_reply
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HelloReply, decode_hello, encode_hello_reply
 from shardraft_router import Router
-from shardraft_router.async_driver import AsyncDriver
 from shardraft_router.core import RouterLimits
-from shardraft_router.dispatcher import now_us
-from shardraft_router.driver import Settings
+from shardraft_router.runtime.async_driver import AsyncDriver
+from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.runtime.driver import Settings
 from tests.router.cluster import CLUSTER_ID, FakeCluster
 from tests.router.server import has_arrived
 
@@ -69,8 +69,8 @@ class Client:
 
     def __init__(self, host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
         self.passed_us = 0
-        monkeypatch.setattr("shardraft_router.driver.now_us", lambda: now_us() + self.passed_us)
-        monkeypatch.setattr("shardraft_router.async_driver.now_us", lambda: now_us() + self.passed_us)
+        monkeypatch.setattr("shardraft_router.runtime.driver.now_us", lambda: now_us() + self.passed_us)
+        monkeypatch.setattr("shardraft_router.runtime.async_driver.now_us", lambda: now_us() + self.passed_us)
         self.driver = AsyncDriver(Settings((host.endpoint,), timeout_seconds=60, in_flight_max=8))
         self.driver.open()
         self.router = Router(self.driver)

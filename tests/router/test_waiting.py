@@ -9,8 +9,8 @@ import anyio
 import pytest
 import trio
 
-from shardraft_router.event_loops import waiting_here
-from shardraft_router.waiting import Signal, Waiting
+from shardraft_router.runtime.event_loops import waiting_here
+from shardraft_router.runtime.waiting import Signal, Waiting
 
 pytestmark = pytest.mark.anyio
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from shardraft.errors import ErrorCode, ProtocolError, StorageError
-from shardraft.host.met_starts import Start
+from shardraft.host.identity.incarnations import Start
 from shardraft.server.peer_book import PeerBook
 
 MET = Start(5, 77)

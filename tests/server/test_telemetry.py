@@ -20,7 +20,7 @@ from shardraft.server.telemetry import (
     Telemetry,
     log_to_stderr,
 )
-from shardraft.transport.notes import ConnectFailed, ConnectionRefused, HandlerFailed
+from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed
 from shardraft.types import Member, Membership
 
 Captured = pytest.CaptureFixture[str]

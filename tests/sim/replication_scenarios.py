@@ -5,7 +5,7 @@ nothing from ``tests``.
 """
 
 from shardraft.config import HostConfig, RaftConfig
-from shardraft.sim.cluster import Cluster
+from tests.sim.cluster import Cluster
 
 
 def a_probe_ends_before_a_divergent_tail(seed):

@@ -20,11 +20,11 @@ from shardraft.requests.splits import RecordSplitRequest
 from shardraft.shards.lineage import SMALL_GAP
 from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import Split, encode_splits
-from shardraft.sim.cluster import Cluster
-from shardraft.sim.copies import StagedCopy
-from shardraft.sim.disaster import Aftermath
 from shardraft.sim.failure import SimulationFailure
-from shardraft.sim.procedures import SimAdmin
+from shardraft.sim.operators.procedures import SimAdmin
+from shardraft.sim.scenarios.disaster import Aftermath
+from shardraft.sim.snapshots import StagedCopy
+from tests.sim.cluster import Cluster
 
 SCENARIOS = {}
 PARENT, CHILD = 1, 2

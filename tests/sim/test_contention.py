@@ -4,12 +4,12 @@ from functools import partial
 
 import pytest
 
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
-from shardraft.sim.transactions import SimTransaction, simulated_work
+from shardraft.sim.workloads.transactions import SimTransaction, simulated_work
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.transaction_runs import TURN_US_MAX, TURN_US_MIN
+from shardraft_router.core.transactions.runs import TURN_US_MAX, TURN_US_MIN
+from tests.sim.cluster import Cluster
 
 KEY = b"{a}/count"
 

@@ -6,12 +6,12 @@ import pytest
 
 from shardraft.errors import InvalidArgument, LeaseLost
 from shardraft.kv.commands import ANY_REVISION, PUT, PUT_EXPIRING, with_ttl
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.locks import Claim
+from shardraft_router.core.locks.claims import Claim
+from tests.sim.cluster import Cluster
 
 
 def with_a_key(ttl_ms: int, hosts: int = 3) -> tuple[Cluster, float]:

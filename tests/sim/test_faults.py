@@ -9,15 +9,15 @@ import pytest
 
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import StorageError
-from shardraft.host.met_starts import MetStarts, Start
+from shardraft.host.identity.incarnations import MetStarts, Start
 from shardraft.raft.entry import EntryKind, decode_entry, encode_entry
 from shardraft.raft.group import Group
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.crash_points import OF_A_COPY, CrashPoint, Point
 from shardraft.sim.report import REFUSED, STOPPED
 from shardraft.sim.store import COPY_NONCES, SimStore
 from shardraft.types import HostId, ShardId
+from tests.sim.cluster import Cluster
 
 SMALL_LOG = HostConfig(limits=Limits(log_bytes_max=3_000, log_held_bytes_max=6_000, flush_age_ms_max=100))
 

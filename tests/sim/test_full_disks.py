@@ -7,10 +7,10 @@ import attrs
 from shardraft.config import HostConfig, Limits, RaftConfig
 from shardraft.errors import DeadlineExceeded, Overloaded
 from shardraft.host.events import DiskSpace
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.types import HostId
+from tests.sim.cluster import Cluster
 
 LIMITS = Limits(
     flush_age_ms_max=200,

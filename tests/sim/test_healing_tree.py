@@ -7,13 +7,13 @@ from collections import Counter
 import pytest
 
 from shardraft.config import HostConfig, Limits, RaftConfig
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.faults.parents import KINDS, is_following, read_at, sources_of
 from shardraft.sim.network import LinkQuality, both_ways
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
-from shardraft.sim.workload import WorkloadOptions
+from shardraft.sim.workloads.keys import WorkloadOptions
 from shardraft.types import HostId
+from tests.sim.cluster import Cluster
 
 BRANCHES = {101: (1, 2), 102: (2, 1), 103: (101, 102), 104: (102, 101), 105: (103, 104)}
 """Two learners in the first tier, two in the second, and a leaf, each with its parents."""

@@ -8,13 +8,13 @@ import pytest
 from shardraft.admin.health import health_of
 from shardraft.admin.view import view_of
 from shardraft.config import HostConfig, Limits, RaftConfig
-from shardraft.host.reads.history import PIN_US
+from shardraft.host.watches.history import PIN_US
 from shardraft.requests import Readiness, SnapshotRequest, StatusRequest
-from shardraft.sim.cluster import Cluster
+from shardraft.sim.operators.probes import Probes
 from shardraft.sim.options import SimulationOptions
-from shardraft.sim.probes import Probes
 from shardraft.sim.run import simulate
 from shardraft.sim.world import World
+from tests.sim.cluster import Cluster
 from tests.sim.test_watch_stories import take, watch
 
 SLOW_SNAPSHOTS = HostConfig(limits=Limits(copy_bytes_per_second_max=10_000, ready_grace_ms=2_000))

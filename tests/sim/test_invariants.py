@@ -25,13 +25,13 @@ from shardraft.raft.messages import (
     RequestVoteReply,
 )
 from shardraft.raft.ready import BecameLeader, HardState, LogWrite, Ready
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import Simulation, run_seed
 from shardraft.sim.store import SimStore
 from shardraft.sim.world import World
 from shardraft.types import HostId
+from tests.sim.cluster import Cluster
 
 
 @pytest.fixture

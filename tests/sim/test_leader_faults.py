@@ -6,10 +6,10 @@ import pytest
 
 from shardraft.config import HostConfig, RaftConfig
 from shardraft.raft.read_index import Lease
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import Simulation
+from tests.sim.cluster import Cluster
 
 WITH_LEASES = HostConfig(raft=RaftConfig(lease_ms=400))
 

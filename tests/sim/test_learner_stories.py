@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from shardraft.config import HostConfig, Limits
-from shardraft.sim.cluster import Cluster
 from shardraft.types import HostId
+from tests.sim.cluster import Cluster
 
 LEAVES_SECONDS = Limits().parent_lacks_ms_max / 1000
 

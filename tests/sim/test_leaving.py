@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from shardraft.config import HostConfig, RaftConfig
 from shardraft.host.events import StopAsked
-from shardraft.sim.cluster import Cluster
+from tests.sim.cluster import Cluster
 
 LEASES = HostConfig(raft=RaftConfig(lease_ms=400))
 HAND_OVER_MS_MAX = 50

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from shardraft.config import HostConfig, Limits
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.faults.links import LinkFaults
 from shardraft.sim.faults.schedule import name_of
 from shardraft.sim.network import Direction, LinkQuality, both_ways
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import Simulation
+from tests.sim.cluster import Cluster
 from tests.sim.soak import LINKS
 
 LEARNER = 101

@@ -6,13 +6,13 @@ import pytest
 
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import ChangesRequest, Consistency
-from shardraft.sim.cluster import Cluster
-from shardraft.sim.disaster import Aftermath, Disaster
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
+from shardraft.sim.scenarios.disaster import Aftermath, Disaster
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import Demand, decode_token
-from shardraft_router.core.local_replica import ReplicaOptions
+from shardraft_router.core.watches.local_replica import ReplicaOptions
+from tests.sim.cluster import Cluster
 from tests.sim.test_watch_stories import LEARNER, SHORT_LOG, cut_logs, requests_to, take, watch
 
 ONE_SECOND = Demand(1_000_000)

@@ -6,14 +6,14 @@ import pytest
 
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import InvalidArgument, LockHeld
-from shardraft.host.reads import lock_queues
+from shardraft.host import lock_queues
 from shardraft.requests import LockRequest, ScanRequest
 from shardraft.requests.locks import HOLDER_NAME_BYTES_MAX
-from shardraft.sim.cluster import Cluster
-from shardraft.sim.locks import refuse_lock_requests
 from shardraft.sim.network import LinkQuality
+from shardraft.sim.workloads.locks import refuse_lock_requests
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
+from tests.sim.cluster import Cluster
 from tests.sim.test_watch_stories import requests_to
 
 

@@ -7,11 +7,11 @@ import pytest
 
 from shardraft.host.events import PeerFrameReceived
 from shardraft.raft.messages import Heartbeat
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.peers import PeerLinks
 from shardraft.sim.store import COPY_NONCES, SimStore
 from shardraft.types import HostId
+from tests.sim.cluster import Cluster
 from tests.sim.test_faults import SMALL_LOG, Make, fill
 
 

@@ -7,8 +7,8 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.requests import ErrorReply
-from shardraft.sim.cluster import Cluster
 from shardraft.types import HostId
+from tests.sim.cluster import Cluster
 from tests.sim.test_stories import SMALL_LOG, fill
 
 ELECTION_TIMEOUT_SECONDS = 1.0

@@ -10,12 +10,12 @@ from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.log import Configurations
 from shardraft.raft.membership import UNKNOWN, majority_index
 from shardraft.raft.ready import LogWrite
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.network import LinkQuality
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import Simulation
 from shardraft.types import HostId, Index, ReplicaId, Term
+from tests.sim.cluster import Cluster
 
 
 @pytest.fixture

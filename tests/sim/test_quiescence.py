@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from shardraft.sim.cluster import Cluster
 from shardraft.types import HostId, ShardId, Term
+from tests.sim.cluster import Cluster
 
 SHARDS = 40
 

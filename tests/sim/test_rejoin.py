@@ -7,7 +7,7 @@ import pytest
 
 from shardraft.requests.placement import MoveRequest
 from shardraft.shards.shard_map import HostPlace, ShardMap
-from shardraft.sim.enrollment import EnrollingHosts
+from shardraft.sim.scenarios.enrollment import EnrollingHosts
 
 
 def hosts_of(count, shards):

@@ -3,13 +3,13 @@
 import pytest
 
 from shardraft.errors import DeadlineExceeded
-from shardraft.host import reservations
+from shardraft.host.transactions import reservations
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import ReserveRequest
 from shardraft.requests.reservations import RESERVATION_MS_MAX
-from shardraft.sim.cluster import Cluster
-from shardraft.sim.transactions import SimTransaction, simulated_work
+from shardraft.sim.workloads.transactions import SimTransaction, simulated_work
 from shardraft_router.core import RouterLimits
+from tests.sim.cluster import Cluster
 from tests.sim.test_contention import KEY, finish, increment, start
 
 

@@ -11,12 +11,12 @@ from shardraft.errors import Conflict, DeadlineExceeded
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT
 from shardraft.requests import Consistency
 from shardraft.requests.error_texts import KEY_HELD
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.disk import LOG_COMMIT_US
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.blocked_calls import PROBES_MAX, RETRY_US
 from shardraft_router.core.freshness import UNKNOWN_INDEX, Demand, decode_token
-from shardraft_router.core.transaction_runs import SNAPSHOT_AFTER_LOSSES
+from shardraft_router.core.transactions.blocked_calls import PROBES_MAX, RETRY_US
+from shardraft_router.core.transactions.runs import SNAPSHOT_AFTER_LOSSES
+from tests.sim.cluster import Cluster
 from tests.sim.test_contention import finish, start
 from tests.sim.test_reservations import cost_per_commit, repeat, routers
 

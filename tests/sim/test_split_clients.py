@@ -8,14 +8,14 @@ from shardraft.kv.commands import ABSENT, ANY_REVISION, PUT
 from shardraft.requests import Consistency, MapRequest, ReadRequest, ScanRequest
 from shardraft.requests.reservations import ReserveRequest
 from shardraft.shards.keyspace import KeyRange
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.network import LinkQuality
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import Demand, decode_token
-from shardraft_router.core.local_replica import ReplicaOptions
+from shardraft_router.core.watches.local_replica import ReplicaOptions
+from tests.sim.cluster import Cluster
 
 QUARTER, MIDDLE, THREE_QUARTERS = b"\x01\x00", b"\x02\x00", b"\x03\x00"
 CAUSAL = Demand(is_causal=True)

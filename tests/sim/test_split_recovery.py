@@ -21,12 +21,12 @@ from shardraft.raft.entry import EntryKind
 from shardraft.requests.placement import TellMapRequest
 from shardraft.requests.recovery import HoldSplitsRequest
 from shardraft.shards.marks import MarkKind
-from shardraft.sim.cluster import Cluster
-from shardraft.sim.disaster import Aftermath
+from shardraft.sim.operators.procedures import SimAdmin
 from shardraft.sim.options import SimulationOptions
-from shardraft.sim.procedures import SimAdmin
 from shardraft.sim.run import simulate
+from shardraft.sim.scenarios.disaster import Aftermath
 from tests.kv.replica import batch_of, put
+from tests.sim.cluster import Cluster
 from tests.sim.split_scenarios import CHILD, PARENT, WALL_US, Rescue, before_each_request, lose_with_an_unconfirmed_end
 
 # Backups.

@@ -5,9 +5,9 @@ from __future__ import annotations
 from shardraft.config import HostConfig, Limits, RaftConfig
 from shardraft.errors import DeadlineExceeded
 from shardraft.kv.commands import ANY_REVISION, PUT
-from shardraft.sim.cluster import Cluster
 from shardraft.types import HostId, Index
 from shardraft_router.core import RouterLimits
+from tests.sim.cluster import Cluster
 
 ELECTION_TIMEOUT_SECONDS = 1.0
 SMALL_LOG = HostConfig(limits=Limits(log_bytes_max=3_000, log_held_bytes_max=6_000, flush_age_ms_max=100))

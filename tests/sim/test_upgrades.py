@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardraft.sim.faults.programs import BARRED, TAKEN_BACK, UPGRADED
+from shardraft.sim.faults.upgrades import BARRED, TAKEN_BACK, UPGRADED
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 

@@ -11,11 +11,11 @@ from shardraft.errors import Compacted, InvalidArgument, Unavailable
 from shardraft.host.events import RequestReceived
 from shardraft.requests import ChangesRequest, Consistency, ScanRequest
 from shardraft.shards.keyspace import prefix_range
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.cohorts import Watcher
+from shardraft_router.core.watches.cohorts import Watcher
+from tests.sim.cluster import Cluster
 
 LEARNER = 101
 SHORT_LOG = HostConfig(limits=Limits(log_bytes_max=2_000, log_held_bytes_max=2_000, flush_age_ms_max=20))

@@ -15,13 +15,13 @@ from shardraft.host.transactions.messages import Vote, decode_items, encode_item
 from shardraft.kv.commands import ABSENT, ANY_REVISION, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
 from shardraft.requests import Consistency, SnapshotRequest
-from shardraft.sim.backups import BackupOperator
 from shardraft.sim.checks.transactions import TransactionHistory
-from shardraft.sim.cluster import Cluster
 from shardraft.sim.faults.transactions import carries
 from shardraft.sim.network import LinkQuality
+from shardraft.sim.operators.backups import BackupOperator
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.calls import PageCall
+from tests.sim.cluster import Cluster
 
 SCENARIOS = {}
 PARTICIPANT_HOST = 4

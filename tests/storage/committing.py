@@ -17,8 +17,8 @@ from shardraft.host.turn import LogBatch
 from shardraft.kv.commands import Stored
 from shardraft.kv.records import Record, revision_in
 from shardraft.raft.ready import HardState, LogWrite
-from shardraft.storage import state as state_module
-from shardraft.storage.runs import Leaf
+from shardraft.storage.state import writing as state_module
+from shardraft.storage.state.runs import Leaf
 from shardraft.storage.store import open_store
 from shardraft.types import Index
 from tests.contracts.store_world import entry, flush, state_at

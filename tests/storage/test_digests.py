@@ -12,7 +12,7 @@ from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Stored
 from shardraft.kv.records import encode_record
 from shardraft.storage.layout import RUNS_KEY, shard_key
-from shardraft.storage.pages import check_pages
+from shardraft.storage.state.pages import check_pages
 from shardraft.wire.stored import encode_machine_state
 from tests.contracts.store_world import SHARD_MAP, flush, image_of, scanned, state_at
 from tests.storage.test_hidden_keys import PAGE_BYTES, rest
@@ -41,7 +41,7 @@ def put_behind_its_back(store, key, stored):
 @pytest.mark.parametrize("in_runs", [False, True])
 def test_no_dropped_write_of_a_page_brings_back_older_values(disk_world, monkeypatch, in_runs):
     """LMDB uses a few pages in turn, so what stays in place is often an earlier version of the same page."""
-    monkeypatch.setattr("shardraft.storage.state.SMALL_FLUSH_RECORDS_MAX", 10 if in_runs else 100)
+    monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 10 if in_runs else 100)
     store = begun(disk_world)
     path = store.directory / "state" / "data.mdb"
     noticed = 0
@@ -89,7 +89,7 @@ def test_digests_say_up_to_which_index_they_hold(disk_world):
 
 
 def test_a_lost_list_of_runs_is_noticed(disk_world, monkeypatch):
-    monkeypatch.setattr("shardraft.storage.state.SMALL_FLUSH_RECORDS_MAX", 10)
+    monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 10)
     store = begun(disk_world)
     write_all(store, 1)
     with store._state.writing() as transaction:
@@ -100,7 +100,7 @@ def test_a_lost_list_of_runs_is_noticed(disk_world, monkeypatch):
 
 def test_a_host_that_never_rests_checks_old_runs_before_it_merges_them(disk_world, monkeypatch):
     for name, value in (("SMALL_FLUSH_RECORDS_MAX", 10), ("MERGED_RUNS", 2), ("CACHED_SECONDS", -1)):
-        monkeypatch.setattr(f"shardraft.storage.state.{name}", value)
+        monkeypatch.setattr(f"shardraft.storage.state.writing.{name}", value)
     store = begun(disk_world)
     write_all(store, 1)
     with store._state.writing() as transaction:
@@ -113,11 +113,11 @@ def test_a_host_that_never_rests_checks_old_runs_before_it_merges_them(disk_worl
 def test_a_run_that_lost_its_rows_is_not_copied(disk_world, monkeypatch, was_copied):
     store = begun(disk_world)
     write_all(store, 1)
-    monkeypatch.setattr("shardraft.storage.state.SMALL_FLUSH_RECORDS_MAX", 10)
+    monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 10)
     write_all(store, 2)
     if was_copied:
         store.spool_copy(1, 1)
-        monkeypatch.setattr("shardraft.storage.reading.CACHED_SECONDS", -1)
+        monkeypatch.setattr("shardraft.storage.state.reading.CACHED_SECONDS", -1)
     with store._state.writing() as transaction:
         transaction.drop(store._state._run_databases[0], delete=False)
     with pytest.raises(StorageError, match="a run of flushed keys is damaged"):
@@ -138,7 +138,7 @@ def test_digests_are_made_anew_after_a_program_that_keeps_none(disk_world, monke
     store = begun(disk_world)
     write_all(store, 1)
     with monkeypatch.context() as older:
-        older.delattr("shardraft.storage.state.StateEnvironment.write_identity")
+        older.delattr("shardraft.storage.state.writing.StateEnvironment.write_identity")
         store = disk_world.reopen(store)
     put_behind_its_back(store, b"a", Stored(2, b"by the older program"))
     store = disk_world.reopen(store)
@@ -149,7 +149,7 @@ def test_digests_are_made_anew_after_a_program_that_keeps_none(disk_world, monke
 
 
 def test_a_replica_that_is_cut_out_of_a_run_leaves_it_whole(disk_world, monkeypatch):
-    monkeypatch.setattr("shardraft.storage.state.SMALL_FLUSH_RECORDS_MAX", 10)
+    monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 10)
     store = begun(disk_world, 0)
     write_all(store, 1)
     flush(store, state_at(2, 1), {b"z": Stored(1, b"stays")})
@@ -159,8 +159,8 @@ def test_a_replica_that_is_cut_out_of_a_run_leaves_it_whole(disk_world, monkeypa
 
 
 def test_large_values_are_swept_by_their_size(disk_world, monkeypatch):
-    monkeypatch.setattr("shardraft.storage.digests.STEP_BYTES_MAX", 1000)
-    monkeypatch.setattr("shardraft.storage.digests.DELETED_BYTES_MAX", 2000)
+    monkeypatch.setattr("shardraft.storage.state.digests.STEP_BYTES_MAX", 1000)
+    monkeypatch.setattr("shardraft.storage.state.digests.DELETED_BYTES_MAX", 2000)
     store = begun(disk_world)
     write_all(store, 1)
     store.remove_replica(1, 1)
@@ -171,8 +171,8 @@ def test_large_values_are_swept_by_their_size(disk_world, monkeypatch):
 def test_digests_follow_whatever_is_written_also_during_an_audit(disk_world, monkeypatch, seed):
     for name, value in (("state.SMALL_FLUSH_RECORDS", 20), ("state.MERGE_RECORDS", 16), ("digests.STEP_ROWS", 25)):
         monkeypatch.setattr(f"shardraft.storage.{name}_MAX", value)
-    monkeypatch.setattr("shardraft.storage.scrubbing.SECONDS_BETWEEN", 0)
-    monkeypatch.setattr("shardraft.storage.pages._SORTED_PAGES_MAX", 3)
+    monkeypatch.setattr("shardraft.storage.state.scrubbing.SECONDS_BETWEEN", 0)
+    monkeypatch.setattr("shardraft.storage.state.pages._SORTED_PAGES_MAX", 3)
     draw, level = random.Random(seed), seed % 2
     store, audits = begun(disk_world, level), 0
     for index in range(1, 60):

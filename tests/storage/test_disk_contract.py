@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from shardraft.types import FEATURE_LEVEL
-from tests.contracts.store_copies import StoreCopiesContract
 from tests.contracts.store_replicas import StoreReplicasContract
+from tests.contracts.store_snapshots import StoreCopiesContract
 from tests.contracts.store_suite import StoreContract, StoreWorld
 from tests.storage.conftest import DiskWorld
 

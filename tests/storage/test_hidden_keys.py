@@ -14,8 +14,8 @@ import pytest
 from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.kv.commands import Stored
-from shardraft.storage.pages import check_pages
-from shardraft.storage.scrubbing import CHECKED_BYTES_MAX
+from shardraft.storage.state.pages import check_pages
+from shardraft.storage.state.scrubbing import CHECKED_BYTES_MAX
 from shardraft.storage.store import DiskStore, shrink_state
 from tests.contracts.store_world import SHARD_MAP, flush, state_at
 from tests.storage.conftest import DiskWorld, flip_everywhere
@@ -219,7 +219,7 @@ def test_no_page_that_lmdb_wrote_is_taken_for_damaged(tmp_path: Path, seed: int)
 
 
 def test_the_changed_key_of_a_large_value_is_not_absent(disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardraft.storage.scrubbing.REMEMBERED_MAX", 1)
+    monkeypatch.setattr("shardraft.storage.state.scrubbing.REMEMBERED_MAX", 1)
     store, _, _ = rewritten(disk_world)
     large = Stored(3, bytes(CHECKED_BYTES_MAX))
     flush(store, state_at(1, 0, 0), {b"j/huge": large, b"j/large": large}, number=3)

@@ -13,9 +13,9 @@ import pytest
 from shardraft.errors import CopyFailed
 from shardraft.kv.commands import BatchResult, Stored
 from shardraft.kv.machine import SessionRecord
-from shardraft.storage import state as state_module
 from shardraft.storage.directory import DataDirectory
-from shardraft.storage.state import TRANSACTION_BYTES_MAX, StateEnvironment
+from shardraft.storage.state import writing as state_module
+from shardraft.storage.state.writing import TRANSACTION_BYTES_MAX, StateEnvironment
 from shardraft.storage.store import DiskStore
 from tests.contracts.store_world import SHARD_MAP, flush, scanned, send_copy, state_at
 from tests.storage.conftest import DiskWorld
@@ -71,7 +71,7 @@ def test_a_crash_before_the_last_transaction_leaves_the_old_state(
 ) -> None:
     """It strikes after each transaction in turn."""
     monkeypatch.setattr(state_module, "TRANSACTION_BYTES_MAX", 1000)
-    monkeypatch.setattr("shardraft.storage.incoming.TRANSACTION_BYTES_MAX", 1000)
+    monkeypatch.setattr("shardraft.storage.snapshots.incoming.TRANSACTION_BYTES_MAX", 1000)
     monkeypatch.setattr(state_module, "_SLICE_BYTES", 500)
     source = store_with(disk_world, NEW, 9)
     target = store_with(disk_world, OLD, 3, level)

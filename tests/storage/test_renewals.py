@@ -11,7 +11,7 @@ from shardraft.kv.commands import Expiring
 from shardraft.kv.expiries import EXPIRY_BUDGET
 from shardraft.kv.machine import Machine
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX
-from shardraft.storage.reading import EXPIRIES
+from shardraft.storage.state.reading import EXPIRIES
 from tests.contracts.store_world import SHARD_MAP, recovered, scanned, send_copy, started
 from tests.kv.replica import LIMITS, batch_of, delete, put
 from tests.kv.test_expiry import expiring, keep

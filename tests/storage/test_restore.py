@@ -22,7 +22,7 @@ from shardraft.shards.splits import Split
 from shardraft.storage.backup_file import Backup, BackupFile, read_backup
 from shardraft.storage.identity import create_data_directory
 from shardraft.storage.restore import TICKET_SECONDS_MAX, Restore, finish
-from shardraft.storage.state import SMALL_FLUSH_RECORDS_MAX
+from shardraft.storage.state.writing import SMALL_FLUSH_RECORDS_MAX
 from shardraft.storage.store import DiskStore, open_store, shrink_state
 
 HOSTS = (HostPlace(1, "127.0.0.1:1"),)

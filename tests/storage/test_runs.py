@@ -11,12 +11,12 @@ import pytest
 from shardraft.errors import StorageError
 from shardraft.kv.commands import Stored
 from shardraft.kv.records import decode_record
-from shardraft.storage import digests, reading
-from shardraft.storage import runs as runs_module
-from shardraft.storage import state as state_module
 from shardraft.storage.layout import are_former_runs, decode_runs, encode_runs, shard_key
 from shardraft.storage.pacing import Pace
-from shardraft.storage.runs import MERGED_RUNS, RUNS_MAX, leaves_of, newest_rows, next_rows
+from shardraft.storage.state import digests, reading
+from shardraft.storage.state import runs as runs_module
+from shardraft.storage.state import writing as state_module
+from shardraft.storage.state.runs import MERGED_RUNS, RUNS_MAX, leaves_of, newest_rows, next_rows
 from shardraft.storage.store import DiskStore
 from shardraft.storage.verify import DATABASES_MAX, read_environment
 from tests.contracts.store_world import SHARD_MAP, flush, image_of, scanned, state_at

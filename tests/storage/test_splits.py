@@ -9,8 +9,8 @@ from shardraft.kv.commands import Expiring
 from shardraft.kv.expiries import EXPIRY_BUDGET, SKIPPED_ROWS_MAX
 from shardraft.kv.machine import Machine
 from shardraft.kv.renewals import Renewal
-from shardraft.storage import reading
 from shardraft.storage.layout import EXPIRY_KEY, SHARD_KEY
+from shardraft.storage.state import reading
 from tests.contracts.store_splits import CHILD, HIGH, LOW, PARENT, assert_holds, prepare_split, split
 from tests.contracts.store_world import SHARD_MAP, flush, image_of, send_copy, started
 

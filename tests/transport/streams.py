@@ -12,7 +12,7 @@ from shardraft.config import Limits, TransportConfig
 from shardraft.requests import StatusRequest
 from shardraft.transport.connection import Connection
 from shardraft.transport.listener import Handler, Listener
-from shardraft.transport.notes import TransportNote
+from shardraft.transport.log_events import TransportNote
 from shardraft.wire.client import encode_request
 from shardraft.wire.hello import Hello, HelloReply, Role, decode_hello_reply, encode_hello
 

@@ -15,7 +15,7 @@ from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.transport.connection import Connection
 from shardraft.transport.dialer import Dialer
 from shardraft.transport.handshake import shake_hands_as_server
-from shardraft.transport.notes import ConnectFailed, ConnectionRefused, HandlerFailed, TransportNote
+from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed, TransportNote
 from shardraft.types import Endpoint
 from shardraft.wire.hello import Hello, HelloReply, Role
 from tests.transport.streams import CLUSTER, FRAMES, TIMING, RoomForAll, admit_everybody, connection_over

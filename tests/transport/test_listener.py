@@ -10,7 +10,7 @@ from shardraft.config import Limits, TransportConfig
 from shardraft.errors import DeadlineExceeded, ErrorCode, InvalidArgument, ProtocolError, TooLarge
 from shardraft.requests import ErrorReply
 from shardraft.transport.connection import Connection
-from shardraft.transport.notes import ConnectionRefused, HandlerFailed
+from shardraft.transport.log_events import ConnectionRefused, HandlerFailed
 from shardraft.transport.sockets import bound_endpoint, check_listen_address, connect_tcp, open_listeners
 from shardraft.types import Endpoint
 from shardraft.wire.client import decode_reply

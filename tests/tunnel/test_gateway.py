@@ -18,7 +18,8 @@ from shardraft.cli.status import status_command
 from shardraft.gateway import Gateway, GatewayLimits
 from shardraft.requests import StatusReply
 from shardraft.types import Endpoint
-from shardraft_router import blocking, cluster_view, open_router
+from shardraft_router import blocking, open_router
+from shardraft_router.runtime import cluster_view
 from tests.eventually import eventually
 from tests.gateway.calling import Caller, answer_on, head, served
 

@@ -11,7 +11,7 @@ from shardraft.tunnel.urls import TunnelUrl
 from shardraft.tunnel.websocket import ServerWebSocket
 from shardraft.wire.client import decode_request, encode_reply
 from shardraft.wire.hello import HelloReply, encode_hello_reply
-from shardraft_router.dialing import Destinations
+from shardraft_router.runtime.dialing import Destinations
 from tests.router.cluster import CLUSTER_ID
 from tests.router.server import has_arrived
 from tests.router.test_slow_links import PIECE_BYTES, SILENCE_US, Client, Host

@@ -11,8 +11,8 @@ from shardraft.tunnel import websocket
 from shardraft.tunnel.allow_list import AllowList
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import Endpoint
-from shardraft_router.dialing import Destinations
 from shardraft_router.endpoints import parse_endpoints
+from shardraft_router.runtime.dialing import Destinations
 
 SIZES = (1, 7, 8, 125, 126, 127, 65_535, 65_536, 70_001)
 

@@ -21,9 +21,9 @@ from shardraft.wire.client import decode_reply
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
-from shardraft_router.dialing import Destination, Session
-from shardraft_router.dispatcher import now_us
-from shardraft_router.driver import CONNECT_SECONDS_MAX, RECEIVE_BYTES, why_failed
+from shardraft_router.runtime.dialing import Destination, Session
+from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.runtime.driver import CONNECT_SECONDS_MAX, RECEIVE_BYTES, why_failed
 
 if TYPE_CHECKING:
     from shardraft_router.blocking.driver import BlockingDriver

@@ -27,9 +27,9 @@ from shardraft.types import NEVER_US
 from shardraft_router.blocking.connection import PolledConnection
 from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.core import HostCall
-from shardraft_router.dispatcher import now_us
-from shardraft_router.driver import LOGGER, Driver, Settings
-from shardraft_router.waiting import Awaited, Child, Signal
+from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.runtime.driver import LOGGER, Driver, Settings
+from shardraft_router.runtime.waiting import Awaited, Child, Signal
 
 Result = TypeVar("Result")
 _Polled = dict[int, tuple[PolledConnection, object]]

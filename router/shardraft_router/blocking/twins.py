@@ -31,11 +31,11 @@ from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
 from shardraft_router.core.keys import Key
 from shardraft_router.core.machines.writer import STATE_BYTES_MAX
-from shardraft_router.driver import Settings
 from shardraft_router.endpoints import Certificates, find_credentials
 from shardraft_router.machine import CommandArguments, State
+from shardraft_router.runtime.driver import Settings
+from shardraft_router.runtime.waiting import Signal
 from shardraft_router.values import LINEARIZABLE
-from shardraft_router.waiting import Signal
 
 __all__ = ["open_router", "Router", "Admin", "Scan", "Watch", "Transaction", "Lease", "Registration", "Machine"]
 __all__ += ["Bucket", "BucketScan", "BucketTransaction", "BucketWatch", "Replica"]

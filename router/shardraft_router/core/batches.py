@@ -20,7 +20,7 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import SessionId, ShardId
 from shardraft_router.core.calls import AtomicCall, PutsCall, WriteCall, WriteGroup
 from shardraft_router.core.limits import RouterLimits
-from shardraft_router.core.links import Link
+from shardraft_router.core.routing.links import Link
 
 SESSION_BYTES: Final = 16
 NO_POSITIONS: Final[Sequence[int]] = ()

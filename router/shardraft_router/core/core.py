@@ -30,22 +30,22 @@ from shardraft_router.core.calls import (
 from shardraft_router.core.counters import AddCall, Additions
 from shardraft_router.core.exchange import Exchange, Output, expire_batch, expire_calls
 from shardraft_router.core.freshness import Demand, Freshness
-from shardraft_router.core.host_calls import HostAttempt, HostCalls, MapSource
 from shardraft_router.core.lanes import Lanes, to_routing_keys
 from shardraft_router.core.limits import Given, RouterLimits, check_key, check_keys, check_puts, check_value
-from shardraft_router.core.links import Attempt, Link, Links, LinkState
-from shardraft_router.core.local_replica import LocalReplica, ReplicaOptions
-from shardraft_router.core.lock_queries import LockQuery
-from shardraft_router.core.locks import Locks
+from shardraft_router.core.locks.claims import Locks
+from shardraft_router.core.locks.queries import LockQuery
 from shardraft_router.core.pacing import Pacing
-from shardraft_router.core.polling import PollAttempt
 from shardraft_router.core.reads import ReadWave
-from shardraft_router.core.replicas import Replicas
-from shardraft_router.core.reservations import ReserveAttempt
+from shardraft_router.core.routing.host_calls import HostAttempt, HostCalls, MapSource
+from shardraft_router.core.routing.links import Attempt, Link, Links, LinkState
+from shardraft_router.core.routing.replicas import Replicas
 from shardraft_router.core.scans import Scan, plan_scan, wanted_range
 from shardraft_router.core.tasks import CoreTasks
-from shardraft_router.core.transaction_runs import Transactions
-from shardraft_router.core.watches import Watches
+from shardraft_router.core.transactions.reservations import ReserveAttempt
+from shardraft_router.core.transactions.runs import Transactions
+from shardraft_router.core.watches.local_replica import LocalReplica, ReplicaOptions
+from shardraft_router.core.watches.polling import PollAttempt
+from shardraft_router.core.watches.start import Watches
 from shardraft_router.core.writes import WriteLane
 
 _DOUBT_US: Final = 50_000

@@ -30,8 +30,8 @@ from shardraft_router.core.batches import BatchCalls, FrozenBatch
 from shardraft_router.core.calls import AtomicCall, Call, Certainty, PutsCall, WriteCall
 from shardraft_router.core.freshness import Frontier
 from shardraft_router.core.limits import RouterLimits
-from shardraft_router.core.links import Attempt, Link
 from shardraft_router.core.pacing import Pace, Pacing
+from shardraft_router.core.routing.links import Attempt, Link
 
 Stray: TypeAlias = Call | FrozenBatch
 """What belongs to no shard until the shard map is known (again)."""

@@ -12,7 +12,7 @@ from shardraft.requests import Consistency
 from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import INTEGER_MAX, META_SHARD, Index, ShardId
-from shardraft_router.core.founding import FoundingPin, digests_differ
+from shardraft_router.core.routing.founding import FoundingPin, digests_differ
 
 UNKNOWN_INDEX: Final = INTEGER_MAX
 """The index of a write whose host was too old to tell it. Only a linearizable read is sure to see that."""

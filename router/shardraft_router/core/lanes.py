@@ -19,14 +19,14 @@ from shardraft_router.core.calls import (
     WriteCall,
     WriteGroup,
 )
-from shardraft_router.core.cross_shard import SnapshotLane, TransactionLane
 from shardraft_router.core.exchange import Exchange, Stray
 from shardraft_router.core.freshness import Demand, Freshness
-from shardraft_router.core.links import Links
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.reads import DemandLane, ReadLane, ReplicaLane, ReplicaTarget
-from shardraft_router.core.replicas import Replicas
-from shardraft_router.core.route import LeaderTarget, ShardRoute
+from shardraft_router.core.routing.links import Links
+from shardraft_router.core.routing.replicas import Replicas
+from shardraft_router.core.routing.route import LeaderTarget, ShardRoute
+from shardraft_router.core.transactions.cross_shard import SnapshotLane, TransactionLane
 from shardraft_router.core.writes import WriteLane
 
 

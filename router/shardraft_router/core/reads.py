@@ -18,15 +18,15 @@ from shardraft.errors import (
 from shardraft.requests import ClientReply, Consistency, ErrorReply, ReadReply, ReadRequest, ScanReply, ScanRequest
 from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import Index
-from shardraft_router.core.blocked_calls import PROBES_MAX, BlockedCalls, is_key_held
 from shardraft_router.core.calls import UNPROVED_US, PageCall, ReadCall, ReadGroup
 from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded, may_concern_one, refusal
-from shardraft_router.core.founding import digests_differ
 from shardraft_router.core.freshness import FOREIGN_TOKEN, UNKNOWN_INDEX, Demand
-from shardraft_router.core.links import Link
 from shardraft_router.core.pacing import Pace, Pacing
-from shardraft_router.core.replicas import DemandTarget, Replicas
-from shardraft_router.core.route import ShardRoute
+from shardraft_router.core.routing.founding import digests_differ
+from shardraft_router.core.routing.links import Link
+from shardraft_router.core.routing.replicas import DemandTarget, Replicas
+from shardraft_router.core.routing.route import ShardRoute
+from shardraft_router.core.transactions.blocked_calls import PROBES_MAX, BlockedCalls, is_key_held
 
 
 class ReadTarget(Protocol):

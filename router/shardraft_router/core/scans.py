@@ -20,7 +20,7 @@ from shardraft.types import NEVER_US, Revision
 from shardraft_router.core.calls import Call, PageCall, ReadGroup
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import Given, RouterLimits
-from shardraft_router.core.positions import seal, unseal
+from shardraft_router.core.watches.positions import seal, unseal
 
 Entry: TypeAlias = tuple[bytes, bytes]
 """A user's key and its value."""

@@ -32,7 +32,6 @@ from shardraft_router.core.batches import (
     singles,
     take_atomic_calls,
 )
-from shardraft_router.core.blocked_calls import PROBES_MAX, BlockedCalls, is_key_held
 from shardraft_router.core.calls import AtomicCall, PutsCall, Question, WriteCall
 from shardraft_router.core.counters import SumWrite
 from shardraft_router.core.exchange import (
@@ -46,9 +45,10 @@ from shardraft_router.core.exchange import (
     may_concern_one,
     refusal,
 )
-from shardraft_router.core.links import Link
 from shardraft_router.core.pacing import Pace
-from shardraft_router.core.route import LeaderTarget, ShardRoute
+from shardraft_router.core.routing.links import Link
+from shardraft_router.core.routing.route import LeaderTarget, ShardRoute
+from shardraft_router.core.transactions.blocked_calls import PROBES_MAX, BlockedCalls, is_key_held
 
 _LARGE_BYTES: Final = 64 << 10
 """A smaller batch is not what a slow link is busy with."""

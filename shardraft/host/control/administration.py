@@ -15,7 +15,7 @@ from shardraft.host.events import StopAsked
 from shardraft.host.flushing import Flushing
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.replica import Replica
-from shardraft.host.snapshots.transfers import Copying
+from shardraft.host.snapshots.service import Copying
 from shardraft.host.splits.guards import is_splitting
 from shardraft.host.voter import Voter, held_by_live_followers, live_followers
 from shardraft.learner.feed import Feed

@@ -15,7 +15,7 @@ from typing import Final
 import attrs
 
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError
-from shardraft.host.control.places import Places
+from shardraft.host.control.addresses import Places
 from shardraft.host.events import ChunkStaged, CopyInstalled, CopyNotStaged, CopyRejected
 from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox

@@ -11,8 +11,8 @@ import attrs
 
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.host.identity.founding import next_vote, supporters, with_new_ballot
+from shardraft.host.identity.incarnations import BARRED, MetStarts, Start
 from shardraft.host.identity.record import IdentityRecord
-from shardraft.host.met_starts import BARRED, MetStarts, Start
 from shardraft.requests.error_texts import DIFFERENT_CLUSTER
 from shardraft.shards.founding import (
     FOUNDERS_MAX,

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Final
 
 from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded, ShardraftError
+from shardraft.host.control.addresses import Places
 from shardraft.host.control.administration import next_replica
 from shardraft.host.control.levels import Levels
-from shardraft.host.control.places import Places
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.splits.guards import awaits_child
 from shardraft.host.voter import Voter

@@ -11,7 +11,7 @@ from typing import Final
 
 import attrs
 
-from shardraft.host.control.places import Places
+from shardraft.host.control.addresses import Places
 from shardraft.host.events import CopyInstalled
 from shardraft.host.flushing import Flushing
 from shardraft.host.lifecycle import ReplicaLifecycle

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from shardraft.config import HostConfig
-from shardraft.host.control.places import Places
+from shardraft.host.control.addresses import Places
 from shardraft.host.disk_space import RoomWatch
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests

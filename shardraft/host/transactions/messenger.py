@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.host.control.places import Places
+from shardraft.host.control.addresses import Places
 from shardraft.host.messages import TransactionMessage
 from shardraft.host.outbox import Outbox
 from shardraft.host.transactions.messages import Item, OpenListRequest, Receipt, decode_items, encode_item

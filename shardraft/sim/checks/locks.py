@@ -12,7 +12,7 @@ from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.clock import Agenda, DriftingClock
 from shardraft.sim.failure import SimulationFailure
 from shardraft.types import Revision
-from shardraft_router.core.locks import Claim
+from shardraft_router.core.locks.claims import Claim
 
 
 class LockChecks:

@@ -9,8 +9,8 @@ from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequ
 from shardraft.shards.marks import MarkKind
 from shardraft.sim.faults.disks import Schedule
 from shardraft.sim.faults.moves import MoveFaults
+from shardraft.sim.operators.placement import Stewards
 from shardraft.sim.process import Process
-from shardraft.sim.stewards import Stewards
 from shardraft.types import HostId
 
 

@@ -6,8 +6,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from shardraft.sim.network import both_ways
+from shardraft.sim.operators.splits import Splitter
 from shardraft.sim.process import Process
-from shardraft.sim.splits import Splitter
 from shardraft.sim.world import SplitListener
 from shardraft.types import ShardId
 

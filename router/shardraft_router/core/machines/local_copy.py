@@ -11,7 +11,6 @@ from shardraft.errors import Applied, DeadlineExceeded, ShardraftError, Unavaila
 from shardraft.requests import Consistency
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import UNPROVED_US, Call
-from shardraft_router.core.cohorts import Watcher
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.exchange import FINAL_ERRORS
 from shardraft_router.core.freshness import Demand, Freshness
@@ -21,6 +20,7 @@ from shardraft_router.core.machines.format import MachineKeys
 from shardraft_router.core.machines.state import MachineState
 from shardraft_router.core.machines.storage import MachineStorage, finished
 from shardraft_router.core.tasks import Steps
+from shardraft_router.core.watches.cohorts import Watcher
 
 _RETRY_US: Final = 200_000
 _REPAIR_POLL_US: Final = 1_000_000

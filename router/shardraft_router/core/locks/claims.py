@@ -1,0 +1,565 @@
+"""Locks, made of keys that expire (docs/protocol.md, "Locks").
+
+Each claim puts a key of its own beside those of the others and renews it. The key with the lowest revision holds the
+lock, and the shard's leader tells a waiter when its key is that one. All of it runs as tasks of the core.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from typing import Final, Protocol
+
+from shardraft.errors import Conflict, InvalidArgument, LeaseLost, LockHeld, Overloaded, ShardraftError, Unavailable
+from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT_EXPIRING, with_ttl
+from shardraft.requests import Consistency
+from shardraft.requests.locks import CLAIM_ID_BYTES, LockReply, LockRequest
+from shardraft.shards.keyspace import LOCKS, KeyRange, Partitioning, prefix_range
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import NEVER_US, HostId, Revision
+from shardraft_router.core.batches import Session, SessionSource
+from shardraft_router.core.calls import AtomicCall, Call, PageCall, ReadCall, WriteCall
+from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded
+from shardraft_router.core.freshness import Freshness
+from shardraft_router.core.limits import Given, check_value, not_bytes
+from shardraft_router.core.locks.queries import Contender, LocalWaiters, LockQuery, reply_from_scan
+from shardraft_router.core.tasks import CoreTasks, Steps
+from shardraft_router.core.watches.start import Watches
+from shardraft_router.core.writes import WriteLane
+
+__all__ = ["Claim", "Contender", "Locks", "QueueCall"]
+
+_RENEWALS: Final = 3
+"""Keeps within one time to live."""
+_NAP_US_MAX: Final = 1_000_000
+"""The timers of event loops stand still while a machine is suspended, so the clock is read at least this often."""
+_NOT_INDEXED: Final[tuple[type[ShardraftError], ...]] = (Overloaded, *FINAL_ERRORS)
+"""Answers to a lock query after which the claim reads the queue itself."""
+_MILLION: Final = 1_000_000
+
+
+class LockCore(Protocol):
+    """What locks need of the router's core."""
+
+    @property
+    def shard_map(self) -> ShardMap | None: ...
+
+    def await_map(self, deadline_us: int) -> Call: ...
+
+    def write_lane(self, routing_key: bytes) -> WriteLane: ...
+
+    def write_atomic(self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int) -> AtomicCall: ...
+
+    def read(self, key: Given, consistency: Freshness, deadline_us: int) -> ReadCall: ...
+
+    def submit_page(self, call: PageCall) -> None: ...
+
+
+class QueueCall(Call):
+    """Who holds a lock and who waits, in turn. Whoever was in line before it began and still is, is among them."""
+
+    __slots__ = ("contenders", "revision")
+
+    def __init__(self, deadline_us: int) -> None:
+        super().__init__(deadline_us)
+        self.contenders: list[Contender] = []
+        self.revision: Revision = 0
+        """That of the shard when the first page was read."""
+
+
+class Locks:
+    """All claims of one router."""
+
+    def __init__(
+        self, core: LockCore, tasks: CoreTasks, watches: Watches, sessions: SessionSource, exchange: Exchange
+    ) -> None:
+        self.core = core
+        self.tasks = tasks
+        self.watches = watches
+        self.exchange = exchange
+        self.claims: dict[Claim, None] = {}
+        self.waiters: dict[bytes, LocalWaiters] = {}
+        self._queries: dict[QueueCall, None] = {}
+        self._sessions = sessions
+
+    def claim(
+        self, lock: Given, name: Given, ttl_ms: int, timeout_us: int, give_up_us: int, on_change: Callable[[], object]
+    ) -> Claim:
+        """Get in line for ``lock`` as ``name``, until ``give_up_us``. ``timeout_us`` is for each request."""
+        limits = self.exchange.limits
+        if not isinstance(name, bytes):
+            raise not_bytes("name", name)
+        check_value(name, limits)
+        if ttl_ms < limits.lock_ttl_ms_min:
+            raise InvalidArgument(f"the ttl_seconds of a lock must be at least {limits.lock_ttl_ms_min / 1000:g}")
+        claim = Claim(self, self.tagged(lock), name, ttl_ms, timeout_us, give_up_us, on_change)
+        self.claims[claim] = None
+        self.tasks.spawn(claim.acquire())
+        return claim
+
+    def tagged(self, lock: Given) -> bytes:
+        """The name of a lock with its ``{tag}``; InvalidArgument for one whose keys would not share a shard."""
+        if not isinstance(lock, bytes):
+            raise not_bytes("lock", lock)
+        bytes_max = self.exchange.limits.key_bytes_max - len(LOCKS + b"/") - CLAIM_ID_BYTES
+        tagged = lock if b"{" in lock or b"}" in lock else b"{" + lock + b"}"
+        if not 0 <= tagged.find(b"{") < tagged.find(b"}") - 1:
+            raise InvalidArgument(f"{lock!r} cannot name a lock: it is empty, or its braces enclose no {{tag}}")
+        if len(tagged) > bytes_max:
+            raise InvalidArgument(f"the name of a lock has at most {bytes_max} bytes, with the braces of its tag")
+        return tagged
+
+    def queue(self, lock: Given, deadline_us: int, expected_holder: Revision = 0) -> QueueCall:
+        """Read the queue of ``lock``, linearizably.
+
+        If the leader confirms that the fencing number ``expected_holder`` is first, the result is only that claim,
+        without its name. It may have ended since, so the caller must make its writes conditional on it.
+        """
+        call = QueueCall(deadline_us)
+        self.tasks.spawn(self._read_queue(self.tagged(lock), call, expected_holder))
+        self._queries[call] = None
+        return call
+
+    def _read_queue(self, lock: bytes, call: QueueCall, expected_holder: Revision) -> Steps:
+        if self.core.shard_map is None:
+            known = self.core.await_map(call.deadline_us)
+            yield known
+            call.error = known.error
+        if call.error is None and expected_holder:
+            yield from self._confirm_holder(lock, call, expected_holder)
+        if call.error is None and not call.contenders:
+            yield from self._read_pages(self._prefix(lock), call)
+        call.contenders.sort(key=_fencing_of)
+        del self._queries[call]
+        self.exchange.complete(call)
+
+    def _confirm_holder(self, lock: bytes, call: QueueCall, fencing: Revision) -> Steps:
+        timeout = self.tasks.sleep(call.deadline_us - self.tasks.now_us)
+        query = self.ask_leader(lock, b"", 0, False, lambda: self.exchange.complete(timeout))
+        if not query.is_done:
+            yield timeout
+        timeout.done = True
+        if query.reply is not None and query.reply.holder_revision == fencing:
+            call.contenders.append(Contender(b"", fencing, self._prefix(lock) + query.reply.holder))
+
+    def ask_leader(
+        self, lock: bytes, claim_id: bytes, fencing: Revision, until_first: bool, on_done: Callable[[], object]
+    ) -> LockQuery:
+        """Send a ``LockRequest`` to the presumed leader. Without a connection to it, the query has already failed."""
+        exchange, query = self.exchange, LockQuery(on_done)
+        prefix = self._shard_map.routing_key(self._prefix(lock))
+        route = self.core.write_lane(prefix).route
+        link = route.link(self.tasks.now_us)
+        if link is None:
+            query.error = Unavailable("the leader of the lock's shard is not connected", shard=route.shard.shard)
+            return query
+        hold_ms = exchange.limits.watch_hold_ms
+        request = LockRequest(
+            exchange.take_request_id(), route.shard.shard, hold_ms, prefix, claim_id, fencing, until_first
+        )
+        exchange.send(link, query, request, self.tasks.now_us)
+        query.host = link.host
+        query.left_us += 1000 * hold_ms
+        return query
+
+    def leader_of(self, key: bytes) -> HostId:
+        return self.core.write_lane(self._shard_map.routing_key(key)).route.leader
+
+    def _read_pages(self, prefix: bytes, call: QueueCall) -> Steps:
+        shard_map, entries_max = self._shard_map, self.exchange.limits.page_entries_max
+        keys = prefix_range(shard_map.routing_key(prefix))
+        start: bytes | None = keys.start
+        while start is not None and call.error is None and not call.done:
+            page = PageCall(start, keys.end, entries_max, False, Consistency.LINEARIZABLE, call.deadline_us)
+            self.core.submit_page(page)
+            yield page
+            call.error, start = page.error, page.next_start
+            if keys.start < page.shard_end < keys.end:
+                call.error = InvalidArgument(f"the keys under {prefix!r} lie in two shards, so they cannot be a lock")
+            call.revision = call.revision or page.revision or 0
+            for key, name, revision in zip(page.found_keys, page.found_values, page.found_revisions, strict=True):
+                if len(key) == len(keys.start) + CLAIM_ID_BYTES:  # A longer key belongs to a lock with a longer name.
+                    call.contenders.append(Contender(name, revision, key[shard_map.partitioning.slot_bytes :]))
+
+    @property
+    def _shard_map(self) -> ShardMap:
+        shard_map = self.core.shard_map
+        assert shard_map is not None, "a lock waits for the map first"
+        return shard_map
+
+    def _prefix(self, lock: bytes) -> bytes:
+        return LOCKS + lock + b"/" if self._shard_map.partitioning is Partitioning.HASH else lock + LOCKS
+
+    def fresh_key(self, lock: bytes) -> bytes:
+        """A key in the line of ``lock`` that nobody has used, or ever will."""
+        return self._prefix(lock) + self._sessions.fresh().session.hex().encode()
+
+    def write(self, kind: int, key: bytes, value: bytes, condition: int, deadline_us: int) -> WriteCall:
+        """Write the key of a claim ahead of all that waits: behind a bulk load a keep would come too late."""
+        call = WriteCall(kind, self._shard_map.routing_key(key), value, condition, deadline_us)
+        self.exchange.expiry_us = min(self.exchange.expiry_us, deadline_us)
+        self.core.write_lane(call.key).submit_urgent(call)
+        return call
+
+    def remove(self, key: bytes, timeout_us: int) -> Steps:
+        """Delete the key of a claim, once nothing that was sent to its shard before can land any more.
+
+        The delete tells the shard that all those batches are answered or given up, so late copies are refused.
+        """
+        deadline_us, routing = self.tasks.now_us + timeout_us, self._shard_map.routing_key(key)
+        session = self.core.write_lane(routing).session
+        if not (yield from self._await_settled(session, session.next_sequence, deadline_us)):
+            return  # The key expires.
+        # Batches from before a split keep their sessions, and each of those must tell the shard the same.
+        while (lane := self.core.write_lane(routing)).inherited:
+            session, sent_below = next(iter(lane.inherited.items()))
+            if not (yield from self._await_settled(session, sent_below, deadline_us)):
+                return
+            if session.has_lost_attempt:
+                barrier = WriteCall(KEEP, routing, b"", ANY_REVISION, deadline_us)
+                self.exchange.expiry_us = min(self.exchange.expiry_us, deadline_us)
+                lane.submit_in(session, barrier)
+                yield barrier
+                if barrier.error is not None:
+                    return
+            if lane.inherited.get(session) == sent_below:  # Otherwise a further batch has moved here meanwhile.
+                del lane.inherited[session]
+        yield self.write(DELETE, key, b"", ANY_REVISION, deadline_us)
+
+    def _await_settled(self, session: Session, below: int, deadline_us: int) -> Generator[Call, None, bool]:
+        """Wait until the batches of ``session`` below a sequence are settled. Returns False at the deadline."""
+        nap_us = 500
+        while session.answered_below < below:
+            if self.tasks.now_us >= deadline_us:
+                return False
+            nap_us = min(2 * nap_us, 1000 * self.exchange.limits.back_off_ms_max)
+            yield self.tasks.sleep(nap_us)
+        return True
+
+    def close(self) -> None:
+        """The router closes: nobody holds or waits any more."""
+        for claim in list(self.claims):
+            claim.close()
+        for call in self._queries:
+            self.exchange.fail(call, Unavailable("the Router was closed"))
+
+
+class Claim:
+    """One attempt to hold a lock, from getting in line to the release.
+
+    ``on_change`` is called inside the core when it ``is_acquired``, when it ends with an ``error``, and when it
+    ``is_released``. Whatever became of it, ``release`` or ``detach`` must be called.
+    """
+
+    def __init__(
+        self,
+        locks: Locks,
+        lock: bytes,
+        name: bytes,
+        ttl_ms: int,
+        timeout_us: int,
+        give_up_us: int,
+        on_change: Callable[[], object],
+    ) -> None:
+        self.lock = lock
+        self.key = b""
+        self.fencing: Revision = 0
+        """The revision of ``key``; 0 while the claim is not known to be in line."""
+        self.until_us = 0
+        """Until when ``key`` is proved to exist."""
+        self.error: ShardraftError | None = None
+        self.is_acquired = False
+        self.is_ended = False
+        self.is_releasing = False
+        self.is_released = False
+        self.is_withdrawing = False
+        """A conditional delete of ``key`` is in flight."""
+        self._withdrawals = 0
+        self.is_withdrawn = False
+        self._early_query: LockQuery | None = None
+        self._locks = locks
+        self._tasks = locks.tasks
+        self._name = name
+        self._ttl_ms = ttl_ms
+        self._timeout_us = timeout_us
+        self._give_up_us = give_up_us
+        self._on_change = on_change
+        # This clock may run slow while the leader's runs fast.
+        rho_ppm = locks.exchange.limits.rho_ppm
+        self._lease_us = 1000 * ttl_ms * (_MILLION - rho_ppm) // (_MILLION + rho_ppm)
+        self._awaited: dict[Call, None] = {}
+        self._nap = Call(0)
+        self._nap.done = True
+        self._renewal_nap = self._nap
+
+    # --- what a face asks
+
+    def holds(self, now_us: int) -> bool:
+        """Whether it is proved that nobody else has the lock."""
+        return self.is_acquired and not self.is_ended and now_us < self.until_us
+
+    @property
+    def renewal_due_us(self) -> int:
+        """When the next keep must be sent; in the past while one is unanswered."""
+        return self.until_us - self._lease_us + 1000 * self._ttl_ms // _RENEWALS
+
+    def write(self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int) -> AtomicCall:
+        """All or nothing, and nothing once the lock is gone: then the first operation is the one in conflict."""
+        guard = (KEEP, self.key, b"", self.fencing)
+        return self._locks.core.write_atomic([guard, *writes], deadline_us)
+
+    def loss(self, why: str = "it was not renewed in time") -> LeaseLost:
+        return LeaseLost(f"the lease of the lock {self.lock.decode(errors='backslashreplace')} is lost: {why}")
+
+    def key_is_gone(self) -> None:
+        """The shard said so. A holder has lost; who waited gets in line again."""
+        if self.is_acquired:
+            self._fail(self.loss("its key expired or was deleted"))
+        else:
+            self.fencing = 0
+            self._wake()
+
+    def release(self) -> None:
+        """Leave the line, as holder or not."""
+        if not self.is_releasing:
+            self.is_releasing = True
+            self._end()
+            self._tasks.spawn(self._release())
+
+    def stop_waiting(self) -> None:
+        """The router is about to close. A holder keeps its key, because its body may still be running."""
+        if not self.is_acquired:
+            self._fail(Unavailable("the Router was closed while it waited for a lock"))
+            self.release()
+
+    def detach(self) -> None:
+        """Renew no more, and leave the key to whoever knows it."""
+        self._end()
+        self._released()
+
+    def close(self) -> None:
+        why = "the Router was closed"
+        self._fail(self.loss(why) if self.is_acquired else Unavailable(f"{why} while it waited for a lock"))
+        self._released()
+
+    # --- waiting in turn
+
+    def acquire(self) -> Steps:
+        if self._locks.core.shard_map is None and not self.is_ended:
+            known = self._locks.core.await_map(self._tasks.now_us + self._timeout_us)
+            yield from self._await(known)
+            if known.error is not None:
+                self._fail(known.error)
+        waiters = self._locks.waiters.setdefault(self.lock, LocalWaiters())
+        waiters.count += 1
+        while not self.is_ended and not self.is_acquired:
+            yield from self._enqueue(waiters)
+            if self._is_waiting:
+                yield from self._wait_in_queue(waiters)
+        waiters.count -= 1
+        if not waiters.count:
+            del self._locks.waiters[self.lock]
+
+    @property
+    def _is_waiting(self) -> bool:
+        return self.fencing != 0 and not self.is_ended and not self.is_acquired
+
+    @property
+    def _may_wait(self) -> bool:
+        return self._tasks.now_us < self._give_up_us
+
+    def _enqueue(self, waiters: LocalWaiters) -> Steps:
+        locks, sent_us, is_first = self._locks, self._tasks.now_us, not self.key
+        if not is_first:
+            self._tasks.spawn(locks.remove(self.key, self._timeout_us))
+        self.key = locks.fresh_key(self.lock)
+        value = with_ttl(self._ttl_ms, self._name)
+        put = locks.write(PUT_EXPIRING, self.key, value, ANY_REVISION, sent_us + self._timeout_us)
+        # Sent together with the put, so that a free lock takes one round trip.
+        self._early_query = self._ask() if waiters.count == 1 or not self._may_wait else None
+        yield from self._await(put)
+        if self.is_ended:
+            return
+        if put.error is None:
+            self.fencing, self.until_us = put.revision, sent_us + self._lease_us
+            self._tasks.spawn(self._renew(put.revision, sent_us))
+        elif is_first:
+            self._fail(put.error)  # To wait for a cluster that never answered would hide a wrong address.
+        else:
+            yield from self._bear(put.error)
+
+    def _wait_in_queue(self, waiters: LocalWaiters) -> Steps:
+        fencing = self.fencing
+        waiters.add(fencing, self._wake)
+        while self._is_waiting:
+            if self._may_wait and not waiters.is_first(fencing):
+                yield self._nap_until(min(self._give_up_us, self._tasks.now_us + self._timeout_us))
+            else:
+                yield from self._check_position()
+        waiters.remove(fencing)
+
+    def _ask(self) -> LockQuery:
+        return self._locks.ask_leader(self.lock, self.key[-CLAIM_ID_BYTES:], self.fencing, self._may_wait, self._wake)
+
+    def _check_position(self) -> Steps:
+        query, self._early_query = self._early_query, None
+        if query is None or query.host != self._locks.leader_of(self.key):
+            query = self._ask()
+        is_held = query.sent_us < self._give_up_us
+        deadline_us = self._give_up_us if is_held else self._tasks.now_us + self._timeout_us
+        while self._is_waiting and not query.is_done and self._tasks.now_us < deadline_us:
+            yield self._nap_until(min(deadline_us, self._tasks.now_us + _NAP_US_MAX))
+        if not self._is_waiting:
+            return
+        if query.reply is not None:
+            yield from self._act_on(query.reply)
+        elif isinstance(query.error, _NOT_INDEXED):
+            yield from self._scan_queue()
+        elif query.error is not None:
+            yield from self._find_leader()
+        elif not is_held:
+            self._fail(deadline_exceeded("no", None, Unavailable("the leader of the lock's shard did not answer")))
+
+    def _find_leader(self) -> Steps:
+        """A linearizable read follows redirects and backs off, which a lock query does not."""
+        read = self._locks.core.read(self.key, Consistency.LINEARIZABLE, self._tasks.now_us + self._timeout_us)
+        yield from self._await(read)
+        if read.error is not None and not self.is_ended:
+            yield from self._bear(read.error)
+
+    def _scan_queue(self) -> Steps:
+        """The fallback for a leader of version 0.1.0: read the whole queue, and watch the claim ahead of this one."""
+        queue = self._locks.queue(self.lock, self._tasks.now_us + self._timeout_us)
+        yield from self._await(queue)
+        if not self._is_waiting:
+            return
+        if queue.error is not None:
+            yield from self._bear(queue.error)
+            return
+        reply = reply_from_scan(queue.contenders, self.key, queue.revision)
+        if reply.claim_revision == self.fencing and reply.previous and self._may_wait:
+            yield from self._wait_behind(self.key[:-CLAIM_ID_BYTES] + reply.previous, queue.revision)
+        else:
+            yield from self._act_on(reply)
+
+    def _act_on(self, reply: LockReply) -> Steps:
+        """A claim that was first once stays first while its key exists, so even a stale reply can grant the lock."""
+        if reply.revision < self.fencing:
+            return  # The host had not applied the claim's put yet.
+        if reply.claim_revision != self.fencing:
+            self.fencing = 0
+        elif reply.holder_revision != self.fencing:
+            if not self._may_wait:
+                yield from self._withdraw(reply)
+        elif self._tasks.now_us < self.until_us:
+            self.is_acquired = True
+            self._on_change()
+        else:
+            yield from self._bear(Unavailable("the lock is free, but answers take longer than its ttl_seconds"))
+
+    def _withdraw(self, reply: LockReply) -> Steps:
+        """Give up, but only while another claim is still ahead: later tries may fail on account of the first claim."""
+        # The holder changes quickly in a fast queue, and the neighbor does when many give up at once.
+        self._withdrawals += 1
+        ahead, revision = reply.holder, reply.holder_revision
+        if self._withdrawals % 2 == 0:
+            ahead, revision = reply.previous, reply.previous_revision
+        writes = [(KEEP, self.key[:-CLAIM_ID_BYTES] + ahead, b"", revision), (DELETE, self.key, b"", ANY_REVISION)]
+        call = self._locks.core.write_atomic(writes, self._tasks.now_us + self._timeout_us)
+        self.is_withdrawing = True
+        yield from self._await(call)
+        self.is_withdrawing, self.is_withdrawn = False, call.error is None
+        if not isinstance(call.error, Conflict):  # After any other error the delete may still be applied.
+            holder = reply.holder_name.decode(errors="backslashreplace") or "somebody else"
+            text = f"the lock {self.lock.decode(errors='backslashreplace')} is held by {holder}"
+            self._fail(LockHeld(text, found_revision=reply.holder_revision))
+
+    def _nap_until(self, until_us: int) -> Call:
+        """A sleep that ``_wake`` ends early."""
+        self._nap = self._tasks.sleep(until_us - self._tasks.now_us)
+        return self._nap
+
+    def _wait_behind(self, key: bytes, after: Revision) -> Steps:
+        watcher = self._locks.watches.open(KeyRange(key, key + b"\0"), self._wake, after=after)
+        while self.fencing and self._tasks.now_us < self._give_up_us:
+            if self.is_ended or watcher.backlog or watcher.error is not None:
+                break
+            yield self._nap_until(min(self._give_up_us, self._tasks.now_us + _NAP_US_MAX))
+        watcher.close()
+        if watcher.error is not None:
+            yield from self._bear(watcher.error)
+
+    def _bear(self, error: ShardraftError) -> Steps:
+        """Pause before the next attempt, unless there is to be none."""
+        if isinstance(error, FINAL_ERRORS) or self._tasks.now_us >= self._give_up_us:
+            self._fail(error)
+        else:
+            yield self._tasks.sleep(1000 * self._locks.exchange.limits.back_off_ms_max)
+
+    def _wake(self) -> None:
+        self._locks.exchange.complete(self._nap)
+
+    # --- the lease
+
+    def _renew(self, fencing: Revision, sent_us: int) -> Steps:
+        tasks, every_us = self._tasks, 1000 * self._ttl_ms // _RENEWALS
+        while self._is_in_line(fencing):
+            now_us = tasks.now_us
+            if now_us >= sent_us + every_us:
+                sent_us = now_us
+                tasks.spawn(self._keep(fencing))  # None waits for the one before, which may be stuck.
+            ends_us = self.until_us if now_us < self.until_us else NEVER_US
+            self._renewal_nap = tasks.sleep(min(sent_us + every_us, ends_us, now_us + _NAP_US_MAX) - now_us)
+            yield self._renewal_nap
+
+    def _keep(self, fencing: Revision) -> Steps:
+        # A keep that is sent again is answered from the session table, so only its first sending counts.
+        sent_us = self._tasks.now_us
+        timeout_us = 1000 * min(self._ttl_ms, self._locks.exchange.limits.timeout_ms_max)
+        keep = self._locks.write(KEEP, self.key, with_ttl(self._ttl_ms), fencing, sent_us + timeout_us)
+        yield from self._await(keep)
+        if not self._is_in_line(fencing):
+            return
+        if keep.error is None:
+            self.until_us = max(self.until_us, sent_us + self._lease_us)
+        elif isinstance(keep.error, Conflict):
+            self.key_is_gone()
+
+    def _is_in_line(self, fencing: Revision) -> bool:
+        """Whether the key of that revision is still to be renewed. A holder's lease that ran out never comes back."""
+        if self.is_acquired and self._tasks.now_us >= self.until_us:
+            self._fail(self.loss())
+        return not self.is_ended and self.fencing == fencing
+
+    # --- the end
+
+    def _await(self, call: Call) -> Steps:
+        self._awaited[call] = None
+        yield call
+        del self._awaited[call]
+
+    def _fail(self, error: ShardraftError) -> None:
+        if not self.is_ended:
+            self.error = error
+            self._end()
+            self._on_change()
+
+    def _end(self) -> None:
+        self.is_ended = True
+        self._wake()
+        self._locks.exchange.complete(self._renewal_nap)
+        for call in self._awaited:
+            self._locks.exchange.fail(call, Unavailable("the claim has ended", applied="unknown"))
+
+    def _release(self) -> Steps:
+        if self.key and not self.is_withdrawn:
+            yield from self._locks.remove(self.key, self._timeout_us)
+        self._released()
+
+    def _released(self) -> None:
+        self._locks.claims.pop(self, None)
+        self.is_released = True
+        self._on_change()
+
+
+def _fencing_of(contender: Contender) -> Revision:
+    return contender.fencing

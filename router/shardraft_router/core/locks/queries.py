@@ -1,0 +1,87 @@
+"""How a claim learns who is ahead of it in the queue of a lock."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Callable, Sequence
+
+import attrs
+
+from shardraft.errors import ErrorCode, ProtocolError, ShardraftError
+from shardraft.requests import ClientReply, ErrorReply
+from shardraft.requests.locks import CLAIM_ID_BYTES, LockReply
+from shardraft.types import NO_HOST, HostId, Revision
+from shardraft_router.core.routing.links import Link
+
+
+@attrs.frozen(slots=True)
+class Contender:
+    """A holder of a lock or a waiter: the ``name`` it gave, its fencing number, and the key of its claim."""
+
+    name: bytes
+    fencing: Revision
+    key: bytes
+
+
+class LockQuery:
+    """One ``LockRequest`` to ``host``. It is not retried, and the host may stay silent until ``left_us``."""
+
+    def __init__(self, on_done: Callable[[], object]) -> None:
+        self.host: HostId = NO_HOST
+        self.sent_us = self.left_us = 0
+        self.reply: LockReply | None = None
+        self.error: ShardraftError | None = None
+        self._on_done = on_done
+
+    @property
+    def is_done(self) -> bool:
+        return self.reply is not None or self.error is not None
+
+    def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
+        if isinstance(reply, LockReply):
+            self.reply = reply
+        elif isinstance(reply, ErrorReply):
+            self.error = reply.error
+        else:
+            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"{type(reply).__name__} is not a reply to a lock request")
+        self._on_done()
+
+    def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:
+        self.error = reason
+        self._on_done()
+
+
+def reply_from_scan(contenders: Sequence[Contender], key: bytes, revision: Revision) -> LockReply:
+    """What a leader would answer about the claim ``key``, for hosts that do not support ``LockRequest``."""
+    for position, own in enumerate(contenders):
+        if own.key == key:
+            holder, previous = contenders[0], contenders[position - 1] if position else Contender(b"", 0, b"")
+            holder_id, previous_id = holder.key[-CLAIM_ID_BYTES:], previous.key[-CLAIM_ID_BYTES:]
+            return LockReply(
+                0, revision, own.fencing, holder_id, holder.fencing, holder.name, previous_id, previous.fencing
+            )
+    return LockReply(0, revision, 0, b"", 0, b"", b"", 0)
+
+
+class LocalWaiters:
+    """One router's waiters for one lock. Only the first of them can be next, so only that one asks the leader."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        """Includes the waiters whose put is in flight, which have no fencing number yet."""
+        self._fencings: list[Revision] = []
+        self._wakers: dict[Revision, Callable[[], object]] = {}
+
+    def is_first(self, fencing: Revision) -> bool:
+        return self._fencings[0] == fencing
+
+    def add(self, fencing: Revision, wake: Callable[[], object]) -> None:
+        insort(self._fencings, fencing)
+        self._wakers[fencing] = wake
+
+    def remove(self, fencing: Revision) -> None:
+        position = bisect_left(self._fencings, fencing)
+        del self._fencings[position]
+        del self._wakers[fencing]
+        if position == 0 and self._fencings:
+            self._wakers[self._fencings[0]]()

@@ -1,0 +1,113 @@
+"""The lanes for atomic batches and snapshot reads across shards. The shard of the lowest key coordinates each one.
+
+They take several commits and depend on other shards, so they share no queue, session or pacing with plain calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from shardraft.errors import InvalidArgument, Overloaded, ShardraftError, Unavailable, Unimplemented
+from shardraft.kv.commands import TRANSACTIONS_NOT_IN_USE
+from shardraft.requests import ClientReply, Consistency, ReadReply, WriteReply
+from shardraft.requests.error_texts import OUTCOME_LOST, UNKNOWN_FLAG
+from shardraft_router.core.batches import FrozenBatch, SessionSource
+from shardraft_router.core.calls import AtomicCall, PageCall, ReadCall, SnapshotCall
+from shardraft_router.core.exchange import Exchange, refusal
+from shardraft_router.core.pacing import Pace, Pacing
+from shardraft_router.core.reads import PageAttempt, ReadLane, ReadWave
+from shardraft_router.core.routing.links import Link
+from shardraft_router.core.routing.route import LONG_WAIT_MS, LeaderTarget, ShardRoute
+from shardraft_router.core.writes import WriteLane
+
+
+def _explained(error: ShardraftError) -> ShardraftError:
+    """Hosts of 0.1.0 report an unknown flag or consistency, which would not tell the user what to do."""
+    if isinstance(error, Unimplemented) or UNKNOWN_FLAG in str(error):
+        return InvalidArgument(TRANSACTIONS_NOT_IN_USE, shard=error.shard)
+    return error
+
+
+def _may_concern_other_shard(error: ShardraftError) -> bool:
+    """A coordinator also reports an unreachable participant as ``Overloaded``. That must not pause the whole lane."""
+    return isinstance(error, Overloaded) and error.retry_after_ms < LONG_WAIT_MS
+
+
+class TransactionLane(WriteLane):
+    """Sends one atomic batch per request. ``note_seen`` makes causal tokens cover the shards of some keys."""
+
+    def __init__(
+        self,
+        route: ShardRoute,
+        sessions: SessionSource,
+        exchange: Exchange,
+        slot_bytes: int,
+        note_seen: Callable[[Sequence[bytes], int], None],
+    ) -> None:
+        super().__init__(route, sessions, exchange, Pace(Pacing.FREE, exchange.limits), slot_bytes)
+        self._in_flight_max = exchange.limits.transactions_in_flight_max
+        self._note_seen = note_seen
+
+    def batch_answered(self, batch: FrozenBatch, link: Link, reply: ClientReply, now_us: int) -> None:
+        call = batch.calls[0]
+        assert isinstance(call, AtomicCall)
+        if isinstance(reply, WriteReply):
+            self._note_seen(call.keys, now_us)
+        super().batch_answered(batch, link, reply, now_us)
+
+    def _refused(self, batch: FrozenBatch, link: Link, error: ShardraftError, now_us: int) -> None:
+        if OUTCOME_LOST in str(error):
+            self._exchange.fail(batch.calls[0], refusal(error, maybe_applied=True))
+            self._settle(batch)
+        else:
+            super()._refused(batch, link, _explained(error), now_us)
+
+    def _is_blocked(self, error: ShardraftError) -> bool:
+        return _may_concern_other_shard(error)
+
+
+class SnapshotLane(ReadLane):
+    """Sends one snapshot read per request, and never divides it."""
+
+    def __init__(
+        self, route: ShardRoute, exchange: Exchange, note_seen: Callable[[Sequence[bytes], int], None]
+    ) -> None:
+        target, pace = LeaderTarget(route, exchange), Pace(Pacing.FREE, exchange.limits)
+        super().__init__(route, Consistency.SNAPSHOT, target, exchange, pace)
+        self._note_seen = note_seen
+
+    def _calls_max(self, link: Link, now_us: int) -> int:
+        return 1
+
+    def _may_send_wave(self) -> bool:
+        return bool(self.pending) and len(self.under_way) < self._exchange.limits.transactions_in_flight_max
+
+    def extra_us(self, wave: ReadWave) -> int:
+        call = wave.calls[0]
+        assert isinstance(call, SnapshotCall)
+        return call.extra_us
+
+    def wave_answered(self, wave: ReadWave, link: Link, reply: ReadReply, now_us: int) -> None:
+        self._note_seen(wave.calls[0].keys, now_us)
+        super().wave_answered(wave, link, reply, now_us)
+
+    def refused(
+        self,
+        attempt: ReadWave | PageAttempt,
+        calls: Sequence[ReadCall] | Sequence[PageCall],
+        link: Link,
+        error: ShardraftError,
+        now_us: int,
+    ) -> None:
+        call = calls[0]
+        assert isinstance(call, SnapshotCall)
+        if self._is_final(error):
+            self._exchange.fail(call, _explained(error))
+        elif isinstance(error, Unavailable):
+            # The read takes one commit per shard and has no session, so a retry starts from the beginning. If every
+            # attempt got the same time, a read of many shards or on slow disks would never finish.
+            call.extra_us = max(call.extra_us, 2 * (now_us - attempt.sent_us))
+        super().refused(attempt, calls, link, error, now_us)
+
+    def _is_blocked(self, error: ShardraftError) -> bool:
+        return _may_concern_other_shard(error)

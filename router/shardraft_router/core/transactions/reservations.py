@@ -1,0 +1,164 @@
+"""How a transaction queues for its keys at the leaders of their shards (docs/protocol.md, "Transactions").
+
+Reservations are advisory: one that is refused, lost or expired costs only another attempt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from shardraft.errors import DeadlineExceeded, ShardraftError
+from shardraft.requests import ClientReply
+from shardraft.requests.reservations import ReserveReply, ReserveRequest
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import ShardId
+from shardraft_router.core.calls import Call
+from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.routing.links import Link
+from shardraft_router.core.tasks import Steps
+from shardraft_router.core.transactions.key_queues import WRITES
+from shardraft_router.core.writes import WriteLane
+
+_HOLD_US_MAX: Final = 10_000_000
+_MARGIN_US_MAX: Final = 100_000
+
+
+class Pause(Call):
+    """Asks the caller to wait until ``deadline_us``, or until the transaction calls ``wake``.
+
+    It must not occupy a call slot: queued transactions would use up those that the first in line needs.
+    """
+
+
+class LeaderAccess(Protocol):
+    """What reservations need of the router's core."""
+
+    @property
+    def shard_map(self) -> ShardMap | None: ...
+
+    def write_lane(self, routing_key: bytes) -> WriteLane: ...
+
+
+class ReserveAttempt:
+    """One ``ReserveRequest``. The host may stay silent until ``left_us``. After an error, ``reply`` stays None."""
+
+    def __init__(self, on_done: Callable[[], object] | None) -> None:
+        self.sent_us = self.left_us = 0
+        self.is_done = False
+        self.reply: ReserveReply | None = None
+        self._on_done = on_done
+
+    def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
+        if isinstance(reply, ReserveReply):
+            self.reply = reply
+        self._finish()
+
+    def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:
+        self._finish()
+
+    def _finish(self) -> None:
+        self.is_done = True
+        if self._on_done is not None:
+            self._on_done()
+
+
+class Reservation:
+    """The reservation of one call of ``transact``. ``is_granted``: every leader that had to grant it has done so."""
+
+    def __init__(
+        self,
+        core: LeaderAccess,
+        exchange: Exchange,
+        deadline_us: int,
+        clock: Callable[[], int],
+        wake: Callable[[], object],
+    ) -> None:
+        self._core = core
+        self._exchange = exchange
+        self._clock = clock
+        self._wake = wake
+        self._began_us = clock()
+        self._deadline_us = deadline_us
+        self._ticket = 0
+        self._epoch = 0
+        self._accesses: dict[bytes, int] = {}
+        self._links: dict[ShardId, Link] = {}
+        """Where the ticket may be queued or granted."""
+        self.is_granted = False
+
+    def acquire(self, accesses: dict[bytes, int], duration_us: int, only_if_contended: bool, blocks: bool) -> Steps:
+        """Reserve or renew the keys shard by shard, in one order to avoid deadlock. Raises ``DeadlineExceeded``."""
+        shard_map = self._core.shard_map
+        assert shard_map is not None
+        if accesses != self._accesses or shard_map.epoch != self._epoch:
+            self.release()  # After a split, a ticket at the child would wait behind the same ticket at the parent.
+        self._epoch = shard_map.epoch
+        self._accesses, self.is_granted = accesses, False
+        self._ticket = self._ticket or self._exchange.take_request_id()
+        for keys in self._keys_by_shard(shard_map):
+            while True:
+                attempt = self._ask(keys, duration_us, only_if_contended and not self.is_granted, blocks)
+                while not attempt.is_done and self._clock() < self._deadline_us:
+                    yield Pause(self._deadline_us)
+                reply = attempt.reply
+                if reply is None and attempt.is_done:
+                    self.release()  # A read-only certificate, an older host, or a change of leader.
+                    return
+                if reply is not None and (reply.granted or not reply.contended):
+                    self.is_granted = self.is_granted or reply.granted
+                    break
+                if self._hold_ms() == 0:
+                    raise DeadlineExceeded(
+                        "the transaction timed out behind others that use the same keys; it was not applied: "
+                        "run fewer at once, or raise timeout_seconds"
+                    )
+
+    def release(self) -> None:
+        """Give up the reservation or the position in line, without waiting for replies."""
+        exchange = self._exchange
+        for shard, link in self._links.items():
+            if link.up:
+                request = ReserveRequest(exchange.take_request_id(), shard, self._ticket)
+                exchange.send(link, ReserveAttempt(None), request, self._clock())
+        self._links, self.is_granted = {}, False
+
+    def _keys_by_shard(self, shard_map: ShardMap) -> list[dict[bytes, int]]:
+        by_shard: dict[ShardId, dict[bytes, int]] = {}
+        for key, access in self._accesses.items():
+            owner, routing_key = shard_map.locate(key)
+            by_shard.setdefault(owner.shard, {})[routing_key] = access
+        return [by_shard[shard] for shard in sorted(by_shard)]
+
+    def _hold_ms(self) -> int:
+        """How long the next request may wait. It is a part of the timeout, so that a dead leader is noticed in time.
+
+        Waiting ends before the deadline: under overload, the first in line would otherwise spend its turn timing out.
+        """
+        third_us = (self._deadline_us - self._began_us) // 3
+        left_us = self._deadline_us - min(third_us, _MARGIN_US_MAX) - self._clock()
+        return max(0, min(left_us, third_us, _HOLD_US_MAX)) // 1000
+
+    def _ask(self, keys: dict[bytes, int], duration_us: int, only_if_contended: bool, blocks: bool) -> ReserveAttempt:
+        attempt, now_us = ReserveAttempt(self._wake), self._clock()
+        route = self._core.write_lane(next(iter(keys))).route
+        link = route.link(now_us)
+        if link is None:
+            attempt.is_done = True
+            return attempt
+        request = ReserveRequest(
+            self._exchange.take_request_id(),
+            route.shard.shard,
+            self._ticket,
+            tuple([key for key, access in keys.items() if not access & WRITES]),
+            tuple([key for key, access in keys.items() if access & WRITES]),
+            (now_us - self._began_us) // 1000,
+            self._hold_ms(),
+            duration_us // 1000,
+            only_if_contended,
+            blocks,
+        )
+        self._links[request.shard] = link
+        self._exchange.send(link, attempt, request, now_us)
+        attempt.left_us += 1000 * request.hold_ms
+        return attempt

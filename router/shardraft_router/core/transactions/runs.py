@@ -1,0 +1,319 @@
+"""The attempts of a transaction: reading, committing, and waiting to retry (docs/protocol.md, "Transactions").
+
+The caller runs the user's function. Everything else is here, as steps that yield the call to wait for::
+
+    while True:
+        run.begin()
+        ...  # the function: run.read(run.workspace, keys), and writes to run.workspace
+        yield from run.commit()
+        if run.committed:
+            break
+        yield from run.prepare_retry()
+    run.leave_queues()  # also after an error
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol
+
+from shardraft.errors import Conflict, DeadlineExceeded, TooLarge
+from shardraft.kv.commands import ABSENT, TRANSACTIONS_LEVEL
+from shardraft.requests import Consistency
+from shardraft.requests.reservations import RESERVATION_MS_MAX
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import NEVER_US
+from shardraft_router.core.calls import AtomicCall, ReadCall, ReadGroup
+from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.tasks import CoreTasks, Steps
+from shardraft_router.core.transactions.key_queues import KeyQueues, KeyTicket
+from shardraft_router.core.transactions.reservations import LeaderAccess, Reservation
+from shardraft_router.core.transactions.reservations import Pause as Pause
+from shardraft_router.core.transactions.workspace import Operation, Workspace
+
+TURN_US_MIN: Final = 100_000
+TURN_US_MAX: Final = 1000 * RESERVATION_MS_MAX
+"""A turn or reservation lasts four times as long as the transaction's previous attempt, within these bounds."""
+SNAPSHOT_AFTER_LOSSES: Final = 2
+"""After this many conflicts, a transaction that only reads fetches its keys as a snapshot."""
+BLOCKING_AFTER_LOSSES: Final = 2
+"""After this many conflicts despite a reservation, the rival is a writer that does not queue, so the leader is asked
+to block it. A single such conflict is normal: a commit may have been in flight when the reservation was granted."""
+TURN_LOSSES_MAX: Final = 8
+"""After this many conflicts its turn evidently does not help a transaction, so it lets those behind it go first."""
+
+
+class TransactionCore(LeaderAccess, Protocol):
+    """What transactions need of the router's core."""
+
+    def level_in_use(self, level: int, now_us: int) -> bool: ...
+
+    def read_snapshot(self, keys: Sequence[bytes], deadline_us: int) -> ReadCall: ...
+
+    def read_many(self, keys: Sequence[bytes], consistency: Consistency, deadline_us: int) -> ReadGroup: ...
+
+    def write_atomic(self, writes: Sequence[Operation], deadline_us: int) -> AtomicCall: ...
+
+
+class Transactions:
+    """What the transactions of one router share."""
+
+    def __init__(self, core: TransactionCore, tasks: CoreTasks, exchange: Exchange) -> None:
+        self.core = core
+        self.tasks = tasks
+        self.exchange = exchange
+        self.queues = KeyQueues()
+        self.turn_ends_us: dict[TransactionRun, int] = {}
+        """The transactions whose function is running in their turn."""
+
+    def expire(self, now_us: int) -> int:
+        """Take the turn from stalled functions; returns when to check again."""
+        for run, end_us in list(self.turn_ends_us.items()):
+            if end_us <= now_us:
+                run.leave_queues()
+        return min(self.turn_ends_us.values(), default=NEVER_US)
+
+
+class TransactionRun:
+    """One call of ``transact``. The shard map must be known.
+
+    The first attempt starts at once, because only running the function reveals its keys. A nested transaction ignores
+    queues and reservations, because the enclosing one may hold them.
+    """
+
+    def __init__(
+        self,
+        shared: Transactions,
+        deadline_us: int,
+        clock: Callable[[], int],
+        wake: Callable[[], object],
+        is_nested: bool = False,
+    ) -> None:
+        self.deadline_us = deadline_us
+        self.workspace = Workspace()
+        self.committed = False
+        self.attempts = 0
+        self._shared = shared
+        self._clock = clock
+        self._wake = wake
+        self._is_nested = is_nested
+        self._ticket: KeyTicket | None = None
+        self._began_us = 0
+        self._attempt_us = 0
+        self._lost_key = b""
+        """The key on which this attempt lost to another writer."""
+        self._losses = 0
+        self._reserved_losses = 0
+        self._reservation = Reservation(shared.core, shared.exchange, deadline_us, clock, wake)
+        self._began_reserved = False
+        self._is_contended = False
+        """A leader reported that transactions are queued for a key that this attempt read."""
+        self._snapshot: dict[bytes, tuple[bytes | None, int]] = {}
+        self._has_tried_snapshot = False
+
+    def begin(self) -> None:
+        """Start an attempt with an empty workspace."""
+        self.attempts += 1
+        self.workspace, self._lost_key, self._began_us = Workspace(), b"", self._clock()
+        self.workspace.snapshot, self._snapshot = self._snapshot, {}
+        self._began_reserved, self._is_contended = self._reservation.is_granted, False
+        if self._ticket is not None:
+            shared, end_us = self._shared, self._began_us + self._turn_us
+            shared.turn_ends_us[self] = end_us
+            shared.exchange.expiry_us = min(shared.exchange.expiry_us, end_us)
+
+    def read(self, workspace: Workspace, keys: Sequence[bytes]) -> Steps:
+        """Read ``keys``, at least one, into the workspace of an attempt."""
+        keys = workspace.read_from_snapshot(keys)
+        if not keys:
+            return
+        group = self._shared.core.read_many(keys, Consistency.LINEARIZABLE, self.deadline_us)
+        yield group
+        if group.error is not None:
+            raise group.error
+        self._is_contended |= group.contended
+        found = group.found()
+        for key, revision in zip(keys, group.revisions(), strict=True):
+            workspace.note_read(key, found.get(key), revision)
+
+    def commit(self, guards_other_reads: bool = False) -> Steps:
+        """End the attempt. Unless this raises or sets ``committed``, nothing was written and it must be retried.
+
+        ``guards_other_reads``: the function may have read outside the transaction, so even a snapshot is validated.
+        """
+        shared, workspace = self._shared, self.workspace
+        shared.turn_ends_us.pop(self, None)
+        self._measure_attempt()
+        if not workspace.writes:
+            if guards_other_reads or not workspace.is_within_snapshot:
+                yield from self._validate()
+            self.committed = not self._lost_key
+            return
+        if workspace.reads and not self._is_nested:
+            # An attempt commits even if its turn has ended, or slow functions would displace each other forever.
+            if self.attempts == 1:
+                self._ticket = shared.queues.join(workspace.accesses(), self._wake)
+                if self._ticket.blocked:
+                    return
+            if self._is_contended and not self._began_reserved:
+                yield from self._reserve(only_if_contended=True)
+                if self._reservation.is_granted:
+                    return  # Those who were ahead have probably changed what it read.
+        operations = workspace.operations()
+        call = shared.core.write_atomic(operations, self.deadline_us)
+        yield call
+        if isinstance(call.error, Conflict):
+            self._lost_key = operations[call.conflict_at][1]
+        elif call.error is not None:
+            raise call.error
+        self.committed = call.error is None
+
+    def _measure_attempt(self) -> None:
+        self._attempt_us = self._clock() - self._began_us
+
+    @property
+    def _turn_us(self) -> int:
+        return min(max(4 * self._attempt_us, TURN_US_MIN), TURN_US_MAX)
+
+    def _validate(self) -> Steps:
+        """Read everything again. Even a single key needs this: it may guard reads made outside the transaction.
+
+        An unchanged revision proves a value for the whole time between two reads. An absent key may have existed in
+        between, so all absent keys are checked at one moment within that time.
+        """
+        core, reads = self._shared.core, self.workspace.reads
+        keys_max = self._shared.exchange.limits.batch_operations_max
+        if len(reads) > keys_max:
+            raise TooLarge(f"a transaction of {len(reads)} keys is above the limit of {keys_max}")
+        absent = [key for key in reads if reads[key][1] == ABSENT]
+        epoch, needs_snapshot = self._shard_map.epoch, self._needs_snapshot(absent)
+        if not needs_snapshot:
+            yield from self._read_again(absent)
+            # A split may have divided that read.
+            needs_snapshot = self._shard_map.epoch != epoch and self._needs_snapshot(absent)
+        if needs_snapshot and not self._lost_key:
+            call = core.read_snapshot(absent, self.deadline_us)
+            yield call
+            if isinstance(call.error, TooLarge):
+                self._lost_key = absent[0]  # Some of them have values now.
+            elif call.error is not None:
+                raise call.error
+            else:
+                self._compare(absent, call.revisions)
+        yield from self._read_again([key for key in reads if reads[key][1] != ABSENT])
+
+    @property
+    def _shard_map(self) -> ShardMap:
+        shard_map = self._shared.core.shard_map
+        assert shard_map is not None
+        return shard_map
+
+    def _needs_snapshot(self, keys: Sequence[bytes]) -> bool:
+        """A plain read checks several keys at one moment only in one shard, and while no transaction spans shards.
+
+        A map with a single shard does not rule those out, because it may be from before a split.
+        """
+        shard_map = self._shard_map
+        if len(keys) < 2:
+            return False
+        return self._has_snapshots() or len({shard_map.locate(key)[0].shard for key in keys}) > 1
+
+    def _has_snapshots(self) -> bool:
+        return self._shared.core.level_in_use(TRANSACTIONS_LEVEL, self._clock())
+
+    def _read_again(self, keys: Sequence[bytes]) -> Steps:
+        if keys and not self._lost_key:
+            group = self._shared.core.read_many(keys, Consistency.LINEARIZABLE, self.deadline_us)
+            yield group
+            if group.error is not None:
+                raise group.error
+            self._compare(keys, group.revisions())
+
+    def _compare(self, keys: Sequence[bytes], revisions: Sequence[int]) -> None:
+        for key, revision in zip(keys, revisions, strict=True):
+            if revision != self.workspace.reads[key][1]:
+                self._lost_key = key
+
+    def prepare_retry(self) -> Steps:
+        """Wait until another attempt is worthwhile. Raises ``DeadlineExceeded``."""
+        workspace = self.workspace
+        if self._lost_key:
+            self._measure_attempt()
+            self._losses += 1
+            self._reserved_losses += int(self._began_reserved)
+        elif self._reservation.is_granted:
+            return
+        may_fetch = not workspace.writes and len(workspace.reads) > 1 and self._has_snapshots()
+        # A snapshot fails if the function reads other keys each time, or guards outside reads. Then it queues too.
+        if not self._is_nested and (not may_fetch or self._has_tried_snapshot or self._ticket is not None):
+            yield from self._queue()
+        if self._lost_key and not self._reservation.is_granted:
+            yield self._back_off(self._losses)
+            if may_fetch and self._losses >= SNAPSHOT_AFTER_LOSSES:
+                yield from self._fetch_snapshot(list(workspace.reads))
+
+    def _queue(self) -> Steps:
+        """Wait behind the conflicting transactions of this router, and then behind those of other routers."""
+        accesses, lost_key = self.workspace.accesses(), self._lost_key
+        if self._ticket is not None and lost_key:
+            group = self._ticket.groups.get(lost_key)
+            if group is None or accesses[lost_key] & ~group.access:
+                self.leave_queues()
+        if lost_key and self._losses % TURN_LOSSES_MAX == 0:
+            self._reserved_losses = 0
+            self.leave_queues()
+            yield self._back_off(self._losses)
+        if self._ticket is None:
+            self._reservation.release()  # Those ahead in this router's queue may be waiting for it.
+            self._ticket = self._shared.queues.join(accesses, self._wake)
+        if self._ticket.blocked:
+            yield from self._wait_for_turn(self._ticket)
+            self._lost_key = b""  # The rival was probably in this router.
+        if self._lost_key or self._is_contended or self._losses > 1:
+            yield from self._reserve(only_if_contended=not self._losses)
+
+    def _reserve(self, only_if_contended: bool) -> Steps:
+        # A function that outlasts any reservation would block writers in vain.
+        blocks = self._reserved_losses >= BLOCKING_AFTER_LOSSES and self._attempt_us < TURN_US_MAX
+        yield from self._reservation.acquire(self.workspace.accesses(), self._turn_us, only_if_contended, blocks)
+
+    def _fetch_snapshot(self, keys: list[bytes]) -> Steps:
+        self._has_tried_snapshot = True
+        call = self._shared.core.read_snapshot(keys, self.deadline_us)
+        yield call
+        if call.error is None:
+            self._snapshot = {key: (call.values[place], call.revisions[place]) for place, key in enumerate(keys)}
+        elif not isinstance(call.error, TooLarge):
+            raise call.error
+
+    def _wait_for_turn(self, ticket: KeyTicket) -> Steps:
+        while ticket.blocked and self._clock() < self.deadline_us:
+            yield Pause(self.deadline_us)
+        # Under overload the first in line is always close to its deadline. If each spent its turn timing out, none
+        # would commit.
+        if self._clock() + 2 * ticket.expected_us >= self.deadline_us:
+            raise DeadlineExceeded(
+                "the transaction timed out behind others of this router that use the same keys; it was not applied: "
+                "run fewer at once, or raise timeout_seconds"
+            )
+
+    def _back_off(self, conflicts: int) -> Pause:
+        until_us = self._clock() + self._shared.tasks.conflict_wait_us(conflicts)
+        if until_us >= self.deadline_us:
+            raise DeadlineExceeded(
+                f"the transaction timed out after {self.attempts} attempts because other clients keep changing "
+                f"{self._lost_key!r}; it was not applied: shorten the function, or raise timeout_seconds"
+            )
+        return Pause(until_us)
+
+    def leave_queues(self) -> None:
+        """Give up the turn or the position in line, and any reservation. Call it however the transaction ends."""
+        shared, ticket = self._shared, self._ticket
+        self._reservation.release()
+        if ticket is None:
+            return
+        now_us = self._clock()
+        self._ticket = None
+        shared.turn_ends_us.pop(self, None)
+        turn_us = min(now_us - self._began_us, TURN_US_MIN) if self.committed else ticket.expected_us
+        shared.queues.leave(ticket, turn_us)

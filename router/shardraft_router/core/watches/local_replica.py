@@ -1,0 +1,355 @@
+"""Keeps an in-memory replica of a prefix up to date, and decides which reads it may answer (docs/replicas.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+
+from shardraft.errors import Compacted, ShardraftError, TooLarge, Unavailable, Unimplemented
+from shardraft.requests import ChangesStatus, Consistency, ShardChanges
+from shardraft.shards.keyspace import prefix_range
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import NEVER_US, Index, Revision, ShardId
+from shardraft_router.core.calls import UNPROVED_US, PageCall
+from shardraft_router.core.exchange import FINAL_ERRORS, Exchange
+from shardraft_router.core.freshness import Demand, Freshness
+from shardraft_router.core.routing.founding import digests_differ
+from shardraft_router.core.routing.links import Link
+from shardraft_router.core.routing.replicas import Replicas
+from shardraft_router.core.scans import PageReader, span_of
+from shardraft_router.core.tasks import CoreTasks, Steps
+from shardraft_router.core.watches.cohorts import CohortCursor, Watcher
+from shardraft_router.core.watches.polling import PROOF_HOLDS, PollAttempt, Poller
+from shardraft_router.core.watches.positions import UNWATCHED, position_of
+from shardraft_router.core.watches.replica_store import ReplicaShard, ReplicaStore
+
+REPLICA_BYTES_MAX: Final = 64 << 20
+"""The default memory limit."""
+REPLICA_AGE_US_MIN: Final = 100_000
+"""The lowest age that a replica can be asked to maintain."""
+_HOLDS_PER_AGE: Final = PROOF_HOLDS + 3
+"""Besides the age of its proof, a poll takes one hold and must last through the next. One more is for the network."""
+_PAGE_TIMEOUT_US: Final = 10_000_000
+_STALE_AFTER_US: Final = 500_000
+"""How long a replica that accepts stale data first tries to load current data."""
+_CURRENT: Final = Demand(age_us_max=0)
+_MILLION: Final = 1_000_000
+
+
+@attrs.frozen(slots=True)
+class ReplicaOptions:
+    """``policy`` is that of reads that name none. Polls are timed to keep the proved age below ``age_us_max``."""
+
+    prefix: bytes
+    policy: Freshness
+    age_us_max: int
+    bytes_max: int = REPLICA_BYTES_MAX
+    open_timeout_us: int = _PAGE_TIMEOUT_US
+
+
+class ReplicaPoller(Poller):
+    """Chooses hosts and fails over as for watches, but passes whole pages to one replica."""
+
+    def __init__(self, replica: LocalReplica, replicas: Replicas, exchange: Exchange, hold_us: int) -> None:
+        super().__init__(replicas, exchange, replica.history_lost)
+        self._replica = replica
+        self._hold_us = hold_us
+
+    def forget(self, watcher: Watcher) -> None:
+        self.leave(watcher)
+
+    def _received(
+        self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
+    ) -> None:
+        cursor.after = page.revision
+        # The reply may have been delayed for any time. All that is certain is that it was made after the poll was sent.
+        as_of_us = attempt.sent_us - PROOF_HOLDS * self._hold_us - 1
+        self._replica.apply(cursor, page, as_of_us if page.is_proved else UNPROVED_US, link.tier)
+
+
+class LocalReplica:
+    """Scans each shard, then polls for its changes. ``on_change`` is called once it has loaded, and when it closes."""
+
+    def __init__(
+        self,
+        core: PageReader,
+        tasks: CoreTasks,
+        replicas: Replicas,
+        exchange: Exchange,
+        options: ReplicaOptions,
+        on_change: Callable[[], object],
+    ) -> None:
+        self.options = options
+        self.store = ReplicaStore()
+        self.shards: dict[ShardId, ReplicaShard] = {}
+        self.is_loaded = False
+        self.is_closed = False
+        self.error: ShardraftError | None = None
+        self.load_error: ShardraftError | None = None
+        """Why the last attempt to load failed. Loading is retried."""
+        self.reloads = 0
+        self.version = 0
+        """Odd while the published state changes. A thread without the lock compares it before and after a read."""
+        self.direct_until_ns = 0
+        """Until this time, any thread may read one key from ``store.values`` under the default policy, without a lock.
+
+        It is 0 while the values change, so a thread that has seen part of a batch waits for the rest at its next read.
+        """
+        self._core = core
+        self._ranges: ShardMap | None = None
+        """The map whose ranges ``shards`` has. The two change together, which a thread without the lock relies on."""
+        self._tasks = tasks
+        self._exchange = exchange
+        self._on_change = on_change
+        self._hold_us = 1000 * min(options.age_us_max // _HOLDS_PER_AGE // 1000, exchange.limits.watch_hold_ms)
+        self._renew_us = 0
+        self._must_subscribe = False
+        self._poller = ReplicaPoller(self, replicas, exchange, self._hold_us)
+        self._watcher = Watcher(self._poller, prefix_range(options.prefix), self._poll_refused, False, NEVER_US)
+        tasks.spawn(self._start())
+
+    @property
+    def label(self) -> str:
+        return f"the replica of {self.options.prefix!r}"
+
+    @property
+    def _shard_map(self) -> ShardMap:
+        shard_map = self._core.shard_map
+        assert shard_map is not None, "a replica has no shards before the map is known"
+        return shard_map
+
+    def close(self, error: ShardraftError | None = None) -> None:
+        if not self.is_closed:
+            self.is_closed, self.is_loaded, self.error, self.direct_until_ns = True, False, error, 0
+            self.version += 2
+            # Replaced rather than cleared, because another thread may be in the middle of a read.
+            self.store, self.shards = ReplicaStore(), {}
+            self._watcher.close()
+            self._on_change()
+
+    # --- reading
+
+    def shard_for(self, key: bytes, freshness: Freshness, now_us: int) -> ReplicaShard | None:
+        """The shard of ``key`` if the read can be answered from memory, otherwise None."""
+        shard = self._locate(key)
+        return shard if shard is not None and self.satisfies(shard, freshness, now_us) else None
+
+    def covers(self, key: bytes) -> bool:
+        return key.startswith(self.options.prefix) and 0 < len(key) <= self._core.limits.key_bytes_max
+
+    def _locate(self, key: bytes) -> ReplicaShard | None:
+        if self._ranges is not None and self.covers(key):
+            return self.shards.get(self._ranges.locate(key)[0].shard)
+        return None
+
+    def satisfies(self, shard: ReplicaShard, freshness: Freshness, now_us: int) -> bool:
+        if not shard.is_loaded:
+            return False
+        if not isinstance(freshness, Demand):
+            return freshness is Consistency.STALE
+        if freshness.age_us_max is not None and now_us >= self._expiry_us(shard.as_of_us, freshness.age_us_max):
+            return False
+        if shard.is_inherited and (freshness.indexes or freshness.is_causal):
+            return False
+        frontier = self._exchange.frontier
+        if freshness.indexes and (
+            freshness.is_foreign_to(self._shard_map)
+            or digests_differ(freshness.founding_digest, frontier.founding.digest)
+            or 0 < freshness.indexes.get(shard.shard, 0) < shard.token_index_min
+        ):
+            return False
+        return frontier.index_for(freshness, shard.shard) <= shard.index
+
+    def host_answered(self, key: bytes, freshness: Freshness, applied_index: Index) -> None:
+        """Remember that a host accepted the token of a read, so that it need not be asked about that token again."""
+        shard = self._locate(key)
+        if shard is not None and isinstance(freshness, Demand):
+            index = freshness.indexes.get(shard.shard, 0)
+            if 0 < index < shard.token_index_min <= applied_index:
+                shard.token_index_min = index
+
+    @property
+    def as_of_us(self) -> int:
+        """That of the oldest shard."""
+        return min([shard.as_of_us for shard in self.shards.values()]) if self.is_loaded else UNPROVED_US
+
+    def _expiry_us(self, as_of_us: int, age_us_max: int) -> int:
+        """When a state becomes too old, assuming that the local clock runs as slowly as it may."""
+        return as_of_us + age_us_max * (_MILLION - self._exchange.limits.rho_ppm) // _MILLION
+
+    def is_starved(self, now_us: int) -> bool:
+        """Whether the driver has not run the core for longer than it should."""
+        return self.is_loaded and now_us >= self._renew_us + self._hold_us
+
+    # --- splits
+
+    def follow_splits(self, shard_map: ShardMap) -> None:
+        """Divide the shards by the ranges of a later map. The parts keep their keys and their position."""
+        if not self.shards:
+            return
+        span = span_of(shard_map, self._watcher.keys)[0]
+        shards: dict[ShardId, ReplicaShard] = {}
+        for former in self.shards.values():
+            owners = shard_map.shards_over(former.span)
+            if any(owner.key_range.overlap(former.key_range) != owner.key_range for owner in owners):
+                self.close(Unavailable(f"{self.label} was closed because a recovery undid a split: open it again"))
+                return
+            if owners[0].key_range == former.key_range:
+                shards[former.shard] = former
+                continue
+            shards.update({owner.shard: former.part_for(owner, span) for owner in owners})
+            for key, revision in former.revisions.items():
+                shards[shard_map.locate(key)[0].shard].revisions[key] = revision
+            self.store.discard_staged(former)
+        for shard in shards.values():
+            if shard.position is None and shard is not self.shards.get(shard.shard):
+                self._tasks.spawn(self._load(shard))
+        self.version += 1
+        self.shards, self._ranges = shards, shard_map
+        self.version += 1
+        self._poller.leave(self._watcher)
+        self._must_subscribe = True
+
+    def _has(self, shard: ReplicaShard) -> bool:
+        """False once the replica is closed, or ``shard`` was split."""
+        return self.shards.get(shard.shard) is shard
+
+    # --- polling
+
+    @property
+    def wants_flush(self) -> bool:
+        return self._must_subscribe or self._poller.has_unsent
+
+    def flush(self, now_us: int) -> None:
+        if not self.shards:
+            return
+        if self.is_loaded and (now_us >= self._renew_us or self.wants_flush):
+            self._renew_direct_reads(now_us)
+        if self._must_subscribe:
+            self._must_subscribe = False
+            self._poller.leave(self._watcher)
+            polled = [(shard.span, shard.position) for shard in self.shards.values() if shard.position is not None]
+            self._watcher.floor = position_of(polled, UNWATCHED)
+            self._poller.join(self._watcher)
+        self._poller.flush(self._shard_map, now_us)
+
+    def _renew_direct_reads(self, now_us: int) -> None:
+        policy = self.options.policy
+        self._renew_us = now_us + self._hold_us
+        # The permission expires even for stale reads. That is how readers notice a fork or a starved event loop.
+        until_us = self._renew_us + self._hold_us
+        if isinstance(policy, Demand) and policy.age_us_max is not None:
+            self.direct_until_ns = 1000 * max(0, min(until_us, self._expiry_us(self.as_of_us, policy.age_us_max)))
+        elif policy is Consistency.STALE:
+            self.direct_until_ns = 1000 * until_us
+
+    def apply(self, cursor: CohortCursor, page: ShardChanges, as_of_us: int, tier: int) -> None:
+        shard = self.shards[cursor.shard]
+        assert shard.key_range == cursor.key_range, "polls of the former ranges end at a split"
+        slot_bytes = self._shard_map.partitioning.slot_bytes
+        for key, value, revision in zip(page.keys, page.values, page.revisions, strict=True):
+            self.store.stage(shard, key[slot_bytes:], value, revision)
+        shard.position = page.revision
+        shard.staged_index = max(shard.staged_index, page.applied_index)
+        # A page can end inside a batch, and a host that has not applied that batch yet still answers CURRENT.
+        if page.status is ChangesStatus.CURRENT and page.applied_index == shard.staged_index:
+            shard.staged_as_of_us, shard.tier = max(shard.staged_as_of_us, as_of_us), tier + 1
+            self._publish(shard)
+        self._check_size()
+
+    def _publish(self, shard: ReplicaShard) -> None:
+        if shard.staged:
+            self.direct_until_ns = 0
+            self._exchange.frontier.saw(shard.shard, shard.staged_index)  # Causal tokens must cover local reads.
+        self.version += 1
+        self.store.publish(shard)
+        self.version += 1
+        self._check_size()
+        if not self.is_loaded and not self.is_closed and all(each.is_loaded for each in self.shards.values()):
+            self.is_loaded = True
+            self._on_change()
+
+    def _check_size(self) -> None:
+        limit = self.options.bytes_max
+        if max(self.store.size_bytes, self.store.staged_bytes) > limit:
+            remedy = "open it with a higher bytes_max or a longer prefix; the stored keys are not affected"
+            self.close(TooLarge(f"{self.label} needs more memory than bytes_max={limit}: {remedy}"))
+
+    def _poll_refused(self) -> None:
+        self.close(self._watcher.error)
+
+    def history_lost(self, watcher: Watcher, error: Compacted) -> None:
+        """No host has the next changes of a shard. Readers keep its old state while it is loaded again."""
+        self._must_subscribe = True
+        for shard in self.shards.values():
+            if shard.shard == error.shard:
+                shard.position = None
+                self.reloads += 1
+                self._tasks.spawn(self._load(shard))
+
+    # --- loading
+
+    def _start(self) -> Steps:
+        while self._core.shard_map is None and not self.is_closed:
+            call = self._core.await_map(self._tasks.now_us + self._timeout_us())
+            yield call
+            self.load_error = call.error
+        if not self.is_closed:
+            span = span_of(self._shard_map, self._watcher.keys)[0]
+            self._ranges = self._shard_map
+            for shard in self._shard_map.shards_over(span):
+                self.shards[shard.shard] = ReplicaShard(shard, span)
+                self._tasks.spawn(self._load(self.shards[shard.shard]))
+
+    def _timeout_us(self) -> int:
+        """While opening, requests time out early enough for their error to explain why opening failed."""
+        return _PAGE_TIMEOUT_US if self.is_loaded else self.options.open_timeout_us // 2 + 1
+
+    def _load(self, shard: ReplicaShard) -> Steps:
+        must_wait = shard.staged_index > 0
+        while shard.position is None and self._has(shard):
+            self.store.begin_load(shard)
+            if must_wait:  # Replicas that lost their history together should not all scan at the same moment.
+                yield self._tasks.sleep(1 + self._exchange.random.randrange(self._core.limits.watch_hold_ms * 1000))
+            must_wait = True
+            yield from self._scan(shard)
+
+    def _scan(self, shard: ReplicaShard) -> Steps:
+        """Stage all keys of a shard and set its position, unless a page fails."""
+        freshness: Freshness = _CURRENT
+        revisions: list[Revision] = []
+        start: bytes | None = shard.span.start
+        while start is not None and self._has(shard):
+            may_degrade = freshness is _CURRENT and self.options.policy is Consistency.STALE
+            deadline_us = self._tasks.now_us + min(self._timeout_us(), _STALE_AFTER_US if may_degrade else NEVER_US)
+            page = PageCall(start, shard.span.end, self._core.limits.page_entries_max, False, freshness, deadline_us)
+            page.within = span_of(self._shard_map, self._watcher.keys)[1]
+            self._core.submit_page(page)
+            yield page
+            if isinstance(page.error, FINAL_ERRORS):
+                self.close(page.error)
+            elif page.error is not None:
+                self.load_error, freshness = page.error, Consistency.STALE
+                if not may_degrade:
+                    return
+            elif page.revision is None:
+                self.close(Unimplemented("open_replica needs feature level 1: upgrade all hosts"))
+            elif self._has(shard):
+                revisions.append(page.revision)
+                start = page.next_start
+                self._stage_page(shard, page)
+        if self._has(shard):
+            # A scan is not a snapshot. If the shard changed between pages, replay those changes before publishing.
+            shard.position, self._must_subscribe = min(revisions), True
+            if min(revisions) == max(revisions) and page.applied_index == shard.staged_index:
+                self._publish(shard)
+
+    def _stage_page(self, shard: ReplicaShard, page: PageCall) -> None:
+        slot_bytes = self._shard_map.partitioning.slot_bytes
+        for key, value, revision in zip(page.found_keys, page.found_values, page.found_revisions, strict=True):
+            self.store.stage(shard, key[slot_bytes:], value, revision)
+        shard.staged_index = max(shard.staged_index, page.applied_index)
+        shard.staged_as_of_us, shard.tier = max(shard.staged_as_of_us, page.as_of_us), page.tier + 1
+        self._check_size()

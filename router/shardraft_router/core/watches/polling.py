@@ -1,0 +1,382 @@
+"""The long polls of a router: which watchers poll together, at which replica, and when to go to another."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from shardraft.errors import (
+    Compacted,
+    Conflict,
+    ErrorCode,
+    Overloaded,
+    PermissionDenied,
+    ProtocolError,
+    ShardraftError,
+    Unavailable,
+)
+from shardraft.requests import (
+    ChangesReply,
+    ChangesRequest,
+    ChangesStatus,
+    ClientReply,
+    ErrorReply,
+    ShardChanges,
+    ShardCursor,
+)
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import NEVER_US, ShardId
+from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.routing.links import Link
+from shardraft_router.core.routing.replicas import Replicas
+from shardraft_router.core.watches.cohorts import Cohort, CohortCursor, Watcher
+from shardraft_router.core.watches.positions import UNWATCHED
+
+COHORT_WATCHERS_MAX: Final = 4096
+"""Further watchers form another cohort, so that the bounds of each fit in a request."""
+PROOF_HOLDS: Final = 3
+"""A proof may be as old as so many holds. Hosts ask at half of that, so one is in time for the end of each hold."""
+_FEW_COHORTS: Final = 8
+"""More are merged as soon as they are current, and not only every ``_MERGE_HOLDS``."""
+_MERGE_HOLDS: Final = 4
+_MERGE_RATIO: Final = 4
+"""A cohort is not built anew at once for newcomers whom it outnumbers by more."""
+_RETURN_HOLDS: Final = 30
+"""So often watches that fell back on a lower tier try the highest again."""
+
+_TOO_OLD: Final = "no replica has the changes since this watch's position any more"
+_RECOVERED: Final = "the shard was recovered or restored since this watch's position, and what it saw may be lost"
+
+
+class PollAttempt:
+    """One request for changes. The host may say nothing until ``left_us``."""
+
+    __slots__ = ("cohort", "cursors", "left_us", "poller", "request_id", "sent_us")
+
+    def __init__(self, poller: Poller, request_id: int, cohort: Cohort, cursors: list[CohortCursor]) -> None:
+        self.poller = poller
+        self.request_id = request_id
+        self.cohort = cohort
+        self.cursors = cursors
+        self.sent_us = self.left_us = 0
+
+    def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
+        if isinstance(reply, ErrorReply):
+            self.poller.refused(self, link, reply.error, now_us)
+        elif isinstance(reply, ChangesReply) and len(reply.shards) == len(self.cursors):
+            self.poller.answered(self, link, reply, now_us)
+        else:
+            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"{type(reply).__name__} does not fit a poll for changes")
+
+    def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:
+        self.poller.refused(self, link, reason, now_us)
+
+
+class ChangeSource:
+    """The replica at which all cohorts poll one shard, for as long as it proves that it is up to date."""
+
+    def __init__(self) -> None:
+        self.link: Link | None = None
+        self.tried: set[str] = set()
+        self.failures = 0
+        self.resume_us = 0
+        self.trusted_us = 0
+        """When the replica was chosen, or last had a proof."""
+
+
+class Poller:
+    """Polls for the watchers that joined it. ``on_gap`` gets back one whose next changes no replica has."""
+
+    def __init__(self, replicas: Replicas, exchange: Exchange, on_gap: Callable[[Watcher, Compacted], None]) -> None:
+        self._replicas = replicas
+        self._exchange = exchange
+        self._on_gap = on_gap
+        self._hold_us = exchange.limits.watch_hold_ms * 1000
+        self._cohorts: dict[Cohort, None] = {}
+        self._unsent: dict[Cohort, None] = {}
+        """Those that have a cursor without a poll."""
+        self._joining: dict[Watcher, None] = {}
+        self._sources: dict[ShardId, ChangeSource] = {}
+        self._favourite: Link | None = None
+        self._ended: dict[str, list[int]] = {}
+        """Subscriptions that the next poll to an endpoint ends."""
+        self._shard_map: ShardMap | None = None
+        self._holds = 0
+        self._review_us = 0
+
+    @property
+    def has_unsent(self) -> bool:
+        return bool(self._unsent or self._joining)
+
+    # --- cohorts
+
+    def join(self, watcher: Watcher) -> None:
+        self._replicas.need()
+        self._joining[watcher] = None
+
+    def leave(self, watcher: Watcher) -> None:
+        self._joining.pop(watcher, None)
+        cohort = watcher.cohort
+        if cohort is not None:
+            cohort.release((watcher,))
+            if not cohort.size:
+                self._dissolve(cohort)
+
+    def _form(self, watchers: Sequence[Watcher]) -> None:
+        assert self._shard_map is not None, "watchers start once the map is known"
+        for first in range(0, len(watchers), COHORT_WATCHERS_MAX):
+            self._exchange.subscriptions += 1
+            number = self._exchange.subscriptions
+            cohort = Cohort(number, watchers[first : first + COHORT_WATCHERS_MAX], self._shard_map)
+            self._cohorts[cohort] = self._unsent[cohort] = None
+
+    def _dissolve(self, cohort: Cohort) -> list[Watcher]:
+        watchers = cohort.watchers()
+        cohort.release(watchers)
+        del self._cohorts[cohort]
+        self._unsent.pop(cohort, None)
+        for endpoint in cohort.polls:
+            self._ended.setdefault(endpoint, []).append(cohort.number)
+        return watchers
+
+    def _merge(self, ratio: int) -> None:
+        """Join the smallest cohorts that are current. One that catches up stays apart: it would hold up the others."""
+        merged: list[Cohort] = []
+        size = 0
+        for cohort in sorted([each for each in self._cohorts if each.is_current], key=lambda each: each.size):
+            if merged and (cohort.size > ratio * size or size + cohort.size > COHORT_WATCHERS_MAX):
+                break
+            merged.append(cohort)
+            size += cohort.size
+        if len(merged) > 1:
+            self._form([watcher for cohort in merged for watcher in self._dissolve(cohort)])
+
+    def _follow_map(self, shard_map: ShardMap) -> None:
+        former, self._shard_map = self._shard_map, shard_map
+        if former is not None and [s.key_range for s in former.shards] != [s.key_range for s in shard_map.shards]:
+            self._sources.clear()  # Replicas that refused the old ranges deserve another try.
+            for cohort in list(self._cohorts):
+                self._form(self._dissolve(cohort))
+
+    # --- sending
+
+    def flush(self, shard_map: ShardMap, now_us: int) -> None:
+        if shard_map is not self._shard_map:
+            self._follow_map(shard_map)
+        if now_us >= self._review_us:
+            self._review_us = now_us + self._hold_us
+            self._review()
+        if self._unsent and len(self._cohorts) > _FEW_COHORTS:
+            self._merge(_MERGE_RATIO)
+        if self._joining:
+            joining, self._joining = self._joining, {}
+            self._form(list(joining))
+        if self._unsent:
+            for cohort in list(self._unsent):
+                self._poll(cohort, now_us)
+        self._exchange.wake_at(now_us if self._joining else self._review_us)
+
+    def _poll(self, cohort: Cohort, now_us: int) -> None:
+        del self._unsent[cohort]
+        by_link: dict[Link, list[CohortCursor]] = {}
+        for cursor in cohort.cursors:
+            if cursor.request_id:
+                continue
+            link = self._link_for(cursor, now_us)
+            if link is not None:
+                by_link.setdefault(link, []).append(cursor)
+            elif cursor.lacking and now_us >= cursor.give_up_us:
+                self._give_up(cohort, cursor, _TOO_OLD)
+                return
+            else:
+                self._unsent[cohort] = None
+                self._exchange.wake_at(cursor.give_up_us if cursor.lacking else NEVER_US)
+        for link, cursors in by_link.items():
+            self._send(cohort, cursors, link, now_us)
+
+    def _send(self, cohort: Cohort, cursors: list[CohortCursor], link: Link, now_us: int) -> None:
+        exchange = self._exchange
+        # A host holds one poll of a subscription, so this one takes over from any that waits there.
+        former = cohort.polls.get(link.endpoint)
+        cursors += [cursor for cursor in cohort.cursors if cursor.request_id == former]
+        # Pages are filled in this order, and a busy shard must not starve the others.
+        first = exchange.random.randrange(len(cursors))
+        cursors = cursors[first:] + cursors[:first]
+        request_id = cohort.polls[link.endpoint] = exchange.take_request_id()
+        for cursor in cursors:
+            cursor.request_id = request_id
+        is_to_be_merged = former is None and len(self._cohorts) > _FEW_COHORTS
+        request = ChangesRequest(
+            request_id,
+            cohort.number,
+            cohort.bounds if former is None else [],
+            cohort.slot_bytes,
+            tuple([ShardCursor(cursor.shard, cursor.key_range.end, cursor.after) for cursor in cursors]),
+            exchange.limits.page_entries_max,
+            0 if is_to_be_merged else self._hold_us // 1000,
+            PROOF_HOLDS * self._hold_us // 1000,
+            tuple(self._ended.pop(link.endpoint, [])),
+        )
+        attempt = PollAttempt(self, request_id, cohort, cursors)
+        exchange.send(link, attempt, request, now_us)
+        attempt.left_us += request.hold_ms * 1000
+
+    def _source(self, shard: ShardId) -> ChangeSource:
+        if shard not in self._sources:
+            self._sources[shard] = ChangeSource()
+        return self._sources[shard]
+
+    def _link_for(self, cursor: CohortCursor, now_us: int) -> Link | None:
+        if cursor.lacking:
+            return self._choose(cursor.lacking)
+        source = self._source(cursor.shard)
+        if source.link is not None and source.link.up:
+            return source.link
+        if now_us >= source.resume_us:
+            source.link, source.trusted_us = self._choose(source.tried), now_us
+            if source.link is not None or not source.tried:
+                return source.link
+            source.tried.clear()  # Nobody is left: begin anew after a while.
+            source.failures += 1
+            source.resume_us = now_us + self._exchange.back_off_us(source.failures)
+        self._exchange.wake_at(source.resume_us)
+        return None
+
+    def _choose(self, tried: set[str]) -> Link | None:
+        """A replica to try; the same for all shards if it is as good as any, so that one request carries them."""
+        link, last = self._replicas.next_link(tried), self._favourite
+        if link is None or link in self._replicas.preferred:
+            return link
+        if last is not None and last.up and last.tier == link.tier and last.endpoint not in tried:
+            return last
+        self._favourite = link
+        return link
+
+    # --- what became of it
+
+    def answered(self, attempt: PollAttempt, link: Link, reply: ChangesReply, now_us: int) -> None:
+        cohort = attempt.cohort
+        for cursor, page in zip(attempt.cursors, reply.shards, strict=True):
+            if not self._settle(attempt, cursor):
+                continue
+            cursor.is_current = page.status is ChangesStatus.CURRENT and page.is_proved
+            if page.status <= ChangesStatus.BEHIND:
+                self._judge(cursor, page, link, now_us)
+                self._received(attempt, cursor, page, link, now_us)
+            elif page.status is ChangesStatus.TOO_OLD:
+                cursor.lacking.add(link.endpoint)
+                cursor.first, cursor.give_up_us = min(cursor.first, page.revision), now_us + self._hold_us
+            elif page.status is ChangesStatus.RECOVERED:
+                cursor.first = cursor.after + 1
+                self._give_up(cohort, cursor, _RECOVERED)
+            else:
+                self._exchange.map_is_old |= page.status is ChangesStatus.WRONG_SHARD
+                self._pass_over(cursor, link, f"{link.endpoint} does not serve its keys")
+
+    def refused(self, attempt: PollAttempt, link: Link, error: ShardraftError, now_us: int) -> None:
+        if isinstance(error, PermissionDenied) and attempt.cohort in self._cohorts:
+            self._single_out(self._dissolve(attempt.cohort), error)
+        for cursor in attempt.cursors:
+            if not self._settle(attempt, cursor):
+                continue
+            attempt.cohort.polls.pop(link.endpoint, None)
+            if not isinstance(error, Conflict):  # That only asks for the bounds again.
+                self._pass_over(cursor, link, str(error))
+            if isinstance(error, Overloaded):
+                self._source(cursor.shard).resume_us = now_us + error.retry_after_ms * 1000
+
+    def _single_out(self, watchers: list[Watcher], error: PermissionDenied) -> None:
+        """One of them watches what the certificate does not allow, and the others must go on."""
+        if len(watchers) == 1:
+            watchers[0].fail(error)
+        else:
+            self._form(watchers[::2])
+            self._form(watchers[1::2])
+
+    def _settle(self, attempt: PollAttempt, cursor: CohortCursor) -> bool:
+        """Whether ``cursor`` still waited for this poll; it needs another then."""
+        if cursor.request_id != attempt.request_id or attempt.cohort not in self._cohorts:
+            return False
+        cursor.request_id = 0
+        self._unsent[attempt.cohort] = None
+        return True
+
+    def _judge(self, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int) -> None:
+        """A replica that is cut off has no news either. Only a proof tells the two apart."""
+        source = self._source(cursor.shard)
+        if page.is_proved:
+            cursor.silent_holds = 0
+        if cursor.lacking:
+            if page.revision >= cursor.first:
+                cursor.lacking.clear()
+                cursor.first = UNWATCHED
+            elif page.status is ChangesStatus.CURRENT and not page.is_proved:
+                cursor.lacking.add(link.endpoint)
+        elif link is source.link and page.is_proved:
+            source.trusted_us, source.failures = now_us, 0
+            source.tried.clear()
+        elif now_us - source.trusted_us >= self._hold_us // 2:
+            self._pass_over(cursor, link, f"{link.endpoint} cannot prove that it is up to date")
+
+    def _pass_over(self, cursor: CohortCursor, link: Link, cause: str) -> None:
+        source = self._source(cursor.shard)
+        cursor.cause, cursor.is_current = cause, False
+        if cursor.lacking:
+            cursor.lacking.add(link.endpoint)
+        elif link is source.link:
+            source.link = None
+            source.tried.add(link.endpoint)
+
+    def _received(
+        self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
+    ) -> None:
+        if page.keys:
+            self._exchange.frontier.saw(cursor.shard, page.applied_index)
+        for watcher in attempt.cohort.deliver(cursor, page):
+            if watcher.backlog_bytes > self._exchange.limits.watch_backlog_bytes_max:
+                self.leave(watcher)
+                watcher.is_paused = True
+            watcher.on_ready()
+
+    def _give_up(self, cohort: Cohort, cursor: CohortCursor, why: str) -> None:
+        """What follows ``cursor`` is gone. Members that are ahead of it may go on."""
+        for watcher in self._dissolve(cohort):
+            if watcher.floor.lowest(cursor.key_range) < cursor.first:
+                self._on_gap(watcher, Compacted(f"{why}: read the keys again, or use follow", shard=cursor.shard))
+            else:
+                self.join(watcher)
+
+    # --- once in each hold
+
+    def _review(self) -> None:
+        self._holds += 1
+        shards = {cursor.shard: None for cohort in self._cohorts for cursor in cohort.cursors}
+        self._sources = {shard: self._source(shard) for shard in shards}
+        best = None if self._holds % _RETURN_HOLDS else self._replicas.next_link(set())
+        for source in self._sources.values():
+            if best is not None and source.link is not None and self._is_better(best, source.link):
+                source.link = None
+        if not self._holds % _MERGE_HOLDS:
+            self._merge(COHORT_WATCHERS_MAX)
+            # Hosts would go on sending what only former members watched.
+            for cohort in [each for each in self._cohorts if each.size < each.first_size and each.is_current]:
+                self._form(self._dissolve(cohort))
+        for cohort in list(self._cohorts):
+            for cursor in cohort.cursors:
+                self._check_outage(cohort, cursor)
+                cursor.silent_holds += 1
+
+    def _is_better(self, link: Link, than: Link) -> bool:
+        return link is not than and (link.tier > than.tier or link in self._replicas.preferred)
+
+    def _check_outage(self, cohort: Cohort, cursor: CohortCursor) -> None:
+        if cursor.silent_holds < PROOF_HOLDS:
+            return
+        outage_us = cursor.silent_holds * self._hold_us
+        message = (
+            f"the watch has had no up-to-date replica of shard {cursor.shard} for {outage_us / 1e6:g} s "
+            f"({cursor.cause})"
+        )
+        for watcher in cohort.watchers():
+            if outage_us >= watcher.outage_us_max and watcher.floor.lowest(cursor.key_range) < UNWATCHED:
+                watcher.fail(Unavailable(message, shard=cursor.shard))

@@ -1,0 +1,130 @@
+"""Where a watcher stands, and the token that says so to another router (docs/protocol.md, "Watches")."""
+
+from __future__ import annotations
+
+import struct
+from base64 import b64decode, urlsafe_b64encode
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
+from typing import Final
+
+import attrs
+
+from shardraft.errors import Compacted, InvalidArgument
+from shardraft.octets.functions import crc32
+from shardraft.shards.keyspace import KeyRange
+from shardraft.types import Revision
+from shardraft_router.core.routing.founding import digest_of, digests_differ
+
+UNWATCHED: Final = (1 << 62) - 1
+"""The revision of keys that are not watched: no change is after it."""
+
+_WATCH_TOKEN: Final = b"w"
+_CHECKSUM: Final = struct.Struct("<I")
+_SCOPE: Final = struct.Struct("<8sI")
+_STEP: Final = struct.Struct("<QH")
+_CLUSTER_ID_BYTES: Final = 16
+"""In the ``cluster_id`` of a watch, the founding id follows after this many bytes once it is known."""
+
+
+@attrs.frozen(slots=True)
+class WatchPosition:
+    """For each routing key, the revision up to which its changes are known: ``revisions[i]`` from ``starts[i]`` on.
+
+    It names keys and not shards, so it stays true when a shard is split: both parts count on from the same revision.
+    """
+
+    starts: tuple[bytes, ...]
+    revisions: tuple[Revision, ...]
+
+    def at(self, key: bytes) -> Revision:
+        return self.revisions[bisect_right(self.starts, key) - 1]
+
+    def lowest(self, keys: KeyRange) -> Revision:
+        last = bisect_left(self.starts, keys.end) if keys.end else len(self.starts)
+        first = bisect_right(self.starts, keys.start) - 1
+        return min(self.revisions[first:last])
+
+    def joined(self, other: WatchPosition) -> WatchPosition:
+        """The later of the two, key by key."""
+        starts = sorted({*self.starts, *other.starts})
+        return _of_steps({start: max(self.at(start), other.at(start)) for start in starts})
+
+
+def position_of(ranges: Iterable[tuple[KeyRange, Revision]], elsewhere: Revision) -> WatchPosition:
+    """The position with these revisions in ranges that do not overlap."""
+    steps = {b"": elsewhere}
+    for keys, revision in ranges:
+        steps[keys.start] = revision
+        if keys.end:
+            steps.setdefault(keys.end, elsewhere)
+    return _of_steps(steps)
+
+
+def _of_steps(steps: dict[bytes, Revision]) -> WatchPosition:
+    starts: list[bytes] = []
+    revisions: list[Revision] = []
+    for start in sorted(steps):
+        if not revisions or revisions[-1] != steps[start]:
+            starts.append(start)
+            revisions.append(steps[start])
+    return WatchPosition(tuple(starts), tuple(revisions))
+
+
+def encode_token(cluster_id: bytes, keys: KeyRange, position: WatchPosition | None) -> str:
+    """The token of a watch of ``keys``. Without a position it is that of a list that was read in part."""
+    pieces = [_SCOPE.pack(cluster_id, _digest(keys))]
+    if position is not None:
+        founding = digest_of(cluster_id[_CLUSTER_ID_BYTES:])
+        if founding:
+            pieces.append(_STEP.pack(founding, 0))  # In older routers, the real first step overwrites this one.
+        for start, revision in zip(position.starts, position.revisions, strict=True):
+            pieces += (_STEP.pack(revision, len(start)), start)
+    return seal(_WATCH_TOKEN, b"".join(pieces))
+
+
+def decode_token(token: str | bytes, cluster_id: bytes, keys: KeyRange) -> WatchPosition:
+    """Raises ``InvalidArgument`` unless it is of this cluster and these keys, ``Compacted`` if it has no position."""
+    body = unseal(_WATCH_TOKEN, token, "the token of a watch")
+    steps: dict[bytes, Revision] = {}
+    founding = 0
+    try:
+        cluster, digest = _SCOPE.unpack_from(body)
+        end = _SCOPE.size
+        while end < len(body):
+            revision, length = _STEP.unpack_from(body, end)
+            end += _STEP.size + length
+            if not length:
+                founding = steps.get(b"", 0)
+            steps[body[end - length : end]] = revision
+    except struct.error:
+        raise InvalidArgument("this is not the token of a watch") from None
+    if not cluster_id.startswith(cluster) or digests_differ(founding, digest_of(cluster_id[_CLUSTER_ID_BYTES:])):
+        raise InvalidArgument("the token is from another cluster, or from before this one was restored")
+    if digest != _digest(keys):
+        raise InvalidArgument("the token is from a watch of other keys: resume with the same prefix, key or range")
+    if b"" not in steps:
+        raise Compacted("the token is from the middle of a list of keys, where nothing can resume: follow them again")
+    return _of_steps(steps)
+
+
+def _digest(keys: KeyRange) -> int:
+    return crc32(keys.end, crc32(keys.start, len(keys.start)))
+
+
+def seal(kind: bytes, body: bytes) -> str:
+    """``body`` as text that passes through URLs and shells, and in which a changed or missing character is noticed."""
+    return urlsafe_b64encode(kind + body + _CHECKSUM.pack(crc32(body))).rstrip(b"=").decode()
+
+
+def unseal(kind: bytes, text: str | bytes, what: str) -> bytes:
+    """The body of what ``seal`` made; raises ``InvalidArgument``, saying that it is not ``what``."""
+    try:
+        bare = (text.encode() if isinstance(text, str) else text).strip()
+        sealed = b64decode(bare + b"=" * (-len(bare) % 4), b"-_", validate=True)
+    except ValueError:
+        sealed = b""
+    body = sealed[len(kind) : -_CHECKSUM.size]
+    if sealed != kind + body + _CHECKSUM.pack(crc32(body)):
+        raise InvalidArgument(f"this is not {what}, or a part of it is missing")
+    return body

@@ -1,0 +1,226 @@
+"""How watches begin: now, at a token, or after a list of their keys. From there on ``polling`` keeps them going."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from copy import copy
+from typing import Final
+
+from shardraft.errors import Compacted, InvalidArgument, ShardraftError, Unavailable, Unimplemented
+from shardraft.requests import NO_KEYS
+from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import NEVER_US, Revision
+from shardraft_router.core.calls import PageCall
+from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.freshness import Demand
+from shardraft_router.core.routing.replicas import Replicas
+from shardraft_router.core.scans import PageReader, span_of
+from shardraft_router.core.tasks import CoreTasks, Steps
+from shardraft_router.core.watches.cohorts import Change, Watcher
+from shardraft_router.core.watches.polling import Poller
+from shardraft_router.core.watches.positions import UNWATCHED, WatchPosition, decode_token, position_of
+
+_PRESENT: Final = Demand(age_us_max=0)
+"""Linearizable at any replica: never behind what a watcher has seen, and no work for leaders."""
+_TIMEOUT_US: Final = 10_000_000
+_RELIST_HOLDS: Final = 2
+"""Those who lose their position together list again at random times within so many holds."""
+
+
+class Listing:
+    """The keys of a span with the revision that each page had reached, for all ``watchers`` that begin together."""
+
+    def __init__(self, span: KeyRange, within: KeyRange | None, timeout_us: int) -> None:
+        self.span = span
+        self.within = within
+        self.timeout_us = timeout_us
+        self.watchers: list[Watcher] = []
+        self.found: dict[bytes, tuple[bytes, Revision]] = {}
+        self.reached: list[tuple[KeyRange, Revision]] = []
+        self.error: ShardraftError | None = None
+
+    def absorb(self, page: PageCall, slot_bytes: int) -> None:
+        if page.error is not None:
+            self.error = page.error
+        elif page.revision is None:
+            self.error = Unimplemented("watches need feature level 1: upgrade all hosts")
+        else:
+            for key, value, revision in zip(page.found_keys, page.found_values, page.found_revisions, strict=True):
+                self.found[key[slot_bytes:]] = (value, revision)
+            self.reached.append((KeyRange(page.start, page.next_start or page.end), page.revision))
+
+
+class Watches:
+    """All watches of a router."""
+
+    def __init__(self, core: PageReader, tasks: CoreTasks, replicas: Replicas, exchange: Exchange) -> None:
+        self._core = core
+        self._tasks = tasks
+        self._exchange = exchange
+        self._listings: dict[tuple[KeyRange, KeyRange | None, int], Listing] = {}
+        """Those that have not asked yet, which others can still join."""
+        self.watchers: dict[Watcher, str | bytes | None] = {}
+        """Each with the token from which it resumed."""
+        self.poller = Poller(replicas, exchange, self._lost_position)
+
+    def open(
+        self,
+        keys: KeyRange,
+        on_ready: Callable[[], object],
+        *,
+        token: str | bytes | None = None,
+        after: Revision | None = None,
+        follows: bool = False,
+        timeout_us: int = _TIMEOUT_US,
+        outage_us_max: int = NEVER_US,
+    ) -> Watcher:
+        """Watch the user keys ``keys``: from ``token``, ``after`` a revision of the one shard that has them, or now.
+
+        One that ``follows`` gets the present keys as its first changes. ``timeout_us`` is for each request that it
+        needs to start. Raises ``InvalidArgument`` for a range without keys.
+        """
+        if keys.is_empty():
+            raise InvalidArgument("no key lies in the range that is to be watched")
+        if max(len(keys.start), len(keys.end) - 1) > self._core.limits.key_bytes_max:
+            raise InvalidArgument(f"keys are at most {self._core.limits.key_bytes_max} bytes long")
+        watcher = Watcher(self, keys, on_ready, follows, outage_us_max)
+        self.watchers[watcher] = token
+        self._tasks.spawn(self._begin(watcher, token, after, timeout_us))
+        return watcher
+
+    def join(self, watcher: Watcher) -> None:
+        if not watcher.is_ended:
+            self.poller.join(watcher)
+
+    def forget(self, watcher: Watcher) -> None:
+        self.watchers.pop(watcher, None)
+        self.poller.leave(watcher)
+
+    def close(self) -> None:
+        for watcher in list(self.watchers):
+            watcher.fail(Unavailable("the Router was closed while the watch was open"))
+
+    @property
+    def _shard_map(self) -> ShardMap:
+        shard_map = self._core.shard_map
+        assert shard_map is not None, "a watch waits for the map first"
+        return shard_map
+
+    def _begin(self, watcher: Watcher, token: str | bytes | None, after: Revision | None, timeout_us: int) -> Steps:
+        if self._core.shard_map is None:
+            known = self._core.await_map(self._tasks.now_us + timeout_us)
+            yield known
+            if known.error is not None:
+                watcher.fail(known.error)
+                return
+        watcher.cluster_id = self._shard_map.cluster_id + self._exchange.frontier.founding.founding_id
+        span, within = span_of(self._shard_map, watcher.keys)
+        if token is not None:
+            self._resume(watcher, token)
+        elif after is not None:
+            self._start(watcher, position_of([(span, after)], UNWATCHED))
+        else:
+            wanted = (span, NO_KEYS if watcher.known is None else within, timeout_us)
+            if wanted not in self._listings:
+                self._listings[wanted] = Listing(*wanted)
+                self._tasks.spawn(self._list_first(self._listings[wanted]))
+            self._listings[wanted].watchers.append(watcher)
+
+    def founding_id_learned(self) -> None:
+        """Complete the cluster id of watches that began earlier, and check their tokens against it."""
+        for watcher, token in list(self.watchers.items()):
+            if watcher.cluster_id:
+                watcher.cluster_id += self._exchange.frontier.founding.founding_id
+                try:
+                    if token is not None:
+                        decode_token(token, watcher.cluster_id, watcher.keys)
+                except ShardraftError as error:
+                    watcher.fail(error)
+
+    def _resume(self, watcher: Watcher, token: str | bytes) -> None:
+        try:
+            self._start(watcher, decode_token(token, watcher.cluster_id, watcher.keys))
+        except ShardraftError as error:
+            watcher.fail(error)
+
+    def _start(self, watcher: Watcher, position: WatchPosition) -> None:
+        watcher.floor = position
+        watcher.is_started = True
+        self.join(watcher)
+        if not watcher.is_ended:
+            watcher.on_ready()
+
+    # --- lists
+
+    def _list_first(self, listing: Listing) -> Steps:
+        del self._listings[listing.span, listing.within, listing.timeout_us]
+        yield from self._list(listing)
+        if listing.error is not None:
+            for watcher in listing.watchers:
+                watcher.fail(copy(listing.error))
+
+    def _lost_position(self, watcher: Watcher, error: Compacted) -> None:
+        if watcher.known is None:
+            watcher.fail(error)
+        else:
+            self._tasks.spawn(self._list_again(watcher))
+
+    def _list_again(self, watcher: Watcher) -> Steps:
+        wait_us_max = _RELIST_HOLDS * self._core.limits.watch_hold_ms * 1000
+        timeout_us, outage_us = min(_TIMEOUT_US, watcher.outage_us_max), 0
+        while not watcher.is_ended:
+            wait_us = 1 + self._exchange.random.randrange(wait_us_max)
+            yield self._tasks.sleep(wait_us)
+            span, within = span_of(self._shard_map, watcher.keys)
+            listing = Listing(span, within, timeout_us)
+            listing.watchers.append(watcher)
+            began_us = self._tasks.now_us
+            yield from self._list(listing)
+            if listing.error is None:
+                return
+            outage_us += wait_us + min(timeout_us, self._tasks.now_us - began_us)
+            if outage_us >= watcher.outage_us_max:
+                watcher.fail(Unavailable(f"the watch could not list its keys again ({listing.error})"))
+
+    def _list(self, listing: Listing) -> Steps:
+        """Read all pages and start the watchers behind them, unless one fails or nobody waits any more."""
+        parts = [listing.span.overlap(shard.key_range) for shard in self._shard_map.shards]
+        pages = deque([self._page(listing, part.start, part.end) for part in parts if not part.is_empty()])
+        while pages:
+            page = pages.popleft()
+            yield page
+            listing.absorb(page, self._shard_map.partitioning.slot_bytes)
+            if listing.error is not None or all(watcher.is_ended for watcher in listing.watchers):
+                for other in pages:
+                    self._core.cancel(other)
+                return
+            if page.next_start is not None:
+                pages.append(self._page(listing, page.next_start, page.end))
+        position = position_of(listing.reached, UNWATCHED)
+        for watcher in listing.watchers:
+            self._tell_differences(watcher, listing, position)
+            self._start(watcher, position)
+
+    def _page(self, listing: Listing, start: bytes, end: bytes) -> PageCall:
+        deadline_us = self._tasks.now_us + listing.timeout_us
+        page = PageCall(start, end, self._core.limits.page_entries_max, False, _PRESENT, deadline_us)
+        page.within = listing.within
+        self._core.submit_page(page)
+        return page
+
+    def _tell_differences(self, watcher: Watcher, listing: Listing, position: WatchPosition) -> None:
+        known, found = watcher.known, listing.found
+        if known is None:
+            return
+        keys = [key for key in known if key not in found] + [key for key in found if known.get(key) != found[key][1]]
+        keys.sort()
+        # Only the last of them has a position: to resume from any other would skip the rest.
+        midway, last = watcher.origin((), None), watcher.origin((position,), None)
+        for key in keys:
+            origin = last if key == keys[-1] else midway
+            if key in found:
+                watcher.push(Change(key, found[key][0], found[key][1], origin))
+            else:
+                watcher.push(Change(key, None, position.at(self._shard_map.routing_key(key)), origin))

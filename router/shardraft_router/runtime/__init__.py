@@ -1,0 +1,1 @@
+"""Runs the router's core on an event loop."""

@@ -1,0 +1,397 @@
+"""The driver for trio and asyncio: a router's tasks and connections in one event loop.
+
+One task flushes (woken by the first operation of a pass, so that everything submitted until it runs
+shares a batch), one keeps time, and one per endpoint keeps a connection. None belongs to a caller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from inspect import CORO_CREATED, getcoroutinestate
+from typing import Any, Final
+
+import anyio
+import anyio.to_thread
+from anyio.abc import ByteStream, TaskGroup
+
+from shardraft.config import CLIENT_FRAME_BYTES_MAX
+from shardraft.errors import ProtocolError
+from shardraft.types import NEVER_US, Endpoint
+from shardraft.wire.client import decode_reply
+from shardraft.wire.framing import FrameDecoder
+from shardraft.wire.hello import HELLO_BYTES_MAX
+from shardraft.wire.send_queue import SendQueue
+from shardraft_router.runtime.dialing import Session, TunnelSession
+from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.runtime.driver import CONNECT_SECONDS_MAX, Driver, LeaseScope, Settings, why_failed
+from shardraft_router.runtime.event_loops import Channel, waiting_here
+from shardraft_router.runtime.waiting import Awaited, Child, Signal, nobody_waits
+
+_PASSES_TO_READ: Final = 3
+"""After so many passes of an event loop each task has what had arrived."""
+
+
+class AsyncDriver(Driver):
+    """The driver of the event loop that runs."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._loop = waiting_here()
+        self._flush_wanted = Signal(self._loop)
+        self._time_changed = Signal(self._loop)
+        self._close_wanted = Signal(self._loop)
+        super().__init__(settings, self._loop, self._flush_wanted.set)
+        self._tasks: TaskGroup | None = None
+        self._unstarted: list[Child] = [self._keep_flushing, self._keep_time, self._close_on_request]
+        self._scheduled: list[Coroutine[Any, Any, None]] = []
+        """The coroutines of tasks that may not have run their first step."""
+        self._scope = anyio.CancelScope()
+        self._finished = anyio.Event()
+        self._has_failed = False
+
+    def open(self) -> None:
+        """Start the tasks; connections are made in the background."""
+        self._loop.spawn(self._run)
+
+    async def close(self) -> None:
+        """End all tasks and connections; calls under way fail."""
+        try:
+            await self._leave_cluster()
+        finally:
+            self._end()
+            self._scope.cancel()
+            with anyio.CancelScope(shield=True):
+                await self._finished.wait()
+
+    def close_soon(self) -> None:
+        """Close from any thread, without waiting."""
+        self.call_soon(self._close_wanted.set)
+
+    async def _close_on_request(self) -> None:
+        await self._close_wanted.wait()
+        await self._leave_cluster()
+        self._scope.cancel()
+
+    def loop_is_ending(self) -> None:
+        """The loop cancels all tasks of a router that nobody closed. Send what ``close`` would, without waiting."""
+        if not (self.is_closing or self.dispatcher.closed or self._has_failed):
+            self._start_leaving()
+            self.pump()
+            self.core.close_sessions(now_us())
+            self.pump()
+
+    def is_loop_closed(self) -> bool:
+        try:
+            self._loop.call_soon(lambda: None)
+        except RuntimeError:
+            return True
+        return False
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        def run() -> None:
+            if not self.dispatcher.closed:
+                callback()
+                self.dispatcher.flush_soon()
+
+        with suppress(RuntimeError):  # The loop is closed.
+            self._loop.call_soon(run)
+
+    def lease_scope(self) -> LeaseScope:
+        return self._loop.lease_scope()
+
+    async def wait_until(self, signal: Signal, deadline_us: int) -> bool:
+        with anyio.move_on_after(max(0.0, (deadline_us - now_us()) / 1e6)) as scope:
+            await signal.wait()
+        return not scope.cancelled_caught
+
+    async def run_blocking(self, function: Callable[[], object]) -> object:
+        return await anyio.to_thread.run_sync(function)
+
+    def cancel_scope(self, *, shield: bool = False) -> anyio.CancelScope:
+        return anyio.CancelScope(shield=shield)
+
+    def spawn(self, work: Child) -> None:
+        if self._tasks is None:
+            self._unstarted.append(work)
+        elif not self.dispatcher.closed:
+            self.start_task(self._tasks, self._run_child, work)
+
+    def start_task(self, tasks: TaskGroup, child: Child, *arguments: object) -> None:
+        coroutine = self._loop.guarded(child)(*arguments)
+        self._scheduled = [*self._never_run(), coroutine]
+        tasks.start_soon(lambda: coroutine)
+
+    def _never_run(self) -> list[Coroutine[Any, Any, None]]:
+        return [coroutine for coroutine in self._scheduled if getcoroutinestate(coroutine) == CORO_CREATED]
+
+    async def _run_child(self, work: Child) -> None:
+        try:
+            await work()
+        except Exception:
+            self._has_failed = True  # The other tasks are cancelled next, and must not send from a broken core.
+            raise
+
+    def channel(self, stream: ByteStream) -> Channel:
+        return self._loop.channel(stream)
+
+    def interrupt(self) -> None:
+        self._loop.interrupt()
+
+    async def _wait_in_line(self, turn: Awaited, deadline_us: int) -> bool:
+        with anyio.move_on_after(max(0.0, (deadline_us - now_us()) / 1e6)) as scope:
+            await self._loop.wait(turn, nobody_waits)
+        return not scope.cancelled_caught
+
+    def _connect(self, endpoint: str) -> AsyncConnection:
+        connection = AsyncConnection(endpoint, self)
+        self.spawn(connection.keep)
+        return connection
+
+    def _tick_sooner(self) -> None:
+        self._time_changed.set()
+
+    async def _run(self) -> None:
+        try:
+            with self._scope:
+                async with anyio.create_task_group() as tasks:
+                    self._tasks = tasks
+                    for work in self._unstarted:
+                        self.spawn(work)
+                    self.pump()
+        except Exception as fault:  # Raised to every caller instead of ending the whole program.
+            self.dispatcher.fault = fault
+        finally:
+            # If asyncio.run() ends before a task's first step, anyio drops its coroutine, and Python would warn.
+            for coroutine in self._never_run():
+                coroutine.close()
+            self._finished.set()
+            # Also after a Ctrl-C, or when asyncio cancels all tasks at its end: nobody is left to end any wait.
+            self._end()
+
+    async def _keep_flushing(self) -> None:
+        dispatcher = self.dispatcher
+        while True:
+            await self._flush_wanted.wait()
+            if dispatcher.answers_first:
+                # Replies have woken tasks: what these ask for next joins this flush.
+                dispatcher.answers_first = False
+                await anyio.lowlevel.checkpoint()
+            dispatcher.flush_scheduled = False
+            self.pump()
+            # What leaves was handed to the sockets, or to tasks that were woken before these are.
+            dispatcher.wake_held()
+
+    async def _keep_time(self) -> None:
+        core = self.core
+        while True:
+            if core.next_deadline_us == NEVER_US:
+                self._tick_us = NEVER_US
+                await self._time_changed.wait()
+            else:
+                now = now_us()
+                self._tick_us = min(core.next_deadline_us, now + self._look_us)
+                with anyio.move_on_after(max(0.0, (self._tick_us - now) / 1e6)):
+                    await self._time_changed.wait()
+            if now_us() > self._tick_us + self._look_us:
+                # The program kept the event loop busy: read what has arrived before anybody is called silent.
+                for _ in range(_PASSES_TO_READ):
+                    await anyio.lowlevel.checkpoint()
+            now = now_us()
+            self._look_at_queues(now)
+            if now >= core.next_deadline_us:
+                core.tick(now)
+                self._pump(now)
+
+
+class Outbox:
+    """Frames that go at once, or wait for the writer. The core bounds them: so many batches and reads are in flight."""
+
+    __slots__ = ("busy", "channel", "filled", "frames")
+
+    def __init__(self, channel: Channel, filled: Signal) -> None:
+        self.channel = channel
+        self.frames: list[bytes] = []
+        self.filled = filled
+        self.busy = False
+        """Something waits for the writer, so what comes after it does too."""
+
+    def put(self, frames: bytes) -> None:
+        rest = frames if self.busy else self.channel.send_at_once(frames)
+        if rest:
+            self.busy = True
+            self.frames.append(rest)
+            self.filled.set()
+
+    def unsent_bytes(self) -> int:
+        """How much of it has not reached the other machine."""
+        return sum(map(len, self.frames)) + self.channel.unsent_bytes()
+
+    async def keep_sending(self) -> None:
+        while True:
+            await self.filled.wait()
+            while self.frames:
+                frames, self.frames = self.frames, []
+                await self.channel.send(b"".join(frames))
+            self.busy = False
+
+
+class AsyncConnection:
+    """Keeps one endpoint connected: one task reads, one writes. The owner never waits for either."""
+
+    def __init__(self, endpoint: str, owner: AsyncDriver) -> None:
+        self.endpoint = endpoint
+        self._owner = owner
+        self._outbox: Outbox | None = None
+        self._layers: Session | None = None
+        self._queue = SendQueue()
+        self._life = anyio.CancelScope()
+        self._session: anyio.CancelScope | None = None
+        self._reason = ""
+
+    def send(self, frames: bytes, now_us: int) -> None:
+        assert self._outbox is not None, f"{self.endpoint} is not connected"
+        if self._layers is not None:
+            frames = self._layers.seal(frames)
+        self._outbox.put(frames)
+        self._queue.sent(len(frames), now_us)
+
+    def look_at_queue(self, now_us: int) -> tuple[int, int] | None:
+        return None if self._outbox is None else self._queue.look(self._outbox.unsent_bytes(), now_us)
+
+    def drop(self) -> None:
+        self._outbox = None
+        if self._session is not None:
+            self._session.cancel()
+
+    def close(self) -> None:
+        self._outbox = None
+        self._life.cancel()
+
+    async def keep(self) -> None:
+        """Stay connected until closed."""
+        failures = 0
+        with self._life:
+            while True:
+                self._reason = "the connection closed"
+                if await self._connect_and_serve():
+                    failures = 0
+                failures += 1
+                await anyio.sleep(self._owner.retry_seconds(failures))
+
+    async def _connect_and_serve(self) -> bool:
+        """Whether a connection came to be before it ended."""
+        try:
+            with anyio.fail_after(CONNECT_SECONDS_MAX):
+                stream, host, tier = await self._connect()
+        except TimeoutError:
+            self._reason = f"no answer within {CONNECT_SECONDS_MAX:g} s"
+        except (OSError, anyio.BrokenResourceError, anyio.EndOfStream, ProtocolError) as error:
+            self._reason = _describe(error)
+        else:
+            await self._serve(stream, host, tier)
+            return True
+        self._owner.disconnected(self, self._reason)
+        return False
+
+    async def _connect(self) -> tuple[ByteStream, int, int]:
+        """A connection, and the host and tier at its other end."""
+        destination = self._owner.destinations.of(self.endpoint)
+        stream = await self._reach(destination.address)
+        try:
+            self._layers = destination.begin_session()
+            host, tier = await self._say_hello(stream)
+        except BaseException:
+            await anyio.aclose_forcefully(stream)
+            raise
+        return stream, host, tier
+
+    async def _reach(self, address: Endpoint) -> ByteStream:
+        """Raises ``OSError`` for every address that cannot be used, whatever resolvers make of it.
+
+        Others said it, and it must not harm the connections to other hosts.
+        """
+        try:
+            return await self._try_to_reach(address)
+        except OSError:
+            raise
+        except Exception:
+            raise OSError("the address is not usable") from None
+
+    async def _try_to_reach(self, place: Endpoint) -> ByteStream:
+        try:
+            return await anyio.connect_tcp(place.host, place.port)
+        except* KeyboardInterrupt:
+            self._owner.interrupt()  # The attempts are tasks of anyio's own, which are not guarded.
+        raise OSError("interrupted")
+
+    async def _say_hello(self, stream: ByteStream) -> tuple[int, int]:
+        """The host and tier at the other end."""
+        layers = self._layers
+        await stream.send(self._owner.hello() if layers is None else layers.seal(self._owner.hello()))
+        decoder = FrameDecoder(HELLO_BYTES_MAX)
+        frames: list[bytes] = []
+        while not frames:
+            data = await stream.receive()
+            try:
+                frames = decoder.feed(data if layers is None else layers.open(data))
+            finally:
+                if layers is not None and (step := layers.output()):
+                    await stream.send(step)
+        return self._owner.greeted_by(self.endpoint, frames[0], layers)
+
+    async def _serve(self, stream: ByteStream, host: int, tier: int) -> None:
+        channel = self._owner.channel(stream)
+        outbox = self._outbox = Outbox(channel, self._owner.signal())
+        self._queue = SendQueue()
+        try:
+            async with anyio.create_task_group() as tasks:
+                self._session = tasks.cancel_scope
+                self._owner.start_task(tasks, self._write, outbox, tasks.cancel_scope)
+                self._owner.connected(self, host, tier)
+                try:
+                    await self._read(channel)
+                except anyio.get_cancelled_exc_class():
+                    if self._outbox is outbox:  # Otherwise the owner ended this connection.
+                        self._owner.loop_is_ending()
+                    raise
+                # Told before anything is awaited, so that nothing more is sent into a closed connection.
+                self._end(outbox)
+                tasks.cancel_scope.cancel()
+        finally:
+            self._session = None
+            await anyio.aclose_forcefully(stream)
+
+    def _end(self, outbox: Outbox) -> None:
+        """Report the end of a connection, once, unless the owner itself ended it."""
+        if self._outbox is outbox:
+            self._outbox = None
+            self._owner.disconnected(self, self._reason)
+
+    async def _read(self, channel: Channel) -> None:
+        """Hand over replies until the connection fails or the host sends what no host sends."""
+        decoder = FrameDecoder(CLIENT_FRAME_BYTES_MAX)
+        websocket = self._layers.websocket if isinstance(self._layers, TunnelSession) else None
+        try:
+            while True:
+                data = await channel.receive()
+                frames = decoder.feed(data if self._layers is None else self._layers.open(data))
+                if websocket is not None and websocket.has_output and self._outbox is not None:
+                    self.send(b"", now_us())  # Answers a ping.
+                if frames:
+                    self._owner.received(self, [decode_reply(frame) for frame in frames])
+                else:
+                    self._owner.heard(self)
+        except (anyio.EndOfStream, anyio.BrokenResourceError, ProtocolError) as error:
+            self._reason = _describe(error)
+
+    async def _write(self, outbox: Outbox, session: anyio.CancelScope) -> None:
+        try:
+            await outbox.keep_sending()
+        except anyio.BrokenResourceError as error:
+            self._reason = _describe(error)
+            self._end(outbox)
+            session.cancel()
+
+
+def _describe(error: Exception) -> str:
+    return "the host closed the connection" if isinstance(error, anyio.EndOfStream) else why_failed(error)

@@ -1,0 +1,103 @@
+"""Collects the replies from which ``shardraft.admin.view`` builds the cluster view."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial, reduce
+from typing import Final
+
+import attrs
+
+from shardraft.admin.view import ClusterView, Unreachable, is_mid_split, view_of
+from shardraft.errors import Unavailable
+from shardraft.placement.state import ClusterState, state_of
+from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
+from shardraft.requests.placement import SurveyReply, SurveyRequest
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import NO_HOST
+from shardraft_router.core import Question
+from shardraft_router.core.calls import HostCall
+from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.runtime.driver import Driver
+
+PROVE_AGES_MS: Final = 2_000
+NEW_SHARD_WAIT_US_MAX: Final = 2_000_000
+"""A new shard that still lags behind its parent after this long is shown as it is."""
+_NEW_SHARD_POLL_SECONDS: Final = 0.1
+
+
+async def ask_hosts(driver: Driver, endpoints: Iterable[str], question: Question, deadline_us: int) -> list[HostCall]:
+    """Send one request to each endpoint, and wait until all have been answered or have failed."""
+    calls = [driver.core.ask_host(endpoint, question, deadline_us) for endpoint in endpoints]
+    await driver.wait_for_hosts(calls)
+    return calls
+
+
+async def discover(driver: Driver, deadline_us: int) -> list[ShardMap]:
+    """Ask every voter host for its map and its learners. Each reply may name more hosts to ask."""
+    asked: list[str] = []
+    calls: list[HostCall] = []
+    while new := [endpoint for endpoint in driver.core.voters if endpoint not in asked]:
+        asked += new
+        calls += await ask_hosts(driver, new, MapRequest, deadline_us)
+    return [call.reply.shard_map for call in calls if isinstance(call.reply, MapReply)]
+
+
+async def ask_statuses(
+    driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool = True
+) -> tuple[list[ShardMap], list[HostCall]]:
+    """The hosts' current maps, and a finished status request for each voter host and then each learner."""
+    maps = await discover(driver, (now_us() + deadline_us) // 2)  # A hung host must leave time to ask the others.
+    endpoints = dict.fromkeys([*driver.core.voters, *(each.endpoint for each in driver.core.learners if learners)])
+    question = partial(StatusRequest, timeout_ms=PROVE_AGES_MS if prove_ages else 0)
+    had_map = driver.core.shard_map is not None
+    calls = await ask_hosts(driver, endpoints, question, deadline_us)
+    if not had_map and driver.core.shard_map is not None and now_us() < deadline_us:
+        # The first connection was slow, so only the given endpoints were asked. The other hosts would look dead.
+        return await ask_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
+    return maps, calls
+
+
+async def collect_view(driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool) -> ClusterView:
+    """Waits briefly for the new shard of a split to start, which would otherwise look like an outage."""
+    began_us = now_us()
+    until_us = min(began_us + NEW_SHARD_WAIT_US_MAX, (began_us + deadline_us) // 2)
+    while True:
+        view = await _look(driver, deadline_us, prove_ages=prove_ages, learners=learners)
+        if not is_mid_split(view) or now_us() >= until_us:
+            return view
+        await driver.sleep(_NEW_SHARD_POLL_SECONDS)
+
+
+async def collect_state(driver: Driver, view: ClusterView, deadline_us: int) -> ClusterState | None:
+    """The planner's state, from the hosts that are reachable in ``view``. None if no host gives its report."""
+    reachable = {reply.host for reply in view.hosts}
+    endpoints = [each.endpoint for each in (view.shard_map.hosts if view.shard_map else ()) if each.host in reachable]
+    calls = await ask_hosts(driver, endpoints, SurveyRequest, deadline_us)
+    replies = [call.reply for call in calls if isinstance(call.reply, SurveyReply)]
+    return state_of(replies) if replies else None
+
+
+async def _look(driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool) -> ClusterView:
+    maps, calls = await ask_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
+    # The router's own map may still name hosts that were removed, which must not count as unreachable.
+    shard_map = reduce(ShardMap.joined_with, maps) if maps else driver.core.shard_map
+    replies = [call.reply for call in calls if isinstance(call.reply, StatusReply)]
+    reasons = {call.endpoint: " ".join(str(call.error).split()) for call in calls if call.error is not None}
+    if shard_map is None:
+        return view_of(replies, None, [Unreachable(NO_HOST, *each) for each in reasons.items()])
+    expected = [(each.host, each.endpoint, False) for each in shard_map.hosts]
+    expected += [(each.host, each.endpoint, True) for each in driver.core.learners if each.endpoint in reasons]
+    answered = {reply.host for reply in replies}
+    unreachable = [
+        Unreachable(host, endpoint, reasons.get(endpoint, f"host {host} does not answer there"), is_learner)
+        for host, endpoint, is_learner in expected
+        if host not in answered
+    ]
+    problem = address_problem([call.error for call in calls if call.error is not None])
+    return attrs.evolve(view_of(replies, shard_map, unreachable), address_problem=problem)
+
+
+def address_problem(errors: Iterable[Exception]) -> str:
+    """The cause that the router attaches to failed host calls when no advertised address works; empty if none."""
+    return next((str(error.__cause__) for error in errors if isinstance(error.__cause__, Unavailable)), "")

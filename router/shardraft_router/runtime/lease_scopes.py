@@ -1,0 +1,74 @@
+"""How a lost lease cancels the body of its ``async with`` block, under asyncio and under trio."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from contextlib import suppress
+from typing import Any, Final
+
+import anyio
+
+from shardraft_router.runtime.driver import LeaseScope
+
+CLEANUP_SECONDS_MAX: Final = 10.0
+"""How long a task may spend handling a ``LeaseLost`` inside the body before it is cancelled anyway."""
+
+
+class AsyncioLeaseScope(LeaseScope):
+    """Cancels the entering task once, as ``asyncio.timeout`` does, so that awaits in ``finally`` still run."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._task = asyncio.current_task()
+        self._earlier_requests = self._task.cancelling() if self._task else 0
+        self._has_cancelled = False
+        self._raised: weakref.ref[BaseException] | None = None
+
+    def cancel(self) -> None:
+        # Not at once: the task may be running, and leave the body before its next await.
+        with suppress(RuntimeError):  # The loop is closed.
+            self._loop.call_soon_threadsafe(self._cancel_unless_unwinding)
+
+    def note_raised(self, error: BaseException) -> None:
+        # The error already unwinds the body, and a cancellation on top would interrupt its cleanup. If the body
+        # swallows the error instead, the error is freed, and the body must still be stopped.
+        if self._raised is None and self._is_current_task():
+            self._raised = weakref.ref(error, lambda _: self.cancel())
+            self._loop.call_later(CLEANUP_SECONDS_MAX, self._cancel_once)
+
+    def leave(self, kind: Any, error: BaseException | None, trace: Any) -> bool:
+        is_same_task = self._is_current_task()
+        task, self._task = self._task, None
+        if task is None or not self._has_cancelled:
+            return False
+        is_only_request = task.uncancel() <= self._earlier_requests
+        return is_only_request and is_same_task and isinstance(error, asyncio.CancelledError)
+
+    def _is_current_task(self) -> bool:
+        try:
+            return asyncio.current_task() is self._task
+        except RuntimeError:  # A thread without an event loop.
+            return False
+
+    def _cancel_unless_unwinding(self) -> None:
+        if self._raised is None or self._raised() is None:
+            self._cancel_once()
+
+    def _cancel_once(self) -> None:
+        if self._task is not None and not self._has_cancelled:
+            self._has_cancelled = self._task.cancel()
+
+
+class TrioLeaseScope(LeaseScope):
+    """A cancel scope. Trio has no other way to cancel, and requires that the entering task also leaves it."""
+
+    def __init__(self) -> None:
+        self._scope = anyio.CancelScope()
+        self._scope.__enter__()
+
+    def cancel(self) -> None:
+        self._scope.cancel()
+
+    def leave(self, kind: Any, error: BaseException | None, trace: Any) -> bool:
+        return self._scope.__exit__(kind, error, trace) and error is not None

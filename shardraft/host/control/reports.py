@@ -1,0 +1,237 @@
+"""A host's part in planning: what it reports to the coordinator, and when it is the coordinator itself.
+
+See docs/protocol.md, "The placement coordinator". The host sends no requests itself: its driver checks ``is_due``
+whenever it is awake, carries the survey out, and gives the replies to ``steward``.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.config import HostConfig
+from shardraft.errors import Conflict, InvalidArgument, ShardraftError
+from shardraft.host.control.addresses import Places
+from shardraft.host.control.administration import Administration, next_replica
+from shardraft.host.control.levels import Levels
+from shardraft.host.disk_space import RoomWatch
+from shardraft.host.lifecycle import ReplicaLifecycle
+from shardraft.host.outbox import Outbox
+from shardraft.host.ports import Store
+from shardraft.host.snapshots.service import Copying
+from shardraft.host.splits.guards import is_splitting
+from shardraft.host.splits.measuring import Measuring
+from shardraft.host.splits.sizes import ShardSizes
+from shardraft.host.splits.timers import SplitTimers
+from shardraft.host.voter import Voter, followers_of, live_followers
+from shardraft.placement.coordinator import Coordinator
+from shardraft.requests import ErrorReply
+from shardraft.requests.placement import (
+    REJOIN_SURVEY,
+    Hearing,
+    ReplicaReport,
+    SurveyReply,
+    SurveyRequest,
+    TellMapRequest,
+)
+from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.splits import REGISTER_SHARD, decode_splits
+from shardraft.types import NO_HOST, HostId, ShardId
+
+PLANNER_LEVEL: Final = 1
+
+
+class Surveys:
+    """The driver sets ``domain``, this host's failure domain, and ``disk_bytes``, the size of its disk."""
+
+    def __init__(
+        self,
+        host: HostId,
+        config: HostConfig,
+        store: Store,
+        voters: dict[ShardId, Voter],
+        outbox: Outbox,
+        places: Places,
+        lifecycle: ReplicaLifecycle,
+        levels: Levels,
+        room: RoomWatch,
+        copying: Copying,
+        administration: Administration,
+        measuring: Measuring,
+        now_us: int,
+    ) -> None:
+        self.domain = ""
+        self.disk_bytes = config.limits.state_bytes_max
+        self.steward = Coordinator(host, config.planner)
+        self.heard_us: dict[HostId, int] = {}
+        """When each other host was heard last, whatever it said."""
+        self._host = host
+        self._config = config
+        self._sizes = ShardSizes(store, voters, measuring)
+        self._measuring = measuring
+        self._timers = SplitTimers(config.planner, voters, outbox.counters)
+        self._voters = voters
+        self._outbox = outbox
+        self._places = places
+        self._lifecycle = lifecycle
+        self._levels = levels
+        self._room = room
+        self._copying = copying
+        self._administration = administration
+        self._started_us = places.marked_us = now_us
+        self._visited_us = now_us
+        """When a host with a better claim to be the steward asked last."""
+        self._due_us = 0
+        self._link_changes = 0
+        self._seen: list[int] = []
+
+    def link_changed(self, host: HostId, now_us: int, *, is_open: bool) -> None:
+        """Hosts without a shard in common say nothing to each other: then a link is the sign of life."""
+        self._link_changes += 1
+        if is_open or host in self._places.linked:
+            self.heard_us[host] = now_us
+        if is_open:
+            self._places.linked.add(host)
+        else:
+            self._places.linked.discard(host)
+
+    # As the steward.
+
+    def _lowest_led(self) -> ShardId:
+        return min([shard for shard, voter in self._voters.items() if _leads(voter)], default=0)
+
+    def _news(self) -> list[int]:
+        """Differs after anything that the steward should look at soon."""
+        voters = self._voters.values()
+        terms = sum([each.raft.term + each.raft.membership_index + each.machine.splits.intent_epoch for each in voters])
+        return [self._link_changes, self._places.changes, terms]
+
+    def is_due(self, now_us: int) -> bool:
+        """Whether to survey the cluster now: this host may be the steward, and time is up or something has happened."""
+        led = self._lowest_led()
+        if not led or self._levels.in_use < PLANNER_LEVEL:
+            return False
+        if led > 1 and now_us - self._visited_us < 3_000 * self.steward.rest_ms:
+            return False
+        return now_us >= self._due_us or self._news() != self._seen
+
+    def begin(self) -> SurveyRequest:
+        """What to ask every host, this one included."""
+        self._seen = self._news()
+        return SurveyRequest(1, self._lowest_led())
+
+    def end(self, pause_ms: int, now_us: int) -> None:
+        self._due_us = now_us + pause_ms * 1000
+
+    # As any host.
+
+    def _refuses(self, connection: int, request_id: int, level: int = PLANNER_LEVEL) -> bool:
+        error: ShardraftError
+        if self._places.present is None:
+            error = InvalidArgument("a learner has no part in planning")
+        elif self._levels.in_use < level:
+            error = Conflict(
+                f"the planner is inactive until feature level {PLANNER_LEVEL} is in use (see shardraft status)"
+            )
+        else:
+            return False
+        self._outbox.reply(connection, ErrorReply(request_id, error))
+        return True
+
+    def told(self, connection: int, request: TellMapRequest, now_us: int) -> None:
+        if not self._refuses(connection, request.request_id) and self._places.told(connection, request, now_us):
+            self._lifecycle.drop_leftovers(request.shard_map, now_us)
+
+    def asked(self, connection: int, request: SurveyRequest, now_us: int) -> None:
+        is_rejoin = request.shard == REJOIN_SURVEY.shard
+        if self._refuses(connection, request.request_id, 0 if is_rejoin else PLANNER_LEVEL):
+            return
+        led = self._lowest_led()
+        if request.shard and not is_rejoin and (not led or request.shard < led):
+            self._visited_us = now_us
+        self._places.expire_marks(now_us)
+        shard_map, room = self._places.as_of(now_us), self._room.room
+        sizes = self._sizes.estimate(room.state_bytes if room else 0, shard_map, now_us)
+        self._review(shard_map, now_us)
+        disk_bytes = min(self.disk_bytes, self._config.limits.state_bytes_max)
+        free_bytes = 0 if self._room.is_low else self._room.status().free_bytes
+        manual_us = self._administration.manual_us
+        manual_ms = 0 if manual_us is None else self._config.planner.manual_ms - (now_us - manual_us) // 1000
+        register = self._voters.get(REGISTER_SHARD)
+        reply = SurveyReply(
+            request.request_id,
+            self._host,
+            max(0, now_us - self._started_us) // 1000,
+            self.domain,
+            disk_bytes,
+            disk_bytes if free_bytes is None else free_bytes + self._sizes.unswept_bytes,
+            max(0, manual_ms),
+            shard_map,
+            self._config.planner,
+            tuple([self._report(self._voters[shard], sizes[shard], now_us) for shard in sorted(self._voters)]),
+            tuple([Hearing(host, max(0, now_us - at_us) // 1000) for host, at_us in sorted(self.heard_us.items())]),
+            self.steward.setbacks(now_us),
+            () if register is None else decode_splits(register.machine.splits.intent),
+            self._levels.in_use,
+        )
+        self._outbox.reply(connection, reply)
+
+    def size_of(self, shard: ShardId) -> int | None:
+        """The estimate in this host's latest report; None if there has been none."""
+        return self._sizes.sizes.get(shard)
+
+    def _review(self, shard_map: ShardMap, now_us: int) -> None:
+        """Bring loads and timers up to date, and start a walk if one is due. Between surveys nothing needs them."""
+        config, measuring = self._config.planner, self._measuring
+        for voter in self._voters.values():
+            leadership = (voter.raft.term, voter.machine.key_range.end) if _leads(voter) else None
+            voter.load.review(leadership, shard_map.partitioning, 1000 * config.load_window_ms, now_us)
+        if self._timers.review(now_us):
+            measuring.rest_until_us = 0  # Either half may have to be split again.
+        if measuring.may_start(now_us):
+            for voter in self._sizes.to_measure(shard_map, config.split_bytes, now_us)[:1]:
+                measuring.start(voter, now_us)
+
+    def _report(self, voter: Voter, size_bytes: int, now_us: int) -> ReplicaReport:
+        raft = voter.raft
+        followers = followers_of(voter, now_us)
+        measured = self._measuring.result_of(voter)
+        return ReplicaReport(
+            voter.shard,
+            raft.replica,
+            raft.term,
+            _leads(voter),
+            voter.stopped,
+            raft.membership,
+            raft.membership_index,
+            raft.commit_index,
+            voter.machine.revision,
+            size_bytes,
+            self._copying.chunks_received(voter.shard),
+            self._copying.sends_to_follower(voter.shard),
+            _heir(voter, now_us),
+            tuple([Hearing(voter.host_of(each.replica), each.silent_ms, each.match_index) for each in followers]),
+            next_replica(voter) - 1 if _leads(voter) else 0,
+            voter.machine.epoch,
+            voter.machine.key_range.end,
+            _leads(voter) and is_splitting(voter, self._voters),
+            0 if measured is None else measured.size_bytes,
+            b"" if measured is None else measured.middle,
+            self._measuring.is_walking(voter.shard),
+            voter.load.per_second,
+            voter.load.boundary,
+            self._timers.together_ms(voter.shard, now_us),
+            self._timers.retry_ms(voter.shard, now_us),
+        )
+
+
+def _leads(voter: Voter) -> bool:
+    return voter.raft.leading is not None and not voter.stopped
+
+
+def _heir(voter: Voter, now_us: int) -> HostId:
+    """To whom a leader hands over without being asked again: the planner must not make up for what is about to end."""
+    raft = voter.raft
+    for progress in live_followers(voter, now_us):
+        if progress.replica == (raft.transferee or raft.awaited) and not progress.lacks_room:
+            return raft.membership.host_of(progress.replica)
+    return NO_HOST

@@ -1,0 +1,176 @@
+"""Measures a shard by walking over its keys, a few in each turn: its size, and the boundary that halves it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from shardraft.errors import InvalidArgument, NotLeader
+from shardraft.host.control.addresses import Places
+from shardraft.host.pending import Pending, PendingRequests
+from shardraft.host.voter import Voter
+from shardraft.kv.records import HEADER_BYTES
+from shardraft.requests.splits import MeasureReply, MeasureRequest
+from shardraft.shards.boundaries import MiddleFinder, middle_slot, slots_in
+from shardraft.shards.keyspace import KeyRange, Partitioning
+from shardraft.shards.shard_map import ShardMap
+from shardraft.types import NEVER_US, Revision, ShardId, Term
+
+STEP_KEYS_MAX: Final = 2048
+STEP_BYTES_MAX: Final = 1 << 20
+"""What one turn reads for a walk."""
+_STEP_US: Final = 4_000
+_US_PER_KEY: Final = 8
+"""The pace: about a quarter of a core, yet faster than clients can append keys, so that every walk ends."""
+REST_PER_WALK: Final = 10
+"""After a walk that leads to no split, the next one that nobody asked for waits this many times as long as it took."""
+HALF_SHARE_MIN: Final = 4
+"""Each half must get at least one part in this many of ``split_bytes``, or a huge tag would shed ever more shards."""
+
+
+@attrs.frozen(slots=True)
+class Measurement:
+    """What a walk found. The first fields are from its start, and tell how much has changed since."""
+
+    key_range: KeyRange
+    term: Term
+    at_us: int
+    revision: Revision
+    written_bytes: int
+    grown_bytes: int
+    size_bytes: int = 0
+    keys: int = 0
+    middle: bytes = b""
+    """Empty unless the shard is large enough to be split, and this boundary divides it well enough."""
+
+
+class _Walk:
+    def __init__(self, voter: Voter, partitioning: Partitioning, grown_bytes: int, now_us: int) -> None:
+        self.voter = voter
+        self.key_range = voter.machine.key_range
+        self.start = Measurement(
+            self.key_range, voter.raft.term, now_us, voter.machine.revision, voter.written_bytes, grown_bytes
+        )
+        self.next_start = self.key_range.start
+        self.finder = MiddleFinder(partitioning)
+        self.waiting: list[Pending] = []
+
+
+class Measuring:
+    """Answers ``MeasureRequest``, and measures for the planner. ``turn`` is needed from ``deadline_us`` on."""
+
+    def __init__(
+        self, voters: dict[ShardId, Voter], pending: PendingRequests, places: Places, split_bytes: int
+    ) -> None:
+        self.deadline_us = NEVER_US
+        self.grown_bytes = 0
+        """The sum of all increases of this host's stored state, which ``ShardSizes`` keeps."""
+        self.rest_until_us = 0
+        self._split_bytes = split_bytes
+        self._results: dict[ShardId, Measurement] = {}
+        self._voters = voters
+        self._pending = pending
+        self._places = places
+        self._walks: dict[ShardId, _Walk] = {}
+        self._stepped_us = 0
+
+    def requested(self, connection: int, request: MeasureRequest, now_us: int) -> None:
+        """A walk outlives a request that times out, and a repeated request joins it."""
+        pending = self._pending.admit(connection, request, now_us)
+        if pending is None:
+            return
+        voter = self._voters.get(request.shard)
+        if voter is None or voter.stopped or voter.raft.leading is None:
+            leader = 0 if voter is None else voter.raft.leader_host
+            self._pending.fail(pending, NotLeader(leader=leader, shard=request.shard))
+        else:
+            self._walk_of(voter, now_us).waiting.append(pending)
+
+    def is_walking(self, shard: ShardId) -> bool:
+        return shard in self._walks
+
+    def may_start(self, now_us: int) -> bool:
+        """Whether a walk that nobody asked for may start."""
+        return not self._walks and now_us >= self.rest_until_us
+
+    def start(self, voter: Voter, now_us: int) -> None:
+        self._walk_of(voter, now_us)
+
+    def result_of(self, voter: Voter) -> Measurement | None:
+        """The latest result, unless the shard has had another leader or range since."""
+        measured = self._results.get(voter.shard)
+        if measured is None or measured.term != voter.raft.term or measured.key_range != voter.machine.key_range:
+            return None
+        return measured
+
+    def _walk_of(self, voter: Voter, now_us: int) -> _Walk:
+        if not self._walks:
+            self._stepped_us, self.deadline_us = now_us - _STEP_US, now_us
+        walk = _Walk(voter, self._shard_map().partitioning, self.grown_bytes, now_us)
+        return self._walks.setdefault(voter.shard, walk)
+
+    def _shard_map(self) -> ShardMap:
+        shard_map = self._places.shard_map
+        assert shard_map is not None, "a host with voters has a map"
+        return shard_map
+
+    def turn(self, now_us: int) -> None:
+        """Advance one walk. Several take turns, so they cost no more than one."""
+        keys_max = min(STEP_KEYS_MAX, (now_us - self._stepped_us) // _US_PER_KEY)
+        walk = self._walks.pop(next(iter(self._walks)))
+        voter = walk.voter
+        if self._voters.get(voter.shard) is not voter or not voter.serving:
+            for pending in walk.waiting:
+                self._pending.fail(pending, NotLeader(leader=voter.raft.leader_host, shard=voter.shard))
+        elif voter.machine.key_range != walk.key_range:
+            self._walk_of(voter, now_us).waiting.extend(walk.waiting)  # It was split meanwhile: start again.
+        elif _step(walk, keys_max):
+            self._walks[voter.shard] = walk
+        else:
+            self._finish(walk, now_us)
+        self._stepped_us = now_us
+        self.deadline_us = now_us + _STEP_US if self._walks else NEVER_US
+
+    def _finish(self, walk: _Walk, now_us: int) -> None:
+        shard, shard_map = walk.voter.shard, self._shard_map()
+        middle, lower_bytes = walk.finder.middle()
+        size_bytes = walk.finder.size
+        smaller_bytes = min(lower_bytes, size_bytes - lower_bytes)
+        is_to_split = size_bytes >= self._split_bytes and HALF_SHARE_MIN * smaller_bytes >= self._split_bytes
+        measured = self._results[shard] = attrs.evolve(
+            walk.start, size_bytes=size_bytes, keys=walk.finder.keys, middle=middle if is_to_split else b""
+        )
+        if not is_to_split:
+            self.rest_until_us = now_us + REST_PER_WALK * (now_us - measured.at_us)
+        if not measured.keys and shard_map.partitioning is Partitioning.HASH:
+            middle = middle_slot(walk.key_range, shard_map.slots)
+        for pending in walk.waiting:
+            if middle:
+                reply = MeasureReply(pending.request.request_id, measured.size_bytes, measured.keys, middle)
+                self._pending.answer(pending, reply)
+            else:
+                text = f"shard {shard} cannot be divided: {_why_indivisible(measured, shard_map)}"
+                self._pending.fail(pending, InvalidArgument(text, shard=shard))
+
+
+def _step(walk: _Walk, keys_max: int) -> bool:
+    """Read the next keys; False if they were the last."""
+    page = walk.voter.machine.scan(walk.next_start, walk.key_range.end, keys_max, STEP_BYTES_MAX)
+    for key, stored in page.rows:
+        walk.finder.add(key, len(key) + HEADER_BYTES + len(stored.value))
+    if page.next_start is None:
+        return False
+    walk.next_start = page.next_start
+    return True
+
+
+def _why_indivisible(measured: Measurement, shard_map: ShardMap) -> str:
+    is_hashed = shard_map.partitioning is Partitioning.HASH
+    if is_hashed and slots_in(measured.key_range, shard_map.slots) == 1:
+        return "it has only one slot, and a slot is never divided"
+    if measured.keys <= 1:
+        problem = "it has only one key" if measured.keys else "it is empty"
+    else:
+        problem = "all its keys are in one slot" if is_hashed else "all its keys begin with one {tag}"
+    return f"{problem}; to split it anyway, name a boundary with --at"

@@ -1,0 +1,331 @@
+"""The long polls of watchers: held until a watched key changes or their time is up (docs/protocol.md, "Watches").
+
+Nothing is queued for a watcher. A poll says where it stands and is answered from the history of each shard.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from heapq import heappop, heappush
+from typing import Final
+
+from shardraft.config import Limits
+from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError, Unavailable
+from shardraft.host.outbox import Outbox
+from shardraft.host.reads.proofs import Proofs
+from shardraft.host.replica import Replica
+from shardraft.host.watches.history import EntryChanges
+from shardraft.requests import ChangesReply, ChangesRequest, ChangesStatus, ErrorReply, ShardChanges, ShardCursor
+from shardraft.shards.keyspace import KeyRange
+from shardraft.types import NEVER_US, Revision, ShardId
+
+IDLE_US: Final = 10_000_000
+"""The bounds of a subscription that nobody polls are kept at least this long."""
+_SUBSCRIPTION_BYTES: Final = 4096
+_BOUND_BYTES: Final = 48
+"""What a subscription with its poll, and each of its bounds, cost in memory besides their own bytes, about."""
+_STEP_BYTES: Final = 4096
+"""Looking at a poll, or at an entry for it, takes about as long as copying so many bytes; decoding one takes four."""
+_KEY_BYTES: Final = 256
+"""The same of comparing one key with the bounds."""
+
+
+class Subscription:
+    """The keys that one client watches, kept between its polls so that they travel once."""
+
+    def __init__(self, connection: int, number: int, bounds: Sequence[bytes]) -> None:
+        self.connection = connection
+        self.number = number
+        self.bounds = bounds
+        self.size_bytes = _SUBSCRIPTION_BYTES + _BOUND_BYTES * len(bounds) + sum(map(len, bounds))
+        self.poll: HeldPoll | None = None
+
+
+class ShardSearch:
+    """How far a poll has looked in one shard, and what it found."""
+
+    def __init__(self, cursor: ShardCursor) -> None:
+        self.shard = cursor.shard
+        self.end = cursor.end
+        self.revision = cursor.after
+        self.applied_index = 0
+        self.awaits_fill = False
+        self.status = ChangesStatus.BEHIND
+        self.keys: list[bytes] = []
+        self.values: list[bytes | None] = []
+        self.revisions: list[Revision] = []
+
+    def result(self, is_proved: bool) -> ShardChanges:
+        return ShardChanges(
+            self.status, is_proved, self.applied_index, self.revision, self.keys, self.values, self.revisions
+        )
+
+
+class HeldPoll:
+    """One request. ``has_news``: it found a change, or a shard that it must be refused for."""
+
+    def __init__(self, serial: int, subscription: Subscription, request: ChangesRequest, limits: Limits) -> None:
+        self.serial = serial
+        self.subscription = subscription
+        self.request = request
+        self.searches = [ShardSearch(cursor) for cursor in request.cursors]
+        self.room_changes = min(request.limit, limits.scan_entries_max)
+        self.room_bytes = limits.page_bytes_max
+        self.has_news = False
+        self.is_over = False
+
+    @property
+    def is_full(self) -> bool:
+        return self.room_changes <= 0 or self.room_bytes <= 0
+
+
+class WatchedShard:
+    """The polls that wait for one shard, and how far it had applied when they were last woken."""
+
+    def __init__(self) -> None:
+        self.applied_index = -1
+        self.polls: dict[int, HeldPoll] = {}
+
+
+class Polls:
+    """All watchers of a host. They get ``turn_read_bytes_max`` worth of work in each turn, one after the other."""
+
+    def __init__(self, replicas: dict[ShardId, Replica], proofs: Proofs, outbox: Outbox, limits: Limits) -> None:
+        self._replicas = replicas
+        self._proofs = proofs
+        self._outbox = outbox
+        self._limits = limits
+        self._subscriptions: dict[int, dict[int, Subscription]] = {}
+        """By connection and number."""
+        self._idle: OrderedDict[Subscription, int] = OrderedDict()
+        """Those without a poll, and since when."""
+        self._held: dict[int, HeldPoll] = {}
+        self._woken: OrderedDict[int, HeldPoll] = OrderedDict()
+        self._shards: dict[ShardId, WatchedShard] = {}
+        self._deadlines: list[tuple[int, int]] = []
+        self._decoded: dict[tuple[ShardId, Revision], EntryChanges] = {}
+        """What this turn has decoded: most polls stand at the same revision."""
+        self._serial = 0
+        self._turn_bytes = 0
+        self.size_bytes = 0
+
+    @property
+    def count(self) -> int:
+        return len(self._held)
+
+    @property
+    def deadline_us(self) -> int:
+        """When ``turn`` must be called even if nothing happens."""
+        if self._woken:
+            return 0
+        deadlines = self._deadlines
+        while deadlines and deadlines[0][1] not in self._held:
+            heappop(deadlines)
+        return deadlines[0][0] if deadlines else NEVER_US
+
+    # Polls come and go.
+
+    def requested(self, connection: int, request: ChangesRequest, now_us: int) -> None:
+        while self._idle and next(iter(self._idle.values())) + IDLE_US <= now_us:
+            self._unsubscribe(next(iter(self._idle)))
+        for number in request.ended:
+            self._end(connection, number, now_us)
+        try:
+            subscription = self._subscribe(connection, request, now_us)
+        except ShardraftError as error:
+            self._outbox.reply(connection, ErrorReply(request.request_id, error))
+            return
+        if subscription.poll is not None:
+            self._answer(subscription.poll, now_us)
+        self._idle.pop(subscription, None)
+        self._serial += 1
+        poll = HeldPoll(self._serial, subscription, request, self._limits)
+        subscription.poll = self._held[poll.serial] = self._woken[poll.serial] = poll
+        heappush(self._deadlines, (now_us + 1000 * min(request.hold_ms, self._limits.deadline_ms_max), poll.serial))
+        for search in poll.searches:
+            if search.shard not in self._shards:
+                self._shards[search.shard] = WatchedShard()
+            self._shards[search.shard].polls[poll.serial] = poll
+            self._is_proved(search.shard, request, now_us)  # Asks for a proof in time for the answer.
+            if search.shard in self._replicas:
+                for replica in self._history_chain(self._replicas[search.shard], search.revision):
+                    replica.history.pin(max(search.revision, replica.machine.splits.first_revision), now_us)
+
+    def _subscribe(self, connection: int, request: ChangesRequest, now_us: int) -> Subscription:
+        if not self._proofs.can_ask:
+            raise Unavailable("watches need feature level 1: upgrade all voter hosts")
+        if request.limit <= 0 or not 0 < len({cursor.shard for cursor in request.cursors}) == len(request.cursors):
+            raise InvalidArgument("a poll needs a positive limit, and names each of its shards once")
+        if not request.bounds:
+            known = self._subscriptions.get(connection, {}).get(request.subscription)
+            if known is None:
+                raise Conflict("this host does not have the bounds of the subscription")
+            return known
+        if list(request.bounds) != sorted(request.bounds):
+            raise InvalidArgument("the bounds of a subscription must ascend")
+        self._end(connection, request.subscription, now_us)
+        subscription = Subscription(connection, request.subscription, request.bounds)
+        if self.size_bytes + subscription.size_bytes > self._limits.watch_bytes_max:
+            raise Overloaded("this host has reached its limit for watches (watch_bytes_max)", retry_after_ms=1000)
+        self.size_bytes += subscription.size_bytes
+        self._subscriptions.setdefault(connection, {})[subscription.number] = subscription
+        return subscription
+
+    def _end(self, connection: int, number: int, now_us: int) -> None:
+        subscription = self._subscriptions.get(connection, {}).get(number)
+        if subscription is not None:
+            if subscription.poll is not None:
+                self._answer(subscription.poll, now_us)
+            self._unsubscribe(subscription)
+
+    def connection_closed(self, connection: int) -> None:
+        for subscription in list(self._subscriptions.get(connection, {}).values()):
+            if subscription.poll is not None:
+                self._release(subscription.poll)
+            self._unsubscribe(subscription)
+
+    def _unsubscribe(self, subscription: Subscription) -> None:
+        self.size_bytes -= subscription.size_bytes
+        self._idle.pop(subscription, None)
+        of_connection = self._subscriptions[subscription.connection]
+        del of_connection[subscription.number]
+        if not of_connection:
+            del self._subscriptions[subscription.connection]
+
+    def _release(self, poll: HeldPoll) -> None:
+        poll.subscription.poll = None
+        del self._held[poll.serial]
+        self._woken.pop(poll.serial, None)
+        for search in poll.searches:
+            polls = self._shards[search.shard].polls
+            del polls[poll.serial]
+            if not polls:
+                del self._shards[search.shard]
+
+    # Answering.
+
+    def turn(self, now_us: int) -> None:
+        """Look for the polls whose shards have moved, and answer those that have news or whose time is up."""
+        if not self._held:
+            return
+        self._wake(now_us)
+        self._turn_bytes = self._limits.turn_read_bytes_max
+        while self._woken and self._turn_bytes > 0:
+            _, poll = self._woken.popitem(last=False)
+            is_behind = False
+            for search in poll.searches:
+                search.status = self._search(poll, search, now_us)
+                is_behind |= search.status is ChangesStatus.BEHIND
+                poll.has_news |= search.status > ChangesStatus.BEHIND
+            self._turn_bytes -= _STEP_BYTES
+            if poll.has_news or poll.is_over:
+                self._answer(poll, now_us)
+            elif is_behind:
+                self._woken[poll.serial] = poll
+        self._decoded.clear()
+
+    def _wake(self, now_us: int) -> None:
+        for shard, watched in self._shards.items():
+            replica = self._replicas.get(shard)
+            # The index moves with an installed copy too, which concerns those who wait.
+            if replica is None or not replica.serving:
+                self._woken.update(watched.polls)
+            elif replica.machine.last_applied != watched.applied_index:
+                watched.applied_index = replica.machine.last_applied
+                self._woken.update(watched.polls)
+        deadlines = self._deadlines
+        while deadlines and deadlines[0][0] <= now_us:
+            poll = self._held.get(heappop(deadlines)[1])
+            if poll is not None:
+                poll.is_over = True
+                self._woken[poll.serial] = poll
+
+    def _search(self, poll: HeldPoll, search: ShardSearch, now_us: int) -> ChangesStatus:
+        replica = self._replicas.get(search.shard)
+        if replica is not None and replica.is_unfilled and not poll.is_over:
+            search.awaits_fill = True  # It is about to serve, and a refusal would send watchers to a lower tier.
+            return ChangesStatus.CURRENT
+        if replica is None or not replica.serving or replica.installing:
+            return ChangesStatus.NOT_HERE
+        if search.awaits_fill:
+            search.awaits_fill = False
+            self._is_proved(search.shard, poll.request, now_us)  # Asks for a proof in time for the answer.
+        machine = replica.machine
+        search.applied_index = machine.last_applied
+        end = machine.key_range.end
+        if end and (not search.end or end < search.end):
+            return ChangesStatus.WRONG_SHARD
+        if search.revision >= machine.revision:
+            return ChangesStatus.CURRENT
+        chain = self._history_chain(replica, search.revision)
+        first = chain[-1].history.first_revision()
+        if search.revision < first:
+            is_former_life = search.revision < int.from_bytes(machine.lineage, "big")
+            search.revision = first
+            return ChangesStatus.RECOVERED if is_former_life else ChangesStatus.TOO_OLD
+        wanted = KeyRange(machine.key_range.start, search.end)
+        while search.revision < machine.revision:
+            if poll.is_full or self._turn_bytes <= 0:
+                return ChangesStatus.BEHIND
+            while len(chain) > 1 and search.revision >= chain[-2].machine.splits.first_revision:
+                chain.pop()
+            self._collect(poll, search, self._changes_after(chain[-1], search.revision), wanted)
+        return ChangesStatus.CURRENT
+
+    def _history_chain(self, replica: Replica, revision: Revision) -> list[Replica]:
+        """``replica``, and then its ancestors on this host as far back as ``revision`` or the first gap in history."""
+        chain = [replica]
+        while revision < replica.machine.splits.first_revision:
+            inherited = replica.machine.splits.first_revision
+            parent = self._replicas.get(replica.machine.splits.parent)
+            if parent is None or not parent.serving or parent.installing or parent.machine.revision < inherited:
+                break
+            if max(replica.history.first_revision(), parent.history.first_revision()) > inherited:
+                break
+            chain.append(parent)
+            replica = parent
+        return chain
+
+    def _changes_after(self, replica: Replica, revision: Revision) -> EntryChanges:
+        changes = self._decoded.get((replica.shard, revision))
+        if changes is None:
+            changes = self._decoded[replica.shard, revision] = replica.history.changes_after(revision)
+            self._turn_bytes -= 4 * _STEP_BYTES + changes.size_bytes + _KEY_BYTES * len(changes.keys)
+        return changes
+
+    def _collect(self, poll: HeldPoll, search: ShardSearch, changes: EntryChanges, wanted: KeyRange) -> None:
+        bounds = poll.subscription.bounds
+        self._turn_bytes -= _STEP_BYTES + _KEY_BYTES * min(len(bounds), len(changes.keys))
+        for number in changes.matches(bounds, poll.request.slot_bytes):
+            key, value, revision = changes.keys[number], changes.values[number], changes.revisions[number]
+            if revision <= search.revision or not wanted.holds(key):
+                continue
+            if poll.is_full:
+                return  # Inside the entry: the next poll goes on after the last change that was told.
+            search.keys.append(key)
+            search.values.append(value)
+            search.revisions.append(revision)
+            search.revision = revision
+            size_bytes = len(key) + len(value or b"")
+            poll.has_news = True
+            poll.room_changes -= 1
+            poll.room_bytes -= size_bytes
+            self._turn_bytes -= size_bytes + 4 * _KEY_BYTES
+        search.revision = changes.reached
+
+    def _is_proved(self, shard: ShardId, request: ChangesRequest, now_us: int) -> bool:
+        replica = self._replicas.get(shard)
+        if replica is None or not replica.serving:
+            return False
+        age_us = self._proofs.keep_fresh(replica, request.age_ms_max * 1000, now_us)
+        return age_us is not None and age_us <= request.age_ms_max * 1000
+
+    def _answer(self, poll: HeldPoll, now_us: int) -> None:
+        self._release(poll)
+        self._idle[poll.subscription] = now_us
+        shards: list[ShardChanges] = []
+        for each in poll.searches:
+            is_proved = self._is_proved(each.shard, poll.request, now_us)
+            shards.append(each.result(is_proved))
+        self._outbox.reply(poll.subscription.connection, ChangesReply(poll.request.request_id, tuple(shards)))

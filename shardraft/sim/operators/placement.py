@@ -1,0 +1,195 @@
+"""Drives the real stewards of a simulated cluster, whose requests are lost, doubled and late like any frame."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, Any, Final
+
+import attrs
+
+from shardraft.host.control.reports import PLANNER_LEVEL
+from shardraft.host.events import HostMet
+from shardraft.placement.coordinator import Move
+from shardraft.placement.planner import describe
+from shardraft.requests import ChangeMembersReply, ClientReply
+from shardraft.requests.placement import SurveyReply, TellMapRequest
+from shardraft.shards.shard_map import HostPlace
+from shardraft.sim.checks.placement import Placement
+from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.process import Process
+from shardraft.types import HostId, Membership
+
+if TYPE_CHECKING:
+    from shardraft.sim.world import World
+
+SILENT_WITHIN_US: Final = 40_000_000
+"""So soon after healing the planner must have taken its last step."""
+_QUIET_US: Final = 6_000_000
+"""Longer than anything that the planner of a simulated world waits for."""
+_LOOK_US: Final = 100_000
+_SURVEY_US: Final = 60_000
+_LATE_US_MAX: Final = 4_000_000
+_DISK_BYTES: Final = 100_000
+
+
+class Stewards:
+    """Spare hosts are unknown to the others, and do not run, until they ``join``.
+
+    In a world that has splits but no planner, all hosts run from the start, and the planner is switched off.
+    """
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._random = Random(world.options.seed + 2)
+        count = self._random.choice((2, 3, 4, 1000))
+        self._domains = {process.node: f"rack {self._random.randrange(count)}" for process in world.voters()}
+        self.placement = Placement(world, self._domains)
+        known = world.options.hosts if world.options.planner else len(world.shard_map.hosts)
+        self.spares = [process.node for process in world.voters()[known:]]
+        self._late_share = self._random.choice((0.0, 0.3))
+        self._acted_us = 0
+        world.absent.update(self.spares)
+        self._first_map = attrs.evolve(world.shard_map, hosts=world.shard_map.hosts[:known])
+        for process in world.voters():
+            process.disk.store.shard_map = self._first_map
+        world.agenda.after(_LOOK_US, self._look)
+
+    def running(self) -> list[Process]:
+        return [each for each in self._world.voters() if each.is_up and not each.is_paused and not each.impersonates]
+
+    def started(self, process: Process) -> None:
+        assert process.host is not None
+        process.host.surveys.domain = self._domains.get(process.node, "")
+        process.host.surveys.disk_bytes = _DISK_BYTES
+
+    def join(self, through: Process) -> Process:
+        """The next spare host starts, and knows the hosts that ``through`` knows."""
+        process, known = self._world.processes[self.spares.pop(0)], through.disk.store.shard_map
+        assert known is not None
+        with_others = self._first_map.with_hosts(known.hosts)
+        process.disk.store.shard_map = with_others.with_hosts([HostPlace(process.node, process.endpoint)])
+        self._world.absent.discard(process.node)
+        self._world.start_process(process.node)
+        return process
+
+    def await_silence(self) -> None:
+        """All is healed: let the planner finish, and judge what it leaves."""
+        world = self._world
+        self._late_share = 0.0
+        if world.options.upgrades:
+            self._unblock_planner()
+        self._acted_us = began_us = world.agenda.now_us
+        while world.agenda.now_us < self._acted_us + _QUIET_US:
+            world.run_until(self._acted_us + _QUIET_US)
+            if self._acted_us > began_us + SILENT_WITHIN_US:
+                raise world.failure("the planner does not fall silent")
+        # The planner counts on a handover to the preferred replica, which follows a late election by some seconds.
+        deadline_us = world.agenda.now_us + _QUIET_US
+        while self._is_handover_pending() and world.agenda.now_us < deadline_us:
+            world.run(0.5)
+        try:
+            self.placement.check_end()
+        except SimulationFailure as failure:
+            raise world.failure(failure.reason) from failure
+
+    def _is_handover_pending(self) -> bool:
+        world = self._world
+        for shard in world.shard_map.shards:
+            leader = world.leader_of(shard.shard)
+            if leader is None or leader.host is None:
+                return True
+            raft = leader.host.voters[shard.shard].raft
+            if raft.awaited in raft.membership.voters and raft.membership.host_of(raft.awaited) not in world.absent:
+                return True
+        return False
+
+    def _unblock_planner(self) -> None:
+        """Remove absent members by hand while they hold the feature level below the planner's, as the manual says."""
+        world = self._world
+        deadline_us = world.agenda.now_us + SILENT_WITHIN_US
+        while any(each.host is not None and each.host.levels.in_use < PLANNER_LEVEL for each in world.voters()):
+            if world.agenda.now_us > deadline_us:
+                raise world.failure("the feature level does not rise far enough for the planner to start")
+            for shard in world.shard_map.shards:
+                for member in world.invariants.members.committed(shard.shard).members:
+                    if member.host in world.absent:
+                        world.operator.change_members(shard.shard, remove=member.host)
+            world.run(0.5)
+
+    def _look(self) -> None:
+        world = self._world
+        world.agenda.after(_LOOK_US, self._look)
+        for process in self.running():
+            host = process.host
+            assert host is not None
+            for other in [world.processes[node] for node in host.places.others]:
+                is_new = other.host is not None and other.host.places.lacks(process.node)
+                if is_new and world.peers.are_connected(process.node, other.node):
+                    other.take(HostMet, process.node, process.endpoint)
+            if host.surveys.is_due(process.clock.now_us()):
+                self.survey(process, host.surveys.begin(), partial(self._decide, process, process.boot))
+
+    def survey(self, asker: Process, request: Any, then: Callable[[list[SurveyReply]], None]) -> None:
+        """Ask all hosts that ``asker`` knows; ``then`` gets the reports that came in time, if any did."""
+        assert asker.host is not None
+        replies: dict[HostId, SurveyReply] = {}
+        for node in (asker.node, *asker.host.places.others):
+            answered = partial(self._answered, node, asker.node, replies)
+            self._send(asker.node, node, partial(self._ask, node, request, answered))
+        self._world.agenda.after(_SURVEY_US, lambda: then(list(replies.values())) if replies else None)
+
+    def _answered(self, node: HostId, asker: HostId, replies: dict[HostId, SurveyReply], reply: ClientReply) -> None:
+        if isinstance(reply, SurveyReply):
+            self._send(node, asker, partial(replies.update, {node: reply}))
+
+    def tell(self, source: HostId, target: HostId, request: TellMapRequest) -> None:
+        self.ask(source, target, request, lambda reply: None)
+
+    def ask(self, source: HostId, target: HostId, request: Any, answered: Callable[[ClientReply], None]) -> None:
+        self._send(source, target, partial(self._ask, target, request, answered))
+
+    def _send(self, source: HostId, target: HostId, arrive: Callable[[], None]) -> None:
+        self._world.network.send_frame(source, target, arrive)
+
+    def _ask(self, node: HostId, request: Any, answered: Callable[[ClientReply], None]) -> None:
+        process = self._world.processes[node]
+        if process.is_up and not process.impersonates:
+            self._world.operator.pass_on(process, request, answered)
+
+    def _decide(self, process: Process, boot: int, replies: list[SurveyReply]) -> None:
+        world, host = self._world, process.host
+        if host is None or process.boot != boot:
+            return
+        decision = host.surveys.steward.decide(replies, process.clock.now_us())
+        host.surveys.end(decision.pause_ms, process.clock.now_us())
+        if world.options.planner:
+            self.placement.check_decision(process, replies, decision)
+        for node in decision.behind:
+            self.tell(process.node, node, TellMapRequest(0, decision.shard_map))
+        if decision.new_split is not None:
+            world.note(f"steward {process.node}: {describe(decision.new_split)}")
+            world.count("planned: split")
+        for leader, request in decision.splits:
+            self._acted_us = world.agenda.now_us
+            self.ask(process.node, leader, request, lambda reply: None)
+        for move in decision.moves:
+            world.note(f"steward {process.node}: {describe(move.step)}")
+            world.count(f"planned: {move.step.action.value}")
+            self._acted_us = world.agenda.now_us
+            reports = [each for reply in replies if reply.host == move.leader for each in reply.replicas]
+            planned = next(each.membership for each in reports if each.shard == move.step.shard)
+            late_us = self._random.randrange(_LATE_US_MAX) if self._random.random() < self._late_share else 0
+            world.agenda.after(late_us, self._send, process.node, move.leader, partial(self._arrive, move, planned))
+
+    def _arrive(self, move: Move, planned: Membership) -> None:
+        host = self._world.processes[move.leader].host
+        voter = None if host is None else host.voters.get(move.step.shard)
+        is_stale = voter is not None and voter.raft.committed_membership[1] != planned
+        self._ask(move.leader, move.request, partial(_check_taken, move, is_stale))
+
+
+def _check_taken(move: Move, is_stale: bool, reply: ClientReply) -> None:
+    if is_stale and isinstance(reply, ChangeMembersReply):
+        raise SimulationFailure(f"a step was taken that was planned for other voters: {describe(move.step)}")

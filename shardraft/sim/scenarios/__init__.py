@@ -1,0 +1,1 @@
+"""Simulations with their own beginning or ending."""

@@ -1,0 +1,269 @@
+"""``--empty-disks``: a cluster is founded or upgraded among crashes, and then any subset of its disks is emptied."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Final
+
+import attrs
+
+from shardraft.kv.commands import PUT, Batch
+from shardraft.placement.splits import finishing_request, starting_request
+from shardraft.requests import ClientReply, WriteReply, WriteRequest
+from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_of
+from shardraft.shards.founding import is_complete
+from shardraft.shards.keyspace import SLOT_BYTES
+from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.sim.failure import TRAIL_LINES, SimulationFailure
+from shardraft.sim.options import SimulationOptions
+from shardraft.sim.scenarios.enrollment import EnrollingHosts, Volume
+from shardraft.sim.trace import Trace
+from shardraft.types import HostId, Index, ReplicaId, ShardId
+
+_STEP_US: Final = 100_000
+_SETTLE_STEPS_MAX: Final = 300
+_EMPTYINGS: Final = 3
+_SPLIT_TIMEOUT_MS: Final = 1_000
+
+
+class EmptyDisks:
+    """Checks that crashes leave one founding id, that no intact disk loses an acknowledged entry or is superseded,
+    that a rejoined host holds none of its former replicas, and that it gets new ones while a majority is intact.
+
+    With ``--splits``, disks are also emptied during and after splits.
+    """
+
+    def __init__(self, options: SimulationOptions, trace: Trace) -> None:
+        self._options = options
+        self._trace = trace
+        self._random = Random(f"empty disks {options.seed}")
+        self._ids = list(range(1, options.hosts + 1))
+        places = tuple([HostPlace(host, f"node{host}:7000") for host in self._ids])
+        self._map = ShardMap.bootstrap(bytes(16), places, options.shards, voters_max=self._random.choice((3, 5)))
+        self._hosts = EnrollingHosts(self._map, self._random, self._note)
+        self._trail: deque[str] = deque(maxlen=TRAIL_LINES)
+        self._acknowledged: dict[tuple[Volume, ShardId], tuple[Index, bytes]] = {}
+        self._voted: dict[tuple[bytes, ShardId, ReplicaId], Volume] = {}
+        self._foundings: set[bytes] = set()
+        self._counts = {"disks_emptied": 0, "hosts_rejoined": 0, "entries_protected": 0}
+        self._finishes_splits = False
+        self._surveys: list[ClientReply] = []
+
+    def run(self) -> dict[str, int]:
+        """What was checked. Raises ``SimulationFailure``."""
+        try:
+            is_whole = self._found()
+            for _ in range(_EMPTYINGS):
+                is_whole = self._empty_some(is_whole)
+        except Exception as error:
+            reason = error.reason if isinstance(error, SimulationFailure) else f"{type(error).__name__}: {error}"
+            now_us, replay = self._hosts.agenda.now_us, self._options.replay
+            raise SimulationFailure(reason, time_us=now_us, replay=replay, trail=tuple(self._trail)) from error
+        return self._counts | {"foundings": len(self._foundings)}
+
+    def _note(self, text: str) -> None:
+        self._trace.note(self._hosts.agenda.now_us, text)
+        self._trail.append(f"{self._hosts.agenda.now_us / 1e6:10.6f} {text}")
+
+    # The scenario.
+
+    def _found(self) -> bool:
+        """Returns whether the cluster is complete; otherwise disks are emptied in the middle of the founding."""
+        hosts, kind = self._hosts, self._random.choice(("fresh", "at level 0", "interrupted", "upgraded", "outdated"))
+        self._note(f"the first cluster is {kind}")
+        if kind == "at level 0":
+            hosts.stay_at_level_0()
+        if kind in ("upgraded", "outdated") and len(self._ids) > 1:
+            hosts.outdated.update(self._ids)
+            self._settle("no write was acknowledged", lambda: self._counts["entries_protected"] > 20)
+            if kind == "outdated":
+                return False
+            for host in self._ids:
+                hosts.crash(host)
+            hosts.outdated.clear()
+        self._disturb(self._ids, may_cut=kind != "interrupted")
+        if kind != "interrupted":
+            self._settle("the hosts did not agree on a founding id", self._is_whole)
+        return kind != "interrupted"
+
+    def _empty_some(self, is_whole: bool) -> bool:
+        hosts, random = self._hosts, self._random
+        if is_whole and self._options.splits and all(each.store.level for each in hosts.volumes.values()):
+            self._start_split()
+        emptied = random.sample(self._ids, random.choice((1, random.randint(1, len(self._ids)))))
+        self._finishes_splits &= self._majorities_survive(emptied)
+        hosts.policy = attrs.evolve(hosts.policy, may_rejoin=random.random() < 0.7)
+        for host in emptied:
+            hosts.empty(host)
+        hosts.outdated.difference_update(emptied)
+        self._counts["disks_emptied"] += len(emptied)
+        if random.random() < 0.6:  # A power cut, after which the emptied hosts come up first.
+            for host in self._ids:
+                hosts.crash(host)
+            self._disturb(emptied, may_cut=False)
+        if random.random() < 0.5:
+            for host in sorted(hosts.outdated):
+                hosts.crash(host)
+            hosts.outdated.clear()
+        self._disturb(self._ids, may_cut=is_whole)
+        if not (is_whole and hosts.policy.may_rejoin and self._majorities_survive(emptied)):
+            return False
+        self._settle(f"hosts {emptied} did not rejoin", self._is_whole)
+        self._counts["hosts_rejoined"] += len(emptied)
+        if not self._finishes_splits:
+            return True
+        self._settle("a split did not end, or a shard has no leader", self._is_split_over)
+        # A shard that was split off while a rejoining host was no member needs the planner, which does not run here.
+        shards = map_of(self._survey()).shards
+        return len({len(shard.membership.voters) for shard in shards}) == 1
+
+    def _survey(self) -> list[SurveyReply]:
+        self._step(_STEP_US)
+        return [reply for reply in self._surveys if isinstance(reply, SurveyReply)]
+
+    def _start_split(self) -> None:
+        self._finishes_splits = True
+        self._settle("a split did not end, or a shard has no leader", self._is_split_over)
+        replies = self._survey()
+        shard_map = map_of(replies)
+        boundary = self._random.randrange(1, shard_map.slots).to_bytes(SLOT_BYTES, "big")
+        parent = shard_map.shard_of(boundary)
+        if boundary != parent.key_range.start:
+            self._note(f"split shard {parent.shard}")
+            request = starting_request(replies, parent.shard, boundary, _SPLIT_TIMEOUT_MS)
+            for host in self._ids:
+                self._hosts.ask(host, request, lambda reply: None)
+        for _ in range(self._random.randrange(6)):
+            self._step(self._random.randrange(_STEP_US))
+
+    def _is_split_over(self) -> bool:
+        replies = self._survey()
+        if len(replies) < len(self._ids) or finishing_request(replies, _SPLIT_TIMEOUT_MS) is not None:
+            return False
+        shard_map = map_of(replies)
+        self._counts["splits_among_empty_disks"] = len(shard_map.splits)
+        led = {report.shard for reply in replies for report in reply.replicas if report.leads}
+        return len(led) == len(shard_map.shards)
+
+    def _coordinate(self) -> None:
+        """The coordinator's part in a split: it acts on the replies to the last survey, and starts the next."""
+        hosts, replies = self._hosts, [reply for reply in self._surveys if isinstance(reply, SurveyReply)]
+        self._surveys = []
+        for host, guard in list(hosts.guards.items()):
+            if guard.is_pending:
+                continue
+            hosts.ask(host, SurveyRequest(1), self._surveys.append)
+            if replies:
+                hosts.ask(host, TellMapRequest(1, map_of(replies)), lambda reply: None)
+                if (request := finishing_request(replies, _SPLIT_TIMEOUT_MS)) is not None:
+                    hosts.ask(host, request, lambda reply: None)
+
+    def _majorities_survive(self, emptied: list[HostId]) -> bool:
+        groups = [self._ids, *[[member.host for member in shard.membership.members] for shard in self._map.shards]]
+        return all(2 * len(set(group) - set(emptied)) > len(group) for group in groups)
+
+    def _disturb(self, among: list[HostId], *, may_cut: bool) -> None:
+        hosts, random = self._hosts, self._random
+        crash_chance = random.choice((0.05, 0.3))
+        for _ in range(random.randrange(10, 60)):
+            host, chance = random.choice(among), random.random()
+            if chance < crash_chance:
+                hosts.crash(host)
+            elif chance > 0.85 and may_cut:
+                self._cut([(host, peer) for peer in among if peer != host and random.random() < 0.6])
+            else:
+                hosts.start(host)
+            self._step(random.randrange(2 * _STEP_US))
+        self._cut([])
+
+    def _cut(self, pairs: list[tuple[HostId, HostId]]) -> None:
+        self._note(f"cut links: {pairs}")
+        self._hosts.network.cut.clear()
+        self._hosts.network.cut.update(pairs, [(other, one) for one, other in pairs])
+        self._hosts.links.links_changed()
+
+    def _settle(self, problem: str, is_done: Callable[[], bool]) -> None:
+        for host in self._ids:
+            self._hosts.start(host)
+        for _ in range(_SETTLE_STEPS_MAX):
+            self._step(_STEP_US)
+            if is_done():
+                return
+        raise SimulationFailure(problem)
+
+    def _is_whole(self) -> bool:
+        """Whether all hosts are connected and have an id, and each has stored a write to each of its shards."""
+        hosts = self._hosts
+        for host, volume in hosts.volumes.items():
+            if volume.record is None or volume.record.is_rejoining or not is_complete(volume.record.founding_id):
+                return False
+            if any((volume, shard.shard) not in self._acknowledged for shard in self._map.shards_on(host)):
+                return False
+        return all(hosts.links.are_connected(one, other) for one in self._ids for other in self._ids if one < other)
+
+    # Writes and checks.
+
+    def _step(self, duration_us: int) -> None:
+        hosts = self._hosts
+        if self._finishes_splits:
+            self._coordinate()
+        for host, process in hosts.processes.items():
+            is_pending = host in hosts.guards and hosts.guards[host].is_pending
+            if process.host is None or is_pending:
+                continue
+            for shard in process.host.leads():
+                key = process.host.voters[shard].machine.key_range.start.ljust(2, b"\0") + b"key"
+                batch = Batch(self._random.randbytes(16), 1, 1, True, False, 1, bytes([PUT]), [key], [b"value"])
+                request = WriteRequest(1, shard, 1, 1_000, hosts.codec.encode_batch(batch))
+                hosts.ask(host, request, partial(self._written, host, shard))
+        hosts.agenda.run_until(hosts.agenda.now_us + duration_us)
+        for host, volume in hosts.volumes.items():
+            self._check(host, volume)
+
+    def _written(self, leader: HostId, shard: ShardId, reply: ClientReply) -> None:
+        if isinstance(reply, WriteReply):
+            entry = _entry(self._hosts.volumes[leader], shard, reply.index)
+            self._protect(shard, reply.index, entry)
+            self._hosts.agenda.after(_STEP_US, self._protect, shard, reply.index, entry)  # For slower followers.
+
+    def _protect(self, shard: ShardId, index: Index, entry: bytes) -> None:
+        for host, volume in self._hosts.volumes.items():
+            self._check(host, volume)
+            is_later = index > self._acknowledged.get((volume, shard), (0, b""))[0]
+            if entry and is_later and _entry(volume, shard, index) == entry:
+                self._acknowledged[volume, shard] = (index, entry)
+                self._counts["entries_protected"] += 1
+
+    def _check(self, host: HostId, volume: Volume) -> None:
+        for (owner, shard), (index, entry) in self._acknowledged.items():
+            if owner is not volume or _entry(volume, shard, index) == entry:
+                continue
+            # The log of a shard that came from a split starts late, so a lagging replica may get a snapshot.
+            log = volume.store.logs.get(shard)
+            if self._map.shard_by_id(shard) is not None or log is None or log.first_index <= index:
+                raise SimulationFailure(
+                    f"the intact disk of host {host} lost acknowledged entry {index} of shard {shard}"
+                )
+        record, running = volume.record, self._hosts.processes[host].host
+        if record is None or running is None or not is_complete(record.founding_id):
+            return
+        self._foundings.add(record.founding_id)
+        if len(self._foundings) > 1 and not self._counts["disks_emptied"]:
+            raise SimulationFailure("one cluster has two founding ids")
+        for number, voter in running.voters.items():
+            key = (record.founding_id, number, voter.raft.replica)
+            if record.directory.generation and self._voted.get(key, volume) is not volume:
+                raise SimulationFailure(f"host {host} rejoined as its former replica of shard {number}")
+            if voter.raft.is_voter:
+                self._voted[key] = volume
+
+
+def _entry(volume: Volume, shard: ShardId, index: Index) -> bytes:
+    """Logs are too short here to be compacted, so a missing entry was truncated."""
+    log = volume.store.logs.get(shard)
+    if log is None or not log.first_index <= index <= log.last_index:
+        return b""
+    return log.encoded[index - log.first_index]

@@ -1,0 +1,256 @@
+"""Simulated hosts that start on empty disks: the counterpart of ``server.enrollment``, around the real identity code.
+
+``World`` checks a single history, and these hosts may found several clusters, so they have surroundings of their own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Any, Final
+
+import attrs
+
+from shardraft.config import HostConfig
+from shardraft.errors import ErrorCode, ProtocolError, StorageError, Unavailable
+from shardraft.host.events import PeerFrameReceived, RequestReceived, Tick
+from shardraft.host.identity.guard import IdentityGuard, JoinPolicy
+from shardraft.host.identity.incarnations import Start
+from shardraft.host.identity.record import IdentityRecord, record_at_start
+from shardraft.host.identity.rejoin import install, plan_rejoin, replacement_steps
+from shardraft.host.identity.upgrade import acquire_founding_id
+from shardraft.host.messages import LevelNotice, PeerMessage
+from shardraft.host.ports import Recovered
+from shardraft.host.turn import Turn
+from shardraft.requests import ClientReply
+from shardraft.requests.placement import REJOIN_SURVEY, SurveyReply
+from shardraft.shards.founding import PeerIdentity, may_match
+from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.sim.clock import Agenda, DriftingClock
+from shardraft.sim.codec import PlainCodec
+from shardraft.sim.disk import SimDisk
+from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.faults.crash_points import CrashPoint
+from shardraft.sim.network import Network
+from shardraft.sim.peers import PeerLinks
+from shardraft.sim.process import Process
+from shardraft.sim.store import SimStore
+from shardraft.types import FEATURE_LEVEL, HostId
+
+_PROBE_US: Final = (5_000, 100_000)
+_LOOK_US: Final = 250_000
+
+
+@attrs.define(slots=True, eq=False)
+class Volume:
+    store: SimStore
+    record: IdentityRecord | None = None
+
+    def save(self, record: IdentityRecord) -> None:
+        self.record = record
+
+
+class EnrollingHosts:
+    """The hosts of ``shard_map``. Those in ``outdated`` start with a program that knows no founding ids."""
+
+    def __init__(self, shard_map: ShardMap, random: Random, note: Callable[[str], None]) -> None:
+        self.agenda = Agenda()
+        self.network = Network(self.agenda, random)
+        self.codec = PlainCodec()
+        self.processes: dict[HostId, Process] = {}
+        self.volumes: dict[HostId, Volume] = {}
+        self.guards: dict[HostId, IdentityGuard] = {}
+        self.outdated: set[HostId] = set()
+        self.policy = JoinPolicy(founders=tuple([place.host for place in shard_map.hosts]))
+        self._map = shard_map
+        self._random = random
+        self._note = note
+        self._requests = 0
+        self._level = FEATURE_LEVEL
+        self._waiting: dict[int, Callable[[ClientReply], None]] = {}
+        for place in shard_map.hosts:
+            self.volumes[place.host] = volume = self._new_volume(place.host, shard_map)
+            disk, clock = SimDisk(self.agenda, random, volume.store), DriftingClock(self.agenda, 0, 0)
+            self.processes[place.host] = Process(
+                place.host, place.endpoint, self.agenda, random, clock, disk, self.codec, HostConfig(), self
+            )
+        self.links = PeerLinks(self.agenda, random, self.network, self.processes, self._superseded)
+        self.links.go_along = self._shake_hands
+
+    def _new_volume(self, host: HostId, shard_map: ShardMap | None) -> Volume:
+        nonce = self._random.getrandbits(60)
+        return Volume(SimStore(self._map.cluster_id, host, shard_map, first_nonce=nonce, level=self._level))
+
+    def stay_at_level_0(self) -> None:
+        """Like founders that were never all connected at once. The level cannot rise, as no notices are sent here."""
+        self._level = 0
+        for volume in self.volumes.values():
+            volume.store.level = 0
+
+    def start(self, host: HostId) -> None:
+        if not self.processes[host].is_up:
+            self._note(f"start {host}")
+            self.processes[host].disk.store = self.volumes[host].store
+            self.processes[host].start()
+
+    def crash(self, host: HostId) -> None:
+        if self.processes[host].is_up:
+            self._note(f"crash {host}")
+            self.processes[host].crash()
+            self.guards.pop(host, None)
+            self.links.process_died(self.processes[host])
+
+    def empty(self, host: HostId) -> None:
+        self.crash(host)
+        self._note(f"empty the disk of {host}")
+        self.volumes[host] = self._new_volume(host, self._map)
+
+    def ask(self, host: HostId, request: Any, on_reply: Callable[[ClientReply], None]) -> None:
+        """Each request has a connection of its own, and may never be answered."""
+        self._requests += 1
+        self._waiting[self._requests] = on_reply
+        self.processes[host].take(RequestReceived, self._requests, request)
+
+    # Hellos and probes.
+
+    def _identity(self, host: HostId, peer: HostId) -> PeerIdentity | None:
+        return self.guards[host].present_to(peer) if host in self.guards else None
+
+    def _shake_hands(self, one: Process, other: Process) -> bool:
+        for caller, callee in ((one, other), (other, one)):
+            guard = self.guards.get(callee.node)
+            try:
+                if guard is not None:
+                    guard.admit_peer(caller.node, caller.disk.store.start, self._identity(caller.node, callee.node))
+            except ProtocolError as error:
+                if error.code is ErrorCode.STALE_DISK:
+                    self._superseded(caller, str(error))
+                return False
+        return True
+
+    def _superseded(self, process: Process, reason: str) -> None:
+        raise SimulationFailure(f"the intact disk of host {process.node} is marked as superseded: {reason}")
+
+    def _reaches(self, host: HostId, peer: HostId) -> bool:
+        return self.processes[peer].is_up and self.network.reaches_both_ways(host, peer)
+
+    def _probe(self, guard: IdentityGuard, peer: HostId) -> None:
+        if self.guards.get(guard.host) is not guard or not guard.needs_probe(peer, FEATURE_LEVEL, self.processes):
+            return
+        store, identity = self.volumes[peer].store, self._identity(peer, guard.host)
+        refusal = None if self._reaches(guard.host, peer) else ErrorCode.UNAVAILABLE
+        if refusal is None and identity is None and not guard.may_dial(peer):
+            try:
+                store.met.meet(guard.host, guard.probe_start)
+            except ProtocolError as error:
+                refusal = error.code
+        delay_us = self._random.randrange(*_PROBE_US)
+        self.agenda.after(delay_us, self._probed, guard, peer, store.start, identity, refusal)
+
+    def _probed(
+        self, guard: IdentityGuard, peer: HostId, start: Start, identity: PeerIdentity | None, refusal: ErrorCode | None
+    ) -> None:
+        if self.guards.get(guard.host) is not guard:
+            return
+        if refusal is not None:
+            guard.probe_failed(peer, refusal)
+        else:
+            guard.probe_answered(peer, start, identity)
+        self._decide(guard)
+        self._probe(guard, peer)
+
+    def _decide(self, guard: IdentityGuard) -> None:
+        before = guard.record.founding_id
+        guard.decide([peer for peer in self.processes if peer != guard.host], self.agenda.now_us)
+        if guard.failure:
+            self._note(f"{guard.host} exits: {guard.failure}")
+            self.crash(guard.host)
+        elif guard.record.founding_id != before:
+            self._note(f"{guard.host} joins founding {guard.record.founding_id.hex()}")
+
+    # Upgrading and rejoining.
+
+    def _look(self, guard: IdentityGuard, surveyed: bytes, replies: list[ClientReply]) -> None:
+        process = self.processes[guard.host]
+        if self.guards.get(guard.host) is not guard or process.host is None:
+            return
+        self.links.process_started(process)  # Dial again whoever refused.
+        if not self.outdated and acquire_founding_id(process.host, guard, self._random, process.clock.now_us()):
+            process.take(Tick)
+        surveys = [reply for reply in replies if isinstance(reply, SurveyReply)]
+        if guard.rejoin_through and surveyed == guard.expected_founding_id():
+            self._rejoin(guard, surveys)
+        for leader, step in replacement_steps(guard, surveys):
+            self.ask(leader, step, lambda reply: None)
+        self.agenda.after(_LOOK_US, self._look, guard, guard.expected_founding_id(), self._survey(guard))
+
+    def _survey(self, guard: IdentityGuard) -> list[ClientReply]:
+        replies: list[ClientReply] = []
+        if guard.rejoin_through or guard.record.is_rejoining:
+            for peer, other in self.guards.items():
+                is_member = not other.is_pending and may_match(other.record.founding_id, guard.expected_founding_id())
+                if is_member and self._reaches(guard.host, peer):
+                    self.ask(peer, REJOIN_SURVEY, replies.append)
+        return replies
+
+    def _rejoin(self, guard: IdentityGuard, surveys: list[SurveyReply]) -> None:
+        try:
+            plan = plan_rejoin(guard, HostPlace(guard.host, self.processes[guard.host].endpoint), surveys)
+        except Unavailable:
+            return
+        self._note(f"{guard.host} rejoins above the replica numbers {plan.tombstones}")
+        self.crash(guard.host)
+        self.volumes[guard.host] = volume = self._new_volume(guard.host, None)
+        volume.store.identity = attrs.evolve(volume.store.identity, incarnation=plan.record.directory.generation)
+        install(plan, volume.store)
+        volume.save(plan.record)
+        self.start(guard.host)
+
+    # What processes report (``Surroundings``).
+
+    def process_started(self, process: Process) -> None:
+        host, volume = process.node, self.volumes[process.node]
+        self.links.process_started(process)
+        if host in self.outdated:
+            return
+        met, recovered = volume.store.met, Recovered(volume.store.identity, self._map, ())
+        volume.record = record = record_at_start(volume.record, recovered, has_met_peers=bool(met.in_order()))
+        guard = self.guards[host] = IdentityGuard(host, record, self.policy, met, met.meet, volume.save, self._random)
+        assert process.host is not None
+        process.host.lifecycle.may_be_lost = guard.may_be_lost
+        self._decide(guard)
+        for peer in self.processes:
+            if peer != host:
+                self._probe(guard, peer)
+        self.agenda.after(_LOOK_US, self._look, guard, b"", [])
+
+    def peer_frame(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> None:
+        if messages and self.links.passes_on(source, target):
+            receiver = self.processes[target]
+            self.network.send_frame(source, target, self._deliver, receiver, receiver.boot, source, messages)
+
+    def _deliver(self, receiver: Process, boot: int, source: HostId, messages: tuple[PeerMessage, ...]) -> None:
+        if receiver.boot == boot:  # A link ends with the process that admitted it.
+            receiver.take(PeerFrameReceived, source, messages)
+
+    def turn_begun(self, process: Process, turn: Turn) -> None:
+        for connection, replies in turn.replies:
+            self._waiting.pop(connection)(replies[0])
+
+    def disk_failed(self, process: Process, error: StorageError) -> None:
+        raise SimulationFailure(f"{process.node} stopped: {error}")
+
+    def crash_point_reached(self, process: Process, crash: CrashPoint) -> None:
+        self.crash(process.node)
+
+    def connection_closed(self, process: Process, number: int) -> None:
+        pass
+
+    def process_stepped(self, process: Process, event: object) -> None:
+        pass
+
+    def outcome_leaves(self, process: Process, messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...]) -> None:
+        pass
+
+    def levels_changed(self, process: Process, notice: LevelNotice) -> None:
+        pass

@@ -1,0 +1,413 @@
+"""The clients of ``--transactions``: every kind of operation, on a few keys that are spread over the shards.
+
+Tasks start in waves, so that operations overlap often although a run has few of them. ``checks.transactions`` checks
+what they are told.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from random import Random
+from typing import Final
+
+import attrs
+
+from shardraft.errors import Conflict, ShardraftError
+from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, TRANSACTIONS_LEVEL, with_ttl
+from shardraft.requests import Consistency
+from shardraft.requests.error_texts import OUTCOME_LOST
+from shardraft.shards.keyspace import prefix_range
+from shardraft.sim.checks.transactions import Attempt, TransactionHistory
+from shardraft.sim.client import SimClient
+from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.faults.schedule import Faults
+from shardraft.sim.operators.backups import BackupOperator
+from shardraft.sim.options import vary_router
+from shardraft.sim.workloads.transactions import SimTransaction, simulated_work
+from shardraft.types import Revision, ShardId
+from shardraft_router.core.calls import AtomicCall, PageCall
+from shardraft_router.core.freshness import Demand, Freshness
+from shardraft_router.core.tasks import Steps
+from shardraft_router.core.transactions.runs import TransactionRun
+from shardraft_router.core.transactions.workspace import Operation
+
+_PREFIX: Final = b"txn-"
+_ROUTERS: Final = 3
+_TASKS: Final = 3
+_WAVE_US: Final = 250_000
+_TTLS_MS: Final = (5, 30, 300)
+_TIMEOUTS_US: Final = (5_000, 100_000, 700_000, 3_000_000, 3_000_000)
+_HEALED_TIMEOUT_US: Final = 10_000_000
+
+
+class CrossShardWorkload:
+    """Runs until the world is healed, and then checks progress."""
+
+    def __init__(self, faults: Faults) -> None:
+        world = self._world = faults.world
+        self.counts: dict[str, int] = {}
+        self._faults = faults
+        self._random = Random(f"transactions {world.options.seed}")
+        self._oracles = {shard.shard: world.invariants.oracle(shard.shard) for shard in world.shard_map.shards}
+        self._history = TransactionHistory(world.shard_map, self._oracles, _PREFIX)
+        self._backups = BackupOperator(world, self._history)
+        self._keys = [self._key_in_shard(number) for number in range(self._random.choice((3, 4, 8)))]
+        self._lock = _PREFIX + b"lock-%d" % self._random.randrange(100)
+        self._size_max = min(len(self._keys), world.config.limits.batch_operations_max)
+        self._tasks: dict[SimClient, int] = {}
+        """How many are running in each live client."""
+        self._seen: dict[bytes, Revision] = {}
+        self._unknown_additions = 0
+        self._is_healed = False
+        self._is_stopped = False
+        self._reads: list[Callable[[SimClient], Steps]] = [self._get, self._get, self._scan, self._audit]
+        self._writes: list[Callable[[SimClient], Steps]] = [self._write, self._write, self._add, self._write_guarded]
+        self._writes += [self._batch, self._batch, self._batch, self._batch, self._transact, self._transact]
+        world.split_listeners.append(self._was_split)
+
+    def _was_split(self, parent: ShardId, child: ShardId) -> None:
+        self._oracles[child] = self._world.invariants.oracle(child)
+        self._history.add_child(self._world.shard_map, self._oracles[child])
+
+    def _key_in_shard(self, number: int) -> bytes:
+        shard_map, suffix = self._world.shard_map, 0
+        wanted = shard_map.shards[number % len(shard_map.shards)].shard
+        while shard_map.locate(_PREFIX + b"%d.%d" % (number, suffix))[0].shard != wanted:
+            suffix += 1
+        return _PREFIX + b"%d.%d" % (number, suffix)
+
+    # Clients and their tasks.
+
+    def start(self) -> None:
+        self._backups.start()
+        for _ in range(_ROUTERS):
+            self._add_client()
+
+    def _add_client(self) -> None:
+        world = self._world
+        limits = attrs.evolve(vary_router(self._random, world.config), batch_operations_max=4096, paced_ms_min=1)
+        if not self._faults.count:
+            # A host is silent while a key is held, and without faults no client may disconnect from a host.
+            limits = attrs.evolve(limits, silence_ms_max=2_500)
+        client = world.add_client(attrs.evolve(limits, rho_ppm=max(1, world.config.raft.rho_ppm)))
+        self._tasks[client] = 0
+        for number in range(_TASKS):
+            self._spawn(client, self._work(client, self._writes if number else self._reads))
+
+    def _replace_client(self, client: SimClient) -> None:
+        if client in self._tasks and self._world.workload.running and not self._is_stopped:
+            self._world.note(f"kill client {client.node}")
+            self._count("clients_killed")
+            del self._tasks[client]
+            client.kill()
+            self._add_client()
+
+    def _spawn(self, client: SimClient, steps: Steps) -> None:
+        self._tasks[client] += 1
+        client.core.tasks.spawn(self._counted(client, steps))
+        self._world.agenda.after(0, client.pump)
+
+    def _counted(self, client: SimClient, steps: Steps) -> Steps:
+        for call in steps:
+            yield call
+            if self._is_stopped:
+                break
+        self._tasks[client] -= 1
+
+    def _work(self, client: SimClient, operations: list[Callable[[SimClient], Steps]]) -> Steps:
+        agenda, random = self._world.agenda, self._random
+        while self._world.workload.running and not self._is_stopped:
+            wave_us = agenda.now_us + _WAVE_US - agenda.now_us % _WAVE_US + random.randrange(15_000)
+            while agenda.now_us < wave_us:  # In steps, because the client's clock may run slow.
+                yield client.core.tasks.sleep(1_000 + (wave_us - agenda.now_us) * 9 // 10)
+            if random.random() < 0.02:
+                agenda.after(random.randrange(5_000), self._replace_client, client)
+            for _ in range(2 if operations is self._reads else 1):
+                yield from random.choice(operations)(client)
+
+    def _timeout_us(self) -> int:
+        return _HEALED_TIMEOUT_US if self._is_healed else self._random.choice(_TIMEOUTS_US)
+
+    def _deadline_us(self, client: SimClient) -> int:
+        return client.clock.now_us() + self._timeout_us()
+
+    def _count(self, name: str) -> None:
+        self.counts[name] = self.counts.get(name, 0) + 1
+
+    def _outcome(self, kind: str, error: ShardraftError | None) -> str:
+        """Whether a call was applied, as ``Attempt.applied`` says it."""
+        if error is None:
+            self._count(kind)
+            return "yes"
+        if OUTCOME_LOST in str(error):
+            raise SimulationFailure(f"the outcome of one of the {kind} was lost, although no shard was recovered")
+        if self._is_healed:
+            raise SimulationFailure(f"transaction progress: one of the {kind} failed after healing ({error!r})")
+        return error.applied
+
+    # Writes.
+
+    def _some_keys(self) -> list[bytes]:
+        return self._random.sample(self._keys, self._random.choice((2, 2, 3)))[: self._size_max]
+
+    def _operations(self, attempt: Attempt, keys: Sequence[bytes]) -> list[Operation]:
+        """Among several operations one is always a put, whose value shows whether the attempt was applied."""
+        random = self._random
+        operations: list[Operation] = []
+        for key in keys:
+            kind = random.choice((PUT, PUT_EXPIRING, DELETE, KEEP) if operations else (PUT, PUT_EXPIRING))
+            value = attempt.value if kind in (PUT, PUT_EXPIRING) else b""
+            if kind == KEEP or random.random() < 0.2:
+                attempt.reads[key] = self._seen.get(key, ABSENT)
+            if kind != KEEP:
+                (attempt.deletes if kind == DELETE else attempt.puts).append(key)
+            if kind == PUT_EXPIRING or (kind == KEEP and attempt.reads[key] and random.random() < 0.3):
+                value = with_ttl(random.choice(_TTLS_MS), value)
+            operations.append((kind, key, value, attempt.reads.get(key, ANY_REVISION)))
+        random.shuffle(operations)
+        return operations
+
+    def _write(self, client: SimClient) -> Steps:
+        attempt = self._history.begin("put")
+        kind, key, value, condition = self._operations(attempt, [self._random.choice(self._keys)])[0]
+        if self._random.random() < 0.3:
+            yield client.core.write(DELETE, key, b"", condition, self._deadline_us(client))
+            return
+        call = client.core.write(kind, key, value, condition, self._deadline_us(client))
+        yield call
+        self._end_write("plain_writes", attempt, call.error, key, {key: call.revision})
+
+    def _add(self, client: SimClient) -> Steps:
+        call = client.core.additions.add(self._random.choice(self._keys), 1, 0, self._deadline_us(client))
+        self._unknown_additions += 1
+        yield call
+        if self._outcome("adds", call.error) != "unknown":
+            self._unknown_additions -= 1
+
+    def _batch(self, client: SimClient) -> Steps:
+        attempt = self._history.begin("batch")
+        operations = self._operations(attempt, self._some_keys())
+        call = client.core.write_atomic(operations, self._deadline_us(client))
+        if self._random.random() < 0.5:
+            self._spawn(client, self._race(client, call, attempt.puts))
+        yield from self._await_batch("atomic_batches", attempt, call, [each[1] for each in operations])
+
+    def _race(self, client: SimClient, call: AtomicCall, keys: list[bytes]) -> Steps:
+        """Read the key that a batch writes last, as soon as some shard has committed a transaction."""
+        commits, nap_us = self._commits(), 300
+        while not call.done and self._commits() == commits:
+            nap_us += nap_us // 8
+            yield client.core.tasks.sleep(nap_us)
+        key = max(keys, key=self._world.shard_map.routing_key)
+        yield from (self._get(client, key) if self._random.random() < 0.5 else self._scan(client, key))
+
+    def _commits(self) -> int:
+        return sum([each.transactions.commits for each in self._oracles.values()])
+
+    def _overwrite(self, client: SimClient, keys: list[bytes]) -> Steps:
+        attempt = self._history.begin("batch")
+        attempt.puts = keys
+        operations = [(PUT, key, attempt.value, ANY_REVISION) for key in keys]
+        call = client.core.write_atomic(operations, self._deadline_us(client))
+        yield from self._await_batch("atomic_batches", attempt, call, keys)
+
+    def _write_guarded(self, client: SimClient) -> Steps:
+        """The lock is released, or left to expire, while the write is in flight."""
+        random, core = self._random, client.core
+        changed = core.tasks.sleep(500_000)
+        claim = core.locks.claim(
+            self._lock, b"", 300, 1_000_000, changed.deadline_us, partial(core.tasks.wake, changed)
+        )
+        yield changed
+        if not claim.is_acquired:
+            claim.release()
+            return
+        attempt = self._history.begin("guarded batch")
+        attempt.reads[claim.key] = claim.fencing
+        attempt.puts = self._some_keys()[1:]
+        call = claim.write([(PUT, key, attempt.value, ANY_REVISION) for key in attempt.puts], self._deadline_us(client))
+        keys = [claim.key, *attempt.puts]
+        self._spawn(client, self._await_batch("guarded_batches", attempt, call, keys))
+        yield core.tasks.sleep(random.randrange(1, random.choice((5_000, 100_000, 100_000))))
+        if random.random() < 0.3:
+            claim.detach()
+        else:
+            claim.release()
+
+    def _await_batch(self, kind: str, attempt: Attempt, call: AtomicCall, keys: list[bytes]) -> Steps:
+        yield call
+        revisions = dict(zip(keys, call.revisions, strict=call.error is None))
+        self._end_write(kind, attempt, call.error, keys[call.conflict_at], revisions)
+
+    def _end_write(
+        self,
+        kind: str,
+        attempt: Attempt,
+        error: ShardraftError | None,
+        conflict_key: bytes,
+        revisions: dict[bytes, Revision],
+    ) -> None:
+        if isinstance(error, Conflict):
+            self._count("conflicts")
+            self._seen[conflict_key] = error.found_revision
+            self._history.end_with_conflict(attempt, conflict_key, error.found_revision)
+            return
+        self._history.end(attempt, self._outcome(kind, error))
+        if error is None:
+            for key in attempt.puts:
+                self._world.judge.write_was_told(key, revisions[key], attempt.value)
+                self._seen[key] = revisions[key]
+
+    # Calls of ``transact``.
+
+    def _transact(self, client: SimClient) -> Steps:
+        keys = self._some_keys()
+        written = self._random.randint(1, len(keys))
+        yield from self._run(client, "updates", keys, keys[:written], 0)
+
+    def _audit(self, client: SimClient) -> Steps:
+        keys = self._random.sample(self._keys, self._random.choice((2, self._size_max)))
+        yield from self._run(client, "read_only_transactions", keys, [], self._random.choice((0, 0, 5_000)))
+
+    def _run(self, client: SimClient, kind: str, read: list[bytes], written: list[bytes], work_us: int) -> Steps:
+        transaction = SimTransaction(client, self._timeout_us())
+        attempts: list[Attempt] = []
+        yield from transaction.perform(partial(self._attempt, client, attempts, read, written, work_us))
+        applied = self._outcome(kind, transaction.error)
+        if attempts:
+            self._history.end(attempts[-1], applied)
+
+    def _attempt(
+        self,
+        client: SimClient,
+        attempts: list[Attempt],
+        read: list[bytes],
+        written: list[bytes],
+        work_us: int,
+        run: TransactionRun,
+    ) -> Steps:
+        workspace, attempt = run.workspace, self._history.begin("transact")
+        if attempts:
+            self._history.end(attempts[-1], "no")
+            attempt.began = attempts[0].began
+        attempts.append(attempt)
+        yield from run.read(workspace, read)
+        if work_us:
+            yield simulated_work(client, work_us)
+        for key in read:
+            self._history.read(attempt, key, workspace.reads[key][1], workspace.reads[key][0])
+        for key in written:
+            if attempt.puts and self._random.random() < 0.3:
+                attempt.deletes.append(key)
+                workspace.delete(key)
+            else:
+                attempt.puts.append(key)
+                workspace.put(key, attempt.value, 0)
+
+    # Linearizable reads.
+
+    def _policy(self, client: SimClient) -> Freshness:
+        """Read at the leader, or with an age of zero at any replica."""
+        if self._random.random() < 0.4:
+            return Consistency.LINEARIZABLE
+        client.core.prefer(self._random.choice(self._world.voters() + 3 * self._world.learners()).endpoint)
+        return Demand(0)
+
+    def _get(self, client: SimClient, key: bytes = b"") -> Steps:
+        attempt, key = self._history.begin("get"), key or self._random.choice(self._keys)
+        call = client.core.read(key, self._policy(client), self._deadline_us(client))
+        yield call
+        if call.error is None:
+            self._seen[key] = call.revisions[0]
+            self._history.read(attempt, key, call.revisions[0], call.values[0])
+            self._history.end(attempt, "yes")
+            self._count("gets_at_learners" if call.tier else "gets_at_voters")
+
+    def _scan(self, client: SimClient, around: bytes = b"") -> Steps:
+        """Each key in the range of a page counts as a read of its own, because scans are not snapshots."""
+        shard_map, random = self._world.shard_map, self._random
+        span = shard_map.locate(around or random.choice(self._keys))[0].key_range
+        attempts = {key: self._history.begin("scan") for key in self._keys if span.holds(shard_map.routing_key(key))}
+        policy = self._policy(client)
+        page = PageCall(span.start, span.end, random.choice((1, 1_000)), False, policy, self._deadline_us(client))
+        page.within = random.choice((None, prefix_range(_PREFIX)))
+        client.core.submit_page(page)
+        yield page
+        if page.error is not None:
+            return
+        self._count("scans")
+        found = dict(zip(page.found_keys, zip(page.found_revisions, page.found_values, strict=True), strict=True))
+        for key, attempt in attempts.items():
+            routing_key = shard_map.routing_key(key)
+            if routing_key in found:
+                self._history.read(attempt, key, found[routing_key][0], found[routing_key][1])
+            elif page.next_start is None or routing_key < page.next_start:
+                self._history.read(attempt, key, ABSENT, None)
+            self._history.end(attempt, "yes")
+
+    # After healing.
+
+    def check_progress(self) -> None:
+        """Nothing stays held, competing batches do not deadlock, and small writes do not starve a large read."""
+        world = self._world
+        self._backups.stop()
+        self._drain()
+        if any(each.host is not None and each.host.levels.in_use < TRANSACTIONS_LEVEL for each in world.voters()):
+            return  # A lost host keeps the cluster at an older feature level.
+        self._is_healed = True
+        keys, clients = self._keys[: self._size_max], list(self._tasks)
+        for client in clients:
+            self._spawn(client, self._overwrite(client, keys))
+        self._drain()  # Every router has found the leaders again.
+        aborted = self._aborted()
+        for number, client in enumerate(clients * 3):  # Different coordinators compete for the same participants.
+            self._spawn(client, self._overwrite(client, keys[number % 2 : 3]))
+        self._drain()
+        if self._aborted() > aborted and world.stewards is None:
+            raise world.failure("transaction progress: batches that only compete for keys were aborted")
+        keys = keys[: world.config.limits.read_keys_max]
+        self._spawn(clients[0], self._run(clients[0], "large_reads", keys, [], 40_000))
+        self._spawn(clients[1], self._disturb(clients[1], keys[:2]))
+        self._drain()
+        self._backups.demand_one()
+
+    def _aborted(self) -> int:
+        return sum([each.host.transactions.aborted for each in self._world.voters() if each.host is not None])
+
+    def _disturb(self, client: SimClient, keys: list[bytes]) -> Steps:
+        while "large_reads" not in self.counts:
+            yield from self._overwrite(client, keys)
+            yield client.core.tasks.sleep(20_000)
+
+    def _drain(self) -> None:
+        world = self._world
+        deadline_us = world.agenda.now_us + _HEALED_TIMEOUT_US * 12 // 10
+        while obstacle := self._obstacle():
+            if world.agenda.now_us > deadline_us:
+                raise world.failure(f"transaction progress: {obstacle}")
+            world.run(0.05)
+
+    def _obstacle(self) -> str:
+        if any(self._tasks.values()):
+            return "a call outlived its timeout"
+        expiring = [key for oracle in self._oracles.values() for key in oracle.expires_ms if _PREFIX in key]
+        return self._world.unfinished_transactions() or (f"{expiring[0]!r} never expires" if expiring else "")
+
+    def stop(self) -> None:
+        """Abandon the remaining tasks, and check the history."""
+        self._is_stopped = True
+        self._backups.stop()
+        try:
+            self._check_history()
+        except SimulationFailure as failure:
+            raise self._world.failure(failure.reason) from failure
+
+    def _check_history(self) -> None:
+        is_complete = not self._world.options.disaster
+        self.counts["operations_serialized"] = self._history.check_serializable(is_complete)
+        self.counts["cross_shard_commits"] = self._commits()
+        self.counts["backups"] = self._backups.check()
+        added, acknowledged = self._history.total_added(self._keys), self.counts.get("adds", 0)
+        if not acknowledged <= added <= acknowledged + self._unknown_additions:
+            raise SimulationFailure(f"exactly once: {added} adds were applied, and {acknowledged} acknowledged")

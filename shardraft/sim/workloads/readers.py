@@ -1,0 +1,231 @@
+"""Programs that read at every replica under every policy, and an observer who knows the true time.
+
+The observer notes when each entry was first known to be committed, which is the earliest that it can be acknowledged.
+It judges every answer that leaves a host, and again what a program is told after the way back.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, Final
+
+from shardraft.errors import DeadlineExceeded, NotYet, TooStale
+from shardraft.host.events import RequestReceived
+from shardraft.host.turn import Turn
+from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.requests import Consistency, ReadReply, ReadRequest, ScanReply, ScanRequest
+from shardraft.sim.checks.history import Operation, OperationKind
+from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.workloads.keys import HOT_KEYS
+from shardraft.types import HostId, Index, Revision, ShardId
+from shardraft_router.core import RouterLimits
+from shardraft_router.core.calls import Call, PageCall, ReadCall, WriteCall
+from shardraft_router.core.freshness import Demand, Freshness, decode_token
+
+if TYPE_CHECKING:
+    from shardraft.sim.world import World
+
+_BOUNDS_US: Final = (0, 0, 0, 5_000, 50_000, 700_000)
+_THINK_US: Final = (100, 2_000, 20_000, 150_000)
+_TASKS: Final = 2
+_ATTEMPTS_AFTER_HEALING: Final = 50
+
+
+class AgeObserver:
+    """Raises ``SimulationFailure`` for an answer that is older than it says, or than it may be."""
+
+    def __init__(self, world: World) -> None:
+        self.ages = 0
+        """How many were found true."""
+        self._world = world
+        self._committed_us: dict[ShardId, list[int]] = {shard.shard: [] for shard in world.shard_map.shards}
+        self._arrived: dict[tuple[HostId, int, int], tuple[ShardId, int]] = {}
+        world.split_listeners.append(self._was_split)
+
+    def _was_split(self, parent: ShardId, child: ShardId) -> None:
+        self.note_commits()
+        self._committed_us[child] = list(self._committed_us[parent])
+
+    def requested(self, host: HostId, event: RequestReceived) -> None:
+        request = event.request
+        if isinstance(request, (ReadRequest, ScanRequest)):
+            # An age is as of the arrival, which may be some turns before a busy host gets to the request.
+            arrived_us = self._world.processes[host].clock.world_us(event.now_us)
+            self._arrived[host, event.connection, request.request_id] = request.shard, arrived_us
+
+    def note_commits(self) -> None:
+        world = self._world
+        for shard, times_us in self._committed_us.items():
+            times_us += [world.agenda.now_us] * (world.invariants.oracle(shard).applied_index - len(times_us))
+
+    def turn_begun(self, host: HostId, turn: Turn) -> None:
+        self.note_commits()
+        for connection, replies in turn.replies:
+            for reply in replies:
+                arrived = self._arrived.pop((host, connection, reply.request_id), None)
+                if arrived is not None and isinstance(reply, (ReadReply, ScanReply)):
+                    self.check(f"host {host} proved", arrived[0], reply.applied_index, reply.age_us, arrived[1])
+
+    def check(self, claim: str, shard: ShardId, index: Index, age_us: int | None, at_us: int) -> None:
+        """The state at ``index`` lacks nothing that was committed more than ``age_us`` before ``at_us``."""
+        times_us = self._committed_us.get(shard)
+        if age_us is None or times_us is None:  # No history is kept of a shard that is created after a disaster.
+            return
+        if index < bisect_left(times_us, at_us - age_us):
+            raise SimulationFailure(
+                f"an answer is too old: {claim} {age_us} us, and entry {index + 1} of shard {shard}, which it lacks,"
+                f" was committed {at_us - times_us[index]} us before"
+            )
+        self.ages += 1
+
+
+class ReplicaReaders:
+    """All such programs of a world. ``token`` is the last that one handed on, with the revisions that it had seen."""
+
+    def __init__(self, world: World) -> None:
+        self.world: World = world
+        self.random = Random(f"readers {world.options.seed}")
+        self.observer = AgeObserver(world)
+        self.token: tuple[str, dict[ShardId, Revision]] | None = None
+        self.counts = dict.fromkeys(("bounds", "linearizable_at_learners", "causal_reads", "typed_refusals"), 0)
+        self.favourite = self.random.choice(list(world.processes.values())).endpoint
+        """Half of all reads go to one replica, so that they meet there."""
+        self._programs: list[_ReplicaReader] = []
+
+    def start(self) -> None:
+        self._programs = [_ReplicaReader(self) for _ in range(self.world.options.readers)]
+        for program in self._programs * _TASKS:
+            program.rest()
+
+    def checked(self) -> dict[str, int]:
+        """For the report."""
+        return {"ages": self.observer.ages, **self.counts}
+
+    def demand_proofs(self) -> None:
+        """In a healed world every learner itself answers a linearizable read."""
+        world, client = self.world, self._programs[0].client
+        for learner in world.learners():
+            client.core.prefer(learner.endpoint)
+            for _ in range(_ATTEMPTS_AFTER_HEALING):
+                call = client.core.read(HOT_KEYS[0], Demand(0), client.clock.now_us() + 1_000_000)
+                client.pump()
+                world.run(0.2)
+                if call.served_by == learner.endpoint:
+                    break
+            else:
+                raise world.failure(f"after healing, learner {learner.node} proves no age")
+
+
+class _ReplicaReader:
+    """Hops between replicas. ``_seen`` is how far it has seen each shard, worked out apart from its router."""
+
+    def __init__(self, readers: ReplicaReaders) -> None:
+        world = readers.world
+        self._readers = readers
+        self._world = world
+        self._random = readers.random
+        self._seen: dict[ShardId, Revision] = {}
+        self._causal = Demand(is_causal=True)
+        limits = RouterLimits(
+            session_window_max=min(512, world.config.limits.session_window_max),
+            rho_ppm=max(1, world.config.raft.rho_ppm),
+            replica_avoid_ms=self._random.choice((1, 1_000)),
+            fallback_burst_max=self._random.choice((1, 100)),
+            idle_lanes_max=self._random.choice((1, 256)),
+        )
+        self.client = world.add_client(limits, self._completed)
+        world.split_listeners.append(self._was_split)
+
+    def _was_split(self, parent: ShardId, child: ShardId) -> None:
+        self._seen[child] = self._seen.get(parent, 0)
+        if self._readers.token is not None:
+            floors = self._readers.token[1]
+            floors[child] = floors.get(parent, 0)
+
+    def rest(self) -> None:
+        self._world.agenda.after(self._random.randrange(self._random.choice(_THINK_US)), self._begin)
+
+    def _completed(self, call: Call) -> None:
+        if callable(call.waiter):
+            call.waiter()
+            self.rest()
+
+    def _begin(self) -> None:
+        if not self._world.workload.running:
+            return
+        random, core = self._random, self.client.core
+        if random.random() < 0.2:
+            anywhere = random.choice([None, *[process.endpoint for process in self._world.processes.values()]])
+            core.prefer(random.choice((anywhere, self._readers.favourite)))
+        deadline_us = self.client.clock.now_us() + random.choice((30_000, 300_000, 1_200_000))
+        if random.random() < 0.2:
+            key = b"reader-%d" % random.randrange(8)
+            call = core.write(PUT, key, b"read me", ANY_REVISION, deadline_us)
+            call.waiter = partial(self._written, call, key)
+        else:
+            self._read(random.choice(HOT_KEYS), deadline_us)
+        self.client.pump()
+
+    def _written(self, call: WriteCall, key: bytes) -> None:
+        if call.error is None:
+            self._saw(self._world.shard_map.locate(key)[0].shard, call.revision)
+
+    def _saw(self, shard: ShardId, revision: Revision) -> None:
+        self._seen[shard] = max(revision, self._seen.get(shard, 0))
+        self._readers.token = self.client.core.token(self._causal, None), dict(self._seen)
+
+    def _policy(self) -> tuple[Freshness, dict[ShardId, Revision]]:
+        """One at random, and the revisions below which it must not go."""
+        draw, token = self._random.random(), self._readers.token
+        if draw < 0.15:
+            return Consistency.STALE, {}
+        if draw < 0.65:
+            return Demand(self._random.choice(_BOUNDS_US)), {}
+        if draw < 0.85 or token is None:
+            return self._causal, self._seen
+        return decode_token(token[0]), token[1]
+
+    def _read(self, key: bytes, deadline_us: int) -> None:
+        world, core = self._world, self.client.core
+        owner, routing = world.shard_map.locate(key)
+        policy, floors = self._policy()
+        if self._random.random() < 0.1:
+            page = PageCall(routing, routing + b"\0", 1, False, policy, deadline_us)
+            core.submit_page(page)
+            page.waiter = partial(self._check_error, page)  # The observer judges it as it leaves its host.
+            return
+        call = core.read(key, policy, deadline_us)
+        called = world.workload.history.next_position()
+        call.waiter = partial(self._answered, call, key, floors.get(owner.shard, 0), called, world.agenda.now_us)
+
+    def _answered(self, call: ReadCall, key: bytes, floor: Revision, called: int, called_us: int) -> None:
+        if call.error is not None:
+            self._check_error(call)
+            return
+        world, observer, counts = self._world, self._readers.observer, self._readers.counts
+        shard, index = world.shard_map.locate(key)[0].shard, call.applied_index
+        bound_us = call.consistency.age_us_max if isinstance(call.consistency, Demand) else None
+        observer.check("a program was told", shard, index, call.age_us, world.agenda.now_us)
+        observer.check("a program allowed", shard, index, bound_us, called_us)
+        revision = world.invariants.oracle(shard).revision_at(index)
+        if revision < floor:
+            raise SimulationFailure(f"a causal reader went back from revision {floor} of shard {shard} to {revision}")
+        counts["bounds"] += int(bound_us is not None)
+        counts["causal_reads"] += int(floor > 0)
+        self._saw(shard, revision)
+        value, found = call.values[0], call.revisions[0]
+        world.judge.read_was_told(key, found, value, index)
+        if bound_us == 0:
+            history = world.workload.history
+            returned = history.next_position()
+            history.operations.append(Operation(key, OperationKind.GET, called, returned, value, revision=found))
+            counts["linearizable_at_learners"] += int(call.tier > 0)
+
+    def _check_error(self, call: Call) -> None:
+        error = call.error
+        if isinstance(error, (TooStale, NotYet)):
+            self._readers.counts["typed_refusals"] += 1
+        elif error is not None and not isinstance(error, DeadlineExceeded):
+            raise SimulationFailure(f"a read at a replica failed with {error!r}")

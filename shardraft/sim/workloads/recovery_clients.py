@@ -1,0 +1,173 @@
+"""Clients that lock, watch and read without interruption while ``sim.scenarios.disaster`` loses and recovers a majority.
+
+A recovery may drop acknowledged writes, so the committed history cannot judge these clients. They are checked against
+what docs/backup.md promises under "What programs notice".
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from functools import partial
+from random import Random
+from typing import Final
+
+import attrs
+
+from shardraft.errors import Compacted, InvalidArgument
+from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.shards.keyspace import KeyRange
+from shardraft.sim.client import SimClient
+from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.world import World
+from shardraft.types import Revision, ShardId
+from shardraft_router.core import RouterLimits
+from shardraft_router.core.freshness import Demand, decode_token
+from shardraft_router.core.locks.claims import Claim
+from shardraft_router.core.tasks import Steps
+from shardraft_router.core.watches.cohorts import Watcher
+
+KEY_MARKER: Final = b"across-recovery"
+"""Part of every key that these clients write."""
+_TIMEOUT_US: Final = 2_000_000
+_THINK_US_MAX: Final = 200_000
+_LOCK_TTL_MS: Final = 900
+"""Shorter than the outage, so that a lease whose grant was lost has ended before the recovery."""
+
+
+@attrs.frozen(slots=True)
+class _Write:
+    """An acknowledged put. It ``is_safe`` if it was sent after the loss, so that no recovery may drop it."""
+
+    revision: Revision
+    token: str
+    is_safe: bool
+
+
+class RecoveryClients:
+    """A writer for one key per shard, and the readers, watchers and lock contenders that the options ask for."""
+
+    def __init__(self, world: World) -> None:
+        self.is_after_loss = False
+        self.clients: list[SimClient] = []
+        self._world = world
+        self._random = Random(f"recovery clients {world.options.seed}")
+        self._is_running = True
+        self._names: list[str] = []
+        self._successes: Counter[str] = Counter()
+        self._writes: dict[bytes, list[_Write]] = {}
+        self._watches: list[tuple[bytes, Watcher]] = []
+        self._refused: dict[bytes, None] = {}
+        self._holder: tuple[Claim, SimClient] | None = None
+
+    def start(self, keys: list[bytes]) -> None:
+        options = self._world.options
+        for key in keys:
+            self._writes[key] = []
+            self._spawn(f"the writer of {key!r}", partial(self._write, key))
+            if options.readers:
+                self._spawn(f"the reader of {key!r}", partial(self._read, key))
+            for follows in (False, True) if options.watchers else ():
+                watches = self._add_client().core.watches
+                watcher = watches.open(KeyRange(key, key + b"\0"), lambda: None, token=None, follows=follows)
+                self._watches.append((key, watcher))
+        for number in range(2 if options.locks else 0):
+            self._spawn(f"lock contender {number}", self._lock)
+        for client in self.clients:
+            client.pump()
+
+    def _add_client(self) -> SimClient:
+        world = self._world
+        window = min(512, world.config.limits.session_window_max)
+        limits = RouterLimits(session_window_max=window, rho_ppm=max(1, world.config.raft.rho_ppm))
+        self.clients.append(world.add_client(limits, endpoints=tuple([each.endpoint for each in world.voters()])))
+        return self.clients[-1]
+
+    def _spawn(self, name: str, program: Callable[[SimClient, str], Steps]) -> None:
+        client = self._add_client()
+        self._names.append(name)
+        client.core.tasks.spawn(self._repeat(client, name, program))
+
+    def _repeat(self, client: SimClient, name: str, program: Callable[[SimClient, str], Steps]) -> Steps:
+        while self._is_running:
+            yield from program(client, name)
+            yield client.core.tasks.sleep(self._random.randrange(1, _THINK_US_MAX))
+        self._names.remove(name)
+
+    def _write(self, key: bytes, client: SimClient, name: str) -> Steps:
+        is_safe, writes = self.is_after_loss, self._writes[key]
+        call = client.core.write(PUT, key, b"", ANY_REVISION, client.clock.now_us() + _TIMEOUT_US)
+        yield call
+        if call.error is None:
+            if writes and call.revision <= writes[-1].revision:
+                raise SimulationFailure(f"recovery: {name} got revision {call.revision} after {writes[-1].revision}")
+            writes.append(_Write(call.revision, client.core.token(Demand(is_causal=True), [key]), is_safe))
+            self._successes[name] += 1
+
+    def _read(self, key: bytes, client: SimClient, name: str) -> Steps:
+        """Read at any replica, either with the token of any write or linearizably."""
+        random, writes = self._random, self._writes[key]
+        if not writes:
+            return
+        has_token = random.random() < 0.5
+        write = random.choice(writes) if has_token else writes[-1]
+        policy = decode_token(write.token) if has_token else Demand(0)
+        client.core.prefer(random.choice(list(self._world.processes.values())).endpoint)
+        call = client.core.read(key, policy, client.clock.now_us() + _TIMEOUT_US)
+        yield call
+        if isinstance(call.error, InvalidArgument):
+            if write.is_safe or not has_token:
+                raise SimulationFailure(f"recovery: {name} was refused: {call.error}")
+            self._refused[key] = None
+        elif call.error is None:
+            if call.revisions[0] < write.revision and (has_token or write.is_safe):
+                raise SimulationFailure(f"recovery: {name} went back from {write.revision} to {call.revisions[0]}")
+            self._successes[name] += 1
+
+    def _lock(self, client: SimClient, name: str) -> Steps:
+        give_up_us = client.clock.now_us() + _TIMEOUT_US
+        claim = client.core.locks.claim(b"{%s}" % KEY_MARKER, b"", _LOCK_TTL_MS, _TIMEOUT_US, give_up_us, lambda: None)
+        while not claim.is_acquired and not claim.is_ended:
+            yield client.core.tasks.sleep(20_000)
+        if claim.holds(client.clock.now_us()):
+            if self._holder is not None:
+                former, owner = self._holder
+                if former.holds(owner.clock.now_us()):
+                    raise SimulationFailure(f"recovery: {former.fencing} and {claim.fencing} both hold the lock")
+                if claim.fencing <= former.fencing:
+                    raise SimulationFailure(f"recovery: fencing number {claim.fencing} after {former.fencing}")
+            self._holder = claim, client
+            self._successes[name] += 1
+            yield client.core.tasks.sleep(self._random.randrange(1, _THINK_US_MAX))
+        claim.release()
+
+    def await_progress(self, wait: Callable[[Callable[[], bool], str], None]) -> None:
+        """Every watch must have started, and every other client must succeed a few more times."""
+        wait(lambda: all(watcher.is_started for _, watcher in self._watches), "a watch does not start")
+        self._successes.clear()
+        for name in self._names:
+            wait(partial(self._has_progressed, name), f"{name} makes no progress")
+
+    def _has_progressed(self, name: str) -> bool:
+        return self._successes[name] >= 3
+
+    def finish(self, wait: Callable[[Callable[[], bool], str], None], recovered: Collection[ShardId]) -> None:
+        """Stop the clients. Only ``recovered`` shards may have refused tokens, and they must have ended watches."""
+        world = self._world
+        self._is_running = False
+        wait(lambda: not self._names, "a client's call never ends")
+        keys = [key for key in self._writes if world.shard_map.locate(key)[0].shard in recovered]
+        if any(key not in keys for key in self._refused):
+            raise world.failure("recovery: a shard that kept its majority refused a token")
+        for key, watcher in self._watches:
+            must_end = key in keys and watcher.known is None
+            wait(partial(self._is_complete, key, watcher), f"the watcher of {key!r} does not catch up")
+            if not (isinstance(watcher.error, Compacted) if must_end else watcher.error is None):
+                raise world.failure(f"recovery: the error of the watcher of {key!r} is {watcher.error!r}")
+            seen = [change.revision for change in watcher.backlog]
+            if seen != sorted(set(seen)) and not (key in keys and watcher.known is not None):
+                raise world.failure(f"recovery: the watcher of {key!r} saw changes twice or out of order")
+
+    def _is_complete(self, key: bytes, watcher: Watcher) -> bool:
+        last = self._writes[key][-1].revision
+        return watcher.is_ended or any(change.revision >= last for change in watcher.backlog)

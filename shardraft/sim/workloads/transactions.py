@@ -1,0 +1,59 @@
+"""Drives the router's real ``TransactionRun`` from a task of a simulated client, as ``Router.transact`` does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from shardraft.errors import ShardraftError
+from shardraft.sim.client import SimClient
+from shardraft_router.core.calls import Call
+from shardraft_router.core.tasks import Steps
+from shardraft_router.core.transactions.runs import Pause, TransactionRun
+
+
+class SimTransaction:
+    """One call of ``transact``. After ``perform``, either ``run.committed`` or ``error`` is set."""
+
+    def __init__(self, client: SimClient, timeout_us: int, is_nested: bool = False) -> None:
+        self.error: ShardraftError | None = None
+        self._core = client.core
+        self._sleep: Call | None = None
+        clock = client.clock
+        self.run = TransactionRun(
+            client.core.transactions, clock.now_us() + timeout_us, clock.now_us, self._wake, is_nested
+        )
+
+    def perform(self, function: Callable[[TransactionRun], Steps]) -> Steps:
+        tasks = self._core.tasks
+        try:
+            for call in self._attempts(function):
+                if isinstance(call, Pause):
+                    self._sleep = tasks.sleep(call.deadline_us - tasks.now_us)
+                    yield self._sleep
+                else:
+                    yield call
+        except ShardraftError as error:
+            self.error = error
+        self.run.leave_queues()
+
+    def _attempts(self, function: Callable[[TransactionRun], Steps]) -> Steps:
+        run = self.run
+        known = self._core.await_map(run.deadline_us)
+        yield known
+        if known.error is not None:
+            raise known.error
+        while not run.committed:
+            if run.attempts:
+                yield from run.prepare_retry()
+            run.begin()
+            yield from function(run)
+            yield from run.commit()
+
+    def _wake(self) -> None:
+        if self._sleep is not None:
+            self._core.transactions.exchange.complete(self._sleep)
+
+
+def simulated_work(client: SimClient, duration_us: int) -> Call:
+    """What a transaction's function yields to spend simulated time."""
+    return client.core.tasks.sleep(duration_us)

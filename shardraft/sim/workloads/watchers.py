@@ -1,0 +1,238 @@
+"""Programs that watch and follow keys among the faults, and the check that they see each change once and in order.
+
+They stall, stop, and resume by their tokens in one another's routers. They also write batches, keys that expire, and
+additions to one counter.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right, insort
+from collections import Counter
+from random import Random
+from typing import TYPE_CHECKING, Final
+
+import attrs
+
+from shardraft.errors import Compacted
+from shardraft.shards.keyspace import KeyRange, prefix_range, user_key
+from shardraft.sim.client import SimClient
+from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.options import vary_router
+from shardraft.types import Revision, ShardId
+from shardraft_router.core.counters import AddCall
+from shardraft_router.core.watches.cohorts import Change, Watcher
+from shardraft_router.core.watches.positions import WatchPosition, decode_token
+
+if TYPE_CHECKING:
+    from shardraft.sim.world import World
+
+_COUNTER: Final = b"watched-count"
+_WATCHED: Final = (
+    KeyRange(),
+    prefix_range(b"hot-"),
+    prefix_range(b"cold-1"),
+    prefix_range(b"watched-"),
+    prefix_range(b"{tag}"),
+    KeyRange(b"cold-5", b"hot-1"),
+    KeyRange(b"hot-2", b"hot-2\0"),
+)
+_CONSUMERS: Final = 5
+"""For each router."""
+_CATCH_UP_US: Final = 30_000_000
+
+
+class CommittedChanges:
+    """Every version of every user's key, as the oracles have them."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._taken: dict[ShardId, int] = {}
+        self.revisions: dict[bytes, list[Revision]] = {}
+        self.values: dict[tuple[bytes, Revision], bytes | None] = {}
+        world.split_listeners.append(self._was_split)
+
+    def _was_split(self, parent: ShardId, child: ShardId) -> None:
+        self._taken[parent] = 0  # Its oracle has handed some of its changes to the child's.
+
+    def refresh(self) -> None:
+        shard_map = self._world.shard_map
+        for shard in shard_map.shards:
+            changes = self._world.invariants.oracle(shard.shard).changes
+            taken = self._taken.get(shard.shard, 0)
+            for routing_key, revision, value in changes[taken:]:
+                key = user_key(routing_key, shard_map.partitioning)
+                if (key, revision) not in self.values:
+                    self.values[key, revision] = value
+                    insort(self.revisions.setdefault(key, []), revision)
+            self._taken[shard.shard] = len(changes)
+
+    def last_at(self, key: bytes, revision: Revision) -> Revision:
+        """The last change of ``key`` up to ``revision``; 0 if there is none."""
+        revisions = self.revisions.get(key, [])
+        count = bisect_right(revisions, revision)
+        return revisions[count - 1] if count else 0
+
+
+class Consumer:
+    """One loop over changes. ``_seen`` outlives the watches that resume one another."""
+
+    def __init__(self, programs: WatchingPrograms, world: World, random: Random) -> None:
+        self._programs = programs
+        self._world = world
+        self._random = random
+        self._committed = programs.committed
+        self._keys = random.choice(_WATCHED)
+        self._follows = random.random() < 0.3
+        self._began: WatchPosition | None = None
+        self._seen: dict[bytes, tuple[Revision, bytes | None]] = {}
+        self._is_woken = False
+        self._token: str | None = None
+        self._client = random.choice(programs.clients)
+        self._watcher = self._open(None)
+
+    def _open(self, token: str | None) -> Watcher:
+        if token is None:
+            self._began, self._seen = None, {}
+        self._token = token
+        self._client = self._random.choice(self._programs.clients)
+        self._world.agenda.after(0, self._client.pump)
+        return self._client.core.watches.open(self._keys, self._wake, token=token, follows=self._follows)
+
+    def _wake(self) -> None:
+        if self._began is None and self._watcher.is_started:
+            self._began = self._watcher.floor
+        if not self._is_woken:
+            self._is_woken = True
+            stalls = self._world.workload.running and self._random.random() < 0.02
+            self._world.agenda.after(self._random.randrange(2_500_000 if stalls else 20_000), self._consume)
+
+    def _consume(self) -> None:
+        self._is_woken = False
+        self._committed.refresh()
+        watcher = self._watcher
+        while watcher.backlog:
+            change = watcher.pop()
+            self._check(change)
+            if not self._follows and self._random.random() < 0.05:
+                self._programs.counts["watches_resumed"] += 1
+                watcher.close()
+                self._watcher = self._open(self._random.choice((change.token, watcher.token)))
+                return
+        if isinstance(watcher.error, Compacted) and not self._follows:
+            self._programs.counts["watches_compacted"] += 1
+            self._watcher = self._open(None)
+        elif watcher.error is not None:
+            if watcher.is_started:
+                raise SimulationFailure(f"a watch that may wait for ever ended: {watcher.error}")
+            self._watcher = self._open(self._token)
+        elif watcher.is_started and self._random.random() < 0.2:
+            self._check_position()
+        self._client.pump()
+
+    def _check(self, change: Change) -> None:
+        key, revision, committed = change.key, change.revision, self._committed
+        told = f"a watcher was told of {key!r} at revision {revision}"
+        # A deletion that was found by listing again has the revision of the list.
+        made = committed.last_at(key, revision) if self._follows and change.value is None else revision
+        if not self._keys.holds(key) or committed.values.get((key, made), b"none") != change.value:
+            raise SimulationFailure(f"{told}, which is no committed change that it watches")
+        if revision <= self._known(key):
+            raise SimulationFailure(f"{told} twice or out of order")
+        if not self._follows and committed.last_at(key, revision - 1) > self._known(key):
+            raise SimulationFailure(f"a watcher missed {key!r} at revision {committed.last_at(key, revision - 1)}")
+        self._seen[key] = (revision, change.value)
+        self._programs.counts["changes_watched"] += 1
+
+    def _known(self, key: bytes) -> Revision:
+        if key in self._seen:
+            return self._seen[key][0]
+        return 0 if self._began is None or self._follows else self._began.at(self._world.shard_map.routing_key(key))
+
+    def _lacks(self, key: bytes, revision: Revision) -> bool:
+        """Whether it was not told of the change at ``revision``. One that follows need only have its effect."""
+        if self._follows and self._committed.values.get((key, revision)) is None:
+            return key in self._seen and self._seen[key][1] is not None
+        return revision > self._known(key)
+
+    def _check_position(self) -> None:
+        """A token says that all before it was told."""
+        shard_map = self._world.shard_map
+        position = decode_token(self._watcher.token, shard_map.cluster_id, self._keys)
+        for key in filter(self._keys.holds, self._committed.revisions):
+            revision = self._committed.last_at(key, position.at(shard_map.routing_key(key)))
+            if self._lacks(key, revision):
+                raise SimulationFailure(f"a watcher missed {key!r} at revision {revision}")
+
+    def lag(self) -> str:
+        """What it still lacks, in words; empty if nothing."""
+        if not self._watcher.is_started:
+            return "its start"
+        for key, revisions in self._committed.revisions.items():
+            if self._keys.holds(key) and self._lacks(key, revisions[-1]):
+                return f"{key!r} at revision {revisions[-1]}"
+        return ""
+
+
+class WatchingPrograms:
+    """The ``watchers`` of a world's options."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._random = Random(f"watchers {world.options.seed}")
+        self._consumers: list[Consumer] = []
+        self._additions: list[AddCall] = []
+        self.clients: list[SimClient] = []
+        self.committed = CommittedChanges(world)
+        self.counts: Counter[str] = Counter()
+
+    def start(self) -> None:
+        world, pick = self._world, self._random.choice
+        for _ in range(world.options.watchers):
+            limits = attrs.evolve(
+                vary_router(self._random, world.config),
+                page_entries_max=pick((2, 5, 1024)),
+                watch_hold_ms=pick((200, 1_000)),
+                watch_backlog_bytes_max=pick((2_000, 1 << 20)),
+            )
+            self.clients.append(world.add_client(limits))
+        self._consumers = [Consumer(self, world, self._random) for _ in range(_CONSUMERS * len(self.clients))]
+        self._write()
+
+    def _write(self) -> None:
+        world, random = self._world, self._random
+        if not world.workload.running:
+            return
+        client = random.choice(self.clients)
+        deadline_us = client.clock.now_us() + random.choice((30_000, 3_000_000))
+        if random.random() < 0.5:
+            self._additions += [client.core.additions.add(_COUNTER, 1, 0, deadline_us) for _ in range(2)]
+        else:
+            keys = [b"watched-%d" % number for number in random.sample(range(20), 7)]
+            client.core.put_many(keys, [b"at %d" % world.agenda.now_us] * 7, deadline_us, random.choice((0, 300)))
+        client.pump()
+        world.agenda.after(random.randrange(250_000), self._write)
+
+    def demand_changes(self) -> None:
+        """The world is healed: every watcher catches up, and the counter has each addition once."""
+        world = self._world
+        deadline_us = world.agenda.now_us + _CATCH_UP_US
+        while lag := self._lag():
+            if world.agenda.now_us >= deadline_us:
+                raise world.failure(f"after healing, a watcher still lacks {lag}")
+            world.run(0.1)
+        totals = [call.total for call in self._additions if call.error is None]
+        unknown = sum([call.error is not None and call.error.applied == "unknown" for call in self._additions])
+        last = self.committed.revisions.get(_COUNTER, [0])[-1]
+        count = int(self.committed.values.get((_COUNTER, last)) or b"0")
+        if len(set(totals)) < len(totals) or not len(totals) <= count <= len(totals) + unknown:
+            raise world.failure(f"the counter is at {count} after {len(totals)} additions and {unknown} unknown ones")
+        self.counts["additions"] = len(totals)
+
+    def _lag(self) -> str:
+        self.committed.refresh()
+        if not all(call.done for call in self._additions):
+            return "the end of an addition"
+        for consumer in self._consumers:
+            if lag := consumer.lag():
+                return lag
+        return "" if self._world.has_settled() else "a settled cluster"

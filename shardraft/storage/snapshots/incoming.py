@@ -1,0 +1,331 @@
+"""Copies of a shard's state on their way in: what is checked of them, and how they take the place of the old state.
+
+Each chunk is checked by itself, and the whole by its digest before anything of it can be read. Both ways need a few
+megabytes of memory, however large the copy is:
+
+- Where the data directory is raised to feature level 1, the records of each chunk go to the state at once, into a new
+  home (``homes``). The last transaction gives that home to the shard. So a copy needs its size on disk, once.
+- Before that a shard's keys have one place only. There the chunks wait in a file, and the copy is written like a flush
+  that also deletes (``StateEnvironment.replace_shard``). That takes the copy's size twice, beside the old state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, Protocol
+
+from shardraft.errors import CopyFailed, CopyRefused, StorageError
+from shardraft.host.ports import Convert
+from shardraft.kv.commands import Expiry
+from shardraft.kv.machine import MachineState
+from shardraft.storage.snapshots.files import (
+    ChunkFile,
+    Record,
+    RoomBytes,
+    add_to_digest,
+    decode_expiries,
+    decode_manifest,
+    decode_records,
+    decode_state,
+    holds_expiries,
+    in_mib,
+    no_room,
+)
+from shardraft.storage.state.writing import TRANSACTION_BYTES_MAX, StateEnvironment
+from shardraft.types import Index, ShardId, Term
+from shardraft.wire.stored import decode_machine_state
+
+SWEEPS_MAX: Final = 64
+"""Where a copy lacks room, so many pieces of what belongs to nobody go before it is refused: up to a second."""
+
+
+class CheckedCopy:
+    """The chunks of one copy, checked one after the other. Each method raises ``CopyRefused`` for what is wrong."""
+
+    def __init__(self, shard: ShardId, manifest: bytes) -> None:
+        self._manifest = decode_manifest(manifest)
+        if self._manifest.shard != shard:
+            raise CopyRefused(f"a snapshot of shard {self._manifest.shard} came for shard {shard}")
+        self.chunks = self._manifest.chunks
+        """How many there are, the manifest included."""
+        self.next_number = 1
+        self._missing_bytes = self._manifest.following_bytes
+        self._digest = self._keys = 0
+        self._last_key = b""
+        self._state_parts: list[bytes] = []
+        self._state_missing = self._manifest.state_bytes - len(self._manifest.state)
+        self._state = self._read_state(self._manifest.state) if not self._state_missing else None
+
+    def _read_state(self, stored: bytes) -> MachineState:
+        try:
+            state = decode_machine_state(stored)
+        except StorageError as error:
+            raise CopyRefused(f"the machine state of a snapshot cannot be read: {error}") from error
+        if state.shard != self._manifest.shard:
+            raise CopyRefused("a snapshot names two shards")
+        return state
+
+    def bytes_to_come(self, chunk: bytes, chunk_bytes: int) -> int:
+        """How many bytes ``chunk``, the next one, and all after it have at least.
+
+        Where the manifest does not say so, none but the first and the last is smaller than the sender's
+        ``copy_chunk_bytes``, which is most likely ours.
+        """
+        following = max(0, self.chunks - self.next_number - 1)
+        return self._missing_bytes or len(chunk) + following * min(len(chunk), chunk_bytes)
+
+    def take(self, number: int, chunk: bytes) -> tuple[list[Record], list[Expiry]]:
+        """The records in the next chunk, and the rows of keys that expire."""
+        shard = self._manifest.shard
+        if number != self.next_number:
+            raise CopyRefused(
+                f"chunk {number} of a snapshot of shard {shard} came where chunk {self.next_number} belongs"
+            )
+        if number >= self.chunks:
+            raise CopyRefused(f"a snapshot of shard {shard} has more chunks than the {self.chunks} it announced")
+        records: list[Record] = []
+        expiries: list[Expiry] = []
+        if self._state is None:
+            self._take_state(number, chunk)
+        elif holds_expiries(chunk):
+            expiries = decode_expiries(chunk, number)
+        else:
+            records = self._take_records(number, chunk)
+        self._digest = add_to_digest(self._digest, chunk)
+        self._missing_bytes = max(0, self._missing_bytes - len(chunk))
+        self.next_number += 1
+        return records, expiries
+
+    def _take_state(self, number: int, chunk: bytes) -> None:
+        part = decode_state(chunk, number)
+        self._state_parts.append(part)
+        self._state_missing -= len(part)
+        if self._state_missing <= 0:
+            self._state = self._read_state(b"".join(self._state_parts))
+            self._state_parts.clear()
+
+    def _take_records(self, number: int, chunk: bytes) -> list[Record]:
+        assert self._state is not None
+        records = decode_records(chunk, number)
+        last = self._last_key
+        for key, _ in records:
+            if key <= last:
+                raise CopyRefused(f"the keys of a snapshot of shard {self._manifest.shard} do not ascend")
+            last = key
+        if records and not self._state.key_range.holds_all([records[0][0], last]):
+            raise CopyRefused(f"a snapshot of shard {self._manifest.shard} holds a key outside its range")
+        self._last_key = last
+        self._keys += len(records)
+        return records
+
+    def whole_state(self) -> MachineState:
+        """The machine state, if everything came."""
+        manifest, state = self._manifest, self._state
+        if state is None or self.next_number != manifest.chunks or self._digest != manifest.digest:
+            raise CopyRefused(
+                f"snapshot of shard {manifest.shard} is incomplete: {self.next_number} of {manifest.chunks} chunks, "
+                f"digest {self._digest:08x}, announced {manifest.digest:08x}"
+            )
+        if self._keys != manifest.keys:
+            raise CopyRefused(
+                f"a snapshot of shard {manifest.shard} has {self._keys} keys, announced were {manifest.keys}"
+            )
+        return state
+
+    def finish(self, index: Index, term: Term) -> MachineState:
+        """The same, if it is the shard's state at that entry."""
+        state = self.whole_state()
+        if (state.last_applied, state.last_applied_term) != (index, term):
+            raise CopyRefused(
+                f"snapshot of shard {state.shard} is at index {state.last_applied}, term {state.last_applied_term}, "
+                f"wanted was {index} in term {term}"
+            )
+        return state
+
+
+class _Arrival(Protocol):
+    """One copy as far as it came."""
+
+    copy: CheckedCopy
+    room_bytes: RoomBytes
+
+    def needed_bytes(self, to_come: int) -> int:
+        """What is to be written yet, where so many bytes are to come."""
+        ...
+
+    def take(self, number: int, chunk: bytes) -> None: ...
+
+    def install(self, index: Index, term: Term, convert: Convert) -> MachineState: ...
+
+    def forget(self) -> None: ...
+
+
+class _InNewHome:
+    """A copy whose records go to the state as they come."""
+
+    def __init__(self, copy: CheckedCopy, state: StateEnvironment, room_bytes: RoomBytes) -> None:
+        self.copy = copy
+        self.room_bytes = room_bytes
+        self._state = state
+        self._home = state.begin_home()
+        self._waiting: list[Record] = []
+        self._expiries: list[Expiry] = []
+        self._waiting_bytes = 0
+
+    def needed_bytes(self, to_come: int) -> int:
+        return self._waiting_bytes + to_come
+
+    def take(self, number: int, chunk: bytes) -> None:
+        records, expiries = self.copy.take(number, chunk)
+        self._waiting += records
+        self._expiries += expiries
+        self._waiting_bytes += len(chunk)
+        if self._waiting_bytes >= TRANSACTION_BYTES_MAX:
+            self._write()
+
+    def _write(self) -> None:
+        self._state.fill_home(self._home, self._waiting, self._expiries)
+        self._waiting, self._expiries, self._waiting_bytes = [], [], 0
+
+    def install(self, index: Index, term: Term, convert: Convert) -> MachineState:
+        state = convert(self.copy.finish(index, term))
+        self._write()
+        self._state.move_in(state, self._home)
+        return state
+
+    def forget(self) -> None:
+        self._state.give_up_home(self._home)
+
+
+class _InFile:
+    """A copy whose chunks wait in a file until all are there."""
+
+    def __init__(
+        self, copy: CheckedCopy, manifest: bytes, state: StateEnvironment, path: Path, room_bytes: RoomBytes
+    ) -> None:
+        self.copy = copy
+        self.room_bytes = room_bytes
+        self._state = state
+        self._file = ChunkFile(path)
+        self._file.write(0, manifest)
+
+    def needed_bytes(self, to_come: int) -> int:
+        return to_come + self._file.size + to_come
+
+    def take(self, number: int, chunk: bytes) -> None:
+        _, expiries = self.copy.take(number, chunk)
+        if expiries:
+            raise CopyRefused(
+                "a snapshot has keys that expire: this host is not raised to the feature level that has them"
+            )
+        self._file.write(number, chunk)
+
+    def install(self, index: Index, term: Term, convert: Convert) -> MachineState:
+        state = convert(self.copy.finish(index, term))
+        if self._file.size > self.room_bytes():
+            raise no_room(state.shard, f"{in_mib(self._file.size)} more", self.room_bytes())
+        self._state.replace_shard(state, self._records(state.shard))
+        return state
+
+    def _records(self, shard: ShardId) -> Iterator[Record]:
+        """The records, chunk by chunk, read back and checked once more."""
+        again = CheckedCopy(shard, self._file.read(0))
+        for number in range(1, again.chunks):
+            yield from again.take(number, self._file.read(number))[0]
+
+    def forget(self) -> None:
+        self._file.remove()
+
+
+class IncomingCopies:
+    """At most one copy per shard. Belongs to the state's thread.
+
+    ``room_for_files`` tells how much may be written beside the state, ``room_for_state`` how much into it.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        state: StateEnvironment,
+        room_for_files: RoomBytes,
+        room_for_state: RoomBytes,
+        chunk_bytes: int,
+        chunk_bytes_max: int,
+    ) -> None:
+        self._directory = directory
+        self._state = state
+        self._room_for_files = room_for_files
+        self._room_for_state = room_for_state
+        self._chunk_bytes = chunk_bytes
+        self._chunk_bytes_max = chunk_bytes_max
+        self._arrivals: dict[ShardId, _Arrival] = {}
+        self._refused: dict[ShardId, CopyRefused] = {}
+        """Why a copy was dropped of which more comes, until it is to be installed."""
+
+    def stage(self, shard: ShardId, number: int, data: bytes) -> None:
+        """Keep one chunk: 0 starts anew, any other follows the last. Raises ``CopyFailed`` and forgets the copy."""
+        try:
+            if len(data) > self._chunk_bytes_max:
+                raise CopyRefused(
+                    f"chunk {number} of a snapshot has {len(data)} bytes, {self._chunk_bytes_max} at most"
+                )
+            if number == 0:
+                self._begin(shard, data)
+            else:
+                self._continue(shard, number, data)
+        except CopyFailed as failed:
+            self.forget(shard)
+            if isinstance(failed, CopyRefused):
+                self._refused.setdefault(shard, failed)
+            raise
+
+    def _begin(self, shard: ShardId, data: bytes) -> None:
+        self.forget(shard)
+        self._refused.pop(shard, None)
+        copy = CheckedCopy(shard, data)
+        least_bytes = copy.bytes_to_come(data, self._chunk_bytes)
+        if self._state.level:
+            self._check_room(shard, least_bytes, self._room_for_state)
+            self._arrivals[shard] = _InNewHome(copy, self._state, self._room_for_state)
+        else:
+            self._check_room(shard, 2 * least_bytes, self._room_for_files)
+            path = self._directory / f"incoming-{shard}"
+            self._arrivals[shard] = _InFile(copy, data, self._state, path, self._room_for_files)
+
+    def _continue(self, shard: ShardId, number: int, data: bytes) -> None:
+        arrival = self._arrivals.get(shard)
+        if arrival is None:
+            raise CopyRefused(f"chunk {number} of a snapshot of shard {shard} came where chunk 0 belongs")
+        to_come = arrival.copy.bytes_to_come(data, self._chunk_bytes)
+        self._check_room(shard, arrival.needed_bytes(to_come), arrival.room_bytes)
+        arrival.take(number, data)
+
+    def _check_room(self, shard: ShardId, least_bytes: int, room_bytes: RoomBytes) -> None:
+        """Refuse a copy as soon as what is to come of it will not fit."""
+        sweeps = 0
+        while least_bytes > room_bytes():
+            if sweeps == SWEEPS_MAX or not self._state.sweep():
+                raise no_room(shard, f"{in_mib(least_bytes)} more", room_bytes())
+            sweeps += 1
+
+    def install(self, shard: ShardId, index: Index, term: Term, convert: Convert) -> MachineState:
+        """Put the copy in place of the shard's state. Raises ``CopyFailed``; the old state then stays."""
+        arrival = self._arrivals.get(shard)
+        refused = self._refused.pop(shard, None)
+        if arrival is None:
+            raise CopyRefused(str(refused) if refused is not None else f"no snapshot of shard {shard} is staged")
+        try:
+            return arrival.install(index, term, convert)
+        finally:
+            self.forget(shard)
+
+    def forget(self, shard: ShardId) -> None:
+        """Drop what came of a copy of ``shard``, if anything."""
+        arrival = self._arrivals.pop(shard, None)
+        if arrival is not None:
+            arrival.forget()
+
+    def close(self) -> None:
+        for shard in list(self._arrivals):
+            self.forget(shard)

@@ -1,0 +1,179 @@
+"""Copies of a shard's state on their way out: snapshots in files, chunk by chunk.
+
+They keep to the room that the log and the state leave them, and ask for it before each chunk: others write, too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import chain, repeat
+from pathlib import Path
+from typing import Final
+
+import attrs
+
+from shardraft.errors import CopyFailed, CopyRefused
+from shardraft.kv.records import check_record
+from shardraft.storage.environment import Transaction
+from shardraft.storage.pacing import LoopPace
+from shardraft.storage.snapshots.files import (
+    ChunkFile,
+    Manifest,
+    Record,
+    RoomBytes,
+    add_to_digest,
+    check_chunk,
+    encode_expiries,
+    encode_manifest,
+    encode_records,
+    encode_state,
+    encoded_bytes,
+    in_mib,
+    no_room,
+)
+from shardraft.storage.state.namespaces import Home
+from shardraft.storage.state.reading import KEYS, StateReader
+from shardraft.types import Index, ShardId, Term
+from shardraft.wire.stored import encode_machine_state
+
+_ENVELOPE_BYTES_MAX: Final = 64 << 10
+"""What is around a chunk in its message, at most."""
+
+
+class OutgoingCopies:
+    """Snapshots by copy id. ``spool`` and ``drop`` may run on any one thread, ``pin`` and ``read`` on the loop.
+
+    A machine state that does not fit into a message of ``frame_bytes_max`` can be copied from feature level 1 on.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        state: StateReader,
+        room_bytes: RoomBytes,
+        chunk_bytes: int,
+        frame_bytes_max: int,
+    ) -> None:
+        self._directory = directory
+        self._state = state
+        self._pace = LoopPace()
+        self._room_bytes = room_bytes
+        self._chunk_bytes = chunk_bytes
+        self._chunk_bytes_max = frame_bytes_max - _ENVELOPE_BYTES_MAX
+        self._copies: dict[int, ChunkFile] = {}
+        self._pinned: dict[int, tuple[Transaction, set[int]]] = {}
+        """A read transaction, and the copy ids that still share it."""
+
+    def pin(self, copy_ids: list[int]) -> None:
+        """Open the read transaction from which these copies will be spooled."""
+        if copy_ids:
+            self._pinned.update(dict.fromkeys(copy_ids, (self._state.reading(KEYS), set(copy_ids))))
+
+    def _unpin(self, copy_id: int) -> None:
+        if copy_id in self._pinned:
+            transaction, users = self._pinned.pop(copy_id)
+            users.remove(copy_id)
+            if not users:
+                transaction.abort()
+
+    @contextmanager
+    def _reading(self, copy_id: int) -> Iterator[Transaction]:
+        if copy_id not in self._pinned:
+            self.pin([copy_id])
+        try:
+            yield self._pinned[copy_id][0]
+        finally:
+            self._unpin(copy_id)
+
+    def spool(self, shard: ShardId, copy_id: int, level: int = 0) -> tuple[Index, Term, int]:
+        """Write the flushed state of a shard to a file, from one read transaction; its index, term and chunks.
+
+        Whoever knows the feature ``level`` can read it. Raises ``CopyFailed`` where there is no room for it or the file
+        cannot be written, and ``StorageError`` when a record is damaged or missing: damage is not passed on.
+        """
+        assert copy_id not in self._copies, "a copy id is used once"
+        file = ChunkFile(self._directory / f"outgoing-{copy_id}")
+        try:
+            spooled = self._spool_into(file, shard, copy_id, level)
+        except BaseException:
+            file.remove()
+            raise
+        self._copies[copy_id] = file
+        return spooled
+
+    def _spool_into(self, file: ChunkFile, shard: ShardId, copy_id: int, level: int) -> tuple[Index, Term, int]:
+        keys = digest = 0
+        with self._reading(copy_id) as transaction:
+            found = self._state.read_machine(transaction, shard)
+            if found is None:
+                raise CopyFailed(f"{self._state.path} holds no shard {shard}, so it cannot be copied")
+            state, home = found
+            self._check_room(transaction, shard, home)
+            self._state.check_home(transaction, home, self._pace.give_way)
+            machine = encode_machine_state(attrs.evolve(state, history=b""))
+            state_chunks = list(encode_state(machine, self._chunk_bytes)) if level else []
+            records = _checked(self._state.records(transaction, home))
+            record_chunks = encode_records(records, self._chunk_bytes, 1 + len(state_chunks))
+            for number, (chunk, count) in enumerate(chain(zip(state_chunks, repeat(0)), record_chunks), 1):
+                self._write(file, shard, number, chunk)
+                self._pace.give_way()
+                keys += count
+                digest = add_to_digest(digest, chunk)
+            if level:
+                for chunk in encode_expiries(self._state.expiries(transaction, home), self._chunk_bytes, len(file) + 1):
+                    self._write(file, shard, len(file) + 1, chunk)
+                    digest = add_to_digest(digest, chunk)
+        chunks = len(file) + 1
+        inline = b"" if level else machine
+        manifest = encode_manifest(Manifest(shard, chunks, keys, digest, len(machine), inline, file.size))
+        if len(manifest) > self._chunk_bytes_max:
+            raise CopyFailed(
+                f"shard {shard} remembers {in_mib(len(machine))} of results for its clients, more than one message "
+                "holds: it can be copied once those clients were idle for a while, or every host runs this version"
+            )
+        self._write(file, shard, 0, manifest)
+        return state.last_applied, state.last_applied_term, chunks
+
+    def _write(self, file: ChunkFile, shard: ShardId, number: int, chunk: bytes) -> None:
+        room_bytes = self._room_bytes()
+        if len(chunk) > room_bytes:
+            raise no_room(shard, f"more than {in_mib(file.size)}", room_bytes)
+        file.write(number, chunk)
+
+    def _check_room(self, transaction: Transaction, shard: ShardId, home: Home) -> None:
+        """Refuse at once what will not fit. Only where room is scarce is the shard read once more to measure it."""
+        room_bytes = self._room_bytes()
+        if self._state.used_bytes() <= room_bytes:
+            return  # Not even all shards together take more.
+        size_bytes = encoded_bytes(self._state.records(transaction, home))
+        if size_bytes > room_bytes:
+            raise no_room(shard, in_mib(size_bytes), room_bytes)
+
+    def read(self, copy_id: int, number: int) -> bytes:
+        """One chunk. Raises ``CopyFailed`` when there is no such copy or chunk, or the disk changed it."""
+        file = self._copies.get(copy_id)
+        if file is None:
+            raise CopyFailed(f"{self._directory} holds no copy {copy_id}")
+        chunk = file.read(number)
+        try:
+            check_chunk(chunk, number)
+        except CopyRefused as error:
+            raise CopyFailed(f"{file.path}: {error}; the disk changed it: check the disk") from error
+        return chunk
+
+    def drop(self, copy_id: int) -> None:
+        self._unpin(copy_id)
+        file = self._copies.pop(copy_id, None)
+        if file is not None:
+            file.remove()
+
+    def close(self) -> None:
+        for copy_id in [*self._copies, *self._pinned]:
+            self.drop(copy_id)
+
+
+def _checked(records: Iterator[Record]) -> Iterator[Record]:
+    for key, record in records:
+        check_record(key, record)
+        yield key, record

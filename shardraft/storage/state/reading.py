@@ -1,0 +1,253 @@
+"""The side of the state environment that any thread may use: gets, scans, and what a copy or a start reads."""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import islice, takewhile
+from operator import itemgetter
+from pathlib import Path
+from typing import Any, Final
+
+import lmdb
+
+from shardraft.errors import StorageError
+from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
+from shardraft.kv.machine import MachineState
+from shardraft.kv.records import decode_record
+from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, renewed
+from shardraft.kv.scan import Scan, skip_scan
+from shardraft.octets.functions import find_row
+from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.shard_map import ShardMap
+from shardraft.storage.environment import META, Cursor, Database, Environment, Transaction
+from shardraft.storage.layout import (
+    DIGESTS_KEY,
+    RUNS_KEY,
+    SHARD_KEY,
+    SHARD_MAP_KEY,
+    decode_digests,
+    decode_runs,
+    shard_key,
+)
+from shardraft.storage.state.digests import check_home
+from shardraft.storage.state.expiries import expiries_of
+from shardraft.storage.state.namespaces import (
+    Home,
+    Homes,
+    KeptReplica,
+    read_replicas,
+)
+from shardraft.storage.state.renewals import StoredRenewals
+from shardraft.storage.state.runs import (
+    CACHED_SECONDS,
+    RUN_NAMES,
+    Row,
+    check_run,
+    damaged_leaf,
+    newest_rows,
+    rows_of_run,
+)
+from shardraft.storage.state.scrubbing import check_absent, seek
+from shardraft.types import ShardId
+from shardraft.wire.stored import (
+    decode_home,
+    decode_machine_state,
+    decode_shard_map,
+)
+
+MACHINES: Final = b"machines"
+KEYS: Final = b"keys"
+EXPIRIES: Final = b"expiries"
+DATABASES: Final = (MACHINES, KEYS)
+
+_key_of: Final = itemgetter(0)
+
+
+class StateReader(Environment):
+    """Reads look into the runs, the newest first, and then into the keys. ``StateEnvironment`` says which there are."""
+
+    def __init__(self, path: Path, map_bytes: int, *, create: bool = False) -> None:
+        super().__init__(path, b"state", DATABASES, map_bytes, create=create, made_at_need=(*RUN_NAMES, EXPIRIES))
+        self._machines: Database = self.database(MACHINES)
+        self._keys: Database = self.database(KEYS)
+        self._expiries: Database = self.database(EXPIRIES)
+        self._run_databases = [self.database(name) for name in RUN_NAMES]
+        self._runs_to_read: Sequence[Database] = ()
+        self._copied_runs: dict[int, float] = {}
+        """When each was last checked for a copy: the copies of a thousand shards share one check."""
+        self._copied_homes: dict[bytes, tuple[float, set[bytes]]] = {}
+        """The same of homes, with the starts of the shards that have used the check: each does so only once."""
+        self._renewed_prefixes: set[bytes] = set()
+        """The storage prefixes that may have renewals; reads of the others skip that lookup."""
+        self.homes = Homes(self._read_home)
+
+    def _read_home(self, shard: ShardId) -> Home | None:
+        with self.reading(MACHINES) as transaction, self.naming(f"shard {shard}"):
+            stored = transaction.get(shard_key(shard))
+            return None if stored is None else Home.of(*decode_home(stored))
+
+    def get(self, shard: ShardId, key: bytes) -> Stored | None:
+        """The flushed value of a routing key. Raises ``StorageError`` when the disk changed it.
+
+        A flush whose commit returns at this very moment may not be seen yet.
+        """
+        return self.get_many(shard, (key,), 0)[0]
+
+    def get_many(self, shard: ShardId, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
+        """The same of the first of ``keys``, up to the one whose value passes ``bytes_max`` in all."""
+        prefix = self.homes[shard].prefix
+        found: list[Stored | None] = []
+        try:
+            transaction, databases = self._begin_get()
+            try:
+                get = transaction.get
+                runs = [transaction.cursor(database) for database in databases]
+                for key in keys:  # A call for each key would take half as long again.
+                    place = prefix + key
+                    record = None
+                    for run in runs:
+                        if run.set_range(place):
+                            record = find_row(run.value(), place)
+                            if record is not None:
+                                break
+                    else:
+                        record = get(place)
+                        if record is None:
+                            check_absent(transaction.cursor(), place)
+                        elif runs:
+                            record = bytes(record)
+                    stored = decode_record(key, record) if record else None
+                    found.append(stored)
+                    if stored is not None:
+                        bytes_max -= len(stored.value)
+                        if bytes_max < 0:
+                            break
+                if prefix in self._renewed_prefixes:
+                    self._apply_renewals(self._renewals(transaction, prefix), keys, found)
+            finally:
+                transaction.abort()
+        except lmdb.Error as error:
+            raise self.unreadable(error) from error
+        except ValueError as error:
+            raise damaged_leaf(place) from error
+        return found
+
+    def _renewals(self, transaction: Transaction, prefix: bytes) -> StoredRenewals:
+        return StoredRenewals(transaction.cursor(self._expiries), prefix)
+
+    @staticmethod
+    def _apply_renewals(renewals: StoredRenewals, keys: Sequence[bytes], found: list[Stored | None]) -> None:
+        for place, stored in enumerate(found):
+            if stored is not None and len(stored.value) > REWRITTEN_VALUE_BYTES_MAX:
+                found[place] = renewed(stored, renewals.find(keys[place]))
+
+    def _begin_get(self) -> tuple[Transaction, Sequence[Database]]:
+        # Asking the database which runs there are would cost as much as the read. If those known before the
+        # transaction began are those known after, then none of them has been given to a newer flush in between.
+        # Leaves are borrowed from the transaction (``buffers``), since of each only one record is wanted.
+        begin: Any = self.lmdb.begin
+        while True:
+            databases = self._runs_to_read
+            transaction = begin(self._keys, buffers=bool(databases))
+            if databases is self._runs_to_read:
+                return transaction, databases
+            transaction.abort()
+
+    def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
+        """The routing keys and records in [``start``, ``end``), unchecked; see ``host.ports``."""
+        home = self.homes[shard]
+        with self.reading(KEYS) as transaction:
+            sources = self._sources(transaction, home, end)
+            scans = [source(start) if within is None else skip_scan(source, start, within) for source in sources]
+            yield from heapq.merge(*scans, key=_key_of)
+
+    def records(
+        self, transaction: Transaction, home: Home, start: bytes = b"", end: bytes = b""
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """The routing keys and records that a shard has at home in a read transaction, ascending, unchecked."""
+        return newest_rows([source(start) for source in self._sources(transaction, home, end)])
+
+    def _sources(self, transaction: Transaction, home: Home, end: bytes) -> list[Callable[[bytes], Iterator[Row]]]:
+        """What reads the same from a key on: in each run, the newest first, then in the keys. Runs have deletions."""
+        with self.naming("runs"):
+            runs = decode_runs(transaction.get(RUNS_KEY, db=self.database(META)))
+        beyond = min(home.end, home.prefix + end) if end else home.end
+        renewals = self._renewals(transaction, home.prefix) if home.prefix in self._renewed_prefixes else None
+
+        def read(cursor: Cursor, is_run: bool, start: bytes) -> Iterator[Row]:
+            place = max(home.start, home.prefix + start)
+            # Each source ends with the range: behind it may lie any number of deletions.
+            rows = _records_in(rows_of_run(cursor, place) if is_run else cursor if seek(cursor, place) else (), beyond)
+            return rows if renewals is None else renewals.apply_to(rows)
+
+        in_runs = [partial(read, transaction.cursor(self._run_databases[run]), True) for run in runs]
+        return [*in_runs, partial(read, transaction.cursor(self._keys), False)]
+
+    def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
+        """Up to ``rows_max`` rows of keys that were to end by ``until_ms``, in order, of all shards in the home."""
+        home = self.homes[shard]
+        with self.reading(EXPIRIES) as transaction:
+            rows = expiries_of(transaction.cursor(self._expiries), home, after)
+            due = takewhile(lambda expiry: expiry[0] <= until_ms, rows)
+            return list(islice(due, rows_max))
+
+    def expiries(self, transaction: Transaction, home: Home) -> Iterator[Expiry]:
+        """All such rows that a shard has at home in a read transaction."""
+        return (row for row in expiries_of(transaction.cursor(self._expiries), home) if home.holds(row[1]))
+
+    def check_home(self, transaction: Transaction, home: Home, pause: Callable[[], None]) -> None:
+        """Raise ``StorageError`` unless a read transaction has all that was flushed to a home. For copies."""
+        with self.naming("digests"):
+            kept = decode_digests(transaction.get(DIGESTS_KEY, b"", db=self.database(META)))
+            since = time.monotonic() - CACHED_SECONDS
+            self._copied_homes = {prefix: each for prefix, each in self._copied_homes.items() if each[0] > since}
+            checked = self._copied_homes.pop(home.prefix, None)
+            if checked is None or home.start in checked[1]:
+                for name, digests in ((KEYS, kept.keys), (EXPIRIES, kept.expiries)):
+                    check_home(transaction.cursor(self.database(name)), name, home.prefix, digests, pause)
+                checked = time.monotonic(), set()
+            checked[1].add(home.start)
+            self._copied_homes[home.prefix] = checked
+            for run, expected in kept.runs.items():
+                if run not in self._copied_runs or time.monotonic() - self._copied_runs[run] > CACHED_SECONDS:
+                    check_run(transaction, self._run_databases[run], expected)
+                    self._copied_runs[run] = time.monotonic()
+                    pause()
+
+    def read_machine(self, transaction: Transaction, shard: ShardId) -> tuple[MachineState, Home] | None:
+        """A shard's machine state and home in a read transaction; None when the host does not hold the shard."""
+        stored = transaction.get(shard_key(shard), db=self._machines)
+        if stored is None:
+            return None
+        with self.naming(f"shard {shard}"):
+            return decode_machine_state(stored), Home.of(*decode_home(stored))
+
+    def recover(self) -> tuple[ShardMap | None, dict[ShardId, MachineState], dict[ShardId, KeptReplica]]:
+        """The shard map, all machine states, and the replicas, present and removed. Raises ``StorageError``."""
+        with self.reading(META) as transaction:
+            stored = transaction.get(SHARD_MAP_KEY)
+            with self.naming("shard map"):
+                shard_map = None if stored is None else decode_shard_map(stored)
+            states = {state.shard: state for state in self._machine_states(transaction)}
+            with self.naming("replicas"):
+                replicas = read_replicas(transaction, self.database(META))
+        return shard_map, states, replicas
+
+    def _machine_states(self, transaction: Transaction) -> Iterator[MachineState]:
+        for key, value in transaction.cursor(self._machines):
+            with self.naming(f"machine state {key.hex()}"):
+                state = decode_machine_state(value)
+                if shard_key(state.shard) != key:
+                    raise StorageError(f"it is the state of shard {state.shard}")
+            yield state
+
+
+def _records_in(rows: Iterable[Row], beyond: bytes) -> Iterator[Row]:
+    """Of ascending rows those up to the place ``beyond``, under their routing keys."""
+    for place, record in rows:
+        if place >= beyond:
+            return
+        yield place[SHARD_KEY.size :], record

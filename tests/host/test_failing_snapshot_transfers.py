@@ -1,0 +1,122 @@
+"""Hosts without room for copies go on; who needs one turns elsewhere, or waits before it is tried again."""
+
+from __future__ import annotations
+
+import attrs
+
+from shardraft.host.turn import CopyImpossible
+from shardraft.learner.ready import Following
+from tests.host.cluster import Process
+from tests.host.test_compaction import said
+from tests.host.test_delegated_snapshots import LIMITS, Orders
+from tests.host.test_host import SHARD
+from tests.host.test_leaving_parents import following
+
+AGAIN = attrs.evolve(LIMITS, copy_again_ms_min=2_000, copy_again_ms_max=8_000)
+
+
+def failures(process: Process) -> list[int]:
+    return [note.attempt for note in process.notes if isinstance(note, CopyImpossible)]
+
+
+def test_a_learner_turns_from_a_parent_without_room_to_one_that_has_it() -> None:
+    story = Orders(AGAIN)
+    cluster, full = story.cluster, story.leader
+    full.store.room_bytes = 0
+    learner = cluster.add_learner(101, parent=full.host.host)
+    cluster.run(1)
+    assert following(learner) is Following.UNKNOWN
+    cluster.run(3)
+    assert failures(full) == [1, 2]
+    cluster.attach(101, story.source.host.host)
+    cluster.run(2)
+    assert following(learner) is Following.STREAMING
+
+
+def test_the_only_parent_tries_again_after_growing_waits_and_in_the_end_has_room() -> None:
+    story = Orders(AGAIN)
+    cluster, full = story.cluster, story.leader
+    full.store.room_bytes = 0
+    learner = cluster.add_learner(101, parent=full.host.host)
+    for _ in range(16):
+        if not learner.links:
+            cluster.attach(101, full.host.host)
+        cluster.run(1)
+    assert failures(full) == [1, 2, 3, 4]
+    full.store.room_bytes = None
+    for _ in range(12):
+        if not learner.links:
+            cluster.attach(101, full.host.host)
+        cluster.run(1)
+    assert following(learner) is Following.STREAMING
+
+
+def test_where_a_follower_has_no_room_to_send_a_copy_the_leader_does() -> None:
+    story = Orders(AGAIN)
+    story.source.store.room_bytes = 0
+    story.come_back()
+    story.run_until_installed()
+    assert story.senders() == [story.leader.host.host]
+    assert failures(story.source) == [1]
+
+
+def test_a_follower_to_whom_nobody_can_send_a_copy_waits_and_its_leader_cuts_the_log() -> None:
+    story = Orders(AGAIN)
+    for process in (story.source, story.leader):
+        process.store.room_bytes = 0
+    story.come_back()
+    story.write(120)
+    assert max(len(failures(story.source)), len(failures(story.leader))) <= 5
+    assert story.log.log_bytes <= 2 * AGAIN.log_bytes_max
+    for process in (story.source, story.leader):
+        process.store.room_bytes = None
+    story.run_until_installed()
+    story.write(5)
+    assert story.caught_up()
+
+
+def test_a_follower_without_room_says_so_at_once_and_is_not_sent_copy_after_copy() -> None:
+    story = Orders(AGAIN)
+    story.slow.store.room_bytes = 0
+    story.come_back()
+    story.cluster.run(12)
+    assert 2 <= len(failures(story.slow)) <= 10
+    assert len({chunk.copy_id for _, chunk in story.sent}) <= 10
+    story.slow.store.room_bytes = None
+    story.run_until_installed()
+    story.write(5)
+    assert story.caught_up()
+
+
+def test_a_snapshot_for_a_lost_replica_is_refused_and_frees_its_slot() -> None:
+    story = Orders()
+    cluster, emptied, senders = story.cluster, story.slow, (story.source, story.leader)
+    # A host that rejoins on an emptied volume has only a tombstone for its former replica.
+    emptied.store.remove_replica(SHARD, emptied.host.voters[SHARD].raft.replica)
+    emptied.store.remove_log(SHARD)
+    story.come_back()
+    for step in (cluster.connect, cluster.disconnect, cluster.connect):
+        step(story.leader.host.host, emptied.host.host)
+    cluster.run(1)
+    assert not any(each.host.copying.sends_to_follower(SHARD) for each in senders)
+    cluster.run(60)
+    assert [said(each, "copy begun") for each in senders] == [1, 1]
+    assert not emptied.host.voters
+
+
+def test_a_learner_without_room_asks_again_after_growing_waits() -> None:
+    story = Orders(AGAIN)
+    cluster, parent = story.cluster, story.leader
+    learner = cluster.add_learner(101, parent=parent.host.host)
+    learner.store.room_bytes = 0
+    for _ in range(16):
+        cluster.run(1)
+        if not learner.links:
+            cluster.attach(101, parent.host.host)
+    assert failures(learner) == [1, 2, 3, 4, 5]
+    learner.store.room_bytes = None
+    for _ in range(12):
+        cluster.run(1)
+        if not learner.links:
+            cluster.attach(101, parent.host.host)
+    assert following(learner) is Following.STREAMING

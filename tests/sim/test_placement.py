@@ -1,0 +1,117 @@
+"""The real stewards in simulated clusters: stories, and seeds under all faults."""
+
+from __future__ import annotations
+
+import attrs
+import pytest
+
+from shardraft.config import HostConfig, PlannerConfig
+from shardraft.requests import ClientReply, ErrorReply
+from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_to_tell
+from shardraft.shards.marks import MarkKind
+from shardraft.sim.options import SimulationOptions
+from shardraft.sim.run import simulate
+from shardraft.sim.workloads.keys import WorkloadOptions
+from shardraft.sim.world import World
+from shardraft.types import Membership
+from tests.sim.cluster import Cluster
+
+
+def grown(spares: int, shards: int, dead_ms: int = 4_000) -> World:
+    config = HostConfig(planner=PlannerConfig(dead_after_ms=dead_ms, calm_ms=dead_ms // 4, settle_ms=0, manual_ms=0))
+    options = SimulationOptions(
+        seed=0, spares=spares, shards=shards, learners=(), planner=True, config=config,
+        workload=WorkloadOptions(clients=0),
+    )  # fmt: skip
+    world = World(options)
+    assert world.stewards is not None
+    world.start()
+    for _ in range(spares):
+        world.stewards.join(world.processes[1])
+    world.stewards.await_silence()
+    return world
+
+
+def holders(world: World) -> list[set[int]]:
+    committed = [world.invariants.members.committed(shard.shard) for shard in world.shard_map.shards]
+    return [{member.host for member in each.members} for each in committed]
+
+
+def ask(world: World, host: int, request: object) -> ClientReply:
+    replies: list[ClientReply] = []
+    world.operator.pass_on(world.processes[host], request, replies.append)
+    world.run(0.2)
+    return replies[0]
+
+
+def survey(world: World, host: int) -> SurveyReply:
+    reply = ask(world, host, SurveyRequest(0))
+    assert isinstance(reply, SurveyReply)
+    return reply
+
+
+@pytest.mark.parametrize(("seed", "hosts"), [(0, 3), (3, 1), (6, 5)])
+def test_the_planner_falls_silent_with_everything_even(seed: int, hosts: int) -> None:
+    simulate(SimulationOptions(seed=seed, hosts=hosts, spares=2, shards=3, learners=(1,), seconds=10.0, planner=True))
+
+
+def test_the_planner_splits_among_faults_and_falls_silent() -> None:
+    options = SimulationOptions(seed=24, spares=2, shards=1, learners=(1,), seconds=6.0, planner=True, splits=True)
+    assert simulate(options).faults_by_kind["planned: split"] > 0
+
+
+def test_other_shards_heal_when_the_first_has_lost_its_majority() -> None:
+    world = grown(spares=2, shards=5)
+    before = holders(world)
+    lost = set(sorted(before[0])[:2])
+    for host in lost:
+        world.crash(host)
+    world.run(25)
+    healed = [after for hosts, after in zip(before, holders(world), strict=True) if len(hosts & lost) == 1]
+    assert healed
+    assert all(hosts == {1, 2, 3, 4, 5} - lost for hosts in healed)
+
+
+def test_an_absence_that_one_host_heard_of_outlasts_restarts_and_then_ends() -> None:
+    world = grown(spares=1, shards=1)
+    before = holders(world)
+    away, told = sorted(before[0])[:2]
+    ask(world, told, TellMapRequest(0, map_to_tell([survey(world, told)], (MarkKind.AWAY, away, 12_000))))
+    for host in range(1, 5):
+        world.crash(host)
+        if host != away:
+            world.start_process(host)
+    world.run(11)
+    assert holders(world) == before
+    world.run(10)
+    assert holders(world) == [{1, 2, 3, 4} - {away}]
+
+
+def test_a_map_that_is_told_makes_no_voter_and_a_foreign_one_is_refused() -> None:
+    world = Cluster(spares=1).world
+    shard = attrs.evolve(world.shard_map.shards[0], membership=Membership.of({1: 1, 2: 2, 4: 4}), membership_index=9)
+    assert not isinstance(ask(world, 4, TellMapRequest(0, attrs.evolve(world.shard_map, shards=(shard,)))), ErrorReply)
+    assert world.processes[4].disk.store.states == {}
+    assert isinstance(ask(world, 4, TellMapRequest(0, attrs.evolve(world.shard_map, cluster_id=bytes(16)))), ErrorReply)
+
+
+def test_a_cluster_at_rest_is_surveyed_twice_a_minute() -> None:
+    lines: list[str] = []
+    options = SimulationOptions(seed=0, learners=(), planner=True, config=HostConfig(), shards=3)
+    world = World(attrs.evolve(options, workload=WorkloadOptions(clients=0)), lines.append)
+    world.start()
+    world.run(25)
+    lines.clear()
+    world.run(120)
+    assert sum("SurveyRequest" in line for line in lines) == 4 * options.hosts
+
+
+def test_a_host_whose_disk_hangs_is_seldom_asked_to_lead() -> None:
+    world = grown(spares=1, shards=8, dead_ms=600_000)
+    world.processes[4].disk.hang(log=True, state=True)
+    for shard, hosts in enumerate(holders(world), 1):
+        world.operator.transfer(shard, min(hosts))
+    world.run(25)
+    before = world.happened["planned: lead"]
+    world.run(25)
+    assert world.happened["planned: lead"] - before <= 6

@@ -1,0 +1,100 @@
+"""Runs that an earlier 0.1.0 filled with rows go into the keys when an environment is opened, whatever crash comes."""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from collections.abc import Sequence
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from shardraft.kv.commands import Stored
+from shardraft.kv.records import encode_record
+from shardraft.storage.environment import Cursor
+from shardraft.storage.layout import RUNS_KEY, shard_key
+from shardraft.storage.state import runs as runs_module
+from shardraft.storage.state.runs import Row
+from shardraft.storage.state.writing import StateEnvironment
+from tests.contracts.store_world import scanned
+
+Table = dict[bytes, Stored]
+
+
+def former_list(runs: tuple[int, ...]) -> bytes:
+    """As format 2 has it: checksum, format, kind, count, and a byte for each."""
+    body = struct.pack("<BBH", 2, 18, len(runs)) + bytes(runs).ljust(8, b"\0")
+    return struct.pack("<I", zlib.crc32(body)) + body
+
+
+def make_runs(path: Path, seed: int) -> Table:
+    """Keys, and three runs of rows over them; what must be found."""
+    random, table = Random(seed), {}
+    environment = StateEnvironment(path, 1 << 30, create=True)
+    with environment.writing() as transaction:
+        for number, name in enumerate((b"keys", b"run9", b"run0", b"run4")):
+            for key in random.sample([b"%03d" % number for number in range(300)], 200):
+                is_deleted = number > 0 and random.random() < 0.3
+                stored = Stored(number + 1, random.randbytes(9))
+                record = b"" if is_deleted else encode_record(key, stored)
+                transaction.put(shard_key(1) + key, record, db=environment.database(name))
+                table.pop(key, None)
+                if not is_deleted:
+                    table[key] = stored
+        transaction.put(RUNS_KEY, former_list((4, 0, 9)), db=environment.database(b"meta"))
+    environment.close()
+    return table
+
+
+def found_in(environment: StateEnvironment) -> Table:
+    return dict(scanned(environment, 1))
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(("records_max", "part_bytes"), [(7, 1 << 20), (1_000, 60)])
+def test_what_they_say_is_found_in_the_keys(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, records_max: int, part_bytes: int
+) -> None:
+    merged: list[int] = []
+    put_rows = runs_module.put_rows
+
+    def counting(cursor: Cursor, rows: Sequence[Row]) -> None:
+        merged.append(len(rows))
+        put_rows(cursor, rows)
+
+    monkeypatch.setattr(runs_module, "put_rows", counting)
+    monkeypatch.setattr(runs_module, "PUT_RECORDS_MAX", records_max)
+    monkeypatch.setattr(runs_module, "PART_BYTES", part_bytes)
+    table = make_runs(tmp_path, seed)
+    environment = StateEnvironment(tmp_path, 1 << 30)
+    assert found_in(environment) == table
+    assert environment.runs_bytes() == 0
+    assert len(merged) > 20, "it is done in parts"
+    environment.close()
+    again = StateEnvironment(tmp_path, 1 << 30)
+    assert found_in(again) == table
+    again.close()
+
+
+@pytest.mark.parametrize("steps", [1, 2, 20, 60])
+def test_a_start_that_ended_in_the_middle_begins_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: int
+) -> None:
+    monkeypatch.setattr(runs_module, "PUT_RECORDS_MAX", 7)
+    table = make_runs(tmp_path, 5)
+    put_rows, left = runs_module.put_rows, [steps]
+
+    def ending(*arguments: object) -> None:
+        left[0] -= 1
+        if not left[0]:
+            raise KeyboardInterrupt
+        put_rows(*arguments)  # type: ignore[arg-type]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(runs_module, "put_rows", ending)
+        with pytest.raises(KeyboardInterrupt):
+            StateEnvironment(tmp_path, 1 << 30)
+    environment = StateEnvironment(tmp_path, 1 << 30)
+    assert found_in(environment) == table
+    environment.close()
