@@ -14,7 +14,7 @@ from random import Random
 import attrs
 
 from shardraft.config import HostConfig, Limits
-from shardraft.host.messages import CopyChunk, PeerMessage
+from shardraft.host.messages import PeerMessage, SnapshotChunk
 from shardraft.host.turn import Turn
 from shardraft.sim.faults.parents import is_following, read_at
 from shardraft.sim.process import Process
@@ -53,7 +53,7 @@ def count_sent(cluster: Cluster, host: HostId) -> Sent:
 
     def count_turn(process: Process, turn: Turn) -> None:
         for _, messages in turn.link_messages:
-            sent.copies[process.node] += sum(isinstance(each, CopyChunk) and not each.number for each in messages)
+            sent.copies[process.node] += sum(isinstance(each, SnapshotChunk) and not each.number for each in messages)
             if process.node == host:
                 sent.add(encode_link_frame(messages))
         turn_begun(process, turn)

@@ -39,8 +39,8 @@ CONFIG = """
 log_bytes_max = 2000000
 [planner]
 split_bytes = {split_bytes}
-together_ms = 1000
-rest_ms = 1000
+split_cooldown_ms = 1000
+idle_poll_ms = 1000
 settle_ms = 500
 free_bytes_min = 1000000000
 """

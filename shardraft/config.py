@@ -183,29 +183,29 @@ class Limits:
     """Applied state waiting in memory, per host; at it a flush begins, at twice it applying waits for the flush."""
     flush_age_ms_max: int = 30_000
     """Applied state is flushed at the latest after this."""
-    copy_chunk_bytes: int = 256 << 10
+    snapshot_chunk_bytes: int = 256 << 10
     """The size of one chunk of a snapshot."""
-    copy_chunks_in_flight_max: int = 4
+    snapshot_chunks_in_flight_max: int = 4
     """Unacknowledged chunks of one snapshot transfer."""
-    copy_chunks_unstaged_max: int = 8
+    snapshot_chunks_unstaged_max: int = 8
     """After this many chunks, a receiver acknowledges only once they are stored. So a slow disk slows the sender
     instead of filling memory."""
-    copies_max: int = 2
+    snapshots_max: int = 2
     """Snapshots that a host sends at once; further ones wait."""
-    copy_bytes_per_second_max: int = 64 << 20
+    snapshot_bytes_per_second_max: int = 64 << 20
     """The bandwidth of all snapshot transfers from one host; 0 means no limit. Other traffic is not limited."""
-    copy_retry_ms: int = 1_000
+    snapshot_retry_ms: int = 1_000
     """A chunk that was not answered for this long is sent again."""
-    copy_silence_ms_max: int = 10_000
+    snapshot_silence_ms_max: int = 10_000
     """A snapshot transfer is abandoned if its receiver is silent for this long."""
-    copy_order_ms_max: int = 5_000
+    snapshot_order_ms_max: int = 5_000
     """If a follower that was told to send a snapshot makes no progress for this long, the leader sends it instead."""
-    copy_again_ms_min: int = 5_000
+    snapshot_again_ms_min: int = 5_000
     """The initial backoff after a failed snapshot transfer. Keep it above ``parent_lacks_ms_max``, so that a learner
     tries another parent meanwhile."""
-    copy_again_ms_max: int = 300_000
+    snapshot_again_ms_max: int = 300_000
     """The backoff after a failed snapshot transfer doubles up to this."""
-    copy_keep_ms: int = 10_000
+    snapshot_keep_ms: int = 10_000
     """An unused snapshot file is kept this long, so that an interrupted transfer can resume."""
     hosts_max: int = 256
     """Voter hosts in a cluster; further ones are refused."""
@@ -215,9 +215,9 @@ class Limits:
     """Learners that a host keeps if it leads most of its shards; the others move to another configured parent."""
     guests_max: int = 32
     """Temporary connections from learners beyond ``children_max``, for a proof, a snapshot or a redirect."""
-    copy_referrals_max: int = 2
+    snapshot_referrals_max: int = 2
     """Siblings that a learner asks for a snapshot before its parent sends one; 0 makes the parent send all."""
-    copy_queue_ms_max: int = 10_000
+    snapshot_queue_ms_max: int = 10_000
     """How long a learner waits for a busy sibling before its parent sends the snapshot."""
     descendants_max: int = 4096
     """Learners below a host that it reports to clients and in its status; further ones work but are not listed."""
@@ -234,7 +234,7 @@ class Limits:
     parent_lacks_ms_max: int = 1_500
     """How long a learner waits for an upstream learner that lacks a shard or a parent and, per tier, for a parent
     that withholds committed entries. Then it tries others."""
-    parent_patience_ms: int = 200
+    parent_hedge_ms: int = 200
     """If a connection attempt or a proof request gets no answer for this long, another parent is tried as well."""
     parent_grace_ms: int = 400
     """Once another parent has answered, the current one has this long per tier to answer before the learner
@@ -247,7 +247,7 @@ class Limits:
     """If its configured parents fail for this long, a learner also tries the voter hosts."""
 
     def __attrs_post_init__(self) -> None:
-        check_numbers(self, ("copy_bytes_per_second_max", "copy_referrals_max", "leader_children_max"))
+        check_numbers(self, ("snapshot_bytes_per_second_max", "snapshot_referrals_max", "leader_children_max"))
         resent_ms = max(self.deadline_ms_max, CLIENT_TIMEOUT_MS_MAX)
         for name in ("session_timeout_ms", "session_idle_ms_min"):
             check_least(self, name, resent_ms + 1, "clients may send a write again until then: it would apply twice")
@@ -255,13 +255,13 @@ class Limits:
             raise ValueError(f"key_bytes_max must be at most {KEY_BYTES_STORED_MAX}: longer keys cannot be stored")
         if self.batch_operations_max > POSITIONS_MAX:
             raise ValueError(f"batch_operations_max must be at most {POSITIONS_MAX}: the protocol allows no more")
-        check_least(self, "copy_again_ms_max", self.copy_again_ms_min, "waits grow up to it")
+        check_least(self, "snapshot_again_ms_max", self.snapshot_again_ms_min, "waits grow up to it")
         check_least(self, "disk_free_bytes_min", self.delete_free_bytes_min, "deletes free disk space")
 
-    def copy_again_us(self, failures: int) -> int:
+    def snapshot_backoff_us(self, failures: int) -> int:
         """The wait before a copy that came to nothing so often is tried again."""
-        doubled = min(failures - 1, self.copy_again_ms_max.bit_length())
-        return min(self.copy_again_ms_min << doubled, self.copy_again_ms_max) * 1000
+        doubled = min(failures - 1, self.snapshot_again_ms_max.bit_length())
+        return min(self.snapshot_again_ms_min << doubled, self.snapshot_again_ms_max) * 1000
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -303,13 +303,13 @@ class PlannerConfig:
 
     dead_after_ms: int = 600_000
     """A host that is unreachable for this long is replaced, and so is a replica that its leader cannot reach."""
-    calm_ms: int = 60_000
+    suspect_after_ms: int = 60_000
     """A shard with a voter that is silent for longer is only repaired, and leaders are rebalanced without that host."""
     settle_ms: int = 10_000
     """A host gets replicas and leaders once it has run for this long."""
-    patience_ms: int = 300_000
+    move_timeout_ms: int = 300_000
     """A replica move without progress is abandoned after this long, plus a second for every 2 MB of the shard."""
-    avoid_ms: int = 300_000
+    target_backoff_ms: int = 300_000
     """The target of an abandoned move gets no replicas for this long. It doubles each time, up to eightfold."""
     manual_ms: int = 120_000
     """Rebalancing pauses for this long after a manual leadership transfer or membership change."""
@@ -318,13 +318,13 @@ class PlannerConfig:
     free_bytes_min: int = 20 << 30
     """A host gets replicas and leaders only while this much disk space stays free, or a fifth of its disk or of
     ``state_bytes_max`` if that is less. Below half of that, they are moved away."""
-    look_ms: int = 500
+    poll_ms: int = 500
     """How often the placement coordinator collects host reports while something is moving."""
-    rest_ms: int = 30_000
+    idle_poll_ms: int = 30_000
     """How often it collects them while the cluster is idle."""
     split_bytes: int = 512 << 20
     """While reshaping is on, a shard whose keys and values reach this size is split in the middle."""
-    together_ms: int = 600_000
+    split_cooldown_ms: int = 600_000
     """After a split, the halves are not moved for balance for this long: watches resume from the parent's history."""
     load_window_ms: int = 60_000
     """A shard's load is its operations per second at the leader, averaged over at least this long."""
@@ -332,7 +332,7 @@ class PlannerConfig:
     """Load causes splits and leadership transfers only at a host whose leaders serve at least this much."""
 
     def __attrs_post_init__(self) -> None:
-        check_numbers(self, ("settle_ms", "manual_ms", "free_bytes_min", "together_ms"))
+        check_numbers(self, ("settle_ms", "manual_ms", "free_bytes_min", "split_cooldown_ms"))
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -347,13 +347,20 @@ class HostConfig:
     def __attrs_post_init__(self) -> None:
         """Refuse limits with which connections would be closed again and again, by what is sent on them."""
         limits, raft = self.limits, self.raft
-        sent = (limits.batch_bytes_max, limits.feed_message_bytes_max, limits.copy_chunk_bytes, raft.append_bytes_max)
+        sent = (
+            limits.batch_bytes_max,
+            limits.feed_message_bytes_max,
+            limits.snapshot_chunk_bytes,
+            raft.append_bytes_max,
+        )
         # A message is longer than what it carries.
         frame_bytes = max(CLIENT_BATCH_BYTES_MAX, *sent) * 5 // 4
         check_least(limits, "frame_bytes_max", frame_bytes, "the largest message would not fit")
         fed_bytes = limits.feed_link_bytes_in_flight_max
         check_least(limits, "outbox_bytes_max", fed_bytes + 1, "links to learners would be closed")
         check_least(limits, "silence_ms_max", 2 * raft.heartbeat_ms, "learners would leave parents that are only idle")
-        check_least(limits, "copy_silence_ms_max", limits.copy_retry_ms + 1, "no snapshot chunk would ever be resent")
+        check_least(
+            limits, "snapshot_silence_ms_max", limits.snapshot_retry_ms + 1, "no snapshot chunk would ever be resent"
+        )
         if (limits.page_bytes_max + limits.value_bytes_max) * 5 // 4 > CLIENT_FRAME_BYTES_MAX:
             raise ValueError("page_bytes_max and value_bytes_max are too large together: no client takes a full page")

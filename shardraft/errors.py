@@ -281,14 +281,14 @@ class StorageError(_Portable):
     """
 
 
-class CopyFailed(StorageError):
+class SnapshotFailed(StorageError):
     """A snapshot file could not be written or read, most likely for lack of disk space.
 
     Unlike other storage errors it does not affect the log or the state, so the host keeps running.
     """
 
 
-class CopyRefused(CopyFailed):
+class SnapshotRefused(SnapshotFailed):
     """The received chunks are not a complete, valid snapshot. They were dropped, and nothing else changed."""
 
 

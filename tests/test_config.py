@@ -45,9 +45,9 @@ MIB = 1 << 20
             "outbox_bytes_max must be at least 33554433: links to learners would be closed",
         ),
         (
-            {"copy_silence_ms_max": 1_001},
-            {"copy_silence_ms_max": 1_000},
-            "copy_silence_ms_max must be at least 1001: ",
+            {"snapshot_silence_ms_max": 1_001},
+            {"snapshot_silence_ms_max": 1_000},
+            "snapshot_silence_ms_max must be at least 1001: ",
         ),
         (
             {"page_bytes_max": 11 * MIB},

@@ -251,7 +251,7 @@ def test_the_table_of_limits_has_the_current_defaults() -> None:
         f"{limits.key_bytes_max} bytes",
         f"{limits.batch_operations_max:,} operations",
         f"{limits.sessions_max:,}",
-        f"{limits.copies_max} at once",
+        f"{limits.snapshots_max} at once",
         f"{limits.children_max} |",
         *(f"{ms // 1000} s" for ms in (limits.deadline_ms_max, limits.log_hold_ms_max)),
         *(f"{size >> 20} MiB" for size in (limits.value_bytes_max, limits.batch_bytes_max, limits.log_bytes_max)),

@@ -68,19 +68,19 @@ class Ledger:
 
     def __init__(self) -> None:
         self._numbers = count(1)
-        self._under_way: OrderedDict[int, None] = OrderedDict()
+        self._in_flight: OrderedDict[int, None] = OrderedDict()
         self._floors: dict[bytes, int] = {}
         self._highest = 0
 
     def begin(self, key: bytes) -> Write:
         number = self._highest = next(self._numbers)
-        settled_below = next(iter(self._under_way), number)
-        self._under_way[number] = None
+        settled_below = next(iter(self._in_flight), number)
+        self._in_flight[number] = None
         return Write(number, key, settled_below)
 
     def end(self, write: Write) -> None:
         """The write is acknowledged."""
-        del self._under_way[write.number]
+        del self._in_flight[write.number]
         floors, key = self._floors, write.key
         # Of writes settled before this one began, none may be seen; this one itself may.
         if write.settled_below > floors.get(key, 0):

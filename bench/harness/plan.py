@@ -103,7 +103,7 @@ def make_plan(scale: Scale, systems: dict[str, System], *, kinds: Iterable[str] 
     return blocks
 
 
-Wish = tuple[str, Cluster, list[Row]]
+LayoutOptions = tuple[str, Cluster, list[Row]]
 
 
 def _is_offered(row: Row, system: System) -> bool:
@@ -136,13 +136,13 @@ def _timed(scale: Scale, row: Row) -> Row:
     return attrs.evolve(row, seconds=scale.seconds, warm_up_seconds=scale.warm_up_seconds)
 
 
-def _puts(scale: Scale) -> list[Wish]:
+def _puts(scale: Scale) -> list[LayoutOptions]:
     rows = [_put_row(scale, in_flight) for in_flight in scale.in_flight]
     rows += [_batch_row(scale, batch) for batch in scale.batches]
     rows.append(_batch_row(scale, 100, kind=Kind.ATOMIC_BATCHES))
     slow_rows = [_put_row(scale, in_flight, "-slow-sync") for in_flight in scale.in_flight]
     slow_rows += [_batch_row(scale, size, "-slow-sync") for size in scale.batches]
-    wishes: list[Wish] = []
+    wishes: list[LayoutOptions] = []
     for name in _turns(scale, scale.putters):
         wishes.append((name, Cluster(), rows))
         if name == "shardraft" and find_program("cc"):  # It makes the slower disk.
@@ -150,7 +150,7 @@ def _puts(scale: Scale) -> list[Wish]:
     return wishes
 
 
-def _reads(scale: Scale) -> list[Wish]:
+def _reads(scale: Scale) -> list[LayoutOptions]:
     rows = [
         Row(key=f"{kind}-{in_flight}", kind=kind, in_flight=in_flight)
         for kind in (Kind.GETS, Kind.STALE_GETS)
@@ -162,7 +162,7 @@ def _reads(scale: Scale) -> list[Wish]:
     return [(name, Cluster(readers=1), rows) for name in _turns(scale, scale.readers)]
 
 
-def _mixes(scale: Scale) -> list[Wish]:
+def _mixes(scale: Scale) -> list[LayoutOptions]:
     rows = [
         _timed(scale, Row(key=f"ycsb-{mix}", kind=Kind.YCSB, mix=mix, in_flight=64, records=scale.records // 5))
         for mix in scale.mixes
@@ -170,7 +170,7 @@ def _mixes(scale: Scale) -> list[Wish]:
     return [(name, Cluster(), rows) for name in scale.mixers]
 
 
-def _workers(scale: Scale) -> list[Wish]:
+def _workers(scale: Scale) -> list[LayoutOptions]:
     one = Row(key="", kind=Kind.WORKERS, seconds=min(scale.seconds, CONTENTION_SECONDS_MAX), warm_up_seconds=0.3)
     mixes = ("put", "get", "counter", "lock", "bank", "hot-bank")
     rows = [attrs.evolve(one, key=f"workers-{mix}", mix=mix, in_flight=WORKERS) for mix in mixes]
@@ -179,7 +179,7 @@ def _workers(scale: Scale) -> list[Wish]:
     return [(name, Cluster(), rows) for name in _turns(scale, ("shardraft", "etcd"))]
 
 
-def _contenders(scale: Scale) -> list[Wish]:
+def _contenders(scale: Scale) -> list[LayoutOptions]:
     seconds = min(scale.seconds, CONTENTION_SECONDS_MAX)
     one = Row(key="", kind=Kind.CONTENDERS, seconds=seconds)
     # All routers share one event loop, which 1,000 of them would nearly saturate even while idle.
@@ -191,8 +191,8 @@ def _contenders(scale: Scale) -> list[Wish]:
     return [("shardraft", Cluster(), rows)]
 
 
-def _variations(scale: Scale) -> list[Wish]:
-    wishes: list[Wish] = []
+def _variations(scale: Scale) -> list[LayoutOptions]:
+    wishes: list[LayoutOptions] = []
     for shards in _turns(scale, [str(count) for count in scale.shards]):
         row = _put_row(scale, 256, f"-shards-{shards}")
         wishes.append(("shardraft", Cluster(shards=int(shards)), [row]))
@@ -203,9 +203,9 @@ def _variations(scale: Scale) -> list[Wish]:
     return [*wishes, ("shardraft", Cluster(), [steady])]
 
 
-def _rest(scale: Scale) -> list[Wish]:
+def _rest(scale: Scale) -> list[LayoutOptions]:
     failover = Row(key="failover", kind=Kind.FAILOVER, times=scale.failovers)
-    wishes: list[Wish] = [(name, Cluster(shards=1), [failover]) for name in ("shardraft", "etcd")]
+    wishes: list[LayoutOptions] = [(name, Cluster(shards=1), [failover]) for name in ("shardraft", "etcd")]
     idle = Row(key="idle", kind=Kind.IDLE, seconds=scale.idle_seconds, warm_up_seconds=scale.idle_settle_seconds)
     wishes += [(name, Cluster(), [idle]) for name in scale.idlers]
     many = attrs.evolve(idle, key=f"idle-shards-{IDLE_SHARDS}")
@@ -214,7 +214,7 @@ def _rest(scale: Scale) -> list[Wish]:
     return [*wishes, *((name, Cluster(), [memory]) for name in scale.memory_systems)]
 
 
-def _simulated(scale: Scale) -> list[Wish]:
+def _simulated(scale: Scale) -> list[LayoutOptions]:
     events = Row(key="simulator-events", kind=Kind.SIMULATION, times=scale.simulated_seeds)
     idle = Row(key="simulator-idle", kind=Kind.SIMULATED_IDLE, seconds=scale.seconds)
     return [

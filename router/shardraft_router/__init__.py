@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from shardraft.errors import (
         Compacted,
         Conflict,
-        CopyFailed,
-        CopyRefused,
         DeadlineExceeded,
         InvalidArgument,
         LeaseLost,
@@ -41,6 +39,8 @@ if TYPE_CHECKING:
         ProtocolError,
         SessionExpired,
         ShardraftError,
+        SnapshotFailed,
+        SnapshotRefused,
         StaleDisk,
         StorageError,
         TooLarge,
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
         Unreachable,
         WrongShard,
     )
-    from shardraft.requests import ChangeMembersReply, LearnerPlace, SnapshotReply, StatusReply, TransferReply
+    from shardraft.requests import ChangeMembersReply, CompactReply, LearnerAddress, StatusReply, TransferReply
     from shardraft_router.admin import Admin
     from shardraft_router.bucket import Bucket, BucketScan, BucketTransaction, BucketWatch
     from shardraft_router.bucket_values import (
@@ -139,10 +139,10 @@ __all__ = [
     "Causal",
     "NotYet",
     "AtLeast",
-    "LearnerPlace",
+    "LearnerAddress",
     "StatusReply",
     "ChangeMembersReply",
-    "SnapshotReply",
+    "CompactReply",
     "TransferReply",
     "HostUnreachable",
     "ShardraftError",
@@ -158,8 +158,8 @@ __all__ = [
     "TooLarge",
     "TooStale",
     "Unavailable",
-    "CopyFailed",
-    "CopyRefused",
+    "SnapshotFailed",
+    "SnapshotRefused",
     "NotLeader",
     "PermissionDenied",
     "ProtocolError",
@@ -172,13 +172,13 @@ __all__ = [
     "__version__",
 ]
 
-_HOMES: Final = {
+_MODULES: Final = {
     "shardraft.errors": (
         "Conflict DeadlineExceeded InvalidArgument Overloaded PartialWrite SessionExpired ShardraftError TooLarge "
-        "NotYet TooStale Unavailable LeaseLost LockHeld Compacted CopyFailed CopyRefused NotLeader PermissionDenied "
+        "NotYet TooStale Unavailable LeaseLost LockHeld Compacted SnapshotFailed SnapshotRefused NotLeader PermissionDenied "
         "ProtocolError StaleDisk StorageError Unimplemented UnknownRequest Unreachable WrongShard"
     ),
-    "shardraft.requests": "ChangeMembersReply LearnerPlace SnapshotReply StatusReply TransferReply",
+    "shardraft.requests": "ChangeMembersReply LearnerAddress CompactReply StatusReply TransferReply",
     "shardraft_router.admin": "Admin",
     "shardraft_router.shared_router": "open_router",
     "shardraft_router.registration": "Registration",
@@ -202,7 +202,7 @@ _HOMES: Final = {
         "AtLeast Bounded Causal Delete HostUnreachable Keep Linearizable Put ReadPolicy Stale UntaggedBatchWarning"
     ),
 }
-_HOME_OF: Final = {name: home for home, names in _HOMES.items() for name in names.split()}
+_MODULE_OF: Final = {name: home for home, names in _MODULES.items() for name in names.split()}
 
 
 def _matching_path() -> list[str]:
@@ -220,7 +220,7 @@ __path__ = _matching_path()
 
 
 def __getattr__(name: str) -> object:
-    home = _HOME_OF.get(name)
+    home = _MODULE_OF.get(name)
     if home is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = globals()[name] = getattr(_import_lazily(home), name)

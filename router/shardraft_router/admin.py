@@ -20,10 +20,10 @@ from shardraft.errors import (
 )
 from shardraft.requests import (
     ChangeMembersReply,
-    SnapshotReply,
+    CompactReply,
     TransferReply,
 )
-from shardraft.requests.placement import SurveyReply
+from shardraft.requests.placement import HostReport
 from shardraft.shards.marks import AWAY_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
@@ -98,7 +98,7 @@ class Admin:
         _check_ids(shard=shard, host=host)
         return await self._run(operations.transfer(shard, host), timeout_seconds)
 
-    async def snapshot(self, shard: ShardId, host: HostId, *, timeout_seconds: float | None = None) -> SnapshotReply:
+    async def compact(self, shard: ShardId, host: HostId, *, timeout_seconds: float | None = None) -> CompactReply:
         """Make ``host`` flush the state of ``shard`` to disk and compact its log."""
         _check_ids(shard=shard, host=host)
         return await self._run(operations.compact(shard, host), timeout_seconds)
@@ -127,12 +127,12 @@ class Admin:
         shard_map = await self._map(self._driver.begin(timeout_seconds))
         return shard_map.locate(key)[0].shard
 
-    async def places(self, *, timeout_seconds: float | None = None) -> dict[HostId, str]:
+    async def addresses(self, *, timeout_seconds: float | None = None) -> dict[HostId, str]:
         """The address of every voter host, including those that are down."""
         shard_map = await self._map(self._driver.begin(timeout_seconds))
         return {place.host: place.endpoint for place in shard_map.hosts}
 
-    async def place(
+    async def set_address(
         self, host: HostId, endpoint: str, *, timeout_seconds: float | None = None
     ) -> tuple[HostUnreachable, ...]:
         """Set the address of ``host`` on every voter host. An empty ``endpoint`` removes it from the shard map.
@@ -158,7 +158,7 @@ class Admin:
         missed = await self._run(operations.hold_level(LEVEL_NOT_HELD if level is None else level), timeout_seconds)
         return tuple(HostUnreachable(*each) for each in missed.items())
 
-    async def survey(self, *, timeout_seconds: float | None = None) -> tuple[SurveyReply, ...]:
+    async def survey(self, *, timeout_seconds: float | None = None) -> tuple[HostReport, ...]:
         """The reports of all reachable voter hosts. ``shardraft.placement.state.state_of`` merges them.
 
         Raises ``Conflict`` until feature level 1 is in use.

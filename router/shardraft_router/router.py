@@ -7,7 +7,7 @@ from typing import Any, Final, Literal, overload
 
 from shardraft.errors import InvalidArgument, PartialWrite, ShardraftError
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
-from shardraft.requests import Consistency, LearnerPlace, StatusReply, StatusRequest
+from shardraft.requests import Consistency, LearnerAddress, StatusReply, StatusRequest
 from shardraft_router.admin import Admin
 from shardraft_router.bucket import Bucket
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
@@ -561,7 +561,7 @@ class Router:
         """The number of times that this router has resent a write operation."""
         return self._driver.core.writes_retried
 
-    async def learners(self, *, timeout_seconds: float | None = None) -> tuple[LearnerPlace, ...]:
+    async def learners(self, *, timeout_seconds: float | None = None) -> tuple[LearnerAddress, ...]:
         """The learners below all reachable voter hosts, in order of tier and host id."""
         await discover(self._driver, self._driver.begin(timeout_seconds))
         return self._driver.core.learners

@@ -12,7 +12,7 @@ from shardraft.admin.inventory import Inventory, Node, fetch_snapshot, hold_spli
 from shardraft.admin.procedure import OnProgress, Procedure, Result, Sleep, invoke, new_deadline, now, report
 from shardraft.errors import ShardraftError, Unavailable, Unimplemented
 from shardraft.reporting import line_of
-from shardraft.requests.recovery import PAUSE_MS_MAX, PauseRequest, PinRequest, RescueReply
+from shardraft.requests.recovery import PAUSE_MS_MAX, PauseRequest, PinRequest, RecoveryReply
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.shards.splits import Split
 from shardraft.types import NO_HOST, HostId, Index, ShardId
@@ -233,7 +233,7 @@ class _Backup:
         else:
             yield from hold_splits(self._found, is_held=True)
 
-    def _check(self, place: Shard, snapshot: RescueReply) -> None:
+    def _check(self, place: Shard, snapshot: RecoveryReply) -> None:
         """A later snapshot can stand in for a pinned one, unless a split or transaction has touched the shard since."""
         shard = place.shard
         if snapshot.end not in (None, place.key_range.end):

@@ -19,7 +19,7 @@ from shardraft.admin.procedure import Procedure, Receive, Send, Sleep, ask_all, 
 from shardraft.errors import ShardraftError, Unavailable
 from shardraft.requests import Consistency, ReadReply, ReadRequest
 from shardraft.requests.admin import named
-from shardraft.requests.recovery import Holding, InventoryRequest, PauseRequest, PinRequest, RescueReply
+from shardraft.requests.recovery import InventoryRequest, PauseRequest, PinRequest, RecoveryReply, ReplicaInfo
 from shardraft.shards.shard_map import Shard
 from shardraft.types import HostId, Index, ShardId
 
@@ -63,7 +63,7 @@ def notify(found: Inventory, hosts: Iterable[HostId], request: PauseRequest | Pi
     yield from ask_all(endpoints, request)
 
 
-def _drain(found: Inventory, deadline_us: int) -> Procedure[list[Holding]]:
+def _drain(found: Inventory, deadline_us: int) -> Procedure[list[ReplicaInfo]]:
     """Wait for two equal rounds without open transactions: one round can miss a step that is still being committed."""
     previous = None
     while True:
@@ -79,9 +79,11 @@ def _drain(found: Inventory, deadline_us: int) -> Procedure[list[Holding]]:
         yield Sleep(_POLL_US)
 
 
-def _choose_sources(found: Inventory, states: Sequence[Holding], failures: Counter[HostId]) -> dict[ShardId, CutPoint]:
+def _choose_sources(
+    found: Inventory, states: Sequence[ReplicaInfo], failures: Counter[HostId]
+) -> dict[ShardId, CutPoint]:
     """Spread the snapshots over followers that are caught up."""
-    replicas: dict[ShardId, list[Holding]] = {}
+    replicas: dict[ShardId, list[ReplicaInfo]] = {}
     for each in found.filled_holdings:
         replicas.setdefault(each.shard, []).append(each)
     assigned: Counter[HostId] = Counter()
@@ -121,12 +123,12 @@ def _pin(found: Inventory, cut: dict[ShardId, CutPoint], failures: Counter[HostI
         raise Unavailable("; ".join(errors))
 
 
-def _read_states(found: Inventory) -> Procedure[list[Holding]]:
+def _read_states(found: Inventory) -> Procedure[list[ReplicaInfo]]:
     """Every shard's state, in map order. A host that has served a linearizable read is at least that recent."""
     leaders = yield from read_indexes(found, found.shard_map.shards)
     endpoints = sorted({found.nodes[host].endpoint for host, _ in leaders.values()})
     outcomes = yield from ask_all(endpoints, InventoryRequest(0))
-    held = {(each.shard, each.host): each for outcome in outcomes for each in expect(outcome, RescueReply).holdings}
+    held = {(each.shard, each.host): each for outcome in outcomes for each in expect(outcome, RecoveryReply).holdings}
     states = []
     for shard in found.shard_map.shards:
         host, index = leaders[shard.shard]

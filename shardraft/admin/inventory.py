@@ -12,7 +12,7 @@ from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, ask, as
 from shardraft.errors import Conflict, Unavailable, Unimplemented
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
 from shardraft.requests.error_texts import is_cluster_mismatch
-from shardraft.requests.recovery import FetchRequest, Holding, HoldSplitsRequest, InventoryRequest, RescueReply
+from shardraft.requests.recovery import FetchRequest, HoldSplitsRequest, InventoryRequest, RecoveryReply, ReplicaInfo
 from shardraft.shards.marks import newest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId, is_endpoint, is_url
@@ -28,7 +28,7 @@ class Node:
     host: HostId
     endpoint: str
     map_reply: MapReply
-    holdings: tuple[Holding, ...] | None
+    holdings: tuple[ReplicaInfo, ...] | None
     leads: frozenset[ShardId] = frozenset()
 
     @property
@@ -73,13 +73,13 @@ class Inventory:
         return [host for host in self.hosts if self.nodes[host].holdings is None]
 
     @property
-    def holdings(self) -> list[Holding]:
+    def holdings(self) -> list[ReplicaInfo]:
         return [held for _, node in sorted(self.nodes.items()) for held in node.holdings or ()]
 
     @property
-    def filled_holdings(self) -> list[Holding]:
+    def filled_holdings(self) -> list[ReplicaInfo]:
         """The replicas that can make a snapshot."""
-        return [each for each in self.holdings if not each.is_unfilled]
+        return [each for each in self.holdings if not each.awaits_split_state]
 
 
 def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
@@ -128,7 +128,7 @@ def _query(endpoints: Sequence[str]) -> Procedure[dict[str, list[Outcome]]]:
 
 def _node_of(endpoint: str, outcomes: list[Outcome]) -> Node:
     map_reply, status, inventory = outcomes
-    holdings = None if isinstance(inventory, Unimplemented) else expect(inventory, RescueReply).holdings
+    holdings = None if isinstance(inventory, Unimplemented) else expect(inventory, RecoveryReply).holdings
     reply = expect(status, StatusReply)
     leads = frozenset(each.shard for each in reply.shards if each.role == "leader")
     return Node(reply.host, endpoint, expect(map_reply, MapReply), holdings, leads)
@@ -145,13 +145,13 @@ def fetch_snapshot(
     shard: ShardId,
     index_min: Index,
     take: Callable[[int, bytes], Procedure[None]],
-    check: Callable[[RescueReply], None] = lambda first: None,
-) -> Procedure[RescueReply]:
+    check: Callable[[RecoveryReply], None] = lambda first: None,
+) -> Procedure[RecoveryReply]:
     """Download a snapshot at ``index_min`` or later, and pass each chunk and its number to ``take``.
 
     Returns the first reply, which has the snapshot's index and term. ``check`` may reject it before the download.
     """
-    first = yield from ask(endpoint, FetchRequest(0, shard, 0, index_min, knows_transactions=True), RescueReply)
+    first = yield from ask(endpoint, FetchRequest(0, shard, 0, index_min, knows_transactions=True), RecoveryReply)
     check(first)
     yield from take(0, first.data)
     in_flight: deque[Send] = deque()
@@ -160,5 +160,5 @@ def fetch_snapshot(
             in_flight.append(Send(endpoint, FetchRequest(0, shard, number + len(in_flight))))
             yield in_flight[-1]
         (outcome,) = yield Receive([in_flight.popleft()])
-        yield from take(number, expect(outcome, RescueReply).data)
+        yield from take(number, expect(outcome, RecoveryReply).data)
     return first

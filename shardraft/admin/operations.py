@@ -21,21 +21,21 @@ from shardraft.errors import (
 )
 from shardraft.placement.state import ClusterState, state_of
 from shardraft.requests import (
+    AddressReply,
+    AddressRequest,
     ChangeMembersReply,
     ChangeMembersRequest,
     ClientReply,
     ClientRequest,
+    CompactReply,
+    CompactRequest,
     HoldLevelRequest,
     MapReply,
     MapRequest,
-    PlaceReply,
-    PlaceRequest,
-    SnapshotReply,
-    SnapshotRequest,
     TransferReply,
     TransferRequest,
 )
-from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_of, map_to_tell
+from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_of, map_to_tell
 from shardraft.shards.marks import MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, ShardId
@@ -55,20 +55,20 @@ def change_members(shard: ShardId, add: HostId, remove: HostId) -> Procedure[Cha
     return expect(reply, ChangeMembersReply)
 
 
-def compact(shard: ShardId, host: HostId) -> Procedure[SnapshotReply]:
+def compact(shard: ShardId, host: HostId) -> Procedure[CompactReply]:
     deadline_us = yield from new_deadline()
     found = (yield from known_map(deadline_us)).host_by_id(host)
     if found is None:
         raise _unknown_host(host)
-    reply = yield from _retry([found.endpoint], SnapshotRequest(0, shard, ATTEMPT_MS), deadline_us, {})
-    return expect(reply, SnapshotReply)
+    reply = yield from _retry([found.endpoint], CompactRequest(0, shard, ATTEMPT_MS), deadline_us, {})
+    return expect(reply, CompactReply)
 
 
 def set_address(host: HostId, address: str) -> Procedure[dict[str, ShardraftError]]:
     """An empty address removes the host from the shard map. Returns the endpoints that could not be told."""
     deadline_us = yield from new_deadline()
     shard_map = yield from known_map(deadline_us)
-    request = PlaceRequest(0, host, address)
+    request = AddressRequest(0, host, address)
     missed: dict[str, ShardraftError] = {}
     for endpoint in [each.endpoint for each in shard_map.hosts if address or each.host != host]:
         while isinstance(outcome := (yield from _attempt(endpoint, request, deadline_us)), Overloaded):
@@ -76,7 +76,7 @@ def set_address(host: HostId, address: str) -> Procedure[dict[str, ShardraftErro
         if isinstance(outcome, Unavailable | DeadlineExceeded):
             missed[endpoint] = outcome
         else:
-            expect(outcome, PlaceReply)
+            expect(outcome, AddressReply)
     return missed
 
 
@@ -93,15 +93,15 @@ def hold_level(level: int) -> Procedure[dict[str, ShardraftError]]:
     return missed
 
 
-def host_reports() -> Procedure[tuple[SurveyReply, ...]]:
+def host_reports() -> Procedure[tuple[HostReport, ...]]:
     """The reports of all reachable voter hosts, including hosts that only the other reports mention."""
     deadline_us = yield from new_deadline()
     maps = [(yield from known_map(deadline_us))]
     outcomes: dict[str, Outcome] = {}
     while endpoints := sorted({host.endpoint for each in maps for host in each.hosts} - outcomes.keys()):
-        outcomes.update(zip(endpoints, (yield from ask_all(endpoints, SurveyRequest(0), deadline_us)), strict=True))
-        maps = [each.shard_map for each in outcomes.values() if isinstance(each, SurveyReply)]
-    replies = {each.host: each for each in outcomes.values() if isinstance(each, SurveyReply)}
+        outcomes.update(zip(endpoints, (yield from ask_all(endpoints, HostReportRequest(0), deadline_us)), strict=True))
+        maps = [each.shard_map for each in outcomes.values() if isinstance(each, HostReport)]
+    replies = {each.host: each for each in outcomes.values() if isinstance(each, HostReport)}
     if not replies:
         raise _most_informative(list(outcomes.values()))
     return tuple(replies[host] for host in sorted(replies))
@@ -119,10 +119,10 @@ def set_mark(
     if kind in (MarkKind.DRAIN, MarkKind.AWAY) and shard_map.host_by_id(host) is None:
         raise _unknown_host(host)
     reachable = {reply.host for reply in replies}
-    request = TellMapRequest(0, map_to_tell(replies, (kind, host, value)))
+    request = PushMapRequest(0, map_to_tell(replies, (kind, host, value)))
     endpoints = [each.endpoint for each in shard_map.hosts if each.host in reachable]
     outcomes = yield from ask_all(endpoints, request, deadline_us, changes=True)
-    if not any(isinstance(outcome, PlaceReply) for outcome in outcomes):
+    if not any(isinstance(outcome, AddressReply) for outcome in outcomes):
         raise _most_informative(outcomes)
 
 

@@ -24,14 +24,14 @@ from shardraft.admin.procedure import (
 from shardraft.admin.recover_splits import POLL_US, final_inventory, recovered_map, settled_inventory, tell_ranges
 from shardraft.config import CLIENT_TIMEOUT_MS_MAX
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable, Unimplemented
-from shardraft.requests import PlaceReply, PlaceRequest
-from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest
+from shardraft.requests import AddressReply, AddressRequest
+from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest
 from shardraft.requests.recovery import (
     FenceRequest,
     ForceRecoverRequest,
-    Holding,
+    RecoveryReply,
     ReplayRequest,
-    RescueReply,
+    ReplicaInfo,
     StageRequest,
 )
 from shardraft.shards.founding import may_match
@@ -57,7 +57,7 @@ class SavedBackup(Protocol):
     def founding_id(self) -> bytes: ...
 
     @property
-    def holdings(self) -> Sequence[Holding]: ...
+    def holdings(self) -> Sequence[ReplicaInfo]: ...
 
     def read_shard(self, shard: ShardId) -> Iterator[bytes]: ...
 
@@ -71,7 +71,7 @@ class ShardRecovery:
     """
 
     host: HostId
-    source: Holding | None
+    source: ReplicaInfo | None
     source_name: str
     request: ForceRecoverRequest
     is_done: bool = False
@@ -145,7 +145,7 @@ def recover(
     if not plan.healthy_shards:
         for host in lost:
             # Errors are ignored: a host that is still catching up refuses, and "member remove" can finish the job.
-            yield from ask_all(_host_endpoints(after), PlaceRequest(0, host, ""))
+            yield from ask_all(_host_endpoints(after), AddressRequest(0, host, ""))
     return attrs.evolve(plan, shards=tuple(results))
 
 
@@ -180,8 +180,8 @@ def _retry_window_ms(found: Inventory, lost: Sequence[HostId]) -> Procedure[int]
     if not any(each.transaction_index for each in found.holdings):
         return 0
     silent_ms = [CLIENT_TIMEOUT_MS_MAX]
-    for reply in (yield from ask_all(_host_endpoints(found), SurveyRequest(0))):
-        if not isinstance(reply, SurveyReply):
+    for reply in (yield from ask_all(_host_endpoints(found), HostReportRequest(0))):
+        if not isinstance(reply, HostReport):
             return CLIENT_TIMEOUT_MS_MAX
         silent_ms += [reply.uptime_ms, *[each.silent_ms for each in reply.heard if each.host in lost]]
     return CLIENT_TIMEOUT_MS_MAX - min(silent_ms)
@@ -191,7 +191,7 @@ def _fence(found: Inventory, lost: Sequence[HostId]) -> Procedure[None]:
     """Fencing cannot be undone, so first make sure that no survivor is still connected to a lost host."""
     for is_trial in (True, False):
         for outcome in (yield from ask_all(_host_endpoints(found), FenceRequest(0, tuple(lost), is_trial))):
-            expect(outcome, RescueReply)
+            expect(outcome, RecoveryReply)
 
 
 def _mark_lost(found: Inventory, lost: Sequence[HostId]) -> Procedure[bool]:
@@ -202,9 +202,9 @@ def _mark_lost(found: Inventory, lost: Sequence[HostId]) -> Procedure[bool]:
     outcomes = []
     for node in nodes:
         # Each host gets its own map back. A newer one could make it delete a replica that recovery needs.
-        request = TellMapRequest(0, attrs.evolve(node.map_reply.shard_map, marks=marks))
+        request = PushMapRequest(0, attrs.evolve(node.map_reply.shard_map, marks=marks))
         outcomes += yield from ask_all([node.endpoint], request)
-    return any(isinstance(outcome, PlaceReply) for outcome in outcomes)
+    return any(isinstance(outcome, AddressReply) for outcome in outcomes)
 
 
 def _recover_shards(
@@ -238,7 +238,7 @@ def _recover_shard(
     shard = request.staged_shard or step.shard
 
     def upload(number: int, chunk: bytes) -> Procedure[None]:
-        yield from ask(target, StageRequest(0, shard, number, chunk), RescueReply)
+        yield from ask(target, StageRequest(0, shard, number, chunk), RecoveryReply)
         yield from report(on_progress, size_bytes=len(chunk))
 
     if source is not None and source.host == NO_HOST:
@@ -256,13 +256,13 @@ def _recover_shard(
             index = yield from _replay(endpoint, shard, step.shard)
         snapshot = yield from fetch_snapshot(endpoint, shard, index, upload)
         request = attrs.evolve(request, staged_index=snapshot.index, staged_term=snapshot.term)
-    yield from ask(target, request, RescueReply)
+    yield from ask(target, request, RecoveryReply)
 
 
 def _replay(endpoint: str, ancestor: ShardId, child: ShardId) -> Procedure[Index]:
     """Without a leader, a voter never applies the end of its log, which may have acknowledged writes for ``child``."""
     deadline_us = yield from new_deadline()
-    while not (index := (yield from ask(endpoint, ReplayRequest(0, ancestor, child), RescueReply)).index):
+    while not (index := (yield from ask(endpoint, ReplayRequest(0, ancestor, child), RecoveryReply)).index):
         if (yield from now()) >= deadline_us:
             raise Unavailable(f"the host at {endpoint} is still applying shard {ancestor}: run the command again")
         yield Sleep(POLL_US)
@@ -293,7 +293,7 @@ def _map_for(found: Inventory, backup: SavedBackup | None) -> ShardMap:
     return recovered_map(found, None if backup is None else backup.shard_map, _holdings_of(found, backup))
 
 
-def _holdings_of(found: Inventory, backup: SavedBackup | None) -> list[Holding]:
+def _holdings_of(found: Inventory, backup: SavedBackup | None) -> list[ReplicaInfo]:
     if backup is None:
         return found.holdings
     if backup.shard_map.cluster_id != found.shard_map.cluster_id:
@@ -304,7 +304,7 @@ def _holdings_of(found: Inventory, backup: SavedBackup | None) -> list[Holding]:
     return [*found.holdings, *(backup.holdings if is_same else ())]
 
 
-def _ancestor_of(shard: Shard, shard_map: ShardMap, holdings: Sequence[Holding]) -> Holding | None:
+def _ancestor_of(shard: Shard, shard_map: ShardMap, holdings: Sequence[ReplicaInfo]) -> ReplicaInfo | None:
     """The newest replica from before the split that made ``shard``; None if the shard itself has data left."""
     for candidate in [shard.shard, *shard_map.ancestors_of(shard.shard)]:
         held = [each for each in holdings if each.shard == candidate and each.last_index]
@@ -314,13 +314,13 @@ def _ancestor_of(shard: Shard, shard_map: ShardMap, holdings: Sequence[Holding])
     return None
 
 
-def can_elect(holdings: Sequence[Holding]) -> bool:
+def can_elect(holdings: Sequence[ReplicaInfo]) -> bool:
     """Whether these replicas of a shard can elect a leader without any others."""
     lineage = max([each.lineage for each in holdings if each.replica], default=0)
     return any(each.may_stand and each.lineage == lineage and _wins(each, holdings) for each in holdings)
 
 
-def _wins(candidate: Holding, holdings: Sequence[Holding]) -> bool:
+def _wins(candidate: ReplicaInfo, holdings: Sequence[ReplicaInfo]) -> bool:
     membership = candidate.membership
     backers = [
         each.replica
@@ -331,13 +331,13 @@ def _wins(candidate: Holding, holdings: Sequence[Holding]) -> bool:
     return all(2 * len(set(half) & set(backers)) > len(half) for half in halves)
 
 
-def _preference(holding: Holding) -> tuple[tuple[int, int, int], bool, bool, int]:
+def _preference(holding: ReplicaInfo) -> tuple[tuple[int, int, int], bool, bool, int]:
     """The newest data wins. Among equals, prefer a voter, which needs no snapshot transfer."""
     return holding.rank, holding.replica != NO_REPLICA, holding.host != NO_HOST, -holding.host
 
 
 def _plan_shard(
-    shard: ShardId, held: list[Holding], ancestor: Holding | None, found: Inventory, wall_us: int
+    shard: ShardId, held: list[ReplicaInfo], ancestor: ReplicaInfo | None, found: Inventory, wall_us: int
 ) -> ShardRecovery:
     ranked = sorted(held, key=_preference, reverse=True)
     voters = [each for each in ranked if each.replica]

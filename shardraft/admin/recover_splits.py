@@ -17,9 +17,9 @@ from shardraft.admin.operations import ATTEMPT_MS, ask_leader
 from shardraft.admin.procedure import Procedure, Sleep, ask, ask_all, new_deadline, now
 from shardraft.errors import Conflict, Unavailable
 from shardraft.placement.splits import finishing_request
-from shardraft.requests import PlaceReply
-from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, latest_intent
-from shardraft.requests.recovery import Holding
+from shardraft.requests import AddressReply
+from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, latest_intent
+from shardraft.requests.recovery import ReplicaInfo
 from shardraft.shards.lineage import SMALL_GAP
 from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import SPLITS_LEVEL, Split
@@ -49,10 +49,10 @@ def final_inventory(before: Inventory, serving: Sequence[ShardId]) -> Procedure[
     A host forgets the hold when it restarts. So a recorded split of a ``serving`` shard is ended first: carried out
     after the inventory, it would give keys to a shard that the new map does not have.
     """
-    replies: list[SurveyReply] = []
+    replies: list[HostReport] = []
     if before.shard_map.may_split:
-        outcomes = yield from ask_all([before.nodes[host].endpoint for host in before.hosts], SurveyRequest(0))
-        replies = [each for each in outcomes if isinstance(each, SurveyReply)]
+        outcomes = yield from ask_all([before.nodes[host].endpoint for host in before.hosts], HostReportRequest(0))
+        replies = [each for each in outcomes if isinstance(each, HostReport)]
     request = finishing_request(replies, ATTEMPT_MS)
     if request is not None and request.shard in serving:
         with suppress(Conflict):  # The expected outcome: the hold makes the leader cancel the split.
@@ -63,14 +63,14 @@ def final_inventory(before: Inventory, serving: Sequence[ShardId]) -> Procedure[
     return attrs.evolve(found, used_epoch=max(epochs, default=0))
 
 
-def _is_splitting(holding: Holding, shard_map: ShardMap, serving: Sequence[ShardId]) -> bool:
+def _is_splitting(holding: ReplicaInfo, shard_map: ShardMap, serving: Sequence[ShardId]) -> bool:
     if holding.split_index:
         return holding.split_index <= holding.commit_index or holding.shard in serving
     # The map was read before the holdings. Only a learner can be left with a shard whose split was undone.
     return bool(holding.replica) and shard_map.shard_by_id(holding.shard) is None
 
 
-def recovered_map(found: Inventory, backup_map: ShardMap | None, holdings: Sequence[Holding]) -> ShardMap:
+def recovered_map(found: Inventory, backup_map: ShardMap | None, holdings: Sequence[ReplicaInfo]) -> ShardMap:
     """The newest ranges, at an epoch above all that the lost hosts may have told routers and learners."""
     known = found.shard_map
     newest = known if backup_map is None or backup_map.epoch <= known.epoch else backup_map
@@ -93,5 +93,5 @@ def tell_ranges(found: Inventory, shard_map: ShardMap) -> Procedure[None]:
         node = found.nodes[host]
         own = node.map_reply.shard_map
         if own.epoch < shard_map.epoch:
-            request = TellMapRequest(0, own.with_splits(shard_map.splits, shard_map.epoch))
-            yield from ask(node.endpoint, request, PlaceReply)
+            request = PushMapRequest(0, own.with_splits(shard_map.splits, shard_map.epoch))
+            yield from ask(node.endpoint, request, AddressReply)

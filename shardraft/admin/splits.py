@@ -24,7 +24,7 @@ from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, Unavai
 from shardraft.placement.splits import finishing_request, starting_request, unfinished_split
 from shardraft.reporting import shown
 from shardraft.requests import StatusReply, StatusRequest
-from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_of, map_to_tell
+from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_of, map_to_tell
 from shardraft.requests.splits import MeasureReply, MeasureRequest, SplitRequest
 from shardraft.shards.keyspace import SLOT_BYTES, Partitioning
 from shardraft.shards.marks import MarkKind
@@ -197,12 +197,12 @@ def _middle_of(shard_map: ShardMap, shard: ShardId, on_progress: OnProgress) -> 
             return expect(reply, MeasureReply).boundary
 
 
-def _is_led(replies: Sequence[SurveyReply], shard: ShardId) -> bool:
+def _is_led(replies: Sequence[HostReport], shard: ShardId) -> bool:
     return any(each.shard == shard and each.leads for reply in replies for each in reply.replicas)
 
 
 def _try_to_split(
-    replies: Sequence[SurveyReply], shard: ShardId, boundary: bytes, deadline_us: int, on_progress: OnProgress
+    replies: Sequence[HostReport], shard: ShardId, boundary: bytes, deadline_us: int, on_progress: OnProgress
 ) -> Procedure[None]:
     """Record the split and finish it. Until the deadline, an obstacle such as a backup or a transaction is no error."""
     shard_map, request = map_of(replies), starting_request(replies, shard, boundary, ATTEMPT_MS)
@@ -224,7 +224,7 @@ def _try_to_split(
         yield Sleep(_RETRY_CANCELLED_US)
 
 
-def _finish_pending(replies: Sequence[SurveyReply], request: SplitRequest, on_progress: OnProgress) -> Procedure[None]:
+def _finish_pending(replies: Sequence[HostReport], request: SplitRequest, on_progress: OnProgress) -> Procedure[None]:
     yield from report(on_progress, f"finishing an earlier split of shard {request.shard}")
     try:
         yield from _finish(replies, request)
@@ -232,7 +232,7 @@ def _finish_pending(replies: Sequence[SurveyReply], request: SplitRequest, on_pr
         yield from report(on_progress, f"the earlier split was cancelled: {error}")
 
 
-def _finish(replies: Sequence[SurveyReply], request: SplitRequest) -> Procedure[None]:
+def _finish(replies: Sequence[HostReport], request: SplitRequest) -> Procedure[None]:
     """Have the parent carry out a recorded split. Raises ``Conflict`` if it cancels the split instead."""
     shard_map = map_to_tell(replies)
     try:
@@ -248,18 +248,18 @@ def _finish(replies: Sequence[SurveyReply], request: SplitRequest) -> Procedure[
     yield from _tell_hosts(replies, shard_map.with_splits(decode_splits(request.intent)))
 
 
-def _reachable(replies: Sequence[SurveyReply]) -> list[str]:
+def _reachable(replies: Sequence[HostReport]) -> list[str]:
     answered = {reply.host for reply in replies}
     return [each.endpoint for each in map_of(replies).hosts if each.host in answered]
 
 
-def _tell_hosts(replies: Sequence[SurveyReply], shard_map: ShardMap) -> Procedure[None]:
+def _tell_hosts(replies: Sequence[HostReport], shard_map: ShardMap) -> Procedure[None]:
     """Errors are ignored, because the coordinator updates any host that is missed."""
     deadline_us = yield from new_deadline()
-    yield from ask_all(_reachable(replies), TellMapRequest(0, shard_map), deadline_us)
+    yield from ask_all(_reachable(replies), PushMapRequest(0, shard_map), deadline_us)
 
 
-def _await_leader(replies: Sequence[SurveyReply], shard: ShardId, on_progress: OnProgress) -> Procedure[None]:
+def _await_leader(replies: Sequence[HostReport], shard: ShardId, on_progress: OnProgress) -> Procedure[None]:
     """The split is final by now, so a missing leader is reported but is not an error."""
     deadline_us = yield from new_deadline()
     endpoints = _reachable(replies)
@@ -268,8 +268,8 @@ def _await_leader(replies: Sequence[SurveyReply], shard: ShardId, on_progress: O
             yield from report(on_progress, f"shard {shard} has no leader yet (see shardraft health)")
             return
         yield Sleep(_POLL_US)
-        outcomes = yield from ask_all(endpoints, SurveyRequest(0), deadline_us)
-        replies = [each for each in outcomes if isinstance(each, SurveyReply)]
+        outcomes = yield from ask_all(endpoints, HostReportRequest(0), deadline_us)
+        replies = [each for each in outcomes if isinstance(each, HostReport)]
 
 
 def _result(shard_map: ShardMap, done: Split, *, already_done: bool = False) -> ShardSplit:

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final, TextIO
 
-from shardraft.bulk.records import RECORD_CHARACTERS_MAX, UNDECODABLE, Remarks, UnreadableSource
+from shardraft.bulk.records import RECORD_CHARACTERS_MAX, UNDECODABLE, ImportWarnings, UnreadableSource
 
 DAMAGE: Final = (EOFError, zlib.error, gzip.BadGzipFile)
 """What reading a compressed file raises where it is broken or cut short."""
@@ -68,7 +68,9 @@ class _Rewound(io.RawIOBase):
         return len(data)
 
 
-def open_text(file: io.BufferedIOBase, encoding: str | None, remarks: Remarks | None = None) -> tuple[TextIO, str]:
+def open_text(
+    file: io.BufferedIOBase, encoding: str | None, remarks: ImportWarnings | None = None
+) -> tuple[TextIO, str]:
     """The text of ``file``, with ``UNDECODABLE`` for bytes that are none, and what it was taken for."""
     place = file.tell() if file.seekable() else None
     data, start, packing = _unpacked(file)
@@ -77,7 +79,7 @@ def open_text(file: io.BufferedIOBase, encoding: str | None, remarks: Remarks | 
     marked = next((name for mark, name in _MARKS if start.startswith(mark)), None)
     encoding = marked or encoding or _BY_ZEROS.get(tuple(index for index, byte in enumerate(start) if not byte))
     if encoding is None and place is not None:
-        if _is_western(iter(partial(data.readline, RECORD_CHARACTERS_MAX), b""), remarks or Remarks()):
+        if _is_western(iter(partial(data.readline, RECORD_CHARACTERS_MAX), b""), remarks or ImportWarnings()):
             encoding = "Windows-1252"
         file.seek(place)
         data, _, _ = _unpacked(file)
@@ -94,7 +96,7 @@ def _unpacked(file: io.BufferedIOBase) -> tuple[io.BufferedReader[_Rewound], byt
     return io.BufferedReader(_Rewound(start, file)), start, packing
 
 
-def _is_western(lines: Iterable[bytes], remarks: Remarks) -> bool:
+def _is_western(lines: Iterable[bytes], remarks: ImportWarnings) -> bool:
     """Whether the text is plausible as Windows-1252. That is never certain, so ``remarks`` gets samples to check."""
     is_ambiguous = is_settled = False
     samples: list[bytes] = []

@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
-from shardraft.bulk.records import Record, Remarks
+from shardraft.bulk.records import ImportWarnings, Record
 from shardraft.errors import InvalidArgument, TooLarge
 
 FILE_BYTES_MAX: Final = 16 << 20
@@ -26,7 +26,7 @@ def is_excluded(path: str, patterns: Sequence[str]) -> bool:
     return any(fnmatchcase(part, pattern) for pattern in plain for part in parts)
 
 
-def files_below(directory: Path, excluded: Sequence[str], remarks: Remarks) -> Iterator[Path]:
+def files_below(directory: Path, excluded: Sequence[str], remarks: ImportWarnings) -> Iterator[Path]:
     """Every regular file below ``directory``. ``OSError`` when a directory in it cannot be listed: an import that
     leaves out what it could not see would look complete."""
     waiting = [""]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import trio
 
 from shardraft.bulk.directories import EXCLUDED, is_excluded
-from shardraft.bulk.records import BadRecord, Record, Remarks, UnreadableSource, fields_of
+from shardraft.bulk.records import BadRecord, ImportWarnings, Record, UnreadableSource, fields_of
 from shardraft.errors import Conflict, InvalidArgument, PartialWrite, ShardraftError
 from shardraft.reporting import EXIT_UNKNOWN, exit_code_of, line_of
 from shardraft_router.core.limits import RouterLimits, check_puts, ttl_ms_of
@@ -183,7 +183,7 @@ def prepared(
     prefix: bytes,
     excluded: Sequence[str],
     ttl_seconds: float | None,
-    remarks: Remarks,
+    remarks: ImportWarnings,
 ) -> Iterator[Record | BadRecord]:
     """The records as the command line wants them stored."""
     seen: set[int] = set()

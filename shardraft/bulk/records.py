@@ -54,7 +54,7 @@ def too_long(line: int) -> UnreadableSource:
     return UnreadableSource(f"line {line}: longer than the limit of {RECORD_CHARACTERS_MAX} characters")
 
 
-class Remarks:
+class ImportWarnings:
     """What a person should know of an import or export although nothing failed: counted by kind, and named."""
 
     def __init__(self) -> None:
@@ -116,7 +116,7 @@ class FileReading:
     encoding: str | None = None
     quoting: str | None = None
     taken_for: str = ""
-    remarks: Remarks = attrs.field(factory=Remarks)
+    remarks: ImportWarnings = attrs.field(factory=ImportWarnings)
     format: str | None = None
     """``--format``: "records", "object" or "env"."""
     values: str | None = None

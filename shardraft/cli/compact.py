@@ -74,7 +74,7 @@ async def _compact(router: Router, replica: _Replica, report: Report) -> None:
     what = f"shard {replica.shard} on host {replica.host}"
     report.say(f"{what}: flushing")
     try:
-        reply = await router.admin.snapshot(replica.shard, replica.host)
+        reply = await router.admin.compact(replica.shard, replica.host)
     except ShardraftError as error:
         report.failed(what, {"shard": replica.shard, "host": replica.host}, error)
         return

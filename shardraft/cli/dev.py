@@ -26,10 +26,10 @@ from shardraft.local.layout import (
     DEFAULT_LEARNERS,
     LOOPBACK,
     Layout,
-    Place,
-    Wish,
+    LayoutOptions,
+    LocalNode,
     all_work,
-    check_wish,
+    check_layout_options,
     parts_of,
     remove,
     settle,
@@ -57,7 +57,7 @@ class DevOptions:
     """What ``shardraft dev`` was asked for."""
 
     data_dir: Path
-    wish: Wish
+    wish: LayoutOptions
     ready_file: Path | None
     restart: bool
     log_level: str
@@ -139,7 +139,7 @@ def dev_command(
     data_dir = data_dir or default_data_dir()
     if data_dir is None:
         raise click.UsageError("this user has no home directory to keep a cluster in: name another with --data-dir")
-    wish = Wish(hosts, shards, learners, port, partitioning)
+    wish = LayoutOptions(hosts, shards, learners, port, partitioning)
     options = DevOptions(data_dir.absolute(), wish, restart=not no_restart, serves_http=not no_http, **given)
     if no_http and options.http is not None:
         raise click.UsageError("give either --http or --no-http")
@@ -150,7 +150,7 @@ def dev_command(
     return trio.run(_dev, options)
 
 
-def command_of(place: Place, layout: Layout, options: DevOptions) -> ChildCommand:
+def command_of(place: LocalNode, layout: Layout, options: DevOptions) -> ChildCommand:
     """The command line that runs one process of the cluster."""
     command = [*layout.command_of(place, options.data_dir), *options.tls_arguments(place.name)]
     command += ["--log-level", options.log_level, "--log-format", options.log_format]
@@ -172,7 +172,7 @@ async def _dev(options: DevOptions) -> int:
         with _http_listener(options) or nullcontext() as listener:
             # A layout without any host's data is what a start left that was cut short.
             if data_dir / "cluster.json" in found and (options.fresh or not any(data_dir.glob("host-*"))):
-                check_wish(options.wish)
+                check_layout_options(options.wish)
                 remove(found)
                 found.clear()
             dev = Dev(options, settle(data_dir, options.wish), lock, listener)
@@ -242,13 +242,13 @@ class Dev:
         self.admin: Certificates = options.certificates_of("admin") if options.tls else False
         arguments = ["--endpoint", self.endpoints, *options.tls_arguments("gateway")]
         if options.http_tunnel:
-            arguments += ["--http-tunnel", *(f"--http-tunnel-allow={place.endpoint}" for place in layout.places)]
+            arguments += ["--http-tunnel", *(f"--http-tunnel-allow={place.endpoint}" for place in layout.nodes)]
         self.gateway = None if listener is None else GatewayProcess(listener, arguments, say)
         self.ready = False
         self.exit_code = 0
         self.finished = trio.Event()
         self.supervisor = Supervisor(
-            [command_of(place, layout, options) for place in layout.places],
+            [command_of(place, layout, options) for place in layout.nodes],
             lock=lock,
             restart=options.restart,
             say=say,
@@ -327,7 +327,7 @@ class Dev:
 
     def announce(self, seconds: float) -> None:
         """Print where everything listens and what to do next."""
-        for place in self.layout.places:
+        for place in self.layout.nodes:
             role = f"tier {place.tier} below {place.parent}" if place.tier else "voter"
             pid = self.supervisor.children[place.name].pid
             say(f"  {place.name:<12} {place.endpoint!s:<18} pid {pid:<8} {role}")

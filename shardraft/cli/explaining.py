@@ -22,8 +22,8 @@ PATIENCE_SECONDS: Final = 0.1
 """A command that takes longer is explained."""
 TIMEOUT_SECONDS_MIN: Final = 0.9
 """One that may not take longer than this says itself why it failed."""
-LOOK_SECONDS_MAX: Final = 0.5
-SECOND_LOOK_SECONDS_MAX: Final = 4.0
+POLL_SECONDS_MAX: Final = 0.5
+SECOND_POLL_SECONDS_MAX: Final = 4.0
 """Hosts that are late may only be busy, or behind a distant proxy: they get this long before they are blamed."""
 
 Answers: TypeAlias = Sequence["StatusReply | HostUnreachable"]
@@ -35,10 +35,10 @@ async def explain_waiting(router: Router, timeout_seconds: float) -> None:
         return
     await trio.sleep(PATIENCE_SECONDS)
     try:
-        answers = await router.status(timeout_seconds=LOOK_SECONDS_MAX)
+        answers = await router.status(timeout_seconds=POLL_SECONDS_MAX)
         errors = [answer.error for answer in answers if not isinstance(answer, StatusReply)]
         if any(isinstance(error, DeadlineExceeded) for error in errors):
-            answers = await router.status(timeout_seconds=SECOND_LOOK_SECONDS_MAX)
+            answers = await router.status(timeout_seconds=SECOND_POLL_SECONDS_MAX)
     except ShardraftError:
         return
     missing = what_is_missing(answers)

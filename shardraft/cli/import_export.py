@@ -22,8 +22,8 @@ from shardraft.bulk.records import (
     NAMED_MAX,
     BadRecord,
     FileReading,
+    ImportWarnings,
     Record,
-    Remarks,
     UnreadableSource,
     field_roles,
     record_line,
@@ -213,7 +213,7 @@ def _report_work(task: Import, seconds: float | None) -> None:
         print_done(f"written {amount}, in {seconds:.1f} s ({megabytes / seconds:.1f} MB/s)")
 
 
-def _report_remarks(remarks: Remarks) -> None:
+def _report_remarks(remarks: ImportWarnings) -> None:
     for line in remarks.lines():
         print(line, file=sys.stderr)
 
@@ -254,7 +254,7 @@ def export_command(
     the --prefix.
     """
     start = bytes_of(prefix, is_base64=False)
-    remarks = Remarks()
+    remarks = ImportWarnings()
 
     async def export(router: Router, sink: Sink) -> tuple[int, int]:
         from shardraft_router import Linearizable, Stale
@@ -297,7 +297,7 @@ def _into_lines(file: str) -> Iterator[Sink]:
 
 
 @contextmanager
-def _into_directory(path: Path, prefix: bytes, remarks: Remarks) -> Iterator[Sink]:
+def _into_directory(path: Path, prefix: bytes, remarks: ImportWarnings) -> Iterator[Sink]:
     if path.exists() and any(path.iterdir()):
         raise click.UsageError(f"{path} is not empty, and an export overwrites nothing: name a new directory")
     # A prefix that ends inside a word is taken off only up to its last slash: "rep" must not make "ort" of "report".

@@ -23,9 +23,9 @@ from shardraft.cli.common import (
 from shardraft.cli.terminal import progress
 from shardraft.config import Limits
 from shardraft.errors import StorageError
-from shardraft.local.layout import Wish, settle
+from shardraft.local.layout import LayoutOptions, settle
 from shardraft.server.config_file import read_config
-from shardraft.shards.shard_map import HostPlace
+from shardraft.shards.shard_map import HostAddress
 from shardraft.storage.restore import Restore, check_vacant, discard, finish
 from shardraft.types import Endpoint, HostId
 
@@ -85,9 +85,9 @@ def restore_command(path: Path, data_dir: Path, config_path: Path | None, as_jso
     backup = checked_backup(path)
     if is_local:
         partitioning = backup.shard_map.partitioning.name.lower()
-        layout = settle(data_dir, Wish(wanted["hosts"], len(backup.shards), partitioning=partitioning))
+        layout = settle(data_dir, LayoutOptions(wanted["hosts"], len(backup.shards), partitioning=partitioning))
         peers = [(place.host, place.endpoint) for place in layout.hosts]
-    places = [HostPlace(number, str(endpoint)) for number, endpoint in sorted(peers)] or list(backup.shard_map.hosts)
+    places = [HostAddress(number, str(endpoint)) for number, endpoint in sorted(peers)] or list(backup.shard_map.hosts)
     ids = [place.host for place in places]
     if host is not None and host not in ids:
         raise click.UsageError(

@@ -69,7 +69,7 @@ async def measure_load(router: Router) -> tuple[ClusterState, dict[ShardId, int]
     """The cluster, and the writes per second of each shard."""
     import trio
 
-    await router.admin.places()  # Connecting is not part of the time.
+    await router.admin.addresses()  # Connecting is not part of the time.
     began = time.monotonic()
     before = {shard.shard: shard.revision for shard in (state_of(await router.admin.survey())).shards if shard.leader}
     await trio.sleep(_SAMPLE_SECONDS)

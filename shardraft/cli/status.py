@@ -135,7 +135,7 @@ def _print_tables(view: ClusterView) -> None:
     console.print(f"{level_in_words(view.level)}\n", highlight=False, soft_wrap=True)
     for host in view.hosts:
         if host.room.reason:
-            console.print(f"{room_in_words(host)}\n", highlight=False, markup=False, soft_wrap=True)
+            console.print(f"{describe_disk_status(host)}\n", highlight=False, markup=False, soft_wrap=True)
     for reply in view.processes:
         if reply.readiness.reason:
             line = f"{'learner' if reply.tier else 'host'} {reply.host} is not ready: {reply.readiness.reason}\n"
@@ -184,7 +184,7 @@ def _print_tls(hosts: Sequence[dict[str, int]]) -> None:
             print(f"warning: renew the certificate of host {host['id']}; its log says why", file=sys.stderr)
 
 
-def room_in_words(host: StatusReply) -> str:
+def describe_disk_status(host: StatusReply) -> str:
     """Why a host has little room, and what comes of it."""
     refused = f"; it refuses {host.room.refused.name.lower()} where no other host can lead" if host.room.refused else ""
     return f"host {host.host} is low on disk space: {host.room.reason}{refused}"

@@ -31,7 +31,7 @@ TLS_SESSION: Final = "shardraft.tls"
 """Where the gateway's own server puts a connection's ``TlsSession`` in the scope."""
 
 
-class DoorPolicy:
+class AdmissionPolicy:
     """Keeps out the web pages of others, which reach even loopback through their visitors' browsers.
 
     A page gets at a server either by pointing its own name at the server's address, which shows in ``Host``, or by

@@ -10,7 +10,7 @@ import anyio
 from anyio.lowlevel import RunVar
 
 from shardraft.errors import ShardraftError, Unavailable
-from shardraft.gateway.admission import DoorPolicy
+from shardraft.gateway.admission import AdmissionPolicy
 from shardraft.gateway.exchange import Backend, CallerLeft, HttpRequest, HttpResponse, Problem, Receive, Scope, Send
 from shardraft.gateway.limits import GatewayLimits, Usage
 from shardraft.gateway.routes import Access, HttpRoute, find_route
@@ -56,7 +56,7 @@ class Gateway:
         self._endpoints = endpoints
         self._near = near
         self._timeout_seconds = timeout_seconds
-        self.policy = DoorPolicy(allowed_hosts, find_credentials(certificates, for_http=True), takes_plain)
+        self.policy = AdmissionPolicy(allowed_hosts, find_credentials(certificates, for_http=True), takes_plain)
         requires_tls = self.policy.credentials is not None and not takes_plain
         self.tunnel = Tunnel(tunnel_allow, self.limits, requires_tls=requires_tls) if tunnel else None
         if self.tunnel is not None and endpoints is not None:

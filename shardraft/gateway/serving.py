@@ -18,7 +18,7 @@ import uvicorn
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
 
 from shardraft.errors import ProtocolError
-from shardraft.gateway.admission import TLS_SESSION, DoorPolicy
+from shardraft.gateway.admission import TLS_SESSION, AdmissionPolicy
 from shardraft.gateway.app import Gateway
 from shardraft.gateway.exchange import Problem
 from shardraft.gateway.https import TlsTransport
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 STOP_SECONDS_MAX: Final = 3
 """Requests that are under way when the gateway is told to stop get this long."""
 _LINGER_SECONDS: Final = 1.0
-_TICKS_PER_LOOK: Final = 50
+_TICKS_PER_POLL: Final = 50
 """uvicorn ticks ten times a second; so often certificates are looked at."""
 _TICKS_PER_PING: Final = 150
 _ROOT: Final = re.compile(rb"(?:/[\w~-][\w.~-]*)+")
@@ -271,7 +271,7 @@ class BoundedProtocol(HttpToolsProtocol):
 class TlsProtocol(BoundedProtocol):
     """The same with TLS. A handshake counts as part of the first request's head, and so has its deadline."""
 
-    def __init__(self, policy: DoorPolicy, *bounds: Any, **uvicorns: Any) -> None:
+    def __init__(self, policy: AdmissionPolicy, *bounds: Any, **uvicorns: Any) -> None:
         super().__init__(*bounds, **uvicorns)
         self._policy = policy
 
@@ -338,7 +338,7 @@ class GatewayServer(uvicorn.Server):
 
     async def on_tick(self, counter: int) -> bool:
         credentials = self._gateway.policy.credentials
-        if credentials is not None and not counter % _TICKS_PER_LOOK:
+        if credentials is not None and not counter % _TICKS_PER_POLL:
             credentials.refresh()
             for connection in list(self.server_state.connections):
                 cast("TlsProtocol", connection).end_if_outdated()

@@ -13,7 +13,7 @@ from shardraft.gateway.limits import PIECE_BYTES
 from shardraft_router import Change, Watch
 
 _UNBUFFERED: Final = ((b"x-accel-buffering", b"no"),)
-_ROOM_POLL_SECONDS: Final = 0.25
+_CAPACITY_POLL_SECONDS: Final = 0.25
 
 
 async def watch_key(request: HttpRequest) -> None:
@@ -79,7 +79,7 @@ class _EventStream:
         change: Change | None = first
         events = b""
         while change is not None:
-            await self._wait_for_room(len(change.value or b""))
+            await self._wait_for_capacity(len(change.value or b""))
             self._token = change.token
             events += _event("delete" if change.value is None else "put", self._token, _fields(change))
             try:
@@ -89,12 +89,12 @@ class _EventStream:
         await self._request.write(events)
         self._request.hold(0)
 
-    async def _wait_for_room(self, size: int) -> None:
+    async def _wait_for_capacity(self, size: int) -> None:
         while True:
             try:
                 return self._request.hold(size)
             except Overloaded:
-                await anyio.sleep(_ROOM_POLL_SECONDS)
+                await anyio.sleep(_CAPACITY_POLL_SECONDS)
 
 
 def _fields(change: Change) -> dict[str, object]:

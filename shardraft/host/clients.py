@@ -9,11 +9,11 @@ import attrs
 
 from shardraft import __version__, build
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
-from shardraft.host.control.addresses import Places
+from shardraft.host.control.addresses import AddressBook
 from shardraft.host.control.administration import Administration
 from shardraft.host.control.levels import Levels
-from shardraft.host.control.reports import Surveys
-from shardraft.host.disk_space import RoomWatch
+from shardraft.host.control.reports import HostReporter
+from shardraft.host.disk_space import DiskSpaceMonitor
 from shardraft.host.events import RequestReceived
 from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
@@ -30,25 +30,25 @@ from shardraft.host.watches.polls import Polls
 from shardraft.kv.commands import TRANSACTIONS_LEVEL, TRANSACTIONS_NOT_IN_USE, Batch, level_of
 from shardraft.requests import (
     UNKNOWN_MEMBERSHIP,
+    AddressRequest,
     ChangeMembersRequest,
     ChangesRequest,
+    CompactRequest,
     Consistency,
     HoldLevelRequest,
     MapReply,
     MapRequest,
-    PlaceRequest,
     ReadRequest,
     ReserveRequest,
     ScanRequest,
     ShardStatus,
-    SnapshotRequest,
     StatusReply,
     StatusRequest,
     TransferRequest,
     WriteRequest,
 )
 from shardraft.requests.error_texts import LEVEL_NOT_IN_USE
-from shardraft.requests.placement import MoveRequest, SurveyRequest, TellMapRequest
+from shardraft.requests.placement import HostReportRequest, MoveRequest, PushMapRequest
 from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import HostId, ShardId
 
@@ -105,11 +105,11 @@ class Clients:
         polls: Polls,
         tree: Tree,
         administration: Administration,
-        places: Places,
+        places: AddressBook,
         lifecycle: ReplicaLifecycle,
         levels: Levels,
-        room: RoomWatch,
-        surveys: Surveys,
+        room: DiskSpaceMonitor,
+        surveys: HostReporter,
         readiness: ReadinessCheck,
         transactions: Transactions,
         reservations: Reservations,
@@ -146,12 +146,12 @@ class Clients:
             MapRequest: self._map,
             StatusRequest: self._status,
             TransferRequest: administration.transfer,
-            SnapshotRequest: administration.snapshot,
+            CompactRequest: administration.compact,
             ChangeMembersRequest: administration.change_members,
             MoveRequest: administration.change_members,
-            SurveyRequest: surveys.asked,
-            TellMapRequest: surveys.told,
-            PlaceRequest: places.asked,
+            HostReportRequest: surveys.asked,
+            PushMapRequest: surveys.told,
+            AddressRequest: places.asked,
             HoldLevelRequest: levels.asked,
         }
 
@@ -210,7 +210,7 @@ class Clients:
         """A shard of this host's map, or of a later one, is on other hosts. A new map would not help the client."""
         shard_map = self._places.shard_map
         if shard_map is not None and (shard_map.shard_by_id(shard) is not None or epoch > shard_map.epoch):
-            leader = self._places.whom_to_ask(shard, self._lifecycle.leader_hint(shard))
+            leader = self._places.redirect_target(shard, self._lifecycle.leader_hint(shard))
             return NotLeader("this host does not hold the shard", leader=leader, shard=shard)
         return WrongShard("this host does not hold the shard", epoch=shard_map.epoch if shard_map else 0, shard=shard)
 
@@ -272,7 +272,7 @@ class Clients:
             error = Unavailable("this learner has not received the shard map yet")
             self._pending.refuse(connection, request, error)
             return
-        learners = self._tree.learner_places()
+        learners = self._tree.learner_addresses()
         reply = MapReply(request.request_id, shard_map, learners, self._value_bytes_max, self._levels.in_use)
         self._outbox.reply(connection, reply)
 

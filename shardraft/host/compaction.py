@@ -13,16 +13,16 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from shardraft.config import Limits
-from shardraft.host.flushing import Flushing
+from shardraft.host.flushing import Flusher
 from shardraft.host.outbox import Outbox
 from shardraft.host.replica import Replica
-from shardraft.host.snapshots.service import Copying
-from shardraft.host.turn import CopyNote, Room
+from shardraft.host.snapshots.service import SnapshotService
+from shardraft.host.turn import DiskUsage, SnapshotLogEvent
 from shardraft.host.voter import Voter
 from shardraft.raft.log import RaftLog
 from shardraft.types import NO_REPLICA, Index, ReplicaId, ShardId, Term
 
-_LOOK_AGAIN_US: Final = 100_000
+_POLL_AGAIN_US: Final = 100_000
 """A log that is held is looked at again after this, or when state was flushed."""
 
 _SHARE_WORTH_A_CUT: Final = 16
@@ -38,21 +38,23 @@ Compact = Callable[[tuple[ShardId, Index, Term]], None]
 class Compaction:
     """Cuts the logs of one host. ``compact`` adds a cut to the forming log batch."""
 
-    def __init__(self, limits: Limits, flushing: Flushing, copying: Copying, compact: Compact, outbox: Outbox) -> None:
+    def __init__(
+        self, limits: Limits, flushing: Flusher, copying: SnapshotService, compact: Compact, outbox: Outbox
+    ) -> None:
         self._limits = limits
         self._flushing = flushing
-        self._copying = copying
+        self._snapshots = copying
         self._compact = compact
         self._outbox = outbox
         self._hold_us = limits.log_hold_ms_max * 1000
-        self._copied: dict[ShardId, set[ReplicaId]] = {}
+        self._snapshot_receivers: dict[ShardId, set[ReplicaId]] = {}
         self._logs_bytes_max = limits.host_log_bytes_max
         self.log_bytes_max = limits.log_bytes_max
         """What the log of each shard may hold at present."""
         self.room_bytes = limits.host_log_bytes_max
         """What one that is held may hold at the very most."""
 
-    def room_measured(self, room: Room) -> bool:
+    def space_measured(self, room: DiskUsage) -> bool:
         """The disk has so much room; whether all logs together may hold less for it."""
         limits = self._limits
         for_files = room.disk_bytes + room.log_bytes - limits.disk_free_bytes_min - limits.disk_regained_bytes
@@ -60,7 +62,7 @@ class Compaction:
         self._logs_bytes_max = min(bytes_max, limits.host_log_bytes_max)
         return bytes_max < limits.host_log_bytes_max
 
-    def share_room(self, logs_bytes: Iterable[int]) -> None:
+    def share_space(self, logs_bytes: Iterable[int]) -> None:
         """Work out anew what each log may hold, given what each holds, so that there is room for all.
 
         The largest give way first: small logs keep what they have, and what these leave is shared evenly.
@@ -95,7 +97,7 @@ class Compaction:
                 replica.compaction_due_us = 0
                 self._compact(compaction)
                 return
-        replica.compaction_due_us = now_us + _LOOK_AGAIN_US
+        replica.compaction_due_us = now_us + _POLL_AGAIN_US
 
     def _cut_of(self, replica: Replica, held_above: Index | None) -> Index:
         """Up to where the log goes now; below its first index if nothing does."""
@@ -103,7 +105,7 @@ class Compaction:
         # Cutting a quarter at a time keeps the deletes few, and leaves the entries to those who are briefly away.
         wanted = log.cut_for_bytes(bytes_max - bytes_max // 4)
         if held_above is None or held_above >= wanted:
-            self._copied.pop(replica.shard, None)  # They have caught up.
+            self._snapshot_receivers.pop(replica.shard, None)  # They have caught up.
         elif self._is_held(replica):
             wanted = held_above
         else:
@@ -121,22 +123,22 @@ class Compaction:
 
         A lower limit would be passed while the copy is on its way, and again by the next: they would never end.
         """
-        if replica.shard in self._copied or self._copying.needed_above(replica.shard) is not None:
+        if replica.shard in self._snapshot_receivers or self._snapshots.needed_above(replica.shard) is not None:
             return self.room_bytes
         return max(self.log_bytes_max, min(self.room_bytes, self._limits.log_held_bytes_max))
 
     def _needs(self, replica: Replica, now_us: int) -> dict[ReplicaId, Index]:
         """Who needs the entries above which index: followers, and ``NO_REPLICA`` for the receivers of our copies."""
-        shard, copying = replica.shard, self._copying
+        shard, copying = replica.shard, self._snapshots
         needs = {}
         above = copying.needed_above(shard)
         if above is not None:
             needs[NO_REPLICA] = above
         if not isinstance(replica, Voter) or replica.raft.leading is None:
-            self._copied.pop(shard, None)
+            self._snapshot_receivers.pop(shard, None)
             return needs
         leader = replica.raft.leading
-        alive = [each for each in leader.followers if now_us - leader.rest.heard_us(each) < self._hold_us]
+        alive = [each for each in leader.followers if now_us - leader.quiescence.heard_us(each) < self._hold_us]
         for progress in alive:
             needs[progress.replica] = progress.match_index
             if progress.copying and not copying.is_on_its_way_to(shard, progress.replica):
@@ -146,9 +148,9 @@ class Compaction:
                 needs[progress.replica] = max(
                     progress.match_index, copying.index_on_its_way_to(shard, progress.replica)
                 )
-                self._copied.setdefault(shard, set()).add(progress.replica)
-        if shard in self._copied and not self._copied[shard].intersection(needs):
-            del self._copied[shard]
+                self._snapshot_receivers.setdefault(shard, set()).add(progress.replica)
+        if shard in self._snapshot_receivers and not self._snapshot_receivers[shard].intersection(needs):
+            del self._snapshot_receivers[shard]
         return needs
 
     def _tell_lost(self, replica: Replica, needs: dict[ReplicaId, Index], cut: Index) -> None:
@@ -158,7 +160,7 @@ class Compaction:
         for follower, index in sorted(needs.items()):
             if follower != NO_REPLICA and replica.log.first_index - 1 <= index < cut:
                 what = f"a log of {replica.log.log_bytes} bytes is cut at {cut}, the follower is at {index}"
-                self._outbox.notes.append(CopyNote(replica.shard, replica.host_of(follower), what))
+                self._outbox.log_events.append(SnapshotLogEvent(replica.shard, replica.host_of(follower), what))
 
 
 def compaction_at(replica: Replica, cut: Index) -> tuple[ShardId, Index, Term] | None:

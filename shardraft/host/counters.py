@@ -10,7 +10,15 @@ from collections.abc import Sequence
 from typing import Final
 
 from shardraft.errors import ErrorCode, ShardraftError
-from shardraft.host.turn import CopyCommand, CopyImpossible, HostNote, InstallCopy, ShardSplit, SpoolCopy, StageChunk
+from shardraft.host.turn import (
+    HostLogEvent,
+    InstallSnapshot,
+    ShardSplit,
+    SnapshotCommand,
+    SnapshotImpossible,
+    SpoolSnapshot,
+    StageChunk,
+)
 from shardraft.raft.ready import BecameLeader, Campaigned, Reconfigured, Truncated
 
 SYNC_BUCKETS: Final = 18
@@ -25,10 +33,10 @@ _EVENTS: Final[dict[type, str]] = {
     BecameLeader: "raft_elections_won_total",
     Reconfigured: "raft_reconfigurations_total",
     Truncated: "log_truncations_total",
-    SpoolCopy: "copies_made_total",
-    InstallCopy: "copies_received_total",
+    SpoolSnapshot: "copies_made_total",
+    InstallSnapshot: "copies_received_total",
     StageChunk: "copy_chunks_received_total",
-    CopyImpossible: "copies_failed_total",
+    SnapshotImpossible: "copies_failed_total",
     ShardSplit: "shard_splits_total",
 }
 _REFUSALS: Final[dict[ErrorCode, str]] = {
@@ -68,7 +76,7 @@ class Counters:
         self._syncs[bucket] += 1
         self._sync_us += max(0, took_us)
 
-    def happened(self, events: Sequence[HostNote | CopyCommand]) -> None:
+    def happened(self, events: Sequence[HostLogEvent | SnapshotCommand]) -> None:
         for event in events:
             name = _EVENTS.get(type(event))
             if name is not None:

@@ -13,9 +13,9 @@ from typing import Final
 from shardraft.config import Limits
 from shardraft.errors import Overloaded, ShardraftError
 from shardraft.host.outbox import Outbox
-from shardraft.host.turn import DiskSpaceNote, Room
+from shardraft.host.turn import DiskSpaceLogEvent, DiskUsage
 from shardraft.host.voter import Voter
-from shardraft.requests import Refused, RoomStatus, WriteRequest
+from shardraft.requests import DiskStatus, Refused, WriteRequest
 from shardraft.types import HostId, ShardId
 
 RETRY_MS: Final = 1000
@@ -24,8 +24,8 @@ _STATE_SHARE_REGAINED: Final = 16
 """A state that was full has room again once a sixteenth of it, or ``disk_regained_bytes``, is free."""
 
 
-class RoomWatch:
-    """Whether a host has room, which all its voters are told. ``room`` is what was measured last, None before that."""
+class DiskSpaceMonitor:
+    """Whether a host has room, which all its voters are told. ``usage`` is what was measured last, None before that."""
 
     __slots__ = (
         "_deletes_fit",
@@ -36,7 +36,7 @@ class RoomWatch:
         "_state_is_full",
         "_touch",
         "_voters",
-        "room",
+        "usage",
     )
 
     def __init__(
@@ -47,7 +47,7 @@ class RoomWatch:
         outbox: Outbox,
         touch: Callable[[Voter], None],
     ) -> None:
-        self.room: Room | None = None
+        self.usage: DiskUsage | None = None
         self._host = host
         self._limits = limits
         self._voters = voters
@@ -64,13 +64,13 @@ class RoomWatch:
 
     def spare_bytes(self) -> int:
         """Free disk space above the reserve; positive until it has been measured."""
-        return 1 if self.room is None else self.room.disk_bytes - self._limits.disk_free_bytes_min
+        return 1 if self.usage is None else self.usage.disk_bytes - self._limits.disk_free_bytes_min
 
-    def measured(self, room: Room, now_us: int) -> None:
+    def measured(self, room: DiskUsage, now_us: int) -> None:
         """So much room there is now."""
         limits = self._limits
         was_low = self.is_low
-        self.room = room
+        self.usage = room
         regained_bytes = limits.disk_regained_bytes if self._disk_is_low else 0
         disk_bytes_min = limits.disk_free_bytes_min + regained_bytes
         is_outside_low = room.disk_bytes < limits.disk_free_bytes_min // 2 + regained_bytes
@@ -83,12 +83,12 @@ class RoomWatch:
         for voter in self._voters.values():
             self.tell(voter, now_us)
         if self.is_low is not was_low:
-            self._outbox.notes.append(DiskSpaceNote(self.is_low, self._free_bytes(room), self._reason()))
+            self._outbox.log_events.append(DiskSpaceLogEvent(self.is_low, self._free_bytes(room), self._reason()))
 
     def tell(self, voter: Voter, now_us: int) -> None:
         """Let a voter know whether its host has room, if that is news."""
-        if voter.raft.lacks_room is not self.is_low:
-            voter.raft.room_changed(self.is_low, now_us)
+        if voter.raft.lacks_space is not self.is_low:
+            voter.raft.space_changed(self.is_low, now_us)
             self._touch(voter)
 
     def refusal(self, voter: Voter, request: WriteRequest) -> ShardraftError | None:
@@ -97,14 +97,14 @@ class RoomWatch:
         Nor has a leader that is about to make way: the next one takes what comes then.
         """
         leading = voter.raft.leading
-        if leading is None or leading.handover.makes_way or (self._deletes_fit and voter.only_deletes(request)):
+        if leading is None or leading.transfer.will_transfer or (self._deletes_fit and voter.only_deletes(request)):
             return None
         what = "deletes only" if self._deletes_fit else "no writes"
         text = f"host {self._host} takes {what}, and no other host has more disk space: {self._reason()}"
         return Overloaded(text, retry_after_ms=RETRY_MS, shard=voter.shard)
 
     def _reason(self) -> str:
-        room, limits = self.room, self._limits
+        room, limits = self.usage, self._limits
         if room is None or not self.is_low:
             return ""
         if not self._disk_is_low:
@@ -112,17 +112,17 @@ class RoomWatch:
         unused = f" and {_mib(room.unused_bytes)} in the state's file" if room.unused_bytes >> 20 else ""
         return f"its disk has {_mib(room.disk_bytes)} left{unused}, and {_mib(limits.disk_free_bytes_min)} are needed"
 
-    def status(self) -> RoomStatus:
+    def status(self) -> DiskStatus:
         """The room there is, and what this host refuses of what only it could take."""
-        room = self.room
+        room = self.usage
         if room is None:
-            return RoomStatus()
+            return DiskStatus()
         refused = Refused.NOTHING
         if self.is_low and self._voters:
             refused = Refused.PUTS if self._deletes_fit else Refused.WRITES
-        return RoomStatus(self._free_bytes(room), refused, self._reason())
+        return DiskStatus(self._free_bytes(room), refused, self._reason())
 
-    def _free_bytes(self, room: Room) -> int:
+    def _free_bytes(self, room: DiskUsage) -> int:
         return min(room.disk_bytes + room.unused_bytes, max(0, self._limits.state_bytes_max - room.state_bytes))
 
 

@@ -11,7 +11,7 @@ from typing import TypeAlias
 import attrs
 
 from shardraft.host.messages import LinkMessage, PeerMessage
-from shardraft.host.turn import FenceHosts, HoldLevel, Room
+from shardraft.host.turn import DiskUsage, FenceHosts, HoldLevel
 from shardraft.kv.machine import MachineState
 from shardraft.requests import ClientRequest
 from shardraft.shards.shard_map import ShardMap
@@ -59,7 +59,7 @@ class PeerConnected:
 
 
 @attrs.frozen(slots=True)
-class HostMet:
+class HostDiscovered:
     """A host that may be none of the map said hello as a voter host of this cluster, and that it listens there."""
 
     now_us: int
@@ -142,32 +142,32 @@ class StateFlushed:
 
 
 @attrs.frozen(slots=True)
-class CopySpooled:
-    """The store made a snapshot of ``shard``; ``copy_id`` names it for ``Store.read_chunk``.
+class SnapshotSpooled:
+    """The store made a snapshot of ``shard``; ``snapshot_id`` names it for ``Store.read_chunk``.
 
     ``chunks`` is how many there are; ``index`` and ``term`` are its flushed ``last_applied``.
     """
 
     now_us: int
     shard: ShardId
-    copy_id: int
+    snapshot_id: int
     index: Index
     term: Term
     chunks: int
 
 
 @attrs.frozen(slots=True)
-class CopyNotSpooled:
-    """The store could not make the snapshot ``copy_id``, and nothing is left of it."""
+class SnapshotNotSpooled:
+    """The store could not make the snapshot ``snapshot_id``, and nothing is left of it."""
 
     now_us: int
     shard: ShardId
-    copy_id: int
+    snapshot_id: int
     reason: str
 
 
 @attrs.frozen(slots=True)
-class CopyNotStaged:
+class SnapshotNotStaged:
     """The store had no room for the snapshot being received, and dropped it; ``receipt`` as asked."""
 
     now_us: int
@@ -186,7 +186,7 @@ class ChunkStaged:
 
 
 @attrs.frozen(slots=True)
-class CopyInstalled:
+class SnapshotInstalled:
     """The received snapshot of ``shard`` is its ``state``, durably, and the log was reset; ``number`` as asked."""
 
     now_us: int
@@ -196,7 +196,7 @@ class CopyInstalled:
 
 
 @attrs.frozen(slots=True)
-class CopyRejected:
+class SnapshotRejected:
     """The store found that the staged chunks are no such snapshot, and dropped them; ``number`` as asked."""
 
     now_us: int
@@ -222,7 +222,7 @@ class ReplicaRemoved:
 
 
 @attrs.frozen(slots=True)
-class ShardMapKept:
+class ShardMapPersisted:
     """The map of ``Turn.shard_map`` is durable, and its shards exist in the store."""
 
     now_us: int
@@ -258,7 +258,7 @@ class DiskSpace:
     """So much room the disk has; told when that changed."""
 
     now_us: int
-    room: Room
+    usage: DiskUsage
 
 
 @attrs.frozen(slots=True)
@@ -274,7 +274,7 @@ Event: TypeAlias = (
     | PeerIsSending
     | PeerIsReceiving
     | PeerConnected
-    | HostMet
+    | HostDiscovered
     | PeerDisconnected
     | RequestReceived
     | ConnectionClosed
@@ -284,15 +284,15 @@ Event: TypeAlias = (
     | LinkIsSending
     | LinkIsReceiving
     | StateFlushed
-    | CopySpooled
-    | CopyNotSpooled
-    | CopyNotStaged
+    | SnapshotSpooled
+    | SnapshotNotSpooled
+    | SnapshotNotStaged
     | ChunkStaged
-    | CopyInstalled
-    | CopyRejected
+    | SnapshotInstalled
+    | SnapshotRejected
     | ReplicaCreated
     | ReplicaRemoved
-    | ShardMapKept
+    | ShardMapPersisted
     | LevelRaised
     | LevelHeld
     | HostsFenced

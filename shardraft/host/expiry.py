@@ -7,7 +7,7 @@ from typing import Final
 from shardraft.config import Limits
 from shardraft.errors import Overloaded
 from shardraft.kv.expiries import EXPIRY_BUDGET, NEVER_MS
-from shardraft.kv.machine import Machine
+from shardraft.kv.machine import ShardStateMachine
 from shardraft.raft.core import Raft
 from shardraft.raft.entry import EntryKind
 from shardraft.types import NEVER_US, Index
@@ -27,7 +27,7 @@ CATCH_UP_ENTRIES: Final = 8
 class ExpiryTimer:
     """Of one voter. ``tick`` is to be called at ``deadline_us``, and ``plan`` after a leader applied entries."""
 
-    def __init__(self, raft: Raft, machine: Machine, limits: Limits, now_us: int) -> None:
+    def __init__(self, raft: Raft, machine: ShardStateMachine, limits: Limits, now_us: int) -> None:
         self._raft = raft
         self._machine = machine
         self._budget = EXPIRY_BUDGET.pack(limits.expiry_rows_max, limits.page_bytes_max)
@@ -104,8 +104,8 @@ class ExpiryTimer:
             self._propose(EntryKind.NOOP, b"", now_us)  # A host that restarts knows the time from its log alone.
 
     def _may_propose(self, now_us: int) -> bool:
-        is_under_way = self._term == self._raft.term and self._machine.last_applied < self._proposed
-        return not is_under_way and now_us >= self._refused_until_us
+        is_in_flight = self._term == self._raft.term and self._machine.last_applied < self._proposed
+        return not is_in_flight and now_us >= self._refused_until_us
 
     def _propose(self, kind: int, payload: bytes, now_us: int) -> None:
         try:

@@ -25,7 +25,7 @@ class _Flush:
     images: tuple[MachineImage, ...]
 
 
-class Flushing:
+class Flusher:
     """The flush policy of a host: one flush at a time, of every replica that applied something.
 
     A flush begins at ``write_buffer_bytes_max`` or ``flush_age_ms_max``, or when the log of a shard
@@ -70,7 +70,7 @@ class Flushing:
         self.buffer_bytes += machine.buffer_bytes - buffered
         self.mark_dirty(replica, now_us)
 
-    def room_changed(self, is_low: bool) -> None:
+    def space_changed(self, is_low: bool) -> None:
         """Deletes make room only once they are flushed: where there is little, that is within two seconds."""
         self._age_us_max = min(self._usual_age_us_max, 2_000_000) if is_low else self._usual_age_us_max
 

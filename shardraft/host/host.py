@@ -10,29 +10,29 @@ from shardraft.host import events
 from shardraft.host.clients import Clients
 from shardraft.host.commits import Commits
 from shardraft.host.compaction import Compaction
-from shardraft.host.control.addresses import Places
+from shardraft.host.control.addresses import AddressBook
 from shardraft.host.control.administration import Administration, CompactionOnRequest, Departure
 from shardraft.host.control.backups import Backups
 from shardraft.host.control.fencing import Fencing
 from shardraft.host.control.levels import Levels
 from shardraft.host.control.recovery import Recovery
-from shardraft.host.control.reports import Surveys
-from shardraft.host.disk_space import RoomWatch
-from shardraft.host.flushing import Flushing
+from shardraft.host.control.reports import HostReporter
+from shardraft.host.disk_space import DiskSpaceMonitor
+from shardraft.host.flushing import Flusher
 from shardraft.host.lifecycle import ReplicaLifecycle, ReplicaMaker
 from shardraft.host.lock_queues import LockQueues
 from shardraft.host.messages import (
     Ask,
-    CopyChunk,
-    CopyOrder,
-    CopyOrderReply,
-    CopyReply,
     HashCheck,
     LevelNotice,
     Proof,
     RemovalNotice,
     Round,
     RoundReply,
+    SnapshotChunk,
+    SnapshotChunkReply,
+    SnapshotDelegation,
+    SnapshotDelegationReply,
     TransactionMessage,
 )
 from shardraft.host.outbox import Outbox
@@ -42,8 +42,8 @@ from shardraft.host.readiness import ReadinessCheck
 from shardraft.host.reads.proofs import Proofs
 from shardraft.host.replica import AnswerableReads, Replica
 from shardraft.host.rounds import Rounds
-from shardraft.host.snapshots.outbound import OutboundCopies
-from shardraft.host.snapshots.service import Copying
+from shardraft.host.snapshots.outbound import OutboundSnapshots
+from shardraft.host.snapshots.service import SnapshotService
 from shardraft.host.splits.leader import SplitLeader
 from shardraft.host.splits.local import LocalSplits
 from shardraft.host.splits.measuring import Measuring
@@ -108,7 +108,7 @@ class Host:
         self.outbox = Outbox()
         self.pending = PendingRequests(config.limits, self.outbox)
         self.reads = AnswerableReads(config.limits.turn_read_bytes_max, self.pending)
-        self.flushing = Flushing(config.limits)
+        self.flushing = Flusher(config.limits)
         self.commits = Commits(config.limits.turns_in_flight_max)
         self.voters: dict[ShardId, Voter] = {}
         self._deadlines = Deadlines(self.voters)
@@ -126,14 +126,14 @@ class Host:
         self.tree = self._make_tree(known_map, endpoint, parents if is_learner else None, feature_level)
         self.replicas: dict[ShardId, Replica] = {}
         voters_map = None if is_learner else known_map
-        self.places = Places(self.host, voters_map, self.voters, config.limits, self.outbox, self.tree.tell_map)
-        self.places.followed_map = known_map if is_learner else None
+        self.addresses = AddressBook(self.host, voters_map, self.voters, config.limits, self.outbox, self.tree.tell_map)
+        self.addresses.followed_map = known_map if is_learner else None
         self.lifecycle = ReplicaLifecycle(
             self.host, self.voters, self.replicas, self._maker, self.outbox, self.flushing, self.tree, self.touch,
-            self.places,
+            self.addresses,
         )  # fmt: skip
         self.splits = LocalSplits(
-            self._maker.noticed_splits, self.replicas, self.lifecycle, self.places, self.tree, self.flushing,
+            self._maker.noticed_splits, self.replicas, self.lifecycle, self.addresses, self.tree, self.flushing,
             self.outbox, self.touch,
         )  # fmt: skip
         self._begin(recovered, is_learner, now_us)
@@ -144,39 +144,39 @@ class Host:
     ) -> None:
         """The parts that work on the replicas, which are there by now."""
         config, first_number = self.config, recovered.identity.incarnation << 32
-        outbound = OutboundCopies(config.limits, first_number, store.read_chunk, self._log_first_index)
-        self.copying = Copying(
+        outbound = OutboundSnapshots(config.limits, first_number, store.read_chunk, self._log_first_index)
+        self.snapshots = SnapshotService(
             config.limits, first_number, outbound, self.outbox, self.flushing, self.tree, self.voters, self.touch
         )
         self._timing = self._make_timing(disk_watch)
-        self.compaction = Compaction(config.limits, self.flushing, self.copying, self.commits.compact, self.outbox)
-        on_request = CompactionOnRequest(self.voters, self.tree.feed, self.copying, self.commits)
+        self.compaction = Compaction(config.limits, self.flushing, self.snapshots, self.commits.compact, self.outbox)
+        on_request = CompactionOnRequest(self.voters, self.tree.feed, self.snapshots, self.commits)
         self.administration = Administration(
             self.host, self.voters, self.replicas, self.pending, self.flushing, on_request, config.raft, self.touch
         )
         self.levels = self._make_levels(recovered, level, level_hold)
-        self.copying.use_level(self.levels.in_use)
-        self.room = RoomWatch(self.host, config.limits, self.voters, self.outbox, self.touch)
+        self.snapshots.use_level(self.levels.in_use)
+        self.disk_space = DiskSpaceMonitor(self.host, config.limits, self.voters, self.outbox, self.touch)
         self.transactions = self._make_transactions()
         self.proofs = Proofs(
             config, first_number, self.replicas, self.reads, self.tree, self.levels, self.outbox, self.touch
         )
         self.polls = Polls(self.replicas, self.proofs, self.outbox, config.limits)
-        self.measuring = Measuring(self.voters, self.pending, self.places, config.planner.split_bytes)
-        self.surveys = self._make_surveys(store, now_us)
+        self.measuring = Measuring(self.voters, self.pending, self.addresses, config.planner.split_bytes)
+        self.reporter = self._make_reporter(store, now_us)
         self.readiness = ReadinessCheck(
-            config, self.voters, self.tree.learner, self.places.linked, self.proofs, self.commits
+            config, self.voters, self.tree.learner, self.addresses.linked, self.proofs, self.commits
         )
         self.clients = self._open_door(now_us)
         self.lock_queues = LockQueues(self.voters, self.outbox, config.limits)
         self.clients.route(LockRequest, self.lock_queues.requested)
-        self.split_leader = SplitLeader(self.voters, self.pending, self.places, self.levels, self.touch)
+        self.split_leader = SplitLeader(self.voters, self.pending, self.addresses, self.levels, self.touch)
         self.clients.route(RecordSplitRequest, self.split_leader.record)
         self.clients.route(SplitRequest, self.split_leader.split)
         self.clients.route(MeasureRequest, self.measuring.requested)
         self.departure = Departure(self.voters, self.touch)
         self.fencing = Fencing(self.host, self.outbox)
-        self.backups, self.recovery = self._make_rescue(store, first_number)
+        self.backups, self.recovery = self._make_recovery(store, first_number)
         self._steps = self._step_table()
 
     def _make_tree(self, known: ShardMap | None, endpoint: str, parents: tuple[str, ...] | None, level: int) -> Tree:
@@ -186,27 +186,27 @@ class Host:
         return Tree(host, config, self.outbox, self.flushing, self.commits.write, known, learner, self.voters, level)
 
     def _make_transactions(self) -> Transactions:
-        messenger = Messenger(self.host, self.voters, self.places, self.outbox)
-        context = Context(self.config, self.pending, self.outbox, self.places, self.room, messenger)
+        messenger = Messenger(self.host, self.voters, self.addresses, self.outbox)
+        context = Context(self.config, self.pending, self.outbox, self.addresses, self.disk_space, messenger)
         return Transactions(context, self.voters)
 
-    def _make_surveys(self, store: Store, now_us: int) -> Surveys:
-        return Surveys(
-            self.host, self.config, store, self.voters, self.outbox, self.places, self.lifecycle, self.levels,
-            self.room, self.copying, self.administration, self.measuring, now_us,
+    def _make_reporter(self, store: Store, now_us: int) -> HostReporter:
+        return HostReporter(
+            self.host, self.config, store, self.voters, self.outbox, self.addresses, self.lifecycle, self.levels,
+            self.disk_space, self.snapshots, self.administration, self.measuring, now_us,
         )  # fmt: skip
 
-    def _make_rescue(self, store: Store, first_number: int) -> tuple[Backups, Recovery]:
+    def _make_recovery(self, store: Store, first_number: int) -> tuple[Backups, Recovery]:
         backups = Backups(
             first_number + (1 << 31),
             self.replicas,
             self.flushing,
             self.outbox,
             store,
-            self.room,
+            self.disk_space,
             self.transactions.pause,
         )
-        recovery = Recovery(self.host, self.replicas, self.lifecycle, self.places, self.outbox, self.touch)
+        recovery = Recovery(self.host, self.replicas, self.lifecycle, self.addresses, self.outbox, self.touch)
         self.split_leader.are_splits_held = backups.are_splits_held
         self.clients.route(HoldSplitsRequest, backups.hold_splits)
         self.clients.route(ReplayRequest, recovery.replay)
@@ -221,7 +221,7 @@ class Host:
 
     def _make_levels(self, recovered: Recovered, known: int, hold: int) -> Levels:
         hold = min(hold, recovered.level_hold)
-        return Levels(self.host, known, recovered.level, hold, self.voters, self.outbox, self.places.knows)
+        return Levels(self.host, known, recovered.level, hold, self.voters, self.outbox, self.addresses.knows)
 
     def _make_timing(self, disk_watch: DiskWatch) -> Timing:
         return Timing(
@@ -231,7 +231,7 @@ class Host:
             self.rounds,
             self.pending,
             self.flushing,
-            self.copying,
+            self.snapshots,
             self.tree,
             self.touch,
         )
@@ -247,11 +247,11 @@ class Host:
             self.polls,
             self.tree,
             self.administration,
-            self.places,
+            self.addresses,
             self.lifecycle,
             self.levels,
-            self.room,
-            self.surveys,
+            self.disk_space,
+            self.reporter,
             self.readiness,
             self.transactions,
             self.reservations,
@@ -273,7 +273,7 @@ class Host:
     def _add_followed(self, stored: RecoveredShard, now_us: int) -> None:
         replica = self._maker.learner(stored)
         self.replicas[stored.shard] = replica
-        self.tree.add_followed(replica, self.splits.wait_until_us(replica, now_us) if replica.is_unfilled else 0)
+        self.tree.add_followed(replica, self.splits.wait_until_us(replica, now_us) if replica.awaits_split_state else 0)
 
     def _log_first_index(self, shard: ShardId) -> Index:
         return self.replicas[shard].log.first_index
@@ -287,7 +287,7 @@ class Host:
             events.PeerIsSending: lambda event: self.rounds.peer_is_sending(event.host, event.now_us),
             events.PeerIsReceiving: self._peer_is_receiving,
             events.PeerConnected: self._peer_connected,
-            events.HostMet: self.places.met,
+            events.HostDiscovered: self.addresses.met,
             events.PeerDisconnected: self._peer_disconnected,
             events.RequestReceived: self.clients.requested,
             events.ConnectionClosed: self._connection_closed,
@@ -295,17 +295,17 @@ class Host:
             events.ParentUnreachable: self.tree.parent_unreachable,
             events.LinkFrameReceived: self._link_frame,
             events.LinkIsSending: lambda event: self.tree.link_is_sending(event.connection, event.now_us),
-            events.LinkIsReceiving: lambda event: self.copying.link_is_receiving(event.connection, event.now_us),
+            events.LinkIsReceiving: lambda event: self.snapshots.link_is_receiving(event.connection, event.now_us),
             events.StateFlushed: self._state_flushed,
-            events.CopySpooled: _either(self.backups.takes, self.copying.spooled),
-            events.CopyNotSpooled: _either(self.backups.takes, self.copying.not_spooled),
-            events.CopyNotStaged: _either(self.recovery.takes_staged, self.copying.not_staged),
-            events.ChunkStaged: _either(self.recovery.takes_staged, self.copying.staged),
-            events.CopyInstalled: self._copy_installed,
-            events.CopyRejected: _either(self.recovery.takes_installed, self.copying.rejected),
+            events.SnapshotSpooled: _either(self.backups.takes, self.snapshots.spooled),
+            events.SnapshotNotSpooled: _either(self.backups.takes, self.snapshots.not_spooled),
+            events.SnapshotNotStaged: _either(self.recovery.takes_staged, self.snapshots.not_staged),
+            events.ChunkStaged: _either(self.recovery.takes_staged, self.snapshots.staged),
+            events.SnapshotInstalled: self._snapshot_installed,
+            events.SnapshotRejected: _either(self.recovery.takes_installed, self.snapshots.rejected),
             events.ReplicaCreated: self._replica_created,
             events.ReplicaRemoved: self._replica_removed,
-            events.ShardMapKept: self._shard_map_kept,
+            events.ShardMapPersisted: self._shard_map_kept,
             events.LevelRaised: self._level_raised,
             events.LevelHeld: self.levels.held,
             events.HostsFenced: self.fencing.fenced,
@@ -322,8 +322,8 @@ class Host:
         self._touched[voter.shard] = voter
 
     def _peer_frame(self, event: events.PeerFrameReceived) -> None:
-        self.surveys.heard_us[event.host] = event.now_us
-        is_heard = event.host not in self.levels.deaf_to  # What is not, Raft and rounds say again.
+        self.reporter.heard_us[event.host] = event.now_us
+        is_heard = event.host not in self.levels.blocked_until_level  # What is not, Raft and rounds say again.
         for message in event.messages:
             if isinstance(message, ShardMessage):
                 if is_heard:
@@ -342,11 +342,11 @@ class Host:
                     self.transactions.received(message)
             else:
                 self.levels.heard(event.host, message)
-                is_heard = event.host not in self.levels.deaf_to
+                is_heard = event.host not in self.levels.blocked_until_level
 
     def _peer_is_receiving(self, event: events.PeerIsReceiving) -> None:
         self.rounds.peer_is_receiving(event.host, event.now_us)
-        self.copying.follower_is_receiving(event.host, event.now_us)
+        self.snapshots.follower_is_receiving(event.host, event.now_us)
 
     def _peer_message(self, host: HostId, message: ShardMessage, now_us: int) -> None:
         voter = self.voters.get(message.shard)
@@ -359,16 +359,16 @@ class Host:
         if voter.stopped:
             return
         self._touched[message.shard] = voter
-        if not voter.serving and voter.is_unfilled and self.splits.intercepts(voter, message, now_us):
+        if not voter.serving and voter.awaits_split_state and self.splits.intercepts(voter, message, now_us):
             return
-        if isinstance(message, CopyChunk):
-            self.copying.chunk_for_follower(voter, host, message, now_us)
-        elif isinstance(message, CopyReply):
-            self.copying.reply_of_follower(host, message, now_us)
-        elif isinstance(message, CopyOrder):
-            self.copying.ordered(voter, host, message, now_us)
-        elif isinstance(message, CopyOrderReply):
-            self.copying.orders.answered(voter, message, now_us)
+        if isinstance(message, SnapshotChunk):
+            self.snapshots.chunk_for_follower(voter, host, message, now_us)
+        elif isinstance(message, SnapshotChunkReply):
+            self.snapshots.reply_of_follower(host, message, now_us)
+        elif isinstance(message, SnapshotDelegation):
+            self.snapshots.ordered(voter, host, message, now_us)
+        elif isinstance(message, SnapshotDelegationReply):
+            self.snapshots.orders.answered(voter, message, now_us)
         elif isinstance(message, HashCheck):
             voter.check_hash(message, host)
         elif isinstance(message, RemovalNotice):
@@ -382,7 +382,7 @@ class Host:
         self.rounds.connection_changed(event.host, is_open=True)
         self.levels.connected(event.host)
         self.clients.peer_connected(event.now_us)
-        self.surveys.link_changed(event.host, event.now_us, is_open=True)
+        self.reporter.link_changed(event.host, event.now_us, is_open=True)
         for voter in self.voters.values():
             voter.raft.peer_connected(event.host, event.now_us)
             self._touched[voter.shard] = voter
@@ -390,7 +390,7 @@ class Host:
     def _peer_disconnected(self, event: events.PeerDisconnected) -> None:
         self.rounds.connection_changed(event.host, is_open=False)
         self.levels.disconnected(event.host)
-        self.surveys.link_changed(event.host, event.now_us, is_open=False)
+        self.reporter.link_changed(event.host, event.now_us, is_open=False)
         for voter in self.voters.values():
             voter.raft.peer_disconnected(event.host, event.now_us)
             self._touched[voter.shard] = voter
@@ -398,19 +398,19 @@ class Host:
     def _connection_closed(self, event: events.ConnectionClosed) -> None:
         self.levels.link_closed(event.connection)
         self.tree.connection_closed(event.connection, event.now_us)
-        self.copying.connection_closed(event.connection, event.now_us)
+        self.snapshots.connection_closed(event.connection, event.now_us)
         self.backups.connection_closed(event.connection)
         self.reads.connection_closed(event.connection)
         self.proofs.connection_closed(event.connection)
         self.polls.connection_closed(event.connection)
         self.reservations.connection_closed(event.connection, event.now_us)
 
-    def _shard_map_kept(self, event: events.ShardMapKept) -> None:
+    def _shard_map_kept(self, event: events.ShardMapPersisted) -> None:
         """A learner heard which shards there are: follow those that are not followed yet, from nothing."""
         if self.tree.learner is None:
-            self.places.kept(event)
+            self.addresses.kept(event)
             return
-        self.places.followed_map = event.shard_map
+        self.addresses.followed_map = event.shard_map
         for replica in self.replicas.values():
             if event.shard_map.shard_by_id(replica.shard) is None:
                 # A forced recovery has undone its split. The next start deletes it.
@@ -427,10 +427,10 @@ class Host:
         for message in event.messages:
             if isinstance(message, LevelNotice):
                 self._level_of_parent(event.connection, message)
-            elif isinstance(message, CopyChunk):
-                self.copying.chunk_from_parent(event.connection, message, event.now_us)
-            elif isinstance(message, CopyReply):
-                self.copying.reply_of_child(event.connection, message, event.now_us)
+            elif isinstance(message, SnapshotChunk):
+                self.snapshots.chunk_from_parent(event.connection, message, event.now_us)
+            elif isinstance(message, SnapshotChunkReply):
+                self.snapshots.reply_of_child(event.connection, message, event.now_us)
             elif isinstance(message, (Ask, Proof)):
                 self.proofs.received(NO_HOST, event.connection, message, event.now_us)
             else:
@@ -456,7 +456,7 @@ class Host:
             self._link_frame(waiting)
 
     def _cut_logs(self, now_us: int) -> None:
-        self.compaction.share_room(replica.log.log_bytes for replica in self.replicas.values())
+        self.compaction.share_space(replica.log.log_bytes for replica in self.replicas.values())
         for replica in self.replicas.values():
             self.compaction.consider(replica, now_us)
 
@@ -464,22 +464,22 @@ class Host:
         self.lifecycle.created(event)
         voter = self.voters.get(event.shard)
         if voter is not None:
-            self.room.tell(voter, event.now_us)
+            self.disk_space.tell(voter, event.now_us)
 
     def _replica_removed(self, event: events.ReplicaRemoved) -> None:
         self.proofs.forget(event.shard)
         self.lifecycle.removed(event)
 
-    def _copy_installed(self, event: events.CopyInstalled) -> None:
+    def _snapshot_installed(self, event: events.SnapshotInstalled) -> None:
         if self.recovery.takes_installed(event):
-            self.room.tell(self.voters[event.shard], event.now_us)
+            self.disk_space.tell(self.voters[event.shard], event.now_us)
         elif not self.splits.takes_installed(event):
-            self.copying.installed(event)
+            self.snapshots.installed(event)
 
     def _disk_space(self, event: events.DiskSpace) -> None:
-        self.room.measured(event.room, event.now_us)
-        self.flushing.room_changed(self.room.is_low)
-        if self.compaction.room_measured(event.room):
+        self.disk_space.measured(event.usage, event.now_us)
+        self.flushing.space_changed(self.disk_space.is_low)
+        if self.compaction.space_measured(event.usage):
             self._cut_logs(event.now_us)
 
     # Turns out.
@@ -489,7 +489,7 @@ class Host:
         """When ``begin_turn`` must be called even if nothing happens; in the past when work is left over."""
         if self.recovery.is_busy:
             return 0
-        if self._touched or self.tree.busy or self.reads.waiting or self.places.has_changed:
+        if self._touched or self.tree.busy or self.reads.waiting or self.addresses.has_changed:
             return 0
         return min(
             self._timing.next_deadline_us(),
@@ -509,7 +509,7 @@ class Host:
         self._turn += 1
         levels = self.levels.turn(now_us)
         if levels is not None:
-            self.copying.use_level(self.levels.in_use)
+            self.snapshots.use_level(self.levels.in_use)
         self._timing.turn(now_us)
         self.proofs.ask(now_us)
         if now_us >= self.splits.deadline_us:
@@ -523,7 +523,7 @@ class Host:
                 self._run_voter(voter, now_us)
         self.rounds.send(now_us)
         self.tree.turn(now_us)
-        self.copying.turn(now_us)
+        self.snapshots.turn(now_us)
         self.proofs.answer(now_us)
         self._piggybacking.turn()
         self.reads.turn(now_us)
@@ -537,8 +537,8 @@ class Host:
             self.backups.turn(now_us)
         state_batch = self._flush_and_split(now_us)
         log_batch = self.commits.submit(self._turn, now_us)
-        self.copying.begin_installs(self.commits.has_unsubmitted)
-        self.lifecycle.turn(self.copying, self.commits.has_unsubmitted, now_us)
+        self.snapshots.begin_installs(self.commits.has_unsubmitted)
+        self.lifecycle.turn(self.snapshots, self.commits.has_unsubmitted, now_us)
         if self.recovery.withdrawn:
             self.recovery.turn()
         return self._take_turn(levels, log_batch, state_batch)
@@ -562,12 +562,12 @@ class Host:
             replies=outbox.take_replies(),
             log_batch=log_batch,
             state_batch=state_batch,
-            copies=outbox.take_copies(),
+            snapshots=outbox.take_snapshots(),
             replicas=self.lifecycle.take_commands(),
-            shard_map=self.places.take_map() or self.tree.take_map_heard(),
-            places=self.places.take_places(),
+            shard_map=self.addresses.take_map() or self.tree.take_map_heard(),
+            addresses=self.addresses.take_addresses(),
             closes=outbox.take_closes(),
-            notes=outbox.take_notes(),
+            log_events=outbox.take_log_events(),
             levels=levels,
             dials=self.tree.take_dials(),
             fences=self.fencing.take_commands(),
@@ -586,15 +586,15 @@ class Host:
             self._piggybacking.turn_of(voter)  # An answer that changed nothing else: every second one of two followers.
             return
         if voter.collect(now_us):
-            self.copying.leadership_lost(voter.shard, now_us)
+            self.snapshots.leadership_lost(voter.shard, now_us)
         if voter.stopped:
             self._give_to_nobody(voter, now_us)
             return
         if voter.is_unanswered:
-            self.lifecycle.ask_elsewhere(voter, self.places.others)
+            self.lifecycle.ask_elsewhere(voter, self.addresses.others)
         self._piggybacking.turn_of(voter)
-        for replica in voter.take_copies_wanted():
-            self.copying.wanted_by_follower(voter, replica, now_us)
+        for replica in voter.take_snapshots_wanted():
+            self.snapshots.wanted_by_follower(voter, replica, now_us)
         if voter.applied_behind:
             self._apply(voter, now_us)
             if voter.machine.expiries.earliest_ms < NEVER_MS and voter.raft.leading is not None:
@@ -615,7 +615,7 @@ class Host:
     def _give_to_nobody(self, voter: Voter, now_us: int) -> None:
         """It has stopped: what is wrong with it must not reach learners, nor others as a copy."""
         self.tree.committed(voter)
-        self.copying.stop_sending(voter.shard, now_us)
+        self.snapshots.stop_sending(voter.shard, now_us)
 
     def _apply(self, voter: Voter, now_us: int) -> None:
         if self.flushing.stalled or voter.installing:

@@ -16,20 +16,20 @@ import attrs
 
 from shardraft.config import HostConfig
 from shardraft.host.commits import Commits
-from shardraft.host.control.addresses import Places
+from shardraft.host.control.addresses import AddressBook
 from shardraft.host.events import ReplicaCreated, ReplicaRemoved
-from shardraft.host.flushing import Flushing
-from shardraft.host.messages import CopyChunk, CopyReply, RemovalNotice
+from shardraft.host.flushing import Flusher
+from shardraft.host.messages import RemovalNotice, SnapshotChunk, SnapshotChunkReply
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, empty_state, with_membership
 from shardraft.host.replica import LearnerReplica, Replica
 from shardraft.host.rounds import Rounds
-from shardraft.host.snapshots.service import Copying
+from shardraft.host.snapshots.service import SnapshotService
 from shardraft.host.tree import Tree
 from shardraft.host.turn import CreateReplica, RemoveReplica, ReplicaJoined, ReplicaLeft
 from shardraft.host.voter import Voter
-from shardraft.kv.machine import Machine, MachineState
+from shardraft.kv.machine import MachineState, ShardStateMachine
 from shardraft.raft.core import Raft
 from shardraft.raft.log import RaftLog
 from shardraft.raft.membership import UNKNOWN, decode_membership
@@ -91,7 +91,7 @@ class ReplicaMaker:
             preferred=_PREFERRED,
             contact_of=self._rounds.contact_of,
         )
-        machine = Machine(state, self._store, config.limits)
+        machine = ShardStateMachine(state, self._store, config.limits)
         voter = Voter(
             raft, machine, self._codec, config, self._pending, self._outbox, self._commits, now_us, slot_bytes
         )
@@ -102,7 +102,7 @@ class ReplicaMaker:
     def learner(self, stored: RecoveredShard) -> LearnerReplica:
         """A replica outside the group, which follows a parent."""
         limits = self._config.limits
-        machine = Machine(stored.state, self._store, limits)
+        machine = ShardStateMachine(stored.state, self._store, limits)
         replica = LearnerReplica(stored.shard, self._log_of(stored), machine, self._codec, limits, self._pending)
         replica.history.load(stored.state.history)
         replica.noticed_splits = self.noticed_splits
@@ -134,10 +134,10 @@ class ReplicaLifecycle:
         replicas: dict[ShardId, Replica],
         maker: ReplicaMaker,
         outbox: Outbox,
-        flushing: Flushing,
+        flushing: Flusher,
         tree: Tree,
         touch: Callable[[Voter], None],
-        places: Places,
+        places: AddressBook,
     ) -> None:
         self._places = places
         self.former_leaders: dict[ShardId, HostId] = {}
@@ -193,18 +193,20 @@ class ReplicaLifecycle:
                 self.asked_for_vote(voter, host, message.from_replica)
             return
         if self.may_be_lost(shard, replica) or replica <= self._tombstones.get(shard, NO_REPLICA):
-            if isinstance(message, CopyChunk):
+            if isinstance(message, SnapshotChunk):
                 # Unanswered, the transfer would keep one of the sender's few slots from the replicas that need it.
-                refusal = CopyReply(shard, message.term, replica, message.from_replica, message.copy_id, 0, True)
+                refusal = SnapshotChunkReply(
+                    shard, message.term, replica, message.from_replica, message.snapshot_id, 0, True
+                )
                 self._outbox.to_host(host, refusal)
             return
         if not self._may_create(shard, replica):
             return
         shard_map = self._places.shard_map
-        is_of_leader = type(message) in (AppendEntries, Heartbeat, CopyChunk)
+        is_of_leader = type(message) in (AppendEntries, Heartbeat, SnapshotChunk)
         if shard_map is None or shard_map.shard_by_id(shard) is None:
             if shard_map is None or not shard_map.is_reshaping:  # Otherwise the news of a split is on its way.
-                self._outbox.notes.append(Refused(shard, f"a message of host {host} for a shard that no map has"))
+                self._outbox.log_events.append(Refused(shard, f"a message of host {host} for a shard that no map has"))
         elif isinstance(message, RequestPreVote | RequestVote) and shard_map.ancestors_of(shard):
             self.create(shard, replica)  # A member that missed the split may be needed to elect the first leader.
         elif not is_of_leader or (voter is not None and replica < voter.raft.replica):
@@ -242,10 +244,10 @@ class ReplicaLifecycle:
         self._tombstones.pop(event.shard, None)
         stored = RecoveredShard(event.shard, HardState(), LogSummary(), command.state, command.replica)
         voter = self._maker.voter(shard, stored, event.now_us, self._slot_bytes)
-        if voter.is_unfilled:
+        if voter.awaits_split_state:
             voter.raft.promised_until_us = 0  # No lease rests on a new replica, and writes wait for this election.
         self._settle(voter)
-        self._outbox.notes.append(ReplicaJoined(event.shard, command.replica))
+        self._outbox.log_events.append(ReplicaJoined(event.shard, command.replica))
 
     # Shards begin a new life (``host.control.recovery``).
 
@@ -298,7 +300,7 @@ class ReplicaLifecycle:
             if isinstance(message, RequestPreVote | RequestVote) and not voter.stopped:
                 self._tell(voter, host, message.from_replica)
             return
-        self._outbox.notes.append(Refused(voter.shard, f"a message of host {host} for another replica"))
+        self._outbox.log_events.append(Refused(voter.shard, f"a message of host {host} for another replica"))
 
     def asked_for_vote(self, voter: Voter, host: HostId, replica: ReplicaId) -> None:
         """A member, as far as the kept log tells, would be elected: tell it if it is applied here that it left.
@@ -353,7 +355,7 @@ class ReplicaLifecycle:
         voter.leave(now_us)
         self._leaving[voter.shard] = voter
         self._tree.feed.remove_shard(voter.shard)
-        self._outbox.notes.append(ReplicaLeft(voter.shard, voter.raft.replica))
+        self._outbox.log_events.append(ReplicaLeft(voter.shard, voter.raft.replica))
 
     def _likely_leader(self, voter: Voter) -> HostId:
         """The leader that it followed; for one that led itself, a voter of the configuration without it."""
@@ -364,7 +366,7 @@ class ReplicaLifecycle:
         hosts = [membership.host_of(replica) for replica in membership.voters]
         return next((host for host in hosts if host != self.host), NO_HOST)
 
-    def turn(self, copying: Copying, has_unsubmitted: Callable[[ShardId], bool], now_us: int) -> None:
+    def turn(self, copying: SnapshotService, has_unsubmitted: Callable[[ShardId], bool], now_us: int) -> None:
         """Let those go of whom nothing waits for the disk; called when the turn's batches are made."""
         if not self._leaving:
             return

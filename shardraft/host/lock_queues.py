@@ -14,7 +14,7 @@ from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, WrongShard
 from shardraft.host.outbox import Outbox
 from shardraft.host.voter import Voter
-from shardraft.kv.machine import Machine
+from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.scan import ROW_BYTES
 from shardraft.requests import ErrorReply
 from shardraft.requests.locks import CLAIM_ID_BYTES, HOLDER_NAME_BYTES_MAX, LockReply, LockRequest
@@ -78,7 +78,7 @@ class _Queue:
             return 0 < request.claim_revision <= applied
         return not request.until_first or self.order[0][1] == request.claim
 
-    def reply(self, request: LockRequest, machine: Machine) -> LockReply:
+    def reply(self, request: LockRequest, machine: ShardStateMachine) -> LockReply:
         own = self.revisions.get(request.claim, 0)
         position = bisect_left(self.order, (own, request.claim))
         holder_revision, holder = self.order[0] if self.order else (0, b"")
@@ -149,7 +149,7 @@ class _ShardIndex:
             read_bytes += changes.size_bytes
         return True
 
-    def load_page(self, queue: _Queue, machine: Machine, bytes_max: int) -> int:
+    def load_page(self, queue: _Queue, machine: ShardStateMachine, bytes_max: int) -> int:
         """Continue the initial scan of ``queue``. Returns its cost in bytes."""
         assert queue.load_from is not None
         assert self.revision == machine.revision, "an older change would overwrite what the scan finds"

@@ -12,20 +12,20 @@ from typing import Final, TypeAlias
 import attrs
 
 from shardraft.learner.messages import Attach, ChildHello, Detach, FeedAck, LearnerMessage
-from shardraft.raft.contact import Place
+from shardraft.raft.contact import QuiescentGroup
 from shardraft.raft.messages import ShardMessage
 from shardraft.types import HostId, Index, ReplicaId, ShardId, Term
 
 
 @attrs.frozen(slots=True)
-class CopyChunk(ShardMessage):
+class SnapshotChunk(ShardMessage):
     """Chunk ``number`` of ``chunks`` of the snapshot of ``shard`` at ``index``, whose entry has ``index_term``.
 
     ``term`` and ``from_replica`` are the sending leader's (0 on a learner's link); ``to_replica`` is the
-    receiver's (0 there). ``checksum`` is CRC-32 of ``data``; ``copy_id`` is the sender's name for it.
+    receiver's (0 there). ``checksum`` is CRC-32 of ``data``; ``snapshot_id`` is the sender's name for it.
     """
 
-    copy_id: int
+    snapshot_id: int
     index: Index
     index_term: Term
     number: int
@@ -35,8 +35,8 @@ class CopyChunk(ShardMessage):
 
 
 @attrs.frozen(slots=True)
-class OrderedChunk(CopyChunk):
-    """A chunk from a replica that the leader of ``term`` ordered to send the copy, by the ``CopyOrder`` of that number.
+class DelegatedChunk(SnapshotChunk):
+    """A chunk from a replica that the leader of ``term`` ordered to send the copy, by the ``SnapshotDelegation`` of that number.
 
     ``from_replica`` is that replica's, which is not the leader.
     """
@@ -45,7 +45,7 @@ class OrderedChunk(CopyChunk):
 
 
 @attrs.frozen(slots=True)
-class CopyOrder(ShardMessage):
+class SnapshotDelegation(ShardMessage):
     """The leader of ``term`` lets replica ``source`` send ``target`` a copy at ``index_min`` or later.
 
     See docs/protocol.md, "Snapshot transfers".
@@ -60,7 +60,7 @@ class CopyOrder(ShardMessage):
     target: ReplicaId
 
 
-class CopyOrderOutcome(IntEnum):
+class SnapshotDelegationOutcome(IntEnum):
     """What has come of an order."""
 
     SENDING = 1
@@ -71,22 +71,22 @@ class CopyOrderOutcome(IntEnum):
 
 
 @attrs.frozen(slots=True)
-class CopyOrderReply(ShardMessage):
+class SnapshotDelegationReply(ShardMessage):
     """What has come of ``order`` so far; the copy is at ``index``, 0 while that is not known."""
 
     order: int
     index: Index
-    outcome: CopyOrderOutcome
+    outcome: SnapshotDelegationOutcome
 
 
 @attrs.frozen(slots=True)
-class CopyReply(ShardMessage):
+class SnapshotChunkReply(ShardMessage):
     """The receiver holds chunks below ``next_number``; equal to ``chunks`` once installed durably.
 
     ``refused``: it will not have this copy (older than its state, wrong checksum twice, stale term).
     """
 
-    copy_id: int
+    snapshot_id: int
     next_number: int
     refused: bool = False
 
@@ -112,7 +112,7 @@ class Round:
     """The heartbeat of all groups that rest, from the host of their leaders to a host of their followers.
 
     ``number`` rises with every round of the sender, over its restarts too. The list of these groups has
-    a ``version``; ``places`` and ``removed`` are what changed in it after version ``since``, as it is now,
+    a ``version``; ``groups`` and ``removed`` are what changed in it after version ``since``, as it is now,
     and 0 means that they are all there is. A round that does not bring the receiver up to ``version``, since
     it holds an earlier one than ``since``, is answered with the version that it holds.
     """
@@ -120,7 +120,7 @@ class Round:
     number: int
     version: int
     since: int
-    places: tuple[Place, ...] = ()
+    groups: tuple[QuiescentGroup, ...] = ()
     removed: tuple[ShardId, ...] = ()
 
 
@@ -190,8 +190,8 @@ ROUND_CHANGES_MAX: Final = 4_096
 PeerMessage: TypeAlias = ShardMessage | Round | RoundReply | LevelNotice | Ask | Proof | TransactionMessage
 """What travels between voter hosts."""
 
-LinkMessage: TypeAlias = LearnerMessage | CopyChunk | CopyReply | LevelNotice | Ask | Proof
+LinkMessage: TypeAlias = LearnerMessage | SnapshotChunk | SnapshotChunkReply | LevelNotice | Ask | Proof
 """What travels between a parent and a child of the read tree."""
 
-MESSAGES_TO_PARENT: Final[tuple[type, ...]] = (ChildHello, Attach, Detach, FeedAck, CopyReply, Ask)
+MESSAGES_TO_PARENT: Final[tuple[type, ...]] = (ChildHello, Attach, Detach, FeedAck, SnapshotChunkReply, Ask)
 """The link messages that a learner's certificate permits it to send to its parent."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from shardraft.host.counters import Counters
 from shardraft.host.messages import LinkMessage, PeerMessage
-from shardraft.host.turn import CopyCommand, HostNote
+from shardraft.host.turn import HostLogEvent, SnapshotCommand
 from shardraft.requests import ClientReply
 from shardraft.types import HostId
 
@@ -15,15 +15,15 @@ class Outbox:
     Nothing here rests on a write that is not durable: what does is kept by the turn (``turns``).
     """
 
-    __slots__ = ("closes", "copies", "counters", "link_messages", "notes", "peer_messages", "replies")
+    __slots__ = ("closes", "counters", "link_messages", "log_events", "peer_messages", "replies", "snapshots")
 
     def __init__(self) -> None:
         self.peer_messages: dict[HostId, list[PeerMessage]] = {}
         self.link_messages: dict[int, list[LinkMessage]] = {}
         self.replies: dict[int, list[ClientReply]] = {}
-        self.copies: list[CopyCommand] = []
+        self.snapshots: list[SnapshotCommand] = []
         self.closes: list[int] = []
-        self.notes: list[HostNote] = []
+        self.log_events: list[HostLogEvent] = []
         self.counters = Counters()
 
     def to_host(self, host: HostId, message: PeerMessage) -> None:
@@ -69,10 +69,10 @@ class Outbox:
         taken, self.replies = self.replies, {}
         return tuple((connection, tuple(replies)) for connection, replies in taken.items())
 
-    def take_copies(self) -> tuple[CopyCommand, ...]:
-        if not self.copies:
+    def take_snapshots(self) -> tuple[SnapshotCommand, ...]:
+        if not self.snapshots:
             return ()
-        taken, self.copies = self.copies, []
+        taken, self.snapshots = self.snapshots, []
         self.counters.happened(taken)
         return tuple(taken)
 
@@ -82,9 +82,9 @@ class Outbox:
         taken, self.closes = self.closes, []
         return tuple(taken)
 
-    def take_notes(self) -> tuple[HostNote, ...]:
-        if not self.notes:
+    def take_log_events(self) -> tuple[HostLogEvent, ...]:
+        if not self.log_events:
             return ()
-        taken, self.notes = self.notes, []
+        taken, self.log_events = self.log_events, []
         self.counters.happened(taken)
         return tuple(taken)

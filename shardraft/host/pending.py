@@ -14,10 +14,10 @@ from shardraft.requests import (
     ChangeMembersRequest,
     ClientReply,
     ClientRequest,
+    CompactRequest,
     ErrorReply,
     ReadRequest,
     ScanRequest,
-    SnapshotRequest,
     TransferRequest,
     WriteRequest,
 )
@@ -30,7 +30,7 @@ WaitingRequest: TypeAlias = (
     | ReadRequest
     | ScanRequest
     | TransferRequest
-    | SnapshotRequest
+    | CompactRequest
     | ChangeMembersRequest
     | MoveRequest
     | RecordSplitRequest
@@ -41,7 +41,7 @@ WaitingRequest: TypeAlias = (
 
 _BEGUN_AT_ONCE: Final = (
     TransferRequest,
-    SnapshotRequest,
+    CompactRequest,
     ChangeMembersRequest,
     MoveRequest,
     RecordSplitRequest,

@@ -12,8 +12,8 @@ from typing import Protocol, TypeAlias
 
 import attrs
 
-from shardraft.errors import CopyRefused
-from shardraft.host.turn import InstallCopy, LogBatch, NewLife, StateBatch
+from shardraft.errors import SnapshotRefused
+from shardraft.host.turn import ForcedRecovery, InstallSnapshot, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, BatchCodec, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.scan import Scan
@@ -162,41 +162,43 @@ class Store(LogReader, Protocol):
         """
         ...
 
-    def pin_copies(self, shards: dict[int, ShardId]) -> None:
-        """Make a later ``spool_copy`` of these copy ids read the state that is flushed now. Writes nothing.
+    def pin_snapshots(self, shards: dict[int, ShardId]) -> None:
+        """Make a later ``spool_snapshot`` of these copy ids read the state that is flushed now. Writes nothing.
 
         Disk space is not reused until each of them has been spooled or dropped.
         """
         ...
 
-    def spool_copy(self, shard: ShardId, copy_id: int, level: int = 0) -> tuple[Index, Term, int]:
+    def spool_snapshot(self, shard: ShardId, snapshot_id: int, level: int = 0) -> tuple[Index, Term, int]:
         """Make a snapshot of the flushed state in one read transaction; its index, term and number of chunks.
 
-        Programs that know the feature ``level`` understand it, whatever this store is raised to. Raises ``CopyFailed``
+        Programs that know the feature ``level`` understand it, whatever this store is raised to. Raises ``SnapshotFailed``
         where it has no room, or its file cannot be written; nothing is left of it then.
         """
         ...
 
-    def read_chunk(self, copy_id: int, number: int) -> bytes:
-        """One chunk of a spooled snapshot. Raises ``CopyFailed`` when its file cannot be read as it was written."""
+    def read_chunk(self, snapshot_id: int, number: int) -> bytes:
+        """One chunk of a spooled snapshot. Raises ``SnapshotFailed`` when its file cannot be read as it was written."""
         ...
 
-    def drop_copy(self, copy_id: int) -> None: ...
+    def drop_snapshot(self, snapshot_id: int) -> None: ...
 
     def stage_chunk(self, shard: ShardId, number: int, data: bytes) -> None:
         """Keep one received chunk; number 0 starts anew, any other follows the last. The old state can still be read.
 
-        Raises ``CopyRefused`` for a chunk that is damaged or does not follow, and ``CopyFailed`` where there is
+        Raises ``SnapshotRefused`` for a chunk that is damaged or does not follow, and ``SnapshotFailed`` where there is
         no room for what follows, or the file cannot be written: what was staged is gone then.
         """
         ...
 
-    def install_copy(self, shard: ShardId, index: Index, term: Term, convert: Convert | None = None) -> MachineState:
+    def install_snapshot(
+        self, shard: ShardId, index: Index, term: Term, convert: Convert | None = None
+    ) -> MachineState:
         """Replace the shard's state by the staged copy: durably when it returns, and all of it from one moment on.
 
         The first half of an install; the driver then has ``reset_log`` run on the log's own thread, after
         every batch submitted before. A crash between the two is repaired by ``recover``. Raises
-        ``CopyRefused`` when the staged chunks are not the whole state at (``index``, ``term``), and ``CopyFailed``
+        ``SnapshotRefused`` when the staged chunks are not the whole state at (``index``, ``term``), and ``SnapshotFailed``
         when they cannot be read: they are gone then, and nothing else changed.
 
         With ``convert``, its result is stored in place of the snapshot's state. From feature level 1 on that may have
@@ -208,7 +210,7 @@ class Store(LogReader, Protocol):
         """Store both states in one synced transaction. The parent's keys in the child's range become the child's.
 
         The parent is flushed up to the entry before the split, and the child is empty. No key is moved. This is the
-        first half of an install, like ``install_copy``.
+        first half of an install, like ``install_snapshot``.
         """
         ...
 
@@ -260,19 +262,19 @@ def with_membership(state: MachineState, shard: Shard) -> MachineState:
     )
 
 
-def install(store: Store, command: InstallCopy) -> MachineState:
-    """The first half of an install, on the thread of the state. Raises like ``Store.install_copy``."""
-    life, split = command.life, command.split
+def install(store: Store, command: InstallSnapshot) -> MachineState:
+    """The first half of an install, on the thread of the state. Raises like ``Store.install_snapshot``."""
+    life, split = command.recovery, command.split
     if split is not None:
         store.split_shard(split.parent, split.child)
         return split.child
     if life is None:
-        return store.install_copy(command.shard, command.index, command.term)
+        return store.install_snapshot(command.shard, command.index, command.term)
     image, convert = life.image, partial(_recovered_state, command, life)
     if life.created:
         store.create_replica(life.created, image.state)
     if life.staged_index:
-        return store.install_copy(life.staged_shard, life.staged_index, life.staged_term, convert)
+        return store.install_snapshot(life.staged_shard, life.staged_index, life.staged_term, convert)
     state, holds = convert(image.state), life.key_range.holds
     changes = {key: record for key, record in image.changes.items() if holds(key)}
     expiries = {row: is_new for row, is_new in image.expiries.items() if holds(row[1])}
@@ -281,18 +283,18 @@ def install(store: Store, command: InstallCopy) -> MachineState:
     return state
 
 
-def _recovered_state(command: InstallCopy, life: NewLife, source: MachineState) -> MachineState:
-    """Raises ``CopyRefused`` if ``source`` lacks a part of the range."""
+def _recovered_state(command: InstallSnapshot, life: ForcedRecovery, source: MachineState) -> MachineState:
+    """Raises ``SnapshotRefused`` if ``source`` lacks a part of the range."""
     if source.key_range.overlap(life.key_range) != life.key_range:
-        raise CopyRefused(f"shard {source.shard} was split meanwhile: run the recovery again")
+        raise SnapshotRefused(f"shard {source.shard} was split meanwhile: run the recovery again")
     if source.shard != command.shard:
         splits = encode_split_state(SplitState(source.shard, source.revision))
         source = attrs.evolve(source, shard=command.shard, splits=splits, founding_id=b"", transactions=b"")
     fitted = attrs.evolve(source, key_range=life.key_range, epoch=max(source.epoch, life.epoch))
-    return begin_life(fitted, command.index, command.term, life.membership, life.last_replica)
+    return begin_recovery_epoch(fitted, command.index, command.term, life.membership, life.last_replica)
 
 
-def begin_life(
+def begin_recovery_epoch(
     former: MachineState, start: Index, term: Term, membership: bytes, last_replica: ReplicaId
 ) -> MachineState:
     """The first state of a new life (docs/protocol.md, "Lineage"); the log is to be reset there."""

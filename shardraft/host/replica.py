@@ -25,7 +25,7 @@ from shardraft.host.transactions.held_keys import (
 )
 from shardraft.host.watches.history import ChangeHistory
 from shardraft.kv.commands import ApplyResult, Batch, BatchCodec, Expiring, Stored
-from shardraft.kv.machine import HASH_CHECKS_MAX, Machine, MachineImage, MachineState
+from shardraft.kv.machine import HASH_CHECKS_MAX, MachineImage, MachineState, ShardStateMachine
 from shardraft.kv.splits import FLUSH, decode_split_step
 from shardraft.kv.transactions.apply import apply_steps, prefetch_steps
 from shardraft.kv.transactions.steps import Step, StepResult, decode_steps
@@ -64,7 +64,7 @@ class Replica:
         self,
         shard: ShardId,
         log: RaftLog,
-        machine: Machine,
+        machine: ShardStateMachine,
         codec: BatchCodec,
         limits: Limits,
         pending: PendingRequests,
@@ -74,7 +74,7 @@ class Replica:
         self.machine = machine
         self.history = ChangeHistory(log, machine, codec, limits.history_bytes_max)
         self.tier: Callable[[], int] = lambda: 0
-        self.serving = not self.is_unfilled
+        self.serving = not self.awaits_split_state
         """Reads are answered; not while it is unfilled or a copy is being installed, nor once its log diverged."""
         self.split_entry: Entry | None = None
         """The next entry, if it splits the shard. Nothing is applied until ``host.splits.local`` has carried it out."""
@@ -97,7 +97,7 @@ class Replica:
         raise NotImplementedError
 
     @property
-    def is_unfilled(self) -> bool:
+    def awaits_split_state(self) -> bool:
         """Whether the shard came from a split and this replica has no state yet. Its log never starts at index 1."""
         return self.machine.last_applied == 0 and self.machine.splits.parent != 0
 
@@ -320,7 +320,7 @@ class Replica:
             raise InvalidArgument("a scan needs a positive limit and an end after its start", shard=self.shard)
 
 
-class Comparing:
+class HashChecker:
     """Replicas compare what they have applied (docs/protocol.md, "Comparing replicas").
 
     Each replica notes its rolling hash at every so many entries (``hash_check_entries``). The leader tells its own

@@ -10,7 +10,7 @@ from shardraft.host.messages import ROUND_CHANGES_MAX, Round, RoundReply
 from shardraft.host.outbox import Outbox
 from shardraft.host.voter import Voter
 from shardraft.raft.clock import pause_us_min
-from shardraft.raft.contact import Contact, Place
+from shardraft.raft.contact import Contact, QuiescentGroup
 from shardraft.raft.ready import Refused
 from shardraft.types import INTEGER_MAX, NEVER_US, NO_SHARD, HostId, ShardId
 
@@ -122,7 +122,7 @@ class Rounds:
                     self._wake_leader(peer, shard, now_us)
             if peer.followed and not peer.silent and now_us >= contact.heard_us + self._silence_us:
                 peer.silent = True
-                for voter in self._resting(peer, peer.followed):
+                for voter in self._quiescent(peer, peer.followed):
                     voter.raft.contact_silent(now_us)
                     self._touch(voter)
 
@@ -157,7 +157,7 @@ class Rounds:
 
     def received(self, host: HostId, message: Round, now_us: int) -> None:
         """Take the changes of the peer's list in, and answer; a round that was overtaken counts for nothing."""
-        changes = len(message.places) + len(message.removed)
+        changes = len(message.groups) + len(message.removed)
         if not 0 <= message.since <= message.version <= INTEGER_MAX or changes > ROUND_CHANGES_MAX:
             self._refuse(f"an impossible round {message.number} of host {host}")
             return
@@ -174,7 +174,7 @@ class Rounds:
             peer.version = message.version
             if changes:
                 self._take_off(peer, message.removed, now_us)
-                for place in message.places:
+                for place in message.groups:
                     self._put_on(host, peer, place, now_us)
         peer.owes = True
         if peer.contact.left or peer.version != message.version or not self._has_rounds(peer):
@@ -189,29 +189,29 @@ class Rounds:
         self._outbox.to_host(host, RoundReply(peer.heard, peer.version, excepted))
 
     def _take_off(self, peer: _Peer, shards: tuple[ShardId, ...] | list[ShardId], now_us: int) -> None:
-        for voter in self._resting(peer, shards):
+        for voter in self._quiescent(peer, shards):
             voter.raft.wake(now_us)
             self._touch(voter)
         peer.followed.difference_update(shards)
         peer.contact.left.difference_update(shards)
 
-    def _put_on(self, host: HostId, peer: _Peer, place: Place, now_us: int) -> None:
+    def _put_on(self, host: HostId, peer: _Peer, place: QuiescentGroup, now_us: int) -> None:
         voter = self._voters.get(place.shard)
         contact = peer.contact
         peer.followed.add(place.shard)
         contact.left.discard(place.shard)
         known = voter is not None and not voter.stopped and voter.is_at(place.from_replica, host)
-        if voter is not None and known and voter.raft.rest(contact, place, now_us):
+        if voter is not None and known and voter.raft.quiesce(contact, place, now_us):
             self._touch(voter)
             return
         contact.left.add(place.shard)
-        if voter is not None and voter.raft.resting_on is contact:
+        if voter is not None and voter.raft.quiescent_contact is contact:
             voter.raft.wake(now_us)
             self._touch(voter)
 
-    def _resting(self, peer: _Peer, shards: set[ShardId] | tuple[ShardId, ...] | list[ShardId]) -> list[Voter]:
+    def _quiescent(self, peer: _Peer, shards: set[ShardId] | tuple[ShardId, ...] | list[ShardId]) -> list[Voter]:
         voters = [self._voters[shard] for shard in sorted(shards) if shard in self._voters]
-        return [voter for voter in voters if voter.raft.resting_on is peer.contact]
+        return [voter for voter in voters if voter.raft.quiescent_contact is peer.contact]
 
     # An answer arrives
 
@@ -245,4 +245,4 @@ class Rounds:
         self._touch(voter)
 
     def _refuse(self, reason: str) -> None:
-        self._outbox.notes.append(Refused(NO_SHARD, reason))
+        self._outbox.log_events.append(Refused(NO_SHARD, reason))

@@ -11,7 +11,7 @@ from typing import Final
 
 ANSWER_US: Final = 1_000_000
 """Whoever receives answers once in so long at most."""
-LOOK_US: Final = 1_000_000
+POLL_US: Final = 1_000_000
 """Who sends looks once in so long, on average."""
 
 
@@ -19,7 +19,7 @@ class Silence:
     """One connection, as the side that sends on it sees it at each look; ``silence_ms_max`` is how long it waits."""
 
     def __init__(self, silence_ms_max: int) -> None:
-        self._looks_max = -(-silence_ms_max * 1000 // LOOK_US)
+        self._looks_max = -(-silence_ms_max * 1000 // POLL_US)
         self._looks = 0
         self._sent_bytes = 0
         self._received_bytes = 0

@@ -8,16 +8,16 @@ from typing import Final
 
 from shardraft.config import RaftConfig
 from shardraft.host.commits import Commits
-from shardraft.host.flushing import Flushing
+from shardraft.host.flushing import Flusher
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.rounds import Rounds
-from shardraft.host.snapshots.service import Copying
+from shardraft.host.snapshots.service import SnapshotService
 from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter
 from shardraft.types import NEVER_US, HostId, ShardId
 
-LOOK_US: Final = 2_000
+POLL_US: Final = 2_000
 """So often a host that takes turn after turn looks whose time has come; one that slept until then does at once."""
 
 
@@ -193,8 +193,8 @@ class Timing:
         disk_watch: DiskWatch,
         rounds: Rounds,
         pending: PendingRequests,
-        flushing: Flushing,
-        copying: Copying,
+        flushing: Flusher,
+        copying: SnapshotService,
         tree: Tree,
         touch: Callable[[Voter], None],
     ) -> None:
@@ -204,12 +204,12 @@ class Timing:
         self._rounds = rounds
         self._pending = pending
         self._flushing = flushing
-        self._copying = copying
+        self._snapshots = copying
         self._tree = tree
         self._touch = touch
         self._due_us = NEVER_US
         """What ``next_deadline_us`` said last."""
-        self._looked_us = -LOOK_US
+        self._looked_us = -POLL_US
 
     def next_deadline_us(self) -> int:
         """The earliest deadline of all parts, ``NEVER_US`` when there is none."""
@@ -221,7 +221,7 @@ class Timing:
             self._rounds.deadline_us,
             self._pending.deadline_us,
             self._flushing.deadline_us,
-            self._copying.deadline_us,
+            self._snapshots.deadline_us,
             self._tree.deadline_us,
         ):
             if deadline_us is not None and deadline_us < earliest_us:
@@ -231,7 +231,7 @@ class Timing:
 
     def turn(self, now_us: int) -> None:
         """A turn begins: tell those whose time has come, if that may be anybody."""
-        if now_us < self._due_us and now_us - self._looked_us < LOOK_US:
+        if now_us < self._due_us and now_us - self._looked_us < POLL_US:
             return
         self._looked_us = now_us
         self._rounds.tick(now_us)

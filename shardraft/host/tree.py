@@ -10,7 +10,7 @@ import attrs
 from shardraft.config import HostConfig
 from shardraft.errors import ProtocolError
 from shardraft.host.events import ParentConnected, ParentUnreachable
-from shardraft.host.flushing import Flushing
+from shardraft.host.flushing import Flusher
 from shardraft.host.messages import Ask, LinkMessage
 from shardraft.host.outbox import Outbox
 from shardraft.host.replica import LearnerReplica, Replica
@@ -20,7 +20,7 @@ from shardraft.learner.learner import Learner
 from shardraft.learner.messages import Attach, ChildHello, Detach, FeedAck, LearnerMessage, ParentHello
 from shardraft.learner.ready import NOTHING_TO_FEED, NOTHING_TO_SAY, PROBE, FeedReady, LearnerReady
 from shardraft.raft.ready import LogWrite, Refused
-from shardraft.requests import ChildStatus, LearnerPlace, ShardStatus
+from shardraft.requests import ChildStatus, LearnerAddress, ShardStatus
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, NO_SHARD, HostId, Index, ShardId, is_endpoint
 
@@ -39,7 +39,7 @@ class Tree:
         host: HostId,
         config: HostConfig,
         outbox: Outbox,
-        flushing: Flushing,
+        flushing: Flusher,
         write: Callable[[LogWrite], None],
         shard_map: ShardMap | None,
         learner: Learner | None,
@@ -56,7 +56,7 @@ class Tree:
         self.learner = learner
         self.feed = Feed(host, config.limits, config.raft.heartbeat_ms)
         self.replicas: dict[ShardId, LearnerReplica] = {}
-        self._copies_wanted: list[tuple[int, ShardId]] = []
+        self._snapshots_wanted: list[tuple[int, ShardId]] = []
         self._map_heard: ShardMap | None = None
         self._outbox = outbox
         self._flushing = flushing
@@ -127,7 +127,7 @@ class Tree:
             else:
                 self._outbox.closes.append(connection)
         except ProtocolError as error:
-            self._outbox.notes.append(Refused(NO_SHARD, str(error)))
+            self._outbox.log_events.append(Refused(NO_SHARD, str(error)))
             self._outbox.closes.append(connection)
             self.feed.detach(connection)
 
@@ -239,10 +239,10 @@ class Tree:
             self._outbox.to_link(connection, Ask(shard, PROBE, 0) if is_probe else self._asks[shard])
         self._dials += ready.dials
         self._outbox.closes.extend(ready.closes)
-        self._outbox.notes.extend(ready.notes)
+        self._outbox.log_events.extend(ready.log_events)
         if ready.shard_map is not None:
             self._map_heard = ready.shard_map
-        if ready.notes:
+        if ready.log_events:
             self._stop_diverged(learner)
 
     def _stop_diverged(self, learner: Learner) -> None:
@@ -255,14 +255,14 @@ class Tree:
         for connection, messages in ready.messages:
             self._outbox.link_messages.setdefault(connection, []).extend(messages)
         self._outbox.closes.extend(ready.closes)
-        self._outbox.notes.extend(ready.notes)
-        self._copies_wanted.extend(ready.copies_wanted)
+        self._outbox.log_events.extend(ready.log_events)
+        self._snapshots_wanted.extend(ready.snapshots_wanted)
 
     def restored(self, replica: LearnerReplica) -> None:
         """A copy was installed: go on from there, and tell parent and children."""
         assert self.learner is not None
         self.feed.committed(replica.shard, replica.commit_index)
-        self.learner.copy_installed(replica.shard)
+        self.learner.snapshot_installed(replica.shard)
         self._behind[replica.shard] = replica
 
     def adopt_map(self, shard_map: ShardMap) -> None:
@@ -281,16 +281,16 @@ class Tree:
         self.learner.end_wait(replica.shard)
         self.restored(replica)
 
-    def copy_failed(self, shard: ShardId, now_us: int) -> None:
+    def snapshot_failed(self, shard: ShardId, now_us: int) -> None:
         """A copy came and could not be taken in: ask for another, but not again and again at once."""
         assert self.learner is not None
-        self.learner.copy_failed(shard, now_us)
+        self.learner.snapshot_failed(shard, now_us)
 
-    def take_copies_wanted(self) -> Sequence[tuple[int, ShardId]]:
+    def take_snapshots_wanted(self) -> Sequence[tuple[int, ShardId]]:
         """Children (by connection) whose next entry is compacted here."""
-        if not self._copies_wanted:
+        if not self._snapshots_wanted:
             return ()
-        taken, self._copies_wanted = self._copies_wanted, []
+        taken, self._snapshots_wanted = self._snapshots_wanted, []
         return taken
 
     def take_dials(self) -> tuple[str, ...]:
@@ -305,10 +305,10 @@ class Tree:
 
     # What others ask.
 
-    def learner_places(self) -> tuple[LearnerPlace, ...]:
+    def learner_addresses(self) -> tuple[LearnerAddress, ...]:
         """Every learner below this host that it knows of and that clients can connect to."""
         return tuple(
-            LearnerPlace(place.host, place.endpoint, place.tier, place.parent)
+            LearnerAddress(place.host, place.endpoint, place.tier, place.parent)
             for place in self.feed.descendants
             if is_endpoint(place.endpoint)  # A learner further down may have been let in by an older host.
         )

@@ -8,11 +8,11 @@ import attrs
 
 from shardraft.host.messages import LevelNotice, LinkMessage, PeerMessage
 from shardraft.kv.machine import MachineImage, MachineState
-from shardraft.learner.ready import LearnerNote as LearnerNote
-from shardraft.raft.ready import LogWrite, RaftNote
+from shardraft.learner.ready import LearnerLogEvent as LearnerLogEvent
+from shardraft.raft.ready import LogWrite, RaftLogEvent
 from shardraft.requests import ClientReply
 from shardraft.shards.keyspace import KeyRange
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.types import HostId, Index, ReplicaId, ShardId, Term
 
 
@@ -40,7 +40,7 @@ class StateBatch:
 
 
 @attrs.frozen(slots=True)
-class Room:
+class DiskUsage:
     """What a host's disk has left, and what takes the rest, in bytes.
 
     ``disk_bytes`` are free on its file system, and ``unused_bytes`` inside the file of the state, which can take new
@@ -54,22 +54,22 @@ class Room:
 
 
 @attrs.frozen(slots=True)
-class SpoolCopy:
-    """Make a snapshot of the flushed state of ``shard`` under ``copy_id``, for programs that know feature ``level``.
+class SpoolSnapshot:
+    """Make a snapshot of the flushed state of ``shard`` under ``snapshot_id``, for programs that know feature ``level``.
 
-    Answered with ``CopySpooled``, or with ``CopyNotSpooled`` where there is no room for it.
+    Answered with ``SnapshotSpooled``, or with ``SnapshotNotSpooled`` where there is no room for it.
     """
 
     shard: ShardId
-    copy_id: int
+    snapshot_id: int
     level: int = 0
 
 
 @attrs.frozen(slots=True)
-class DropCopy:
-    """The snapshot ``copy_id`` is no longer sent; its file may go."""
+class DropSnapshot:
+    """The snapshot ``snapshot_id`` is no longer sent; its file may go."""
 
-    copy_id: int
+    snapshot_id: int
 
 
 @attrs.frozen(slots=True)
@@ -77,7 +77,7 @@ class StageChunk:
     """Keep chunk ``number`` of the snapshot of ``shard`` being received; 0 starts anew.
 
     ``receipt`` counts the snapshots that were begun here. One for which there is no room is answered with
-    ``CopyNotStaged``; of one with a bad chunk the install is refused. A chunk that ``is_awaited`` is answered with
+    ``SnapshotNotStaged``; of one with a bad chunk the install is refused. A chunk that ``is_awaited`` is answered with
     ``ChunkStaged`` otherwise.
     """
 
@@ -89,7 +89,7 @@ class StageChunk:
 
 
 @attrs.frozen(slots=True)
-class NewLife:
+class ForcedRecovery:
     """A shard goes on under another configuration: from ``image``, or from the staged chunks if ``staged_index``.
 
     ``created`` is the number of a replica that has to be made for it first. The shard gets ``key_range`` and at
@@ -116,12 +116,12 @@ class SplitStates:
 
 
 @attrs.frozen(slots=True)
-class InstallCopy:
+class InstallSnapshot:
     """Replace the state of ``shard`` by the staged chunks, then reset its log to (``index``, ``term``).
 
     State first, then the log, hard state kept (docs/protocol.md, "Snapshot transfers"); answered with
-    ``CopyInstalled(shard, number)``. The store refuses (StorageError) chunks that do not make up the state at
-    ``index``. With a ``life``, that begins at ``index``. With a ``split`` there are no chunks: ``shard`` is its child.
+    ``SnapshotInstalled(shard, number)``. The store refuses (StorageError) chunks that do not make up the state at
+    ``index``. With a ``recovery``, that begins at ``index``. With a ``split`` there are no chunks: ``shard`` is its child.
     ``host.ports.install`` does the first half.
     """
 
@@ -129,11 +129,11 @@ class InstallCopy:
     number: int
     index: Index
     term: Term
-    life: NewLife | None = None
+    recovery: ForcedRecovery | None = None
     split: SplitStates | None = None
 
 
-CopyCommand: TypeAlias = SpoolCopy | DropCopy | StageChunk | InstallCopy
+SnapshotCommand: TypeAlias = SpoolSnapshot | DropSnapshot | StageChunk | InstallSnapshot
 
 
 @attrs.frozen(slots=True)
@@ -207,7 +207,7 @@ class LevelChanged:
 
 
 @attrs.frozen(slots=True)
-class CopyNote:
+class SnapshotLogEvent:
     """A copy began, finished or failed; ``what`` is a few words."""
 
     shard: ShardId
@@ -216,7 +216,7 @@ class CopyNote:
 
 
 @attrs.frozen(slots=True)
-class CopyImpossible:
+class SnapshotImpossible:
     """This host could not make a copy of ``shard``, or take one in, for the ``attempt``-th time in a row."""
 
     shard: ShardId
@@ -263,7 +263,7 @@ class ShardSplit:
 
 
 @attrs.frozen(slots=True)
-class DiskSpaceNote:
+class DiskSpaceLogEvent:
     """This host has little room for more, for that ``reason``, or has enough again."""
 
     is_low: bool
@@ -296,11 +296,11 @@ class TransactionOutcomeLost:
     participants: tuple[ShardId, ...]
 
 
-HostNote: TypeAlias = (
-    RaftNote
-    | LearnerNote
-    | CopyNote
-    | CopyImpossible
+HostLogEvent: TypeAlias = (
+    RaftLogEvent
+    | LearnerLogEvent
+    | SnapshotLogEvent
+    | SnapshotImpossible
     | ShardForceRecovered
     | OutdatedBackup
     | ReplicaStopped
@@ -308,7 +308,7 @@ HostNote: TypeAlias = (
     | ReplicaLeft
     | ShardSplit
     | LevelChanged
-    | DiskSpaceNote
+    | DiskSpaceLogEvent
     | TransactionOutcomeLost
 )
 
@@ -320,7 +320,7 @@ class Turn:
     ``messages`` go to voter hosts, one frame each; ``link_messages`` to children and the parent by
     connection; ``replies`` to clients by connection. ``log_batch`` is None when nothing is written;
     otherwise its commit is answered with ``Host.finish_turn(number)``, in order. ``shard_map`` is a map
-    to keep (``Store.save_shard_map``), answered with ``ShardMapKept``. ``places`` are the voter hosts to be
+    to keep (``Store.save_shard_map``), answered with ``ShardMapPersisted``. ``addresses`` are the voter hosts to be
     connected to from now on, all of them, or None while these stay as they are. ``closes`` names connections to close.
     ``dials`` are endpoints at which a learner tries once to connect, answered with ``ParentConnected`` or
     ``ParentUnreachable``.
@@ -332,12 +332,12 @@ class Turn:
     replies: tuple[tuple[int, tuple[ClientReply, ...]], ...] = ()
     log_batch: LogBatch | None = None
     state_batch: StateBatch | None = None
-    copies: tuple[CopyCommand, ...] = ()
+    snapshots: tuple[SnapshotCommand, ...] = ()
     replicas: tuple[ReplicaCommand, ...] = ()
     shard_map: ShardMap | None = None
-    places: tuple[HostPlace, ...] | None = None
+    addresses: tuple[HostAddress, ...] | None = None
     closes: tuple[int, ...] = ()
-    notes: tuple[HostNote, ...] = ()
+    log_events: tuple[HostLogEvent, ...] = ()
     levels: LevelTurn | None = None
     dials: tuple[str, ...] = ()
     fences: tuple[FenceHosts, ...] = ()

@@ -11,14 +11,14 @@ from shardraft.config import HostConfig
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, SessionExpired, ShardraftError, TooLarge
 from shardraft.host.commits import Commits
 from shardraft.host.expiry import ExpiryTimer
-from shardraft.host.messages import CopyOrderReply, CopyReply, HashCheck, OrderedChunk
+from shardraft.host.messages import DelegatedChunk, HashCheck, SnapshotChunkReply, SnapshotDelegationReply
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import Pending, PendingRequests
-from shardraft.host.replica import AnswerableReads, Comparing, Replica
+from shardraft.host.replica import AnswerableReads, HashChecker, Replica
 from shardraft.host.splits.load import Load
 from shardraft.host.turn import ReplicaStopped
 from shardraft.kv.commands import DELETE, KEEP, ApplyResult, Batch, BatchCodec, Refusal, level_of
-from shardraft.kv.machine import Machine
+from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWALS_LEVEL, RENEWED_BYTES_MAX
 from shardraft.kv.transactions.steps import Step, StepResult
 from shardraft.raft.core import Raft
@@ -32,7 +32,7 @@ from shardraft.raft.messages import (
     ShardMessage,
 )
 from shardraft.raft.progress import Progress, ProgressState
-from shardraft.raft.ready import RaftNote, Ready, Reconfigured, Role, StateLost
+from shardraft.raft.ready import RaftLogEvent, Ready, Reconfigured, Role, StateLost
 from shardraft.requests import FollowerStatus, ReadRequest, ScanRequest, WriteReply, WriteRequest
 from shardraft.shards.keyspace import SLOT_BYTES
 from shardraft.types import FEATURE_LEVEL, NEVER_US, NO_HOST, TERM_MAX, HostId, Index, ReplicaId, ShardId, Term
@@ -42,9 +42,9 @@ _ANSWERS: Final = (
     HeartbeatReply,
     RequestPreVoteReply,
     RequestVoteReply,
-    CopyReply,
-    CopyOrderReply,
-    OrderedChunk,
+    SnapshotChunkReply,
+    SnapshotDelegationReply,
+    DelegatedChunk,
 )
 """What a replica says because another asked it, and not because it leads or stands for election."""
 
@@ -58,7 +58,7 @@ STRANGERS_MAX: Final = 64
 """Strangers whose hosts are remembered; beyond, the one met first is forgotten."""
 
 
-class Roster(dict[ReplicaId, HostId]):
+class ReplicaHosts(dict[ReplicaId, HostId]):
     """The host of each replica that the group has to do with; ``NO_HOST`` for one that nobody has heard of.
 
     A lookup is one in a dictionary; what is not in it yet is asked of Raft, which knows the members of the
@@ -112,7 +112,7 @@ class Voter(Replica):
     def __init__(
         self,
         raft: Raft,
-        machine: Machine,
+        machine: ShardStateMachine,
         codec: BatchCodec,
         config: HostConfig,
         pending: PendingRequests,
@@ -123,11 +123,11 @@ class Voter(Replica):
     ) -> None:
         super().__init__(raft.log.shard, raft.log, machine, codec, config.limits, pending)
         self.raft = raft
-        self._copies_wanted: list[ReplicaId] = []
+        self._snapshots_wanted: list[ReplicaId] = []
         self._outbox = outbox
         self._commits = commits
         self._slot_bytes = slot_bytes
-        self._roster = Roster(raft)
+        self._roster = ReplicaHosts(raft)
         self._appended: dict[Index, Pending] = {}
         self._sent_again: dict[Index, list[Pending]] = {}
         """Further requests with the batch that was appended there."""
@@ -149,7 +149,7 @@ class Voter(Replica):
         """It asked for votes, and for an election timeout nobody whom it knows decided the matter."""
         self.judged_membership: bytes | None = None
         """The applied configuration that this replica was last seen to be in."""
-        self._comparing = Comparing()
+        self._comparing = HashChecker()
         self._told_index: Index = 0
         self.expiry = ExpiryTimer(raft, machine, config.limits, now_us)
         self.deferred: list[tuple[Pending, Batch | None]] = []
@@ -182,7 +182,7 @@ class Voter(Replica):
             return NEVER_US
         leading, expiry_us = self.raft.leading, self.expiry.deadline_us
         is_pushing = leading is not None and leading.push.is_pending
-        deadline_us = leading.pulse.due_us if leading is not None and is_pushing else self.raft.deadline_us
+        deadline_us = leading.heartbeat_timer.due_us if leading is not None and is_pushing else self.raft.deadline_us
         return deadline_us if deadline_us < expiry_us else expiry_us
 
     def host_of(self, replica: ReplicaId) -> HostId:
@@ -212,7 +212,7 @@ class Voter(Replica):
         try:
             if self.raft.role is not Role.LEADER:
                 raise self._not_leader()
-            if len(request.payload) >= _LARGE_BYTES and self._is_under_way(pending, request.payload):
+            if len(request.payload) >= _LARGE_BYTES and self._is_in_flight(pending, request.payload):
                 return
             batch = self._codec.decode_batch(request.payload)
             if level < FEATURE_LEVEL and level_of(batch) > level:
@@ -254,7 +254,7 @@ class Voter(Replica):
     def _check_renewals(self, batch: Batch) -> None:
         """Limit what one entry makes replicas rewrite. Routers split a batch that is refused as ``TooLarge``."""
         leading = self.raft.leading
-        is_low = self.raft.lacks_room and leading is not None and not leading.handover.makes_way
+        is_low = self.raft.lacks_space and leading is not None and not leading.transfer.will_transfer
         bytes_max = LOW_DISK_RENEWED_BYTES_MAX if is_low else RENEWED_BYTES_MAX
         if self.machine.renews_more_than(batch, bytes_max):
             remedy = "free disk space on the hosts" if is_low else "renew fewer keys in one batch"
@@ -271,7 +271,7 @@ class Voter(Replica):
             return True
         return kinds.count(DELETE) + kinds.count(KEEP) == len(kinds)
 
-    def _is_under_way(self, pending: Pending, payload: bytes) -> bool:
+    def _is_in_flight(self, pending: Pending, payload: bytes) -> bool:
         """Whether this very batch was appended already, and is not applied: then both requests wait for that.
 
         Clients send again what takes long. Appended again, a large batch would take longer each time on a slow link.
@@ -362,15 +362,15 @@ class Voter(Replica):
         leading = self.raft.leading
         if leading is None or self.stopped:
             return False
-        for message in leading.push.ride(hosts):
+        for message in leading.push.piggyback(hosts):
             self._outbox.to_host(self._roster[message.to_replica], message)
         return leading.push.is_pending
 
-    def take_copies_wanted(self) -> Sequence[ReplicaId]:
+    def take_snapshots_wanted(self) -> Sequence[ReplicaId]:
         """Followers whose next entry is compacted."""
-        if not self._copies_wanted:
+        if not self._snapshots_wanted:
             return ()
-        taken, self._copies_wanted = self._copies_wanted, []
+        taken, self._snapshots_wanted = self._snapshots_wanted, []
         return taken
 
     def compact(self, index: Index) -> None:
@@ -399,8 +399,8 @@ class Voter(Replica):
             self._asks[self._read_context] = ask
 
     def _take(self, ready: Ready) -> None:
-        if ready.notes:
-            self._heed(ready.notes)
+        if ready.log_events:
+            self._heed(ready.log_events)
             if self.stopped:
                 return  # Nothing of this may leave: neither what it says nor what it would write.
         roster = self._roster
@@ -422,12 +422,12 @@ class Voter(Replica):
             self._asks.pop(lost.context, None)
             for pending in self._reads_asked.pop(lost.context):
                 self._pending.fail(pending, self._not_leader())
-        if ready.copies_wanted:
-            self._copies_wanted.extend(ready.copies_wanted)
+        if ready.snapshots_wanted:
+            self._snapshots_wanted.extend(ready.snapshots_wanted)
 
-    def _heed(self, notes: tuple[RaftNote, ...]) -> None:
-        self._outbox.notes.extend(notes)
-        kinds = {type(note) for note in notes}
+    def _heed(self, log_events: tuple[RaftLogEvent, ...]) -> None:
+        self._outbox.log_events.extend(log_events)
+        kinds = {type(note) for note in log_events}
         if Reconfigured in kinds:
             self._roster.reconfigured()
         if StateLost in kinds:
@@ -467,7 +467,7 @@ class Voter(Replica):
             return
         difference = comparing.difference(machine.hash_checks, machine.last_applied)
         if difference is not None:
-            self._outbox.notes.append(ReplicaStopped(self.shard, *difference))
+            self._outbox.log_events.append(ReplicaStopped(self.shard, *difference))
             self._stop(self.raft.now_us)
 
     def _tell_hash(self, index: Index, applied_hash: int) -> None:
@@ -485,7 +485,7 @@ class Voter(Replica):
     def _stop(self, now_us: int) -> None:
         """Take part in nothing any more; those who wait for an answer, or for a sign of life, are told so."""
         raft = self.raft
-        contact = raft.resting_on
+        contact = raft.quiescent_contact
         raft.wake(now_us)  # A leader's group rests on contacts, which would go on for it.
         if contact is not None:
             contact.left.add(self.shard)
@@ -560,7 +560,7 @@ def followers_of(voter: Voter, now_us: int) -> tuple[FollowerStatus, ...]:
         FollowerStatus(
             progress.replica,
             progress.match_index,
-            max(0, now_us - leader.rest.heard_us(progress)) // 1000,
+            max(0, now_us - leader.quiescence.heard_us(progress)) // 1000,
             progress.copying,
         )
         for progress in leader.followers
@@ -574,10 +574,12 @@ def live_followers(voter: Voter, now_us: int) -> list[Progress]:
     if leader is None:
         return []
     silence_us_max = voter.raft.election_timeout_us_max
-    return [progress for progress in leader.followers if now_us - leader.rest.heard_us(progress) <= silence_us_max]
+    return [
+        progress for progress in leader.followers if now_us - leader.quiescence.heard_us(progress) <= silence_us_max
+    ]
 
 
-def sources_of_copies(voter: Voter, target: ReplicaId, index_min: Index, now_us: int) -> list[Progress]:
+def snapshot_sources(voter: Voter, target: ReplicaId, index_min: Index, now_us: int) -> list[Progress]:
     """The members that live and are fed from the log, and so can send ``target`` a copy at ``index_min`` or later."""
     members = {member.replica for member in voter.raft.membership.members} - {target}
     return [

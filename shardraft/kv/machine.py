@@ -43,7 +43,7 @@ from shardraft.octets.functions import crc32, is_all, mix
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Term
 
-__all__ = ["Machine", "MachineImage", "MachineState", "SessionRecord", "StateReader"]
+__all__ = ["ShardStateMachine", "MachineImage", "MachineState", "SessionRecord", "StateReader"]
 
 ORDER_BYTES: Final = 128
 """Putting a key of the buffer in order takes about as long as copying so many bytes."""
@@ -116,7 +116,7 @@ class MachineImage:
     renewals: Mapping[bytes, Renewal] = attrs.field(factory=dict)
 
 
-class Machine:
+class ShardStateMachine:
     """One shard's applied state. Its attributes are read by others and written here only.
 
     ``sessions_max``, ``session_idle_ms_min`` and ``session_window_max`` decide outcomes at apply and must be the

@@ -29,7 +29,7 @@ from shardraft.learner.messages import (
     AttachOutcome,
     AttachReply,
     ChildHello,
-    DescendantPlace,
+    DescendantAddress,
     FeedAck,
     FeedHeartbeat,
     LearnerMessage,
@@ -37,7 +37,7 @@ from shardraft.learner.messages import (
     Referral,
     ReferralReason,
 )
-from shardraft.learner.peer_snapshots import Lending
+from shardraft.learner.peer_snapshots import PeerSnapshots
 from shardraft.learner.ready import (
     NOTHING_TO_FEED,
     WHOLE_LINK,
@@ -45,7 +45,7 @@ from shardraft.learner.ready import (
     ChildStatus,
     CommittedLog,
     FeedReady,
-    LearnerNote,
+    LearnerLogEvent,
 )
 from shardraft.learner.shard_feed import Cursor, CursorState, HashAt, Link, ShardFeed
 from shardraft.types import HostId, Index, ShardId
@@ -65,7 +65,7 @@ class Feed:
     def __init__(self, host: HostId, limits: Limits, heartbeat_ms: int) -> None:
         self.host = host
         self.hello: ParentHello | None = None
-        self.descendants: tuple[DescendantPlace, ...] = ()
+        self.descendants: tuple[DescendantAddress, ...] = ()
         """Every learner below this host that it knows of, sorted by host; the same object while nothing changes."""
         self.former_descendants: tuple[HostId, ...] = ()
         """The latest learners that have left it since this host started: they moved, stopped, or are cut off."""
@@ -77,8 +77,8 @@ class Feed:
         self._dirty: dict[int, Link] = {}
         self._pending: dict[ShardId, ShardFeed] = {}
         self._closes: list[int] = []
-        self._notes: list[LearnerNote] = []
-        self._lending = Lending(limits, self._shards, self._links)
+        self._log_events: list[LearnerLogEvent] = []
+        self._lending = PeerSnapshots(limits, self._shards, self._links)
         self._lending_is_due = False
         self._now_us = 0
 
@@ -217,37 +217,37 @@ class Feed:
             self._reopen(ack.shard, cursor)
         self._reopen_waiting(link)
 
-    def copy_finished(self, connection: int, shard: ShardId, index: Index) -> None:
+    def snapshot_finished(self, connection: int, shard: ShardId, index: Index) -> None:
         """The child holds a full copy of ``shard`` at ``index``: entries follow, or another copy."""
         link = self._links.get(connection)
         cursor = link.cursors.get(shard) if link is not None else None
         if link is None or cursor is None or cursor.place is not CursorState.COPYING:
             return
         feed = self._shards[shard]
-        feed.copy_finished(cursor, index)
+        feed.snapshot_finished(cursor, index)
         self._lending_is_due = True
         self._pending[shard] = feed
         self._reopen_waiting(link)
 
-    def cannot_copy(self, connection: int, shard: ShardId) -> None:
-        """No copy of ``shard`` can be made here until ``let_copy``: the child that waits for one turns elsewhere.
+    def snapshot_unavailable(self, connection: int, shard: ShardId) -> None:
+        """No copy of ``shard`` can be made here until ``snapshot_available``: the child that waits for one turns elsewhere.
 
         So does every other that comes to need one, as if the shard were not here.
         """
         feed, link = self._shards.get(shard), self._links.get(connection)
         if feed is None:
             return
-        feed.can_copy = False
+        feed.can_make_snapshot = False
         cursor = link.cursors.get(shard) if link is not None else None
         if link is not None and cursor is not None and cursor.place is CursorState.COPYING:
             feed.turn_away(cursor)
             self._reopen_waiting(link)
 
-    def let_copy(self, shard: ShardId) -> None:
+    def snapshot_available(self, shard: ShardId) -> None:
         """Copies of ``shard`` can be made again."""
         feed = self._shards.get(shard)
         if feed is not None:
-            feed.can_copy = True
+            feed.can_make_snapshot = True
 
     def detach(self, connection: int) -> None:
         """The connection is gone, or is none of a child. Its descendants are no longer ours."""
@@ -285,7 +285,7 @@ class Feed:
 
     def take_ready(self) -> FeedReady:
         """Everything to send, once. At most ``feed_turn_bytes_max``, to a round; the rest with the next call."""
-        if not (self._pending or self._dirty or self._closes or self._notes):
+        if not (self._pending or self._dirty or self._closes or self._log_events):
             return NOTHING_TO_FEED  # The case of nearly every turn.
         if self._pending:
             self._give()
@@ -296,9 +296,9 @@ class Feed:
             messages.append((connection, tuple(link.outbox)))
             link.outbox.clear()
         self._dirty.clear()
-        ready = FeedReady(tuple(messages), tuple(wanted), tuple(self._closes), tuple(self._notes))
+        ready = FeedReady(tuple(messages), tuple(wanted), tuple(self._closes), tuple(self._log_events))
         self._closes.clear()
-        self._notes.clear()
+        self._log_events.clear()
         return ready
 
     def _give(self) -> None:
@@ -309,11 +309,11 @@ class Feed:
             shard = next(iter(pending))
             feed = pending.pop(shard)
             budget -= feed.give_round()
-            if feed.copies_wanted:
-                for connection in feed.copies_wanted:
+            if feed.snapshots_wanted:
+                for connection in feed.snapshots_wanted:
                     self._lending.want(shard, connection, self._now_us)
                 self._lending_is_due = True
-                feed.copies_wanted.clear()
+                feed.snapshots_wanted.clear()
             if feed.behind:
                 pending[shard] = feed
 
@@ -361,9 +361,9 @@ class Feed:
     def _list_descendants(self) -> None:
         """Children first-hand, then what they told of theirs; nobody twice, ourselves never."""
         tier = self.hello.tier if self.hello is not None else 0
-        found: dict[HostId, DescendantPlace] = {}
+        found: dict[HostId, DescendantAddress] = {}
         for link in self._children():
-            found[link.child] = DescendantPlace(link.child, link.endpoint, tier + 1, self.host)
+            found[link.child] = DescendantAddress(link.child, link.endpoint, tier + 1, self.host)
         for link in self._children():
             for place in link.descendants:
                 if len(found) < self._limits.descendants_max:
@@ -376,4 +376,4 @@ class Feed:
             self.descendants = descendants
 
     def _note(self, shard: ShardId, link: Link, what: str) -> None:
-        self._notes.append(LearnerNote(shard, link.child, what))
+        self._log_events.append(LearnerLogEvent(shard, link.child, what))

@@ -8,8 +8,8 @@ The caller's contract::
     learner.received(connection, message, now_us)           # what a parent says
     learner.disconnected(connection, now_us)
     learner.persisted(shard, index)                         # the log of that shard is durable up to there
-    learner.copy_installed(shard)                           # a copy replaced state and log
-    learner.copy_failed(shard, now_us)                      # one came, and could not be taken in
+    learner.snapshot_installed(shard)                           # a copy replaced state and log
+    learner.snapshot_failed(shard, now_us)                      # one came, and could not be taken in
     learner.set_descendants(feed.descendants)               # what is below us, every turn
     learner.tick(now_us)                                    # every turn, and at next_deadline_us
     ready = learner.take_ready()                            # once per turn
@@ -27,7 +27,7 @@ from shardraft.config import Limits, TransportConfig
 from shardraft.learner.messages import (
     AttachReply,
     ChildHello,
-    DescendantPlace,
+    DescendantAddress,
     FeedAck,
     FeedEntries,
     FeedHeartbeat,
@@ -111,18 +111,18 @@ class Learner:
         if index > followed.acknowledged_index:
             self._acks[shard] = followed
 
-    def copy_installed(self, shard: ShardId) -> None:
+    def snapshot_installed(self, shard: ShardId) -> None:
         """A received copy stands in place of state and log of ``shard``; whoever sent it goes on from there."""
         followed = self._shards[shard]
         followed.acknowledged_index = followed.persisted_index = followed.replica.last_index
         followed.stalled_since_us = None
         self._sources.due_us = 0
 
-    def copy_failed(self, shard: ShardId, now_us: int) -> None:
+    def snapshot_failed(self, shard: ShardId, now_us: int) -> None:
         """A copy of ``shard`` could not be taken in. Its sender closes the link; the next is asked for another."""
-        self._sources.copy_failed(self._shards[shard], now_us)
+        self._sources.snapshot_failed(self._shards[shard], now_us)
 
-    def set_descendants(self, descendants: tuple[DescendantPlace, ...]) -> None:
+    def set_descendants(self, descendants: tuple[DescendantAddress, ...]) -> None:
         """Every learner below this one; told to the parents when it changed. Cheap when it is the same."""
         if descendants is not self._parents.introduction.descendants:
             self._parents.tell_descendants(descendants)
@@ -214,7 +214,7 @@ class Learner:
         self._forget(link, f"link closed: {why}", now_us)
 
     def _forget(self, link: Uplink, what: str, now_us: int) -> None:
-        self._sources.note(WHOLE_LINK, link, what)
+        self._sources.log_event(WHOLE_LINK, link, what)
         self._parents.lost(link, now_us)
         self._sources.link_ended(link)
         self._find_place()
@@ -226,7 +226,7 @@ class Learner:
         parents, sources = self._parents, self._sources
         if self._acks:
             self._acknowledge()
-        if not (parents.closes or parents.dials or sources.notes or sources.asks or self._shard_map_heard):
+        if not (parents.closes or parents.dials or sources.log_events or sources.asks or self._shard_map_heard):
             return LearnerReady(parents.take_messages()) if parents.has_messages else NOTHING_TO_SAY
         ready = LearnerReady(
             parents.take_messages(),
@@ -234,9 +234,9 @@ class Learner:
             self._shard_map_heard,
             tuple(parents.dials),
             tuple(parents.closes),
-            tuple(sources.notes),
+            tuple(sources.log_events),
         )
-        parents.closes, parents.dials, sources.notes, sources.asks = [], [], [], []
+        parents.closes, parents.dials, sources.log_events, sources.asks = [], [], [], []
         self._shard_map_heard = None
         return ready
 
@@ -287,7 +287,7 @@ class Learner:
         """The shard must not be served: its log is not the committed one."""
         return self._shards[shard].following is Following.DIVERGED
 
-    def copy_source(self, connection: int, shard: ShardId) -> HostId:
+    def snapshot_source(self, connection: int, shard: ShardId) -> HostId:
         """The host that announced a copy of ``shard`` on that connection; ``NO_HOST``: chunks come unasked."""
         followed, link = self._shards.get(shard), self._links.get(connection)
         if followed is None or link is None or link is not followed.source:
@@ -333,7 +333,7 @@ class Learner:
         if told != self.hello:
             self.hello = told
         if self.parent != former:
-            self._sources.note(WHOLE_LINK, links[0], f"attached at tier {tier}")
+            self._sources.log_event(WHOLE_LINK, links[0], f"attached at tier {tier}")
 
     def _hear_shard_map(self, link: Uplink) -> None:
         heard, known = link.hello.shard_map if link.hello is not None and link.has_news else None, self.shard_map

@@ -21,7 +21,7 @@ HEALING_LEVEL: Final = 1
 
 
 @attrs.frozen(slots=True)
-class DescendantPlace:
+class DescendantAddress:
     """A learner somewhere below the sender: where it listens, its tier and its parent."""
 
     host: HostId
@@ -40,7 +40,7 @@ class ChildHello:
 
     child: HostId
     endpoint: str
-    descendants: tuple[DescendantPlace, ...]
+    descendants: tuple[DescendantAddress, ...]
     level: int = 0
     silence_ms: int = 0
     is_guest: bool = False
@@ -142,7 +142,7 @@ class Detach:
 class ReferralReason(IntEnum):
     """Why a parent sends a child elsewhere. Numbers are never reused."""
 
-    COPY = 1
+    SNAPSHOT = 1
     """Take the copy of the shard from this sibling, then attach here again."""
     FULL = 2
     """There is no room here; these children may have some."""

@@ -8,7 +8,7 @@ from random import Random
 import attrs
 
 from shardraft.config import TransportConfig
-from shardraft.learner.messages import ChildHello, DescendantPlace, LearnerMessage, ParentHello
+from shardraft.learner.messages import ChildHello, DescendantAddress, LearnerMessage, ParentHello
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId
 
@@ -96,10 +96,10 @@ class Parents:
         """Whether an operator named this parent, or named none."""
         return not self.given or any(self._link_at(endpoint) is link for endpoint in self.given)
 
-    def reach(self, endpoints: Sequence[str], tried: set[HostId], patience_us: int, now_us: int, guest: bool) -> Reach:
+    def reach(self, endpoints: Sequence[str], tried: set[HostId], timeout_us: int, now_us: int, guest: bool) -> Reach:
         """A link to the first of ``endpoints`` that answers, other than the hosts that were ``tried``.
 
-        An attempt that takes longer than ``patience_us`` goes on, and the next one begins beside it.
+        An attempt that takes longer than ``timeout_us`` goes on, and the next one begins beside it.
         """
         due_us = NEVER_US
         for endpoint in endpoints:
@@ -116,8 +116,8 @@ class Parents:
                 self.dials.append(endpoint)
             # One that just failed again holds nobody up, or a long list of dead hosts would never be got through.
             is_hopeless = address.failures > 1 and not guest
-            if now_us < address.dialed_us + patience_us and not is_hopeless:
-                return Reach(None, address.dialed_us + patience_us, True)
+            if now_us < address.dialed_us + timeout_us and not is_hopeless:
+                return Reach(None, address.dialed_us + timeout_us, True)
         return Reach(None, due_us)
 
     def _address(self, endpoint: str) -> _Address:
@@ -182,7 +182,7 @@ class Parents:
             link.is_guest = False
             self._introduce(link)
 
-    def tell_descendants(self, descendants: tuple[DescendantPlace, ...]) -> None:
+    def tell_descendants(self, descendants: tuple[DescendantAddress, ...]) -> None:
         """Tell all parents who is below this learner now."""
         self.introduction = attrs.evolve(self.introduction, descendants=descendants)
         for link in self.links.values():

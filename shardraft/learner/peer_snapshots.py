@@ -24,7 +24,7 @@ class _Need:
     lender: Link | None = None
 
 
-class Lending:
+class PeerSnapshots:
     """The copies that the children in ``links`` need."""
 
     def __init__(self, limits: Limits, shards: dict[ShardId, ShardFeed], links: dict[int, Link]) -> None:
@@ -60,17 +60,19 @@ class Lending:
             if need.is_begun:
                 continue
             link, asked = need.cursor.link, need.cursor.lenders
-            if _takes_part(link) and len(asked) < limits.copy_referrals_max:
+            if _takes_part(link) and len(asked) < limits.snapshot_referrals_max:
                 lenders = [holder for holder in holders if holder.child not in asked]
                 free = [lender for lender in lenders if lender.child not in busy]
                 if free:
                     lender = free[(link.child + shard) % len(free)]
                     need.is_begun, need.lender, need.cursor.lenders = True, lender, (*asked, lender.child)
                     busy.add(lender.child)
-                    link.post(Referral(ReferralReason.COPY, shard, (lender.endpoint,)))
+                    link.post(Referral(ReferralReason.SNAPSHOT, shard, (lender.endpoint,)))
                     continue
                 # One sibling behind a slow link must not hold all others up.
-                is_overdue = now_us - need.since_us >= limits.copy_queue_ms_max * 1000 and sending < limits.copies_max
+                is_overdue = (
+                    now_us - need.since_us >= limits.snapshot_queue_ms_max * 1000 and sending < limits.snapshots_max
+                )
                 if (lenders or sending) and not is_overdue:
                     continue
             need.is_begun = True

@@ -16,7 +16,7 @@ PROBE: Final = 0
 """The number of an ask that only finds out whether a host is in touch with the leader; no other ask has it."""
 
 WHOLE_LINK: ShardId = 0
-"""In a ``LearnerNote``: it is about the link, not about one shard (the meta group is never fed)."""
+"""In a ``LearnerLogEvent``: it is about the link, not about one shard (the meta group is never fed)."""
 
 
 class CommittedLog(Protocol):
@@ -77,7 +77,7 @@ class LearnerShard(Protocol):
 
 
 @attrs.frozen(slots=True)
-class LearnerNote:
+class LearnerLogEvent:
     """Something an operator cares about in the read tree: ``what`` is a few words, ``host`` the other side."""
 
     shard: ShardId
@@ -89,15 +89,15 @@ class LearnerNote:
 class FeedReady:
     """What a feed has to send. Everything may leave at once: it is committed.
 
-    ``messages`` by child connection, in order. ``copies_wanted`` names (connection, shard) whose
-    entries the log no longer holds; the caller sends a copy and says ``Feed.copy_finished``, or
+    ``messages`` by child connection, in order. ``snapshots_wanted`` names (connection, shard) whose
+    entries the log no longer holds; the caller sends a copy and says ``Feed.snapshot_finished``, or
     closes the connection. ``closes``: connections that the feed already forgot.
     """
 
     messages: tuple[tuple[int, tuple[LearnerMessage, ...]], ...] = ()
-    copies_wanted: tuple[tuple[int, ShardId], ...] = ()
+    snapshots_wanted: tuple[tuple[int, ShardId], ...] = ()
     closes: tuple[int, ...] = ()
-    notes: tuple[LearnerNote, ...] = ()
+    log_events: tuple[LearnerLogEvent, ...] = ()
 
 
 NOTHING_TO_FEED: Final = FeedReady()
@@ -140,7 +140,7 @@ class LearnerReady:
     shard_map: ShardMap | None = None
     dials: tuple[str, ...] = ()
     closes: tuple[int, ...] = ()
-    notes: tuple[LearnerNote, ...] = ()
+    log_events: tuple[LearnerLogEvent, ...] = ()
 
 
 NOTHING_TO_SAY: Final = LearnerReady()

@@ -22,7 +22,14 @@ from typing import Final
 import attrs
 
 from shardraft.config import Limits
-from shardraft.learner.messages import Attach, AttachOutcome, AttachReply, DescendantPlace, FeedEntries, LearnerMessage
+from shardraft.learner.messages import (
+    Attach,
+    AttachOutcome,
+    AttachReply,
+    DescendantAddress,
+    FeedEntries,
+    LearnerMessage,
+)
 from shardraft.learner.ready import CommittedLog
 from shardraft.types import TERM_MAX, HostId, Index, ShardId, Term
 
@@ -56,7 +63,7 @@ class Link:
     connection: int
     child: HostId
     endpoint: str
-    descendants: tuple[DescendantPlace, ...]
+    descendants: tuple[DescendantAddress, ...]
     dirty: dict[int, Link]
     """Shared by all links of a feed: those with something in ``outbox``."""
     outbox: list[LearnerMessage] = attrs.field(factory=list)
@@ -133,8 +140,8 @@ class ShardFeed:
         """The lowest index of a parked child; nobody is woken before the commit index gets there."""
         self.behind = False
         """An open cursor is below the commit index: there is more to give."""
-        self.copies_wanted: dict[int, ShardId] = {}
-        self.can_copy = True
+        self.snapshots_wanted: dict[int, ShardId] = {}
+        self.can_make_snapshot = True
         """Whether this host can make a copy for those who need one."""
         self._parked: dict[int, Cursor] = {}
         self._log = log
@@ -175,7 +182,7 @@ class ShardFeed:
         """Committed entries that the child does not hold durably."""
         return max(0, self.commit_index - cursor.acknowledged_index)
 
-    def copy_finished(self, cursor: Cursor, index: Index) -> AttachOutcome:
+    def snapshot_finished(self, cursor: Cursor, index: Index) -> AttachOutcome:
         """The child holds a full copy at ``index``, made of this host's own stored state.
 
         That may be above ``commit_index``: a copy is being installed here too, and reached the store first.
@@ -216,7 +223,7 @@ class ShardFeed:
             self._leave(cursor)
             self._enter(cursor, CursorState.SHARD_FULL)
             return 0
-        if not self._link_has_room(cursor.link):
+        if not self._link_has_capacity(cursor.link):
             self._leave(cursor)
             self._enter(cursor, CursorState.LINK_FULL)
             return 0
@@ -235,7 +242,7 @@ class ShardFeed:
         assert entries[-1].index <= self.commit_index, "only committed entries are sent"
         return FeedEntries(self.shard, self.commit_index, entries), sum([len(entry.encoded) for entry in entries])
 
-    def _link_has_room(self, link: Link) -> bool:
+    def _link_has_capacity(self, link: Link) -> bool:
         limits = self._limits
         return (
             not link.in_flight_bytes
@@ -265,7 +272,7 @@ class ShardFeed:
 
     def _place(self, cursor: Cursor, outcome: AttachOutcome) -> AttachOutcome:
         """Put the cursor where ``outcome`` says and tell the child."""
-        if outcome is AttachOutcome.COPYING and not self.can_copy:
+        if outcome is AttachOutcome.COPYING and not self.can_make_snapshot:
             return self.turn_away(cursor)
         if outcome is not AttachOutcome.COPYING:
             cursor.lenders = ()
@@ -284,12 +291,12 @@ class ShardFeed:
         elif place is not CursorState.DIVERGED:
             cursor.link.waiting[self.shard] = cursor
             if place is CursorState.COPYING:
-                self.copies_wanted[connection] = self.shard
+                self.snapshots_wanted[connection] = self.shard
 
     def _leave(self, cursor: Cursor) -> None:
         connection = cursor.link.connection
         self.open.pop(connection, None)
         cursor.link.waiting.pop(self.shard, None)
-        self.copies_wanted.pop(connection, None)
+        self.snapshots_wanted.pop(connection, None)
         if self._parked.pop(connection, None) is not None:
             self.parked_index_min = min((parked.next_index - 1 for parked in self._parked.values()), default=TERM_MAX)

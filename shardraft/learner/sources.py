@@ -21,7 +21,7 @@ import attrs
 from shardraft.config import Limits
 from shardraft.learner.messages import HEALING_LEVEL, Attach, AttachOutcome, AttachReply, Detach
 from shardraft.learner.parents import Parents, Reach, Uplink
-from shardraft.learner.ready import PROBE, Following, LearnerNote, LearnerShard
+from shardraft.learner.ready import PROBE, Following, LearnerLogEvent, LearnerShard
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId, Index, ShardId
 
@@ -43,7 +43,7 @@ _FOLLOWING: Final = {
 }
 
 
-class Motive(Enum):
+class SwitchReason(Enum):
     """Why a shard that has a source tries another; the words go into the log."""
 
     UNANSWERED = "proves nothing, and may be cut off from the voters"
@@ -56,7 +56,7 @@ class Motive(Enum):
 class Trial:
     """The search for a better source. ``link`` is the candidate that has until ``due_us``."""
 
-    motive: Motive
+    motive: SwitchReason
     began_us: int
     tried: set[HostId]
     link: Uplink | None = None
@@ -69,7 +69,7 @@ class Trial:
 
 
 @attrs.define(slots=True, eq=False)
-class Loan:
+class PeerSnapshot:
     """A copy from the sibling at ``endpoint``. It is over once the log reaches ``index``, where the sibling was."""
 
     parent: Uplink
@@ -90,7 +90,7 @@ class Followed:
     acknowledged_index: Index = 0
     persisted_index: Index = 0
     trial: Trial | None = None
-    loan: Loan | None = None
+    loan: PeerSnapshot | None = None
 
     searching_since_us: int | None = None
     lacking: set[HostId] = attrs.field(factory=set)
@@ -99,7 +99,7 @@ class Followed:
     waits_until_us: int = 0
 
     refused_index: Index = 0
-    refused_copies: int = 0
+    refused_snapshots: int = 0
     """So many copies could not be taken in while the log ended at ``refused_index``."""
 
     ask_number: int | None = None
@@ -131,11 +131,11 @@ class Sources:
         self.shards: dict[ShardId, Followed] = {}
         self.due_us = 0
         self.asks: list[tuple[int, ShardId, bool]] = []
-        self.notes: list[LearnerNote] = []
+        self.log_events: list[LearnerLogEvent] = []
         self._host = host
         self._limits = limits
         self._parents = parents
-        self._patience_us = limits.parent_patience_ms * 1000
+        self._hedge_us = limits.parent_hedge_ms * 1000
         self._lacks_us = limits.parent_lacks_ms_max * 1000
         self._relieves_from_us = 0
 
@@ -173,9 +173,9 @@ class Sources:
 
     def _reach(self, endpoints: Sequence[str], tried: set[HostId], now_us: int, guest: bool) -> Reach:
         # Processes that start together are slow to answer, and nobody reads here yet.
-        patience_us = self._patience_us if self.tier else self._lacks_us
+        timeout_us = self._hedge_us if self.tier else self._lacks_us
         while True:
-            reach = self._parents.reach(endpoints, tried, patience_us, now_us, guest)
+            reach = self._parents.reach(endpoints, tried, timeout_us, now_us, guest)
             link = reach.link
             if link is None or link.hello is None or self._host not in link.hello.path:
                 self.due_us = min(self.due_us, reach.due_us)
@@ -258,7 +258,7 @@ class Sources:
             return
         following = _FOLLOWING[reply.outcome]
         if following is not followed.told and following is not Following.STREAMING:
-            self.note(reply.shard, link, f"{following.value} at index {followed.replica.last_index}")
+            self.log_event(reply.shard, link, f"{following.value} at index {followed.replica.last_index}")
         followed.following = followed.told = following
         followed.parent_commit_index = max(followed.parent_commit_index, reply.commit_index)
         self.due_us = 0
@@ -297,13 +297,13 @@ class Sources:
                 if loan is not None:
                     loan.index = 0
 
-    def copy_failed(self, followed: Followed, now_us: int) -> None:
+    def snapshot_failed(self, followed: Followed, now_us: int) -> None:
         """After the first another is asked for at once; after each further one there is a wait, whoever sends it."""
         if followed.refused_index != followed.replica.last_index:
-            followed.refused_index, followed.refused_copies = followed.replica.last_index, 0
-        if followed.refused_copies:
-            followed.waits_until_us = now_us + self._limits.copy_again_us(followed.refused_copies)
-        followed.refused_copies += 1
+            followed.refused_index, followed.refused_snapshots = followed.replica.last_index, 0
+        if followed.refused_snapshots:
+            followed.waits_until_us = now_us + self._limits.snapshot_backoff_us(followed.refused_snapshots)
+        followed.refused_snapshots += 1
         self.due_us = 0
 
     # Borrowing.
@@ -311,11 +311,11 @@ class Sources:
     def referred(self, followed: Followed, link: Uplink, endpoint: str) -> None:
         """The parent says that a sibling has the copy that this shard waits for."""
         if link is followed.source and followed.following is Following.COPYING and followed.loan is None:
-            self.note(followed.replica.shard, link, f"taking a copy from {endpoint}")
-            followed.loan, followed.source = Loan(link, endpoint), None
+            self.log_event(followed.replica.shard, link, f"taking a copy from {endpoint}")
+            followed.loan, followed.source = PeerSnapshot(link, endpoint), None
             self.due_us = 0
 
-    def _borrow(self, followed: Followed, loan: Loan, now_us: int) -> None:
+    def _borrow(self, followed: Followed, loan: PeerSnapshot, now_us: int) -> None:
         if followed.source is None and loan.index is None:
             reach = self._parents.reach((loan.endpoint,), set(), self._lacks_us, now_us, True)
             if reach.link is not None:
@@ -340,9 +340,9 @@ class Sources:
         followed.ask_number, followed.asked_us = number, now_us
         if followed.unanswered_since_us is None:
             followed.unanswered_since_us = now_us
-            self._has_come(now_us + self._patience_us, now_us)
+            self._has_come(now_us + self._hedge_us, now_us)
         self._ask(followed, followed.source or followed.parent)
-        if followed.trial is not None and followed.trial.motive is Motive.UNANSWERED:
+        if followed.trial is not None and followed.trial.motive is SwitchReason.UNANSWERED:
             self._ask(followed, followed.trial.link)
             if not followed.trial.has_proved:
                 self._ask(followed, followed.trial.link, is_probe=True)
@@ -360,12 +360,12 @@ class Sources:
             if index > followed.replica.last_index and followed.stalled_since_us is None:
                 followed.stalled_since_us = now_us
                 self._has_come(now_us + self._lacks_us, now_us)
-            if trial is not None and trial.motive is Motive.UNANSWERED:
+            if trial is not None and trial.motive is SwitchReason.UNANSWERED:
                 self._end_trial(followed)
                 self.due_us = 0
         elif trial is not None and link is trial.link and number == PROBE and not trial.has_proved:
             trial.has_proved = True
-            if trial.motive is Motive.UNANSWERED:
+            if trial.motive is SwitchReason.UNANSWERED:
                 # When an election ends, everybody answers, in any order. And when an ancestor is cut off, it moves
                 # sooner than those below it would. So the source gets a last chance, the longer the lower it is.
                 trial.due_us = now_us + self._limits.parent_grace_ms * 1000 * self.tier // 2
@@ -381,16 +381,16 @@ class Sources:
         self._relieves_from_us = now_us + self._limits.parent_return_ms_max * 1000
         for followed in self.shards.values():
             if followed.source is link and followed.is_in_step and followed.trial is None:
-                followed.trial = Trial(Motive.LEADS, now_us, {link.host})
+                followed.trial = Trial(SwitchReason.LEADS, now_us, {link.host})
         self.due_us = 0
 
     def _judge(self, followed: Followed, source: Uplink, now_us: int) -> None:
         trial = followed.trial
         is_unanswered = self._is_unanswered(followed, source, now_us)
-        if trial is not None and is_unanswered is not (trial.motive is Motive.UNANSWERED):
+        if trial is not None and is_unanswered is not (trial.motive is SwitchReason.UNANSWERED):
             self._end_trial(followed)
         if followed.trial is None:
-            motive = Motive.UNANSWERED if is_unanswered else self._other_motive(followed, source, now_us)
+            motive = SwitchReason.UNANSWERED if is_unanswered else self._other_motive(followed, source, now_us)
             if motive is None:
                 return
             followed.trial = Trial(motive, now_us, {source.host})
@@ -402,16 +402,16 @@ class Sources:
         since_us = followed.unanswered_since_us
         if since_us is None or source.level < HEALING_LEVEL:
             return False
-        return self._has_come(since_us + self._patience_us, now_us)
+        return self._has_come(since_us + self._hedge_us, now_us)
 
-    def _other_motive(self, followed: Followed, source: Uplink, now_us: int) -> Motive | None:
+    def _other_motive(self, followed: Followed, source: Uplink, now_us: int) -> SwitchReason | None:
         if not followed.is_in_step:
             return None
         stalled_us = followed.stalled_since_us
         if stalled_us is not None and self._has_come(stalled_us + self._lacks_us * self.tier, now_us):
             followed.stalled_since_us = None
             if followed.persisted_index >= followed.replica.last_index:  # Else it is our disk that holds it up.
-                return Motive.STALLED
+                return SwitchReason.STALLED
         if self._parents.is_given(source):
             followed.return_us, followed.returns = None, 0
             return None
@@ -422,14 +422,14 @@ class Sources:
             return None
         followed.return_us = None
         followed.returns += 1
-        return Motive.STAND_IN
+        return SwitchReason.STAND_IN
 
     def _try(self, followed: Followed, trial: Trial, source: Uplink, now_us: int) -> None:
         link = trial.link
-        has_won = trial.has_proved and (trial.motive is not Motive.UNANSWERED or now_us >= trial.due_us)
-        if has_won and trial.motive is Motive.UNANSWERED and not trial.is_confirming:
+        has_won = trial.has_proved and (trial.motive is not SwitchReason.UNANSWERED or now_us >= trial.due_us)
+        if has_won and trial.motive is SwitchReason.UNANSWERED and not trial.is_confirming:
             trial.is_confirming, trial.has_proved = True, False
-            trial.due_us = now_us + (self._patience_us << min(trial.rounds, _DOUBLINGS_MAX))
+            trial.due_us = now_us + (self._hedge_us << min(trial.rounds, _DOUBLINGS_MAX))
             self._ask(followed, link, is_probe=True)
         elif link is not None and has_won and trial.attached_index is None:
             self._parents.become_child(link)
@@ -440,10 +440,10 @@ class Sources:
             self._try_next(followed, trial, source, now_us)
 
     def _try_next(self, followed: Followed, trial: Trial, source: Uplink, now_us: int) -> None:
-        is_doubt = trial.motive is Motive.UNANSWERED
+        is_doubt = trial.motive is SwitchReason.UNANSWERED
         # An election leaves every learner's asks unanswered, and must not bring them all to the voter hosts.
         has_lasted = now_us - trial.began_us >= self._lacks_us * (self.tier - 1)
-        is_wide = trial.motive is Motive.STALLED or (is_doubt and has_lasted)
+        is_wide = trial.motive is SwitchReason.STALLED or (is_doubt and has_lasted)
         endpoints = self._candidates(followed, True) if is_wide else list(self._parents.given)
         reach = self._reach(endpoints, trial.tried, now_us, True)
         if is_doubt and reach.link is None and not reach.is_pending:
@@ -454,7 +454,7 @@ class Sources:
         self.due_us = 0
         link = trial.link = reach.link
         if is_doubt:
-            trial.due_us = now_us + (self._patience_us << min(trial.rounds, _DOUBLINGS_MAX))
+            trial.due_us = now_us + (self._hedge_us << min(trial.rounds, _DOUBLINGS_MAX))
             trial.rounds += int(link is not None)
             self._ask(followed, link)
             self._ask(followed, link, is_probe=True)
@@ -473,14 +473,16 @@ class Sources:
             return
         self.due_us = 0
         is_better = reply.outcome is AttachOutcome.STREAMING or (
-            reply.outcome is AttachOutcome.COPYING and trial.motive in (Motive.UNANSWERED, Motive.STALLED)
+            reply.outcome is AttachOutcome.COPYING and trial.motive in (SwitchReason.UNANSWERED, SwitchReason.STALLED)
         )
-        if not is_better or (trial.motive is Motive.STALLED and reply.commit_index <= followed.replica.last_index):
+        if not is_better or (
+            trial.motive is SwitchReason.STALLED and reply.commit_index <= followed.replica.last_index
+        ):
             self._drop_candidate(followed, trial)
             return
         left = followed.source
         assert left is not None, "a trial ends with its source"
-        self.note(reply.shard, link, f"left host {left.host}, which {trial.motive.value}")
+        self.log_event(reply.shard, link, f"left host {left.host}, which {trial.motive.value}")
         self._detach(followed, left)
         followed.source, followed.acknowledged_index, followed.trial = link, trial.attached_index, None
         followed.unanswered_since_us = followed.stalled_since_us = None
@@ -498,5 +500,5 @@ class Sources:
             self._drop_candidate(followed, followed.trial)
             followed.trial = None
 
-    def note(self, shard: ShardId, link: Uplink, what: str) -> None:
-        self.notes.append(LearnerNote(shard, link.host, what))
+    def log_event(self, shard: ShardId, link: Uplink, what: str) -> None:
+        self.log_events.append(LearnerLogEvent(shard, link.host, what))

@@ -11,7 +11,7 @@ from shardraft.tls.authority import CA_KEY, Authority
 def certify_local_cluster(folder: Path, layout: Layout) -> None:
     """Fresh certificates for each process, for ``gateway`` and for ``admin``; a CA that is there stays."""
     authority = Authority(folder) if (folder / CA_KEY).exists() else Authority.create(folder, "dev")
-    for place in layout.places:
+    for place in layout.nodes:
         authority.issue(place.name, "learner" if place.tier else "host", host=place.host)
     # The status page needs the admin role for shard sizes and the planner. Callers keep their own roles.
     authority.issue("gateway", "admin", serves=(LOOPBACK, "::1", "localhost"))

@@ -33,7 +33,7 @@ FREE_PORTS: Final = range(20_000, 32_000)
 
 
 @attrs.frozen(slots=True)
-class Place:
+class LocalNode:
     """One process of the cluster. ``tier`` 0 is a voter host, whose ``parent`` is 0."""
 
     host: HostId
@@ -52,21 +52,21 @@ class Layout:
 
     shards: int
     cluster_token: str
-    hosts: tuple[Place, ...]
-    learners: tuple[Place, ...]
+    hosts: tuple[LocalNode, ...]
+    learners: tuple[LocalNode, ...]
     partitioning: str = "hash"
 
     @property
-    def places(self) -> tuple[Place, ...]:
+    def nodes(self) -> tuple[LocalNode, ...]:
         return self.hosts + self.learners
 
-    def parents_of(self, learner: Place) -> tuple[Endpoint, ...]:
+    def parents_of(self, learner: LocalNode) -> tuple[Endpoint, ...]:
         """Where ``learner`` may attach: its parent, then the others of its parent's tier."""
-        above = [place for place in self.places if place.tier == learner.tier - 1]
+        above = [place for place in self.nodes if place.tier == learner.tier - 1]
         above.sort(key=lambda place: place.host != learner.parent)
         return tuple(place.endpoint for place in above)
 
-    def command_of(self, place: Place, data_dir: Path) -> tuple[str, ...]:
+    def command_of(self, place: LocalNode, data_dir: Path) -> tuple[str, ...]:
         """The command line that runs one process of the cluster in ``data_dir``."""
         command = [*SHARDRAFT, "learner" if place.tier else "host", "--exit-with-parent", "--id", str(place.host)]
         command += ["--listen", str(place.endpoint), "--data-dir", str(data_dir / place.name)]
@@ -79,7 +79,7 @@ class Layout:
 
 
 @attrs.frozen(slots=True)
-class Wish:
+class LayoutOptions:
     """What the command line asks for; None leaves it as it was, or as it is by default."""
 
     hosts: int | None = None
@@ -94,7 +94,7 @@ DEFAULT_SHARDS: Final = 8
 DEFAULT_LEARNERS: Final = (2, 2)
 
 
-def settle(data_dir: Path, wish: Wish) -> Layout:
+def settle(data_dir: Path, wish: LayoutOptions) -> Layout:
     """The layout of the cluster in ``data_dir``: the one it was made with, else a fresh one as wished, and kept.
 
     Hosts, shards and ports are fixed when a cluster is made, and ``click.UsageError`` says so;
@@ -109,7 +109,7 @@ def settle(data_dir: Path, wish: Wish) -> Layout:
     return layout
 
 
-def check_wish(wish: Wish) -> None:
+def check_layout_options(wish: LayoutOptions) -> None:
     """Raise ``click.UsageError`` if a new cluster would need a port that is taken."""
     _check_ports(_make(wish))
 
@@ -131,23 +131,23 @@ def remove(parts: set[Path]) -> None:
 
 
 def _check_ports(layout: Layout) -> None:
-    for place in layout.places:
+    for place in layout.nodes:
         if not port_is_free(place.endpoint.port):
             raise click.UsageError(
                 f"{place.name} needs the address {place.endpoint}, but another program listens there"
             )
 
 
-def _make(wish: Wish) -> Layout:
+def _make(wish: LayoutOptions) -> Layout:
     ports = iter(range(wish.port, 65_536)) if wish.port is not None else free_ports(())
     count = wish.hosts or DEFAULT_HOSTS
-    hosts = tuple(Place(number, 0, NO_HOST, Endpoint(LOOPBACK, next(ports))) for number in range(1, count + 1))
+    hosts = tuple(LocalNode(number, 0, NO_HOST, Endpoint(LOOPBACK, next(ports))) for number in range(1, count + 1))
     counts = DEFAULT_LEARNERS if wish.learners is None else wish.learners
     learners = _learners(counts, hosts, {}, ports)
     return Layout(wish.shards or DEFAULT_SHARDS, secrets.token_hex(8), hosts, learners, wish.partitioning or "hash")
 
 
-def _adapt(kept: Layout, wish: Wish, data_dir: Path) -> Layout:
+def _adapt(kept: Layout, wish: LayoutOptions, data_dir: Path) -> Layout:
     for what, asked, made in (
         ("--hosts", wish.hosts, len(kept.hosts)),
         ("--shards", wish.shards, kept.shards),
@@ -162,22 +162,22 @@ def _adapt(kept: Layout, wish: Wish, data_dir: Path) -> Layout:
     if wish.learners is None:
         return kept
     known = {place.host: place.endpoint for place in kept.learners}
-    ports = free_ports([place.endpoint.port for place in kept.places])
+    ports = free_ports([place.endpoint.port for place in kept.nodes])
     return attrs.evolve(kept, learners=_learners(wish.learners, kept.hosts, known, ports))
 
 
 def _learners(
-    counts: Sequence[int], hosts: tuple[Place, ...], known: dict[HostId, Endpoint], ports: Iterator[int]
-) -> tuple[Place, ...]:
+    counts: Sequence[int], hosts: tuple[LocalNode, ...], known: dict[HostId, Endpoint], ports: Iterator[int]
+) -> tuple[LocalNode, ...]:
     """``counts[0]`` learners below the hosts, ``counts[1]`` below those; learner 203 is the third of tier 2."""
     above = hosts
-    learners: list[Place] = []
+    learners: list[LocalNode] = []
     for tier, count in enumerate(counts, start=1):
         row = []
         for position in range(count):
             number = 100 * tier + position + 1
             endpoint = known.get(number) or Endpoint(LOOPBACK, next(ports))
-            row.append(Place(number, tier, above[position % len(above)].host, endpoint))
+            row.append(LocalNode(number, tier, above[position % len(above)].host, endpoint))
         learners.extend(row)
         above = tuple(row)
     return tuple(learners)
@@ -261,5 +261,5 @@ def _load(path: Path) -> Layout:
         raise click.UsageError(f"{path} is damaged; restore it, or remove {path.parent} to give up its data") from None
 
 
-def _place(value: dict[str, Any], tier: int) -> Place:
-    return Place(int(value["id"]), tier, int(value.get("parent", NO_HOST)), Endpoint.of(value["endpoint"]))
+def _place(value: dict[str, Any], tier: int) -> LocalNode:
+    return LocalNode(int(value["id"]), tier, int(value.get("parent", NO_HOST)), Endpoint.of(value["endpoint"]))

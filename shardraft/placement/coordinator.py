@@ -16,7 +16,7 @@ from shardraft.placement.planner import Action, Step, plan
 from shardraft.placement.reshaping import split_boundary
 from shardraft.placement.splits import finishing_request, starting_request
 from shardraft.placement.state import DOUBLINGS_MAX, ClusterState, ShardState, state_of
-from shardraft.requests.placement import MoveRequest, Setback, SurveyReply, map_to_tell
+from shardraft.requests.placement import FailedMove, HostReport, MoveRequest, map_to_tell
 from shardraft.requests.splits import RecordSplitRequest, SplitRequest
 from shardraft.shards.marks import gist
 from shardraft.shards.shard_map import ShardMap
@@ -62,7 +62,9 @@ class Coordinator:
     def __init__(self, host: HostId, config: PlannerConfig) -> None:
         self._host = host
         self._config = config
-        self.rest_ms = max(config.look_ms, min(config.rest_ms, config.dead_after_ms // 4, config.load_window_ms))
+        self.idle_poll_ms = max(
+            config.poll_ms, min(config.idle_poll_ms, config.dead_after_ms // 4, config.load_window_ms)
+        )
         self._progress: dict[tuple[ShardId, Index, HostId], tuple[tuple[Index, int], int]] = {}
         """How far each staging replica got at best, and when."""
         self._failed: dict[HostId, tuple[int, int]] = {}
@@ -72,18 +74,20 @@ class Coordinator:
         self._passed_over: dict[HostId, tuple[int, int]] = {}
         """For how many milliseconds a host that did not take over is not asked again, and until when."""
 
-    def setbacks(self, now_us: int) -> tuple[Setback, ...]:
+    def setbacks(self, now_us: int) -> tuple[FailedMove, ...]:
         """The failures that still count. They go into this host's report, so the next coordinator knows them too."""
-        every = [Setback(host, times, max(0, now_us - at_us) // 1000) for host, (times, at_us) in self._failed.items()]
-        return tuple(each for each in every if each.ago_ms < 2 * self._config.avoid_ms << DOUBLINGS_MAX)
+        every = [
+            FailedMove(host, times, max(0, now_us - at_us) // 1000) for host, (times, at_us) in self._failed.items()
+        ]
+        return tuple(each for each in every if each.ago_ms < 2 * self._config.target_backoff_ms << DOUBLINGS_MAX)
 
-    def decide(self, replies: Sequence[SurveyReply], now_us: int) -> Decision:
+    def decide(self, replies: Sequence[HostReport], now_us: int) -> Decision:
         """What to do about the host reports of one round, of which there is at least one."""
         replies = sorted(replies, key=lambda reply: (reply.host != self._host, reply.host))
         state, shard_map = state_of(replies), map_to_tell(replies)
         if state.steward != self._host:
             self._targets.clear()
-            return Decision(shard_map, self.rest_ms if replies[0].host == self._host else self._config.look_ms)
+            return Decision(shard_map, self.idle_poll_ms if replies[0].host == self._host else self._config.poll_ms)
         behind = tuple(reply.host for reply in replies if _is_behind(reply, shard_map))
         state = self._with_failed_transfers(self._with_stalls(state, now_us), now_us)
         steps = [] if state.is_off else plan(state)
@@ -103,7 +107,7 @@ class Coordinator:
             request = starting_request(replies, new_split.shard, split_boundary(shards[new_split.shard]), ANSWER_MS_MAX)
         leader = NO_HOST if request is None else shards[request.shard].leader
         splits = ((leader, request),) if leader and request is not None else ()
-        pause_ms = self._config.look_ms if moves or splits else self._pause_ms(state)
+        pause_ms = self._config.poll_ms if moves or splits else self._pause_ms(state)
         return Decision(shard_map, pause_ms, behind, moves, waits, splits, new_split)
 
     def _with_stalls(self, state: ClusterState, now_us: int) -> ClusterState:
@@ -111,13 +115,13 @@ class Coordinator:
         before, self._progress = self._progress, {}
         shards = []
         for shard in state.shards:
-            patience_us = (self._config.patience_ms + shard.size_bytes // _INSTALLED_BYTES_PER_MS) * 1000
+            timeout_us = (self._config.move_timeout_ms + shard.size_bytes // _INSTALLED_BYTES_PER_MS) * 1000
             stalled = []
             for host, reached in shard.staging.items():
                 key = shard.shard, shard.membership_index, host
                 best, since_us = before.get(key, (reached, now_us))
                 self._progress[key] = (reached, now_us) if reached > best else (best, since_us)
-                if reached <= best and now_us - since_us >= patience_us:
+                if reached <= best and now_us - since_us >= timeout_us:
                     stalled.append(host)
             # One that has everything makes no progress either, while it waits for another.
             to_blame = [
@@ -134,11 +138,11 @@ class Coordinator:
         over = [each for each in state.shards if each.leader and self._targets.get(each.shard, each.heir) != each.heir]
         for shard in over:
             target = self._targets.pop(shard.shard)
-            wait_ms, until_us = self._passed_over.get(target, (2 * config.look_ms, 0))
+            wait_ms, until_us = self._passed_over.get(target, (2 * config.poll_ms, 0))
             if shard.leader == target:
                 self._passed_over.pop(target, None)
             elif now_us >= until_us:
-                wait_ms = min(4 * wait_ms, config.avoid_ms)
+                wait_ms = min(4 * wait_ms, config.target_backoff_ms)
                 self._passed_over[target] = wait_ms, now_us + wait_ms * 1000
         hosts = {
             host: attrs.evolve(each, passed_over_ms=max(0, self._passed_over.get(host, (0, 0))[1] - now_us) // 1000)
@@ -155,19 +159,19 @@ class Coordinator:
         """Until something may be different that this host would not notice by itself."""
         config = self._config
         if any(shard.is_measuring or (shard.leader and shard.is_changing) for shard in state.shards):
-            return config.look_ms
-        ends_ms = [self.rest_ms, state.manual_ms]
+            return config.poll_ms
+        ends_ms = [self.idle_poll_ms, state.manual_ms]
         ends_ms += [end_ms for shard in state.shards for end_ms in (shard.together_ms, shard.retry_ms)]
         if any(shard.heir or shard.is_splitting or not shard.leader for shard in state.shards):
-            ends_ms.append(4 * config.look_ms)
+            ends_ms.append(4 * config.poll_ms)
         for host in state.hosts.values():
             ends_ms += [host.away_ms, host.avoided_ms, host.passed_over_ms]
             if host.answers:
                 ends_ms.append(config.settle_ms - host.uptime_ms)
             else:
-                ends_ms += [config.calm_ms - host.silent_ms, config.dead_after_ms - host.silent_ms]
-                ends_ms.append(max(host.silent_ms, 4 * config.look_ms))  # It may be starting: ask less and less often.
-        return max(config.look_ms, min(end_ms for end_ms in ends_ms if end_ms > 0))
+                ends_ms += [config.suspect_after_ms - host.silent_ms, config.dead_after_ms - host.silent_ms]
+                ends_ms.append(max(host.silent_ms, 4 * config.poll_ms))  # It may be starting: ask less and less often.
+        return max(config.poll_ms, min(end_ms for end_ms in ends_ms if end_ms > 0))
 
 
 def _move(step: Step, shard: ShardState) -> Move:
@@ -178,7 +182,7 @@ def _move(step: Step, shard: ShardState) -> Move:
     return Move(step, shard.leader, request)
 
 
-def _is_behind(reply: SurveyReply, shard_map: ShardMap) -> bool:
+def _is_behind(reply: HostReport, shard_map: ShardMap) -> bool:
     """Whether the host lacks something that its own replicas will not bring it."""
     own = reply.shard_map
     if own.epoch < shard_map.epoch:

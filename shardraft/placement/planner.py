@@ -129,7 +129,7 @@ class _Draft:
 
     def follows(self, shard: ShardState, host: HostId) -> bool:
         """Whether the replica on ``host`` takes part in its group."""
-        is_heard = shard.silent_ms.get(host, 0) <= self.state.config.calm_ms
+        is_heard = shard.silent_ms.get(host, 0) <= self.state.config.suspect_after_ms
         has_replica = host not in shard.stopped and host not in shard.unreported
         return is_heard and self.state.hosts[host].answers and has_replica
 
@@ -390,7 +390,7 @@ class _Leaders:
                 )
         # What a restart or a move upsets is put right once, when it is over.
         silent = [state.hosts[host] for host in draft.staying if not state.hosts[host].answers and draft.holds[host]]
-        if state.manual_ms or self._changed or any(each.silent_ms <= state.config.calm_ms for each in silent):
+        if state.manual_ms or self._changed or any(each.silent_ms <= state.config.suspect_after_ms for each in silent):
             return
         if any(draft.holds[host] for host in draft.starting):
             return

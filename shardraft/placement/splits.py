@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from shardraft.errors import InvalidArgument
-from shardraft.requests.placement import SurveyReply, latest_intent, map_of
+from shardraft.requests.placement import HostReport, latest_intent, map_of
 from shardraft.requests.splits import RecordSplitRequest, SplitRequest
 from shardraft.shards.splits import REGISTER_SHARD, Split, encode_splits
 from shardraft.types import ShardId
 
 
-def unfinished_split(replies: Sequence[SurveyReply]) -> Split | None:
+def unfinished_split(replies: Sequence[HostReport]) -> Split | None:
     """The split that the register has stored and that its parent has neither carried out nor cancelled."""
     intent = latest_intent(replies)
     if not intent or map_of(replies).epoch >= intent[-1].epoch:
@@ -24,14 +24,14 @@ def unfinished_split(replies: Sequence[SurveyReply]) -> Split | None:
     return split if max(epochs, default=0) < split.epoch else None
 
 
-def finishing_request(replies: Sequence[SurveyReply], timeout_ms: int) -> SplitRequest | None:
+def finishing_request(replies: Sequence[HostReport], timeout_ms: int) -> SplitRequest | None:
     """What to ask the parent's leader while a split is unfinished."""
     split = unfinished_split(replies)
     return None if split is None else SplitRequest(1, split.parent, timeout_ms, encode_splits(latest_intent(replies)))
 
 
 def starting_request(
-    replies: Sequence[SurveyReply], shard: ShardId, boundary: bytes, timeout_ms: int
+    replies: Sequence[HostReport], shard: ShardId, boundary: bytes, timeout_ms: int
 ) -> RecordSplitRequest:
     """What to ask the register's leader, so that ``shard`` is split at the routing key ``boundary``.
 

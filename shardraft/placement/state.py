@@ -9,10 +9,10 @@ import attrs
 
 from shardraft.config import PlannerConfig
 from shardraft.placement.splits import unfinished_split
-from shardraft.requests.placement import ReplicaReport, SurveyReply, map_of
+from shardraft.requests.placement import HostReport, ReplicaReport, map_of
 from shardraft.shards.boundaries import is_inside
 from shardraft.shards.marks import DRAIN_LOST, MarkKind
-from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
+from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, Index, Revision, ShardId
 
 DOUBLINGS_MAX: Final = 3
@@ -116,7 +116,7 @@ class ClusterState:
         return state.is_lost or (state.silent_ms > self.config.dead_after_ms and not state.away_ms)
 
 
-def state_of(replies: Sequence[SurveyReply]) -> ClusterState:
+def state_of(replies: Sequence[HostReport]) -> ClusterState:
     """The cluster by the reports of at least one host. The configuration is the coordinator's."""
     shard_map = map_of(replies)
     reports: dict[ShardId, _Reports] = {shard.shard: {} for shard in shard_map.shards}
@@ -126,7 +126,7 @@ def state_of(replies: Sequence[SurveyReply]) -> ClusterState:
     ordered, unfinished = sorted(shard_map.shards, key=lambda each: each.shard), unfinished_split(replies)
     shards = tuple(_with_splits(_shard(each, reports[each.shard]), reports[each.shard], shard_map) for each in ordered)
     # An operator may have added a host that never ran, and is in no map.
-    places = {host: HostPlace(host, "") for shard in shards for host in shard.hosts}
+    places = {host: HostAddress(host, "") for shard in shards for host in shard.hosts}
     places.update((place.host, place) for place in shard_map.hosts)
     configs = {reply.host: reply.config for reply in replies}
     config = next((configs[shard.leader] for shard in shards if shard.leader), replies[0].config)
@@ -142,12 +142,12 @@ def state_of(replies: Sequence[SurveyReply]) -> ClusterState:
     )
 
 
-def _host(place: HostPlace, replies: Sequence[SurveyReply], shard_map: ShardMap, config: PlannerConfig) -> HostState:
+def _host(place: HostAddress, replies: Sequence[HostReport], shard_map: ShardMap, config: PlannerConfig) -> HostState:
     host = place.host
     own = next((reply for reply in replies if reply.host == host), None)
     marks = {mark.kind: mark for mark in shard_map.marks if mark.host == host and mark.value}
     setbacks = [setback for reply in replies for setback in reply.setbacks if setback.host == host]
-    waits_ms = [(config.avoid_ms << min(each.times - 1, DOUBLINGS_MAX)) - each.ago_ms for each in setbacks]
+    waits_ms = [(config.target_backoff_ms << min(each.times - 1, DOUBLINGS_MAX)) - each.ago_ms for each in setbacks]
     return HostState(
         host=host,
         endpoint=place.endpoint,
@@ -165,7 +165,7 @@ def _host(place: HostPlace, replies: Sequence[SurveyReply], shard_map: ShardMap,
     )
 
 
-def _silence_ms(host: HostId, replies: Sequence[SurveyReply]) -> int:
+def _silence_ms(host: HostId, replies: Sequence[HostReport]) -> int:
     """How long nobody has heard ``host``; if none ever has, how long the oldest process runs."""
     heard = [hearing.silent_ms for reply in replies for hearing in reply.heard if hearing.host == host]
     return min(heard) if heard else max(reply.uptime_ms for reply in replies)

@@ -30,7 +30,7 @@ make a new entry look persisted (docs/protocol.md, "Log generations").
 
 A snapshot is installed by the caller, between two calls::
 
-    raft.accept_copy(from_replica, term, now_us)     # for every part of it that the leader sends: does it lead?
+    raft.accept_snapshot(from_replica, term, now_us)     # for every part of it that the leader sends: does it lead?
     if raft.begin_restore(index, index_term):        # is it wanted? nothing is appended from here on
         install(...)                                 # after all writes under way: state first, then the log
         raft.restore(index, index_term, membership)  # or raft.abandon_restore()

@@ -15,7 +15,7 @@ from shardraft.types import ReplicaId, ShardId, Term
 
 
 @attrs.frozen(slots=True)
-class Place:
+class QuiescentGroup:
     """One group on the list of a host's rounds: who leads it there, in which term, and who follows."""
 
     shard: ShardId
@@ -58,7 +58,7 @@ class Contact:
         self.answered_us = 0
         self.sends_us = 0
         self.receives_us = 0
-        self.led: dict[ShardId, Place] = {}
+        self.led: dict[ShardId, QuiescentGroup] = {}
         self.left: set[ShardId] = set()
         self.version = first_version
         self._changed: dict[ShardId, int] = {}
@@ -77,7 +77,7 @@ class Contact:
 
     # The list of what this host leads
 
-    def lead(self, place: Place, heard_us: int) -> None:
+    def lead(self, place: QuiescentGroup, heard_us: int) -> None:
         """A group begins to rest; its leader heard the follower at ``heard_us``."""
         self.answered_us = max(self.answered_us, heard_us)
         self.led[place.shard] = place

@@ -13,7 +13,7 @@ from typing import Final
 from shardraft.config import RaftConfig
 from shardraft.errors import NotLeader
 from shardraft.raft.candidate import Candidate, PreCandidate
-from shardraft.raft.contact import Contact, Place
+from shardraft.raft.contact import Contact, QuiescentGroup
 from shardraft.raft.entry import Entry, EntryKind
 from shardraft.raft.follower import Follower
 from shardraft.raft.group import Group
@@ -161,7 +161,7 @@ class Raft(Group):
         ``replica`` is no other voter, ``Conflict`` while another is under way and when no voter was heard lately.
         """
         self.advance(now_us)
-        self._lead().handover.begin(replica, keep)
+        self._lead().transfer.begin(replica, keep)
 
     def campaign_early(self, now_us: int) -> bool:
         """Ask for pre-votes without waiting for the timer. False if a leader is known or an election has begun."""
@@ -174,7 +174,7 @@ class Raft(Group):
     @property
     def transferee(self) -> ReplicaId:
         """To whom this leader is handing over, or ``NO_REPLICA``."""
-        return self.leading.handover.target if self.leading is not None else NO_REPLICA
+        return self.leading.transfer.target if self.leading is not None else NO_REPLICA
 
     def prefer(self, replica: ReplicaId) -> None:
         """From this moment on ``replica`` should lead when it can (``NO_REPLICA``: anybody may)."""
@@ -208,24 +208,26 @@ class Raft(Group):
         elif isinstance(self.state, Follower) and host == self.leader_host:
             self.state.leader_connected()
 
-    def rest(self, contact: Contact, place: Place, now_us: int) -> bool:
+    def quiesce(self, contact: Contact, place: QuiescentGroup, now_us: int) -> bool:
         """The leader's group rests on its host's rounds: rest too. False when this is not, durably, its follower."""
         self.advance(now_us)
-        return self.state.rest_on(contact, place)
+        return self.state.quiesce_on(contact, place)
 
     def wake(self, now_us: int) -> None:
         """There are no rounds to rest on any more: a leader sends its own again, a follower waits for those."""
         self.advance(now_us)
         self.state.wake()
 
-    def room_changed(self, lacks_room: bool, now_us: int) -> None:
+    def space_changed(self, lacks_space: bool, now_us: int) -> None:
         """Its host has little room on its disk, or has enough again: the leader is to look who should lead."""
         self.advance(now_us)
-        self.lacks_room = lacks_room
-        if self.resting_on is not None:
-            self.resting_on.left.add(self.shard)  # So the leader's group goes on with rounds of its own, and hears it.
+        self.lacks_space = lacks_space
+        if self.quiescent_contact is not None:
+            self.quiescent_contact.left.add(
+                self.shard
+            )  # So the leader's group goes on with rounds of its own, and hears it.
         if self.leading is not None:
-            self.leading.handover.ask_for_room()
+            self.leading.transfer.ask_for_space()
         self.state.wake()
 
     def contact_silent(self, now_us: int) -> None:
@@ -275,12 +277,12 @@ class Raft(Group):
         self.log.compact_to(index)
         self.configurations.compact_to(index)
 
-    def copy_finished(self, replica: ReplicaId, index: Index | None) -> None:
-        """The snapshot that ``Ready.copies_wanted`` asked for is installed at ``index``, or failed (None)."""
+    def snapshot_finished(self, replica: ReplicaId, index: Index | None) -> None:
+        """The snapshot that ``Ready.snapshots_wanted`` asked for is installed at ``index``, or failed (None)."""
         if self.leading is not None:
-            self.leading.copy_finished(replica, index)
+            self.leading.snapshot_finished(replica, index)
 
-    def accept_copy(self, from_replica: ReplicaId, term: Term, now_us: int) -> bool:
+    def accept_snapshot(self, from_replica: ReplicaId, term: Term, now_us: int) -> bool:
         """Whether a snapshot, or a part of one, comes from this term's leader; counts as hearing from it.
 
         Like AppendEntries (section 7): a later term is adopted, candidates step down, the election
@@ -356,14 +358,14 @@ class Raft(Group):
             self.term = term
             self.voted_for = NO_REPLICA
         self.leader = leader
-        self.keeps_office &= leader == NO_REPLICA
+        self.keeps_leadership &= leader == NO_REPLICA
         self._enter(Follower(self))
-        self.note(BecameFollower(self.shard, term, leader, reason))
+        self.log_event(BecameFollower(self.shard, term, leader, reason))
 
     def become_pre_candidate(self, hint: bool) -> None:
         """Ask whether an election would be won (thesis 9.6)."""
         self.leader = NO_REPLICA
-        self.note(Campaigned(self.shard, self.term, True))
+        self.log_event(Campaigned(self.shard, self.term, True))
         state = PreCandidate(self, hint)
         self._enter(state)
         state.ask()
@@ -373,7 +375,7 @@ class Raft(Group):
         self.leader = NO_REPLICA
         self.term += 1
         self.voted_for = self.replica
-        self.note(Campaigned(self.shard, self.term, False))
+        self.log_event(Campaigned(self.shard, self.term, False))
         state = Candidate(self)
         self._enter(state)
         state.campaign(transfer)
@@ -386,13 +388,13 @@ class Raft(Group):
         self.leader = self.replica
         state = Leader(self)
         self._enter(state)
-        self.note(BecameLeader(self.shard, self.term))
+        self.log_event(BecameLeader(self.shard, self.term))
         state.open_term()
 
     def _enter(self, state: Follower | PreCandidate | Candidate | Leader) -> None:
-        if self.resting_on is not None:
-            self.resting_on.left.add(self.shard)  # The leader's host hears of it with the next answer.
-            self.resting_on = None
+        if self.quiescent_contact is not None:
+            self.quiescent_contact.left.add(self.shard)  # The leader's host hears of it with the next answer.
+            self.quiescent_contact = None
         self.state = state
         self.role = state.role
         self.leading = state if isinstance(state, Leader) else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from shardraft.raft.contact import Contact, Place
+from shardraft.raft.contact import Contact, QuiescentGroup
 from shardraft.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -53,7 +53,7 @@ class Follower(RoleState):
         raft = self.raft
         self._catch_up()
         hint = self._hint_us is not None and raft.now_us < self._election_us
-        if raft.resting_on is not None and not hint and raft.now_us < self._election_us:
+        if raft.quiescent_contact is not None and not hint and raft.now_us < self._election_us:
             raft.deadline_us = NEVER_US  # The contact is heard; its silence sets the deadline again.
             return
         if not hint and self._wait_for_long_message():
@@ -127,13 +127,13 @@ class Follower(RoleState):
 
     # Rest
 
-    def rest_on(self, contact: Contact, place: Place) -> bool:
+    def quiesce_on(self, contact: Contact, place: QuiescentGroup) -> bool:
         """The leader's host was heard a moment ago, and is to be as long as the group rests."""
         raft = self.raft
         follows = (place.term, place.from_replica, place.to_replica) == (raft.term, raft.leader, raft.replica)
         if not follows or not raft.term_is_persisted or raft.restoring is not None:
             return False
-        raft.resting_on = contact
+        raft.quiescent_contact = contact
         raft.note_caught_up(raft.log.last_index)  # Only followers that hold the entire log are made quiescent.
         raft.clock.sign_of_life(raft.now_us)
         self._heard_us = raft.now_us
@@ -144,19 +144,19 @@ class Follower(RoleState):
 
     def wake(self) -> None:
         """The leader sends rounds of the group's own again."""
-        if self.raft.resting_on is not None:
+        if self.raft.quiescent_contact is not None:
             self.contact_silent()
-            self.raft.resting_on = None
+            self.raft.quiescent_contact = None
 
     def contact_silent(self) -> None:
         """The timer runs from when the contact was last heard."""
         self._catch_up()
-        if self.raft.resting_on is not None and self._hint_us is None:
+        if self.raft.quiescent_contact is not None and self._hint_us is None:
             self.raft.deadline_us = self._election_us
 
     def _catch_up(self) -> None:
         """Learn what came through the contact since this replica last looked."""
-        contact = self.raft.resting_on
+        contact = self.raft.quiescent_contact
         if contact is not None and contact.heard_us > self._heard_us:
             self.raft.clock.ran(contact.heard_since_us, contact.heard_us)
             self._heard_us = contact.heard_us
@@ -172,8 +172,8 @@ class Follower(RoleState):
                 raft.refuse(f"replica {sender} claims term {raft.term}, which replica {raft.leader} leads")
                 return False
             raft.leader = sender
-            raft.keeps_office = False
-            raft.note(BecameFollower(raft.shard, raft.term, sender, "heard from the leader"))
+            raft.keeps_leadership = False
+            raft.log_event(BecameFollower(raft.shard, raft.term, sender, "heard from the leader"))
         raft.clock.sign_of_life(raft.now_us)
         self._heard_us = raft.now_us
         self._connected = True
@@ -267,7 +267,7 @@ class Follower(RoleState):
         if index <= raft.commit_index:
             raft.refuse(f"replica {sender} would overwrite committed entry {index}")
             return False
-        raft.note(Truncated(raft.shard, raft.term, index))
+        raft.log_event(Truncated(raft.shard, raft.term, index))
         raft.truncate_from(index)
         return True
 
@@ -287,7 +287,7 @@ class Follower(RoleState):
             return False
         index, last_index = message.commit_index, raft.log.last_index
         if index > last_index or (index and raft.acknowledged_term < raft.term):
-            raft.note(StateLost(raft.shard, raft.term, index, last_index))
+            raft.log_event(StateLost(raft.shard, raft.term, index, last_index))
             return False
         if message.commit_index > raft.commit_index:
             raft.commit_index = message.commit_index
@@ -304,11 +304,11 @@ class Follower(RoleState):
         if raft.lease_us:
             raft.promised_until_us = raft.now_us + raft.lease_us
         raft.send_promising_term(
-            HeartbeatReply(raft.shard, raft.term, raft.replica, message.from_replica, message.round, raft.lacks_room)
+            HeartbeatReply(raft.shard, raft.term, raft.replica, message.from_replica, message.round, raft.lacks_space)
         )
 
     def timeout_now(self, message: TimeoutNow) -> None:
         """Leadership transfer (thesis 3.10): campaign at once, without asking first."""
         if self.hear(message.from_replica) and self.raft.may_campaign():
-            self.raft.keeps_office = message.keep
+            self.raft.keeps_leadership = message.keep
             self.raft.become_candidate(transfer=True)

@@ -12,7 +12,7 @@ from shardraft.raft.entry import Entry, EntryKind
 from shardraft.raft.log import Configurations, RaftLog
 from shardraft.raft.membership import decode_membership
 from shardraft.raft.messages import AppendEntriesReply, RequestPreVote, RequestVote, ShardMessage
-from shardraft.raft.ready import HardState, RaftNote, ReadyBuilder, Reconfigured, Refused
+from shardraft.raft.ready import HardState, RaftLogEvent, ReadyBuilder, Reconfigured, Refused
 from shardraft.types import NO_HOST, NO_REPLICA, TERM_MAX, HostId, Index, Membership, ReplicaId, ShardId, Term
 
 
@@ -21,10 +21,10 @@ class Group:
 
     ``restoring`` is the index of a snapshot that is being installed, or None. ``promised_until_us``:
     with leases on, no vote is given before (0 with leases off). ``preferred``: who should lead when it
-    can, or ``NO_REPLICA``. ``keeps_office``: an operator wants this replica to lead all the same, until it
+    can, or ``NO_REPLICA``. ``keeps_leadership``: an operator wants this replica to lead all the same, until it
     follows another leader (docs/protocol.md, "Handing over leadership"). ``contact_of``: how the group comes to rest on
-    its host's rounds, or None: it never does. ``resting_on``: the contact with the leader's host that a follower rests
-    on. ``host_disk_is_stalled``: the host says so, of writes of whatever group. ``lacks_room``: the host's disk has
+    its host's rounds, or None: it never does. ``quiescent_contact``: the contact with the leader's host that a follower rests
+    on. ``host_disk_is_stalled``: the host says so, of writes of whatever group. ``lacks_space``: the host's disk has
     little room, so this replica leads only while no other can. ``acknowledged_term``: the last one in which entries
     were acknowledged, as far as it is known: that of the start, or later.
     """
@@ -48,8 +48,8 @@ class Group:
         "host_disk_is_stalled",
         "is_sole_voter",
         "is_voter",
-        "keeps_office",
-        "lacks_room",
+        "keeps_leadership",
+        "lacks_space",
         "leader",
         "lease_us",
         "log",
@@ -59,9 +59,9 @@ class Group:
         "persisted_term",
         "preferred",
         "promised_until_us",
+        "quiescent_contact",
         "random",
         "replica",
-        "resting_on",
         "restoring",
         "shard",
         "taken_hard_state",
@@ -113,11 +113,11 @@ class Group:
         self.deadline_us = 0
         self.has_ready = self.term != hard_state.current_term
         self.preferred = preferred
-        self.keeps_office = False
+        self.keeps_leadership = False
         self.contact_of = contact_of
-        self.resting_on: Contact | None = None
+        self.quiescent_contact: Contact | None = None
         self.host_disk_is_stalled = False
-        self.lacks_room = False
+        self.lacks_space = False
         self.feeds = False
         """The host says that learners follow this replica."""
         self.caught_up_index: Index = 0
@@ -157,11 +157,11 @@ class Group:
     @property
     def awaited(self) -> ReplicaId:
         """Which other replica this one, when it leads, hands over to as soon as it can; ``NO_REPLICA`` for none."""
-        return NO_REPLICA if self.keeps_office or self.preferred == self.replica else self.preferred
+        return NO_REPLICA if self.keeps_leadership or self.preferred == self.replica else self.preferred
 
-    def keep_office(self) -> None:
+    def keep_leadership(self) -> None:
         """An operator wants this leader to go on leading, whatever replica is preferred."""
-        self.keeps_office = True
+        self.keeps_leadership = True
 
     def advance(self, now_us: int) -> None:
         """Learn the time; a caller's time that goes back is taken as standing still."""
@@ -200,7 +200,7 @@ class Group:
         before = self.membership
         self._set_membership()
         if self.membership != before:
-            self.note(Reconfigured(self.shard, self.configurations.index, self.membership))
+            self.log_event(Reconfigured(self.shard, self.configurations.index, self.membership))
         self.membership_changed()
 
     def membership_changed(self) -> None:
@@ -310,14 +310,14 @@ class Group:
         else:
             self.send_after_persist(message)
 
-    def note(self, note: RaftNote) -> None:
+    def log_event(self, log_event: RaftLogEvent) -> None:
         """Say what happened; the shell logs it."""
-        self.outbox.notes.append(note)
+        self.outbox.log_events.append(log_event)
         self.has_ready = True
 
     def refuse(self, reason: str) -> None:
         """Count a message that no correct replica sends."""
-        self.note(Refused(self.shard, reason))
+        self.log_event(Refused(self.shard, reason))
 
 
 def _votes_in(membership: Membership, replica: ReplicaId) -> bool:

@@ -6,16 +6,16 @@ from collections.abc import Container
 from typing import TYPE_CHECKING, ClassVar, Final
 
 from shardraft.errors import Overloaded
-from shardraft.raft.contact import Contact, Place
+from shardraft.raft.contact import Contact, QuiescentGroup
 from shardraft.raft.entry import Entry, EntryKind, encode_entry
 from shardraft.raft.membership import quorum_index
 from shardraft.raft.messages import AppendEntries, AppendEntriesReply, CommitAdvance, Heartbeat, HeartbeatReply
 from shardraft.raft.progress import Progress
-from shardraft.raft.read_index import Lease, ReadIndex
+from shardraft.raft.read_index import LeaderLease, ReadIndex
 from shardraft.raft.ready import ReadState, Role
 from shardraft.raft.reconfiguration import Reconfiguration
 from shardraft.raft.role import RoleState
-from shardraft.raft.transfer import Handover
+from shardraft.raft.transfer import LeadershipTransfer
 from shardraft.types import NEVER_US, NO_HOST, NO_REPLICA, HostId, Index, ReplicaId
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _Batches = dict[Index, tuple[tuple[Entry, ...], int]]
 """Entries and their bytes by first index: followers that are equally far get the same tuple."""
 
-HANDOVER_MS: Final = 10
+TRANSFER_RETRY_MS: Final = 10
 """What a client whose proposal meets a handover is asked to wait; most take a few milliseconds."""
 
 
@@ -74,7 +74,7 @@ class HeartbeatTimer:
         leader, raft = self._leader, self._leader.raft
         if leader.reads.unacknowledged:
             return self._round_sent_us  # Nothing but a round answers them, and this one may have been lost.
-        if raft.lease_us or leader.engaged or leader.handover.is_looking or not leader.followers:
+        if raft.lease_us or leader.change_in_progress or leader.transfer.has_transfer_candidate or not leader.followers:
             return 0
         answered_us = raft.now_us - raft.heartbeat_us
         return max(self._round_sent_us, min(progress.fed_us(answered_us) for progress in leader.followers))
@@ -83,7 +83,7 @@ class HeartbeatTimer:
 class CommitPush:
     """One leader's commit index on its way to those who do not know it; ``due_us``: when it leaves alone.
 
-    Entries carry it along, and any frame of the host may (``ride``), so under load no frame is sent for its sake.
+    Entries carry it along, and any frame of the host may (``piggyback``), so under load no frame is sent for its sake.
     It is not answered. What is lost the next heartbeat repeats.
     """
 
@@ -121,7 +121,7 @@ class CommitPush:
             return
         self._end()
         for progress in leader.followers:
-            told = progress.untold_commit(raft.commit_index)
+            told = progress.unsent_commit(raft.commit_index)
             if told:
                 raft.outbox.messages.append(self._advance(progress, told))
 
@@ -130,20 +130,20 @@ class CommitPush:
         if self.is_pending:
             commit_index = self._leader.raft.commit_index
             for progress in self._leader.followers:
-                if progress.untold_commit(commit_index):
+                if progress.unsent_commit(commit_index):
                     return
             self._end()
 
-    def ride(self, hosts: Container[HostId]) -> list[CommitAdvance]:
+    def piggyback(self, hosts: Container[HostId]) -> list[CommitAdvance]:
         """What may be told now to followers on ``hosts``, for whom frames leave anyway."""
         if not self.is_pending:
             return []
         leader, raft = self._leader, self._leader.raft
-        untold = [progress for progress in leader.followers if progress.untold_commit(raft.commit_index)]
+        untold = [progress for progress in leader.followers if progress.unsent_commit(raft.commit_index)]
         riding = [progress for progress in untold if raft.host_of(progress.replica) in hosts]
         if len(riding) == len(untold):
             self._end()
-        return [self._advance(progress, progress.untold_commit(raft.commit_index)) for progress in riding]
+        return [self._advance(progress, progress.unsent_commit(raft.commit_index)) for progress in riding]
 
     def _advance(self, progress: Progress, told: Index) -> CommitAdvance:
         raft = self._leader.raft
@@ -153,10 +153,10 @@ class CommitPush:
     def _end(self) -> None:
         """Nobody is left to be told."""
         self.due_us = NEVER_US
-        self._leader.raft.deadline_us = self._leader.pulse.due_us
+        self._leader.raft.deadline_us = self._leader.heartbeat_timer.due_us
 
 
-class Rest:
+class Quiescence:
     """Whether one leader's group rests, and on which contacts.
 
     It rests when nothing is under way and every follower that lives holds everything, durably, and
@@ -166,7 +166,7 @@ class Rest:
     since the last rest. Reads, leases and changes of the membership always rest on rounds of the group's own.
     """
 
-    __slots__ = ("_leader", "_left_out", "_on", "_settled_index", "_settled_round", "resting")
+    __slots__ = ("_leader", "_left_out", "_on", "_settled_index", "_settled_round", "is_quiescent")
 
     def __init__(self, leader: Leader) -> None:
         self._leader = leader
@@ -175,7 +175,7 @@ class Rest:
         """Followers that may come back without anybody else noticing."""
         self._settled_index = 0
         self._settled_round = 0
-        self.resting = False
+        self.is_quiescent = False
 
     def begin(self) -> bool:
         """Rest if nothing speaks against it; asked when a round of the group's own is due."""
@@ -187,9 +187,9 @@ class Rest:
             return False
         self._on = on
         for progress, contact in on.items():
-            contact.lead(Place(raft.shard, raft.term, raft.replica, progress.replica), progress.active_us)
+            contact.lead(QuiescentGroup(raft.shard, raft.term, raft.replica, progress.replica), progress.active_us)
         self._left_out = [each for each in self._leader.followers if each not in on and self._is_connected(each)]
-        self.resting = True
+        self.is_quiescent = True
         self._wait()
         return True
 
@@ -217,29 +217,35 @@ class Rest:
 
     def end(self) -> None:
         """Something happens: go on with the group's own rounds."""
-        if not self.resting:
+        if not self.is_quiescent:
             return
         self._leader.keep_time()
         for progress in self._on:
             progress.active_us = self.heard_us(progress)
         on, self._on = self._on, {}
-        self.resting = False
+        self.is_quiescent = False
         for contact in on.values():
             contact.wake(self._leader.raft.shard)
         self._settled_round = self._leader.round + 1
-        self._leader.pulse.start(self._leader.raft.now_us)
+        self._leader.heartbeat_timer.start(self._leader.raft.now_us)
 
     def _is_possible(self) -> bool:
         """A lease wants rounds of its own, and so does an eye on a preferred replica that lives and could lead."""
         leader, raft = self._leader, self._leader.raft
-        if raft.contact_of is None or raft.lease_us or leader.engaged or leader.reads.count or leader.push.is_pending:
+        if (
+            raft.contact_of is None
+            or raft.lease_us
+            or leader.change_in_progress
+            or leader.reads.count
+            or leader.push.is_pending
+        ):
             return False
-        if raft.lacks_room:
-            return not leader.handover.makes_way
+        if raft.lacks_space:
+            return not leader.transfer.will_transfer
         if raft.awaited == NO_REPLICA:
             return True
         preferred = leader.progress.get(raft.awaited)
-        if preferred is None or preferred.lacks_room:
+        if preferred is None or preferred.lacks_space:
             return True
         return raft.now_us - preferred.active_us > raft.election_timeout_us_max
 
@@ -286,18 +292,18 @@ class Leader(RoleState):
         "_last_time_us",
         "_uncommitted_bytes",
         "_uncommitted_bytes_max",
+        "change_in_progress",
         "committed_own_term",
-        "engaged",
         "followers",
-        "handover",
+        "heartbeat_timer",
         "lease",
         "progress",
-        "pulse",
         "push",
+        "quiescence",
         "reads",
         "reconfiguration",
-        "rest",
         "round",
+        "transfer",
     )
 
     def __init__(self, raft: Raft) -> None:
@@ -307,7 +313,7 @@ class Leader(RoleState):
         self.progress: dict[ReplicaId, Progress] = {}
         self.reads = ReadIndex()
         self.round = 0
-        self.pulse = HeartbeatTimer(self)
+        self.heartbeat_timer = HeartbeatTimer(self)
         self.push = CommitPush(self)
         self.committed_own_term = False
         self._uncommitted_bytes = log.bytes_between(raft.commit_index + 1, log.last_index + 1)
@@ -315,21 +321,21 @@ class Leader(RoleState):
         # back, and a clock that is far ahead of the former leader's expires nothing early.
         self._last_time_us = raft.last_time_us()
         raft.clock.ran(now_us, now_us)  # The election does not count.
-        self.lease = Lease(raft.config)
-        self.handover = Handover(self)
-        self.rest = Rest(self)
+        self.lease = LeaderLease(raft.config)
+        self.transfer = LeadershipTransfer(self)
+        self.quiescence = Quiescence(self)
         self.reconfiguration = Reconfiguration(self)
         self.reconfiguration.follow()
         self.update_engagement()
-        self.pulse.start(now_us)
+        self.heartbeat_timer.start(now_us)
         raft.note_caught_up(raft.commit_index)
 
     def update_engagement(self) -> None:
         """Look anew whether proposals are taken, and whether a step may follow from an answer or a commit."""
-        handing_over = self.handover.target != NO_REPLICA
-        takes_proposals = self.raft.is_voter and not handing_over
+        is_transferring = self.transfer.target != NO_REPLICA
+        takes_proposals = self.raft.is_voter and not is_transferring
         self._uncommitted_bytes_max = self.raft.config.uncommitted_bytes_max if takes_proposals else -1
-        self.engaged = handing_over or self.reconfiguration.under_way
+        self.change_in_progress = is_transferring or self.reconfiguration.in_progress
 
     def hears_leader(self) -> bool:
         """A leader in office is itself the live leader (check-quorum ends its office when it is not)."""
@@ -350,7 +356,7 @@ class Leader(RoleState):
     def _check_room(self) -> None:
         raft = self.raft
         if self._uncommitted_bytes_max < 0:
-            raise Overloaded("the leadership is being transferred", retry_after_ms=HANDOVER_MS, shard=raft.shard)
+            raise Overloaded("the leadership is being transferred", retry_after_ms=TRANSFER_RETRY_MS, shard=raft.shard)
         if self._uncommitted_bytes:
             raise Overloaded(f"{self._uncommitted_bytes} bytes wait to be committed", shard=raft.shard)
 
@@ -367,7 +373,7 @@ class Leader(RoleState):
     def keep_time(self) -> None:
         """Count what has passed since the last call, unless this process was paused."""
         raft = self.raft
-        if self.rest.resting and not raft.clock.is_watched:
+        if self.quiescence.is_quiescent and not raft.clock.is_watched:
             raft.clock.ran(0, raft.now_us)  # Nothing had to wake this leader, so a long gap is no pause.
         else:
             raft.clock.sign_of_life(raft.now_us)
@@ -375,7 +381,7 @@ class Leader(RoleState):
     def append_entry(self, kind: int, payload: bytes) -> Entry:
         """Append an entry of this term, whatever the limits say."""
         raft, log = self.raft, self.raft.log
-        self.rest.end()
+        self.quiescence.end()
         self._last_time_us = time_us = self.time_us
         raft.clock.restart(raft.now_us)
         entry = encode_entry(raft.shard, log.last_index + 1, raft.term, kind, time_us, payload)
@@ -390,7 +396,7 @@ class Leader(RoleState):
         raft = self.raft
         if self.reads.count >= raft.config.read_indexes_max:
             raise Overloaded(f"{self.reads.count} reads wait for a round", shard=raft.shard)
-        self.rest.end()
+        self.quiescence.end()
         if self.committed_own_term:
             self._add_read(context)
         else:
@@ -424,7 +430,7 @@ class Leader(RoleState):
             self.committed_own_term = True
             for context in self.reads.take_waiting():
                 self._add_read(context)
-        if self.engaged:
+        if self.change_in_progress:
             self.reconfiguration.advance()
 
     # What leaves with a ready
@@ -434,7 +440,7 @@ class Leader(RoleState):
 
         Entries carry the commit index along. Where none are sent for ``commit_push_ms``, it is sent alone.
         """
-        if self.pulse.round_wanted or self.reads.forming:
+        if self.heartbeat_timer.round_wanted or self.reads.forming:
             self._send_round()
         raft = self.raft
         last_index = raft.log.last_index
@@ -449,11 +455,11 @@ class Leader(RoleState):
     def _send_round(self) -> None:
         raft = self.raft
         self.keep_time()
-        self.pulse.round_sent()
+        self.heartbeat_timer.round_sent()
         self.round += 1
         self.reads.begin_round(self.round)
         self.lease.round_sent(self.round, raft.now_us)
-        if self.engaged:
+        if self.change_in_progress:
             self.reconfiguration.round_sent(self.round)
         for progress in self.followers:
             commit_index = min(raft.commit_index, progress.match_index)
@@ -471,8 +477,8 @@ class Leader(RoleState):
             if self.reconfiguration.has_departed(progress.replica):
                 self.reconfiguration.dismiss([progress.replica])  # It needs no snapshot to learn that it left.
                 return
-            progress.become_copy()
-            raft.outbox.copies_wanted.append(progress.replica)
+            progress.become_snapshot()
+            raft.outbox.snapshots_wanted.append(progress.replica)
             return
         entries, entry_bytes = self._entries_for(progress, batches)
         target = progress.replica
@@ -507,11 +513,11 @@ class Leader(RoleState):
         if message.match_index > raft.log.last_index:
             raft.refuse(f"replica {message.from_replica} acknowledges entry {message.match_index}, never sent")
             return
-        if self.rest.resting:
-            self.rest.answered(progress)
+        if self.quiescence.is_quiescent:
+            self.quiescence.answered(progress)
         progress.active_us = raft.now_us
         if not message.success:
-            self.rest.end()
+            self.quiescence.end()
             self._back_off(progress, message)
         elif progress.acknowledged(message.match_index):
             progress.resume_from_log(raft.log.first_index)
@@ -523,7 +529,7 @@ class Leader(RoleState):
                 self.push.soon()
         if progress.wants_append(raft.log.last_index):
             raft.has_ready = True
-        if self.engaged:
+        if self.change_in_progress:
             raft.has_ready = True
             self._advance(progress)
 
@@ -541,22 +547,22 @@ class Leader(RoleState):
         if message.round > self.round:
             raft.refuse(f"replica {message.from_replica} acknowledges round {message.round}, never sent")
             return
-        if self.rest.resting:
-            self.rest.answered(progress)
+        if self.quiescence.is_quiescent:
+            self.quiescence.answered(progress)
         progress.active_us = raft.now_us
         if message.round > progress.round:
             progress.round = message.round
-            progress.lacks_room = message.lacks_room
+            progress.lacks_space = message.lacks_space
             if self.reads.unacknowledged or raft.lease_us:
                 self._count_rounds()
-            if self.engaged:
+            if self.change_in_progress:
                 self._advance(progress)
         if progress.heartbeat_answered(raft.log.last_index, raft.heartbeat_us, raft.now_us):
             raft.has_ready = True
 
     def _advance(self, progress: Progress) -> None:
         """``progress`` answered while something is under way that may rest on it."""
-        self.handover.advance()
+        self.transfer.advance()
         self.reconfiguration.acknowledged(progress)
 
     def _count_rounds(self) -> None:
@@ -577,11 +583,11 @@ class Leader(RoleState):
         """The commit index is to be told, or a heartbeat is due."""
         raft = self.raft
         self.keep_time()
-        if self.rest.resting:
-            self.rest.ask_left_out()
+        if self.quiescence.is_quiescent:
+            self.quiescence.ask_left_out()
             return
         raft.has_ready = True
-        if raft.now_us >= self.pulse.due_us:
+        if raft.now_us >= self.heartbeat_timer.due_us:
             self._on_beat()
 
     def _on_beat(self) -> None:
@@ -591,10 +597,10 @@ class Leader(RoleState):
             raft.become_follower(raft.term, NO_REPLICA, "no quorum was heard for an election timeout")
         elif raft.disk_is_stalled:
             raft.become_follower(raft.term, NO_REPLICA, "a write is not durable after an election timeout")
-        elif not self.rest.begin():
-            self.pulse.beat()
-            self.handover.on_deadline()
-            if self.engaged:
+        elif not self.quiescence.begin():
+            self.heartbeat_timer.beat()
+            self.transfer.on_deadline()
+            if self.change_in_progress:
                 self.reconfiguration.on_deadline()
 
     def _quorum_heard_us(self) -> int:
@@ -636,21 +642,21 @@ class Leader(RoleState):
         raft = self.raft
         self.push.at_once()
         self.send()
-        successor = self.handover.best_for_retirement()
+        successor = self.transfer.best_for_retirement()
         if successor != NO_REPLICA:
-            self.handover.tell(successor)
+            self.transfer.tell(successor)
         raft.become_follower(raft.term, NO_REPLICA, "it left the configuration")
 
     def step_down(self) -> None:
         """The office ends, and with it every read that was not answered."""
-        self.rest.end()
+        self.quiescence.end()
         self.raft.outbox.reads_lost += self.reads.lose_all()
 
     def wake(self) -> None:
         """End a rest with a round at once."""
-        if self.rest.resting:
-            self.rest.end()
-            self.pulse.round_wanted = True
+        if self.quiescence.is_quiescent:
+            self.quiescence.end()
+            self.heartbeat_timer.round_wanted = True
             self.raft.has_ready = True
 
     def disconnected(self, host: HostId) -> None:
@@ -668,9 +674,9 @@ class Leader(RoleState):
             progress.connected()
             self.raft.has_ready = True
 
-    def copy_finished(self, replica: ReplicaId, index: Index | None) -> None:
+    def snapshot_finished(self, replica: ReplicaId, index: Index | None) -> None:
         """The snapshot for ``replica`` is installed at ``index``, or failed (None)."""
         progress = self.progress.get(replica)
         if progress is not None and progress.copying:
-            progress.copy_finished(index, self.raft.log.last_index, self.raft.now_us)
+            progress.snapshot_finished(index, self.raft.log.last_index, self.raft.now_us)
             self.raft.has_ready = True

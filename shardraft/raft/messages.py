@@ -114,11 +114,11 @@ class Heartbeat(ShardMessage):
 class HeartbeatReply(ShardMessage):
     """``round`` echoes the heartbeat; it counts for check-quorum and read indexes of that round or earlier.
 
-    ``lacks_room``: the sender's host has little room on its disk, and should lead only where all others are so, too.
+    ``lacks_space``: the sender's host has little room on its disk, and should lead only where all others are so, too.
     """
 
     round: int
-    lacks_room: bool = False
+    lacks_space: bool = False
 
 
 @attrs.frozen(slots=True)

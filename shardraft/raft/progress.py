@@ -27,7 +27,7 @@ class ProgressState(Enum):
 
     PROBE = "probe"
     REPLICATE = "replicate"
-    COPY = "copy"
+    SNAPSHOT = "copy"
 
 
 class Progress:
@@ -36,7 +36,7 @@ class Progress:
     ``match_index``: the last index known to match and to be durable there. ``next_index``: what is
     sent next. ``commit_sent``: the commit index that the messages sent so far tell it. ``round``:
     the last round that it acknowledged. ``active_us``: when it was last heard, for check-quorum.
-    ``lacks_room``: what it said of its host's disk with that round.
+    ``lacks_space``: what it said of its host's disk with that round.
     """
 
     __slots__ = (
@@ -49,7 +49,7 @@ class Progress:
         "_sent_us",
         "active_us",
         "commit_sent",
-        "lacks_room",
+        "lacks_space",
         "match_index",
         "next_index",
         "replica",
@@ -64,7 +64,7 @@ class Progress:
         self.match_index: Index = 0
         self.commit_sent: Index = 0
         self.round = 0
-        self.lacks_room = False
+        self.lacks_space = False
         self.active_us = now_us
         self._messages_max = config.in_flight_messages_max
         self._bytes_max = config.in_flight_bytes_max
@@ -94,7 +94,7 @@ class Progress:
     @property
     def copying(self) -> bool:
         """Whether a snapshot is on its way."""
-        return self.state is ProgressState.COPY
+        return self.state is ProgressState.SNAPSHOT
 
     def wants_append(self, last_index: Index) -> bool:
         """Whether an AppendEntries should leave: for entries, or as a probe."""
@@ -106,7 +106,7 @@ class Progress:
         """When it was last sent an AppendEntries, if it takes them as they come and answered since ``answered_us``."""
         return self._sent_us if self.state is ProgressState.REPLICATE and self.active_us > answered_us else 0
 
-    def untold_commit(self, commit_index: Index) -> Index:
+    def unsent_commit(self, commit_index: Index) -> Index:
         """Up to where it holds what is committed and was not told so; 0 when nothing is untold."""
         told = min(commit_index, self.match_index)
         return told if told > self.commit_sent and self.state is ProgressState.REPLICATE else 0
@@ -149,7 +149,7 @@ class Progress:
             # An earlier message was lost, so everything sent after it is refused too.
             self.become_probe()
             return True
-        if self.state is ProgressState.COPY or prev_log_index != self.next_index - 1:
+        if self.state is ProgressState.SNAPSHOT or prev_log_index != self.next_index - 1:
             return False
         self.next_index = max(min(prev_log_index, agree_index + 1), self.match_index + 1)
         self._probing = False
@@ -182,13 +182,13 @@ class Progress:
         """Start over from what is known to match."""
         self._enter(ProgressState.PROBE, self.match_index + 1)
 
-    def become_copy(self) -> None:
+    def become_snapshot(self) -> None:
         """A snapshot is wanted: the entry before ``next_index`` is gone."""
-        self._enter(ProgressState.COPY, self.next_index)
+        self._enter(ProgressState.SNAPSHOT, self.next_index)
 
     def resume_from_log(self, first_index: Index) -> None:
         """Leave the state copy when the log still holds all that the follower lacks (it was not so far behind)."""
-        if self.state is ProgressState.COPY and self.match_index + 1 >= first_index:
+        if self.state is ProgressState.SNAPSHOT and self.match_index + 1 >= first_index:
             self._enter(ProgressState.REPLICATE, self.match_index + 1)
 
     def disconnected(self, now_us: int) -> None:
@@ -202,7 +202,7 @@ class Progress:
         """A connection exists again: probe at once."""
         self._probing = False
 
-    def copy_finished(self, index: Index | None, last_index: Index, now_us: int) -> None:
+    def snapshot_finished(self, index: Index | None, last_index: Index, now_us: int) -> None:
         """The snapshot at ``index`` is installed there, or failed (None): probe from what is now known.
 
         After a failure the probe waits for a sign of life, lest a failing copy is wanted again at once. It asks at

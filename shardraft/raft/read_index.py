@@ -82,7 +82,7 @@ class ReadIndex:
         return lost
 
 
-class Lease:
+class LeaderLease:
     """A leader's lease: for how long a round that a quorum acknowledged answers reads (thesis 6.4.1).
 
     Whoever acknowledges a round gives no vote for ``lease_ms`` of its own clock, so nobody else can be elected before

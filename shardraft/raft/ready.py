@@ -157,7 +157,7 @@ class TransferGivenUp:
     target: ReplicaId
 
 
-RaftNote: TypeAlias = (
+RaftLogEvent: TypeAlias = (
     BecameLeader
     | BecameFollower
     | Campaigned
@@ -174,8 +174,8 @@ RaftNote: TypeAlias = (
 class Ready:
     """Everything that came of the inputs since the last one was taken. See the package's contract.
 
-    ``copies_wanted``: followers whose next entry is compacted; the caller sends each a snapshot and
-    says ``Raft.copy_finished``. Each is named once per need.
+    ``snapshots_wanted``: followers whose next entry is compacted; the caller sends each a snapshot and
+    says ``Raft.snapshot_finished``. Each is named once per need.
     """
 
     messages: tuple[ShardMessage, ...] = ()
@@ -183,8 +183,8 @@ class Ready:
     write: LogWrite | None = None
     read_states: tuple[ReadState, ...] = ()
     reads_lost: tuple[ReadLost, ...] = ()
-    copies_wanted: tuple[ReplicaId, ...] = ()
-    notes: tuple[RaftNote, ...] = ()
+    snapshots_wanted: tuple[ReplicaId, ...] = ()
+    log_events: tuple[RaftLogEvent, ...] = ()
 
 
 class LogReader(Protocol):
@@ -220,15 +220,15 @@ class ReadyBuilder:
 
     __slots__ = (
         "_held",
-        "_under_way_us",
+        "_in_flight_us",
         "_writes_persisted",
         "_writes_taken",
         "after_persist",
-        "copies_wanted",
+        "log_events",
         "messages",
-        "notes",
         "read_states",
         "reads_lost",
+        "snapshots_wanted",
     )
 
     def __init__(self) -> None:
@@ -236,10 +236,10 @@ class ReadyBuilder:
         self.after_persist: list[ShardMessage] = []
         self.read_states: list[ReadState] = []
         self.reads_lost: list[ReadLost] = []
-        self.copies_wanted: list[ReplicaId] = []
-        self.notes: list[RaftNote] = []
+        self.snapshots_wanted: list[ReplicaId] = []
+        self.log_events: list[RaftLogEvent] = []
         self._held: list[tuple[int, ShardMessage]] = []
-        self._under_way_us: list[int] = []
+        self._in_flight_us: list[int] = []
         self._writes_taken = 0
         self._writes_persisted = 0
 
@@ -247,7 +247,7 @@ class ReadyBuilder:
         """Everything collected, with ``write``, which begins at ``now_us``."""
         if write is not None:
             self._writes_taken += 1
-            self._under_way_us.append(now_us)
+            self._in_flight_us.append(now_us)
         elif self.after_persist:
             self._release_or_hold()
         return Ready(
@@ -256,14 +256,14 @@ class ReadyBuilder:
             write,
             _taken(self.read_states),
             _taken(self.reads_lost),
-            _taken(self.copies_wanted),
-            _taken(self.notes),
+            _taken(self.snapshots_wanted),
+            _taken(self.log_events),
         )
 
     def write_persisted(self) -> bool:
         """The oldest write under way is durable; True when held messages may leave."""
-        assert self._under_way_us, "a write was reported as persisted that was never taken"
-        self._under_way_us.pop(0)
+        assert self._in_flight_us, "a write was reported as persisted that was never taken"
+        self._in_flight_us.pop(0)
         self._writes_persisted += 1
         held = self._held
         while held and held[0][0] <= self._writes_persisted:
@@ -272,11 +272,11 @@ class ReadyBuilder:
 
     def stalled(self, now_us: int, stall_us_max: int) -> bool:
         """Whether the oldest write under way began more than ``stall_us_max`` ago."""
-        return bool(self._under_way_us) and now_us - self._under_way_us[0] > stall_us_max
+        return bool(self._in_flight_us) and now_us - self._in_flight_us[0] > stall_us_max
 
     def _release_or_hold(self) -> None:
         """Nothing is written with these messages: they wait for the writes under way, or for none."""
-        if self._under_way_us:
+        if self._in_flight_us:
             self._held.extend([(self._writes_taken, message) for message in self.after_persist])
         else:
             self.messages += self.after_persist

@@ -60,7 +60,7 @@ class Reconfiguration:
         self._departed: dict[ReplicaId, int] = {}
 
     @property
-    def under_way(self) -> bool:
+    def in_progress(self) -> bool:
         """Whether a step may follow from an answer or a commit; False nearly always."""
         raft = self._leader.raft
         return bool(self._departed) or not raft.membership_settled or not raft.is_voter
@@ -73,7 +73,7 @@ class Reconfiguration:
         """
         leader, raft = self._leader, self._leader.raft
         try:
-            if leader.handover.target != NO_REPLICA or not raft.is_voter:
+            if leader.transfer.target != NO_REPLICA or not raft.is_voter:
                 raise Conflict("the leadership is being transferred")
             if not leader.committed_own_term:
                 raise Conflict("the leader has not committed an entry of its own term")
@@ -179,7 +179,7 @@ class Reconfiguration:
             return  # The last step was its own retirement.
         if not leader.committed_own_term or raft.membership_index > raft.commit_index:
             return
-        if leader.handover.target != NO_REPLICA:
+        if leader.transfer.target != NO_REPLICA:
             return  # The target would have to catch up with the step.
         membership = raft.membership
         if membership.is_joint:

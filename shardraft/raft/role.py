@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from shardraft.raft.contact import Contact, Place
+from shardraft.raft.contact import Contact, QuiescentGroup
 from shardraft.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -44,7 +44,7 @@ class RoleState:
         """Whether a live leader is heard, so that elections are refused (thesis 4.2.3, 9.6)."""
         return False
 
-    def rest_on(self, contact: Contact, place: Place) -> bool:
+    def quiesce_on(self, contact: Contact, place: QuiescentGroup) -> bool:
         """Rest on the rounds that ``contact`` hears, if this is the follower that ``place`` names."""
         return False
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from shardraft.raft.leader import Leader
 
 
-class Handover:
+class LeadershipTransfer:
     """One leader's transfer under way, if any (``target``), and its eye on the preferred replica.
 
     A transfer stops proposals, asks the target what it lacks, waits until that holds the whole log, and tells it
@@ -70,7 +70,7 @@ class Handover:
         target = self._best() if replica is None else self._leader.progress[replica]
         if target is None:
             raise Conflict("no other voter was heard for an election timeout", shard=raft.shard)
-        if replica is not None and target.lacks_room and not raft.lacks_room:
+        if replica is not None and target.lacks_space and not raft.lacks_space:
             text = f"the host of replica {replica} has too little disk space to lead"
             raise Conflict(text, shard=raft.shard)
         self._begin(target.replica, keep)
@@ -81,7 +81,7 @@ class Handover:
         self._keep = keep
         self._told = False
         self._deadline_us = raft.now_us + raft.election_timeout_us_max
-        raft.note(TransferBegan(raft.shard, raft.term, replica))
+        raft.log_event(TransferBegan(raft.shard, raft.term, replica))
         self._leader.update_engagement()
         progress = self._leader.progress[replica]
         if progress.match_index < raft.log.last_index:
@@ -113,7 +113,7 @@ class Handover:
     def _may_succeed(self, progress: Progress) -> bool:
         """Whether its host has room, as far as it is known, and it holds what was committed a heartbeat ago."""
         is_asked = progress.round < self._asked_round
-        return not progress.lacks_room and (is_asked or progress.match_index >= self._committed_before)
+        return not progress.lacks_space and (is_asked or progress.match_index >= self._committed_before)
 
     def advance(self) -> None:
         """Tell the target to campaign, once it holds everything."""
@@ -150,7 +150,7 @@ class Handover:
     def _give_up(self) -> None:
         raft = self._leader.raft
         target, self.target = self.target, NO_REPLICA
-        raft.note(TransferGivenUp(raft.shard, raft.term, target))
+        raft.log_event(TransferGivenUp(raft.shard, raft.term, target))
         self._make_way_us = raft.now_us + raft.config.preferred_after_ms * 1000
         if target == raft.preferred:
             self._preferred_since_us = raft.now_us
@@ -158,19 +158,19 @@ class Handover:
         self._leader.update_engagement()
 
     @property
-    def is_looking(self) -> bool:
+    def has_transfer_candidate(self) -> bool:
         """Whether another replica may be about to lead, and what it says of its host's room matters."""
         raft = self._leader.raft
-        return raft.lacks_room or raft.awaited != NO_REPLICA
+        return raft.lacks_space or raft.awaited != NO_REPLICA
 
     @property
-    def makes_way(self) -> bool:
+    def will_transfer(self) -> bool:
         """Whether this leader, whose host lacks room, is about to hand over to one whose host may have some."""
         if self.target != NO_REPLICA:
             return True
         return self._leader.raft.now_us >= self._make_way_us and any(map(self._may_succeed, self._heard()))
 
-    def ask_for_room(self) -> None:
+    def ask_for_space(self) -> None:
         """This leader's host has little room since now: what others said of theirs before may be old."""
         self._asked_round = self._leader.round + 1
 
@@ -178,11 +178,11 @@ class Handover:
         """A heartbeat is due: see whether another should lead."""
         raft = self._leader.raft
         self._committed_before, self._committed_lately = self._committed_lately, raft.commit_index
-        if not raft.lacks_room:
+        if not raft.lacks_space:
             self._prefer()
             return
         self._preferred_since_us = raft.now_us
-        best = self._best() if self.makes_way else None
+        best = self._best() if self.will_transfer else None
         if best is not None and best.round >= self._asked_round and self._may_succeed(best):
             self._begin(best.replica, keep=False)
 
@@ -198,7 +198,7 @@ class Handover:
         progress = leader.progress.get(raft.awaited)
         follows = (
             progress is not None
-            and not progress.lacks_room
+            and not progress.lacks_space
             and progress.replica in raft.membership.voters
             and raft.now_us - progress.active_us < raft.election_timeout_us
             and progress.match_index >= self._committed_before

@@ -56,7 +56,7 @@ class TransferRequest(AdminRequest):
 
 
 @attrs.frozen(slots=True)
-class SnapshotRequest(AdminRequest):
+class CompactRequest(AdminRequest):
     """Flush what this host has applied of the shard, and compact its log behind that."""
 
     shard: ShardId
@@ -78,7 +78,7 @@ class ChangeMembersRequest(AdminRequest):
 
 
 @attrs.frozen(slots=True)
-class PlaceRequest(AdminRequest):
+class AddressRequest(AdminRequest):
     """Know that ``host`` listens at ``endpoint`` ("HOST:PORT"); an empty one forgets a host without replicas."""
 
     host: HostId
@@ -96,7 +96,7 @@ class HoldLevelRequest(AdminRequest):
 
 
 @attrs.frozen(slots=True)
-class LearnerPlace:
+class LearnerAddress:
     """A learner's address and position in the tree. ``endpoint`` is "HOST:PORT"; ``parent`` is a host or learner."""
 
     host: HostId
@@ -108,7 +108,7 @@ class LearnerPlace:
 @attrs.frozen(slots=True)
 class MapReply(AdminReply):
     shard_map: ShardMap
-    learners: tuple[LearnerPlace, ...]
+    learners: tuple[LearnerAddress, ...]
     value_bytes_max: int = 0
     feature_level: int = 0
 
@@ -189,7 +189,7 @@ class Refused(IntEnum):
 
 
 @attrs.frozen(slots=True)
-class RoomStatus:
+class DiskStatus:
     """The room that a host has for more, None from a program that does not say; what it refuses, and why."""
 
     free_bytes: int | None = None
@@ -263,7 +263,7 @@ class StatusReply(AdminReply):
     shards: tuple[ShardStatus, ...]
     children: tuple[ChildStatus, ...]
     level: LevelStatus = UNKNOWN_LEVELS
-    room: RoomStatus = RoomStatus()
+    room: DiskStatus = DiskStatus()
     counters: tuple[tuple[str, int], ...] = ()
     build: str = ""
     readiness: Readiness = Readiness()
@@ -281,7 +281,7 @@ class TransferReply(AdminReply):
 
 
 @attrs.frozen(slots=True)
-class SnapshotReply(AdminReply):
+class CompactReply(AdminReply):
     """The state is flushed at least up to ``index``, and the log now starts at ``first_index``."""
 
     index: Index
@@ -300,7 +300,7 @@ class ChangeMembersReply(AdminReply):
 
 
 @attrs.frozen(slots=True)
-class PlaceReply(AdminReply):
+class AddressReply(AdminReply):
     """The place, or the map that was told, is kept durably."""
 
 
@@ -313,8 +313,8 @@ KINDS: Final[list[RequestKind]] = [
     RequestKind("map", MapRequest, MapReply, Right.MAP),
     RequestKind("status", StatusRequest, StatusReply, Right.READ),
     RequestKind("transfer", TransferRequest, TransferReply, Right.ADMINISTER),
-    RequestKind("snapshot", SnapshotRequest, SnapshotReply, Right.ADMINISTER),
+    RequestKind("snapshot", CompactRequest, CompactReply, Right.ADMINISTER),
     RequestKind("changeMembers", ChangeMembersRequest, ChangeMembersReply, Right.ADMINISTER),
-    RequestKind("place", PlaceRequest, PlaceReply, Right.ADMINISTER),
+    RequestKind("place", AddressRequest, AddressReply, Right.ADMINISTER),
     RequestKind("holdLevel", HoldLevelRequest, HoldLevelReply, Right.ADMINISTER),
 ]

@@ -8,7 +8,7 @@ from typing import Final
 import attrs
 
 from shardraft.config import PlannerConfig
-from shardraft.requests.admin import AdminReply, AdminRequest, ChangeMembersReply, PlaceReply, TransferReply
+from shardraft.requests.admin import AddressReply, AdminReply, AdminRequest, ChangeMembersReply, TransferReply
 from shardraft.requests.kinds import RequestKind, Right
 from shardraft.shards.marks import Mark, MarkKind, newest
 from shardraft.shards.shard_map import ShardMap
@@ -17,18 +17,18 @@ from shardraft.types import HostId, Index, Membership, ReplicaId, Revision, Shar
 
 
 @attrs.frozen(slots=True)
-class SurveyRequest(AdminRequest):
+class HostReportRequest(AdminRequest):
     """All that the planner needs to know of a voter host. ``shard`` is the lowest that the asker leads, or 0."""
 
     shard: ShardId = 0
 
 
-REJOIN_SURVEY: Final = SurveyRequest(1, 0xFFFF_FFFF)
+REJOIN_REPORT_REQUEST: Final = HostReportRequest(1, 0xFFFF_FFFF)
 """The survey of an emptied host. It is answered even at feature level 0, which cannot rise until that host is back."""
 
 
 @attrs.frozen(slots=True)
-class TellMapRequest(AdminRequest):
+class PushMapRequest(AdminRequest):
     """Keep what is news in this map: hosts, committed configurations, marks. Answered once that is durable."""
 
     shard_map: ShardMap
@@ -51,7 +51,7 @@ class MoveRequest(AdminRequest):
 
 
 @attrs.frozen(slots=True)
-class Hearing:
+class LastContact:
     """How long ago a host was heard; of a follower also up to where it holds the log."""
 
     host: HostId
@@ -60,7 +60,7 @@ class Hearing:
 
 
 @attrs.frozen(slots=True)
-class Setback:
+class FailedMove:
     """A host did not take its replica, ``times`` in a row, the last time ``ago_ms``."""
 
     host: HostId
@@ -88,7 +88,7 @@ class ReplicaReport:
     chunks: int = 0
     sends_copy: bool = False
     heir: HostId = 0
-    followers: tuple[Hearing, ...] = ()
+    followers: tuple[LastContact, ...] = ()
     last_replica: ReplicaId = 0
     """From a leader: the highest replica number that the shard has given out."""
     epoch: int = 0
@@ -113,7 +113,7 @@ class ReplicaReport:
 
 
 @attrs.frozen(slots=True)
-class SurveyReply(AdminReply):
+class HostReport(AdminReply):
     """One voter host.
 
     ``heard`` are the hosts that it has heard since it started. ``manual_ms``: for so long yet an operator's own change
@@ -129,21 +129,21 @@ class SurveyReply(AdminReply):
     shard_map: ShardMap
     config: PlannerConfig
     replicas: tuple[ReplicaReport, ...]
-    heard: tuple[Hearing, ...]
-    setbacks: tuple[Setback, ...]
+    heard: tuple[LastContact, ...]
+    setbacks: tuple[FailedMove, ...]
     intent: tuple[Split, ...] = ()
     """What its replica of the register shard has stored: all splits that have happened, then the latest intended."""
     level: int = 0
     """The feature level in use; 0 from version 0.1.0."""
 
 
-def latest_intent(replies: Sequence[SurveyReply]) -> tuple[Split, ...]:
+def latest_intent(replies: Sequence[HostReport]) -> tuple[Split, ...]:
     """The intent of the highest epoch; empty if no host reports one."""
     intents = [reply.intent for reply in replies if reply.intent]
     return max(intents, key=lambda intent: intent[-1].epoch) if intents else ()
 
 
-def _known_splits(replies: Sequence[SurveyReply]) -> tuple[Split, ...]:
+def _known_splits(replies: Sequence[HostReport]) -> tuple[Split, ...]:
     """The splits that the register and the replicas prove. A replica that got a snapshot is ahead of its host's map."""
     intent = latest_intent(replies)
     if not intent:
@@ -152,7 +152,7 @@ def _known_splits(replies: Sequence[SurveyReply]) -> tuple[Split, ...]:
     return intent if (intent[-1].parent, intent[-1].epoch, intent[-1].boundary) in reported else intent[:-1]
 
 
-def map_of(replies: Sequence[SurveyReply]) -> ShardMap:
+def map_of(replies: Sequence[HostReport]) -> ShardMap:
     """All that the maps of these hosts know together; a host is where the first of them says."""
     joined = replies[0].shard_map
     for reply in replies[1:]:
@@ -163,7 +163,7 @@ def map_of(replies: Sequence[SurveyReply]) -> ShardMap:
     return attrs.evolve(joined, marks=newest(mark for reply in replies for mark in reply.shard_map.marks))
 
 
-def map_to_tell(replies: Sequence[SurveyReply], word: tuple[MarkKind, HostId, int] | None = None) -> ShardMap:
+def map_to_tell(replies: Sequence[HostReport], word: tuple[MarkKind, HostId, int] | None = None) -> ShardMap:
     """What all hosts should know, with a new mark for an operator's ``word``: its kind, host and value.
 
     A host that neither answers nor holds anything is left out: it may be forgotten, by all but one that was down.
@@ -178,7 +178,7 @@ def map_to_tell(replies: Sequence[SurveyReply], word: tuple[MarkKind, HostId, in
 
 
 KINDS: Final[list[RequestKind]] = [
-    RequestKind("survey", SurveyRequest, SurveyReply, Right.PLAN),
-    RequestKind("tellMap", TellMapRequest, PlaceReply, Right.PLAN),
+    RequestKind("survey", HostReportRequest, HostReport, Right.PLAN),
+    RequestKind("tellMap", PushMapRequest, AddressReply, Right.PLAN),
     RequestKind("move", MoveRequest, ChangeMembersReply, Right.PLAN, (TransferReply,)),
 ]

@@ -16,7 +16,7 @@ _UNKNOWN = Membership((), ())
 
 
 @attrs.frozen(slots=True)
-class Holding:
+class ReplicaInfo:
     """What ``host`` holds of a shard. A learner has no ``replica`` number; a backup has no host either.
 
     ``lineage`` is the index at which the current recovery epoch began, 0 in the first. ``membership`` is the
@@ -24,7 +24,7 @@ class Holding:
 
     As of ``applied_index``, the shard coordinates ``open_transactions`` that write, and last began or applied one at
     ``transaction_index`` (0: never). Its range then has this ``end``, which is None from versions without splits.
-    ``split_index`` is that of the first later entry that may split it (0: none). A replica that ``is_unfilled`` belongs
+    ``split_index`` is that of the first later entry that may split it (0: none). A replica that ``awaits_split_state`` belongs
     to a shard that came from a split, and votes but has no state yet.
     """
 
@@ -43,7 +43,7 @@ class Holding:
     transaction_index: Index = 0
     open_transactions: int = 0
     end: bytes | None = None
-    is_unfilled: bool = False
+    awaits_split_state: bool = False
     split_index: Index = 0
 
     @property
@@ -57,17 +57,17 @@ class Holding:
 
 
 @attrs.frozen(slots=True)
-class RescueRequest(AdminRequest):
+class RecoveryRequest(AdminRequest):
     """Each is answered when it is done, however long that takes."""
 
 
 @attrs.frozen(slots=True)
-class InventoryRequest(RescueRequest):
+class InventoryRequest(RecoveryRequest):
     """What this host holds; replicas that differ from the others are left out."""
 
 
 @attrs.frozen(slots=True)
-class FetchRequest(RescueRequest):
+class FetchRequest(RecoveryRequest):
     """Chunk ``number`` of a snapshot of the shard. Number 0 makes one, at ``index_min`` or later.
 
     A snapshot that this connection pinned with the same ``index_min`` is used instead; otherwise its other snapshots
@@ -81,14 +81,14 @@ class FetchRequest(RescueRequest):
 
 
 @attrs.frozen(slots=True)
-class PinRequest(RescueRequest):
+class PinRequest(RecoveryRequest):
     """Replace this connection's snapshots by one of each shard, at the given index or later, to be fetched in order."""
 
     shards: tuple[tuple[ShardId, Index], ...] = ()
 
 
 @attrs.frozen(slots=True)
-class PauseRequest(RescueRequest):
+class PauseRequest(RecoveryRequest):
     """Delay new cross-shard writes on this host for so long, or until the connection closes.
 
     A duration of 0 ends this connection's pause. Any duration keeps its snapshots from expiring.
@@ -98,7 +98,7 @@ class PauseRequest(RescueRequest):
 
 
 @attrs.frozen(slots=True)
-class HoldSplitsRequest(RescueRequest):
+class HoldSplitsRequest(RecoveryRequest):
     """Refuse new splits on this host and cancel those that are not in a log yet, or end this connection's hold.
 
     A hold also ends when the connection closes, or when it has not been repeated for ten minutes.
@@ -108,7 +108,7 @@ class HoldSplitsRequest(RescueRequest):
 
 
 @attrs.frozen(slots=True)
-class ReplayRequest(RescueRequest):
+class ReplayRequest(RecoveryRequest):
     """Apply the log of a shard without a quorum, committed or not, while it has all keys of its descendant ``child``.
 
     Repeat it until the reply has an ``index``. A snapshot of that index can then be used to recover ``child``.
@@ -119,7 +119,7 @@ class ReplayRequest(RescueRequest):
 
 
 @attrs.frozen(slots=True)
-class FenceRequest(RescueRequest):
+class FenceRequest(RecoveryRequest):
     """Refuse these voter hosts permanently. If one is still connected, returns ``Conflict`` and fences none.
 
     With ``is_trial``, only checks whether the request would succeed.
@@ -130,7 +130,7 @@ class FenceRequest(RescueRequest):
 
 
 @attrs.frozen(slots=True)
-class StageRequest(RescueRequest):
+class StageRequest(RecoveryRequest):
     """Keep chunk ``number`` of a snapshot for the ``ForceRecoverRequest`` that follows."""
 
     shard: ShardId
@@ -139,7 +139,7 @@ class StageRequest(RescueRequest):
 
 
 @attrs.frozen(slots=True)
-class ForceRecoverRequest(RescueRequest):
+class ForceRecoverRequest(RecoveryRequest):
     """Start a new recovery epoch at index and revision ``start``, with this host as its only voter.
 
     It goes on from the snapshot that was staged, if ``staged_index`` is not 0, else from all that is in the log here.
@@ -161,10 +161,10 @@ class ForceRecoverRequest(RescueRequest):
 
 
 @attrs.frozen(slots=True)
-class RescueReply(AdminReply):
+class RecoveryReply(AdminReply):
     """It is done. An inventory is answered with ``holdings``, a fetch with the other fields."""
 
-    holdings: tuple[Holding, ...] = ()
+    holdings: tuple[ReplicaInfo, ...] = ()
     index: Index = 0
     term: Term = 0
     chunks: int = 0
@@ -176,13 +176,13 @@ class RescueReply(AdminReply):
 
 
 KINDS: Final[list[RequestKind]] = [
-    RequestKind("rescue", InventoryRequest, RescueReply, Right.COPY),
-    RequestKind("rescue", FetchRequest, RescueReply, Right.COPY),
-    RequestKind("rescue", PinRequest, RescueReply, Right.COPY),
-    RequestKind("rescue", PauseRequest, RescueReply, Right.COPY),
-    RequestKind("rescue", HoldSplitsRequest, RescueReply, Right.COPY),
-    RequestKind("rescue", ReplayRequest, RescueReply, Right.COPY),
-    RequestKind("rescue", FenceRequest, RescueReply, Right.COPY),
-    RequestKind("rescue", StageRequest, RescueReply, Right.COPY),
-    RequestKind("rescue", ForceRecoverRequest, RescueReply, Right.COPY),
+    RequestKind("rescue", InventoryRequest, RecoveryReply, Right.COPY),
+    RequestKind("rescue", FetchRequest, RecoveryReply, Right.COPY),
+    RequestKind("rescue", PinRequest, RecoveryReply, Right.COPY),
+    RequestKind("rescue", PauseRequest, RecoveryReply, Right.COPY),
+    RequestKind("rescue", HoldSplitsRequest, RecoveryReply, Right.COPY),
+    RequestKind("rescue", ReplayRequest, RecoveryReply, Right.COPY),
+    RequestKind("rescue", FenceRequest, RecoveryReply, Right.COPY),
+    RequestKind("rescue", StageRequest, RecoveryReply, Right.COPY),
+    RequestKind("rescue", ForceRecoverRequest, RecoveryReply, Right.COPY),
 ]

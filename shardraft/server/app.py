@@ -145,7 +145,7 @@ class ServerProcess:
                     prepare_rejoin(self._options, plan)
                 nursery.cancel_scope.cancel()
         if not self._exit_code:
-            self._telemetry.say("stopped")
+            self._telemetry.log("stopped")
         return self._exit_code
 
     async def _open_and_serve(self) -> RejoinPlan | None:
@@ -164,7 +164,7 @@ class ServerProcess:
         with self._long_check():
             store, recovered = await self._open_store()
         if reason := why_plain():
-            self._telemetry.say("plain-python-build", reason=reason, remedy=FAST_BUILD_REMEDY)
+            self._telemetry.log("plain-python-build", reason=reason, remedy=FAST_BUILD_REMEDY)
         running = self._running = Running(
             self._options, store, recovered, self._telemetry, on_failure=self._disk_failed
         )
@@ -201,11 +201,11 @@ class ServerProcess:
             return
 
         def stop(number: int, _frame: object) -> None:
-            self._telemetry.say("stopped", signal=signal.Signals(number).name)
+            self._telemetry.log("stopped", signal=signal.Signals(number).name)
             os._exit(0)  # A start may end anywhere.
 
         handlers = {number: signal.signal(number, stop) for number in (signal.SIGTERM, signal.SIGINT)}
-        self._telemetry.say("checking-state", mib=size_bytes >> 20)
+        self._telemetry.log("checking-state", mib=size_bytes >> 20)
         try:
             yield
         finally:
@@ -250,7 +250,7 @@ class ServerProcess:
         """The first SIGTERM or Ctrl-C stops gracefully, within a bound; a second one at once."""
         number = await anext(signals)
         self._is_stopping = True
-        self._telemetry.say("stopping", signal=signal.Signals(number).name)
+        self._telemetry.log("stopping", signal=signal.Signals(number).name)
         notify("STOPPING=1", self._telemetry)
         if self._running is None:
             self._scope.cancel()  # Nothing was served yet, so there is nothing to end gracefully.

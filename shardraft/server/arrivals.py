@@ -24,20 +24,20 @@ class Arrivals:
     """Events in the order in which they came. ``clock`` tells microseconds.
 
     ``put`` never blocks: what must not be lost (completions, ticks) is always taken. At ``events_max`` no socket
-    is read, and readers of other streams wait; ``on_room`` is called after one of them said so, when events were taken.
+    is read, and readers of other streams wait; ``on_capacity`` is called after one of them said so, when events were taken.
     """
 
-    def __init__(self, events_max: int, clock: Callable[[], int], on_room: Callable[[], object]) -> None:
+    def __init__(self, events_max: int, clock: Callable[[], int], on_capacity: Callable[[], object]) -> None:
         self.poller = Poller()
         self.is_awaited = False
         """The loop sleeps until the poller is readable."""
         self.others_due_us = 0
         """Until then nobody but the loop has to run; 0 when it is not busy."""
-        self.is_room_wanted = False
+        self.is_capacity_wanted = False
         self._events_max = events_max
         self._events: deque[Event | LogCommitted] = deque()
         self._clock = clock
-        self._on_room = on_room
+        self._on_capacity = on_capacity
 
     @property
     def are_any(self) -> bool:
@@ -93,7 +93,7 @@ class Arrivals:
             events.clear()
         else:
             taken = [events.popleft() for _ in range(events_max)]
-        if self.is_room_wanted:
-            self.is_room_wanted = False
-            self._on_room()
+        if self.is_capacity_wanted:
+            self.is_capacity_wanted = False
+            self._on_capacity()
         return taken

@@ -18,7 +18,7 @@ from shardraft.host.identity.rejoin import RejoinPlan, install
 from shardraft.host.ports import Recovered
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.identity import check_directory, create_data_directory, discard_unused, has_identity
 from shardraft.storage.identity_record import read_record, write_record
@@ -45,7 +45,7 @@ def cluster_id_of(options: ServerOptions, voters_max: int = VOTERS) -> bytes:
 
 def shard_map_of(options: ServerOptions, cluster_id: bytes) -> ShardMap:
     """The map with which a cluster begins; each host makes the same one from the same options."""
-    hosts = tuple(HostPlace(host, str(endpoint)) for host, endpoint in sorted(options.peers))
+    hosts = tuple(HostAddress(host, str(endpoint)) for host, endpoint in sorted(options.peers))
     voters_max = VOTERS if cluster_id == cluster_id_of(options) else VOTERS_BEFORE
     return ShardMap.bootstrap(cluster_id, hosts, options.shards, options.partitioning, voters_max=voters_max)
 
@@ -95,7 +95,7 @@ def _keep(store: DiskStore, shard_map: ShardMap) -> Recovered:
 
 
 def _with_places(shard_map: ShardMap, endpoints: dict[HostId, str]) -> ShardMap:
-    hosts = tuple(HostPlace(place.host, endpoints.get(place.host, place.endpoint)) for place in shard_map.hosts)
+    hosts = tuple(HostAddress(place.host, endpoints.get(place.host, place.endpoint)) for place in shard_map.hosts)
     return attrs.evolve(shard_map, hosts=hosts)
 
 
@@ -119,7 +119,7 @@ async def open_joining_store(
         if _lost_its_disk(options, heard):
             write_record(options.data_dir, IdentityRecord(emptied_from=b""))
         others = [place for place in heard.hosts if place.host != options.host]
-        own = HostPlace(options.host, str(options.place))
+        own = HostAddress(options.host, str(options.place))
         shard_map = attrs.evolve(
             heard,
             hosts=tuple(sorted([*others, own], key=lambda place: place.host)),

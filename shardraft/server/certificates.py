@@ -54,7 +54,7 @@ class CertificateWatch:
         if credentials.accepting is not self._context:
             self._context = credentials.accepting
             name, ends = str(certificate.principal), date_of(certificate.ends)
-            self._telemetry.say("certificates-loaded", name=name, ends=ends, trusted_cas=len(credentials.trusted))
+            self._telemetry.log("certificates-loaded", name=name, ends=ends, trusted_cas=len(credentials.trusted))
         warning = "; ".join(filter(None, (credentials.fault, certificate.warning())))
         if warning and (warning != self._warning or time.monotonic() > self._warned + WARNING_REPEATS_SECONDS):
             self._warned = time.monotonic()

@@ -50,7 +50,7 @@ def read_config(path: Path) -> HostConfig:
         tables = tomllib.loads(text)
         for table, values in tables.items():
             _check_table(table, values)
-        _make_room_for_values(tables.get("limits", {}))
+        _raise_limits_for_values(tables.get("limits", {}))
         parts = {table: attrs.evolve(getattr(_DEFAULTS, table), **values) for table, values in tables.items()}
         return attrs.evolve(_DEFAULTS, **parts)
     except tomllib.TOMLDecodeError as error:
@@ -148,7 +148,7 @@ def _unit_in_line(text: str, error: tomllib.TOMLDecodeError) -> str:
     return f"line {place[1]}: {found[1]} is a whole number, not {found[2].strip()}{instead}"
 
 
-def _make_room_for_values(limits: dict[str, int]) -> None:
+def _raise_limits_for_values(limits: dict[str, int]) -> None:
     """A value travels in a batch and in a page: whoever raises its limit means that it shall get through."""
     defaults = _DEFAULTS.limits
     value_bytes = limits.get("value_bytes_max", 0)

@@ -12,7 +12,7 @@ from shardraft.errors import ErrorCode, ProtocolError, ShardraftError, Unavailab
 from shardraft.host.events import (
     ConnectionClosed,
     Event,
-    HostMet,
+    HostDiscovered,
     HostsFenced,
     LinkFrameReceived,
     PeerConnected,
@@ -23,11 +23,11 @@ from shardraft.host.identity.guard import IdentityGuard
 from shardraft.host.identity.incarnations import Start
 from shardraft.host.messages import MESSAGES_TO_PARENT, LevelNotice
 from shardraft.host.turn import FenceHosts
-from shardraft.requests import ClientRequest, ErrorReply, PlaceRequest, StatusRequest
+from shardraft.requests import AddressRequest, ClientRequest, ErrorReply, StatusRequest
 from shardraft.requests.kinds import Right
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import ClientIntake, Gate, LinkIntake, PeerIntake
-from shardraft.server.joining import PlaceChecks, Refuse
+from shardraft.server.joining import AddressChecks, Refuse
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.turns import Network
 from shardraft.shards.founding import FRESH, RESTORED, PeerIdentity, may_match
@@ -54,7 +54,7 @@ EncodeNotice: TypeAlias = Callable[[tuple[LevelNotice]], bytes]
 class Connections:
     """Inbound connections of one process. ``admit`` and ``serve`` are what a ``Listener`` asks for.
 
-    Who may speak as a voter host, ``Host.places`` says. While ``gate`` is closed,
+    Who may speak as a voter host, ``Host.addresses`` says. While ``gate`` is closed,
     requests are refused as Unavailable, certainly not applied, so that a router takes them elsewhere.
     """
 
@@ -65,9 +65,9 @@ class Connections:
         book: PeerBook,
         inbox: Inbox,
         network: Network,
-        place_checks: PlaceChecks,
+        address_checks: AddressChecks,
         guard: IdentityGuard,
-        record: Record = lambda note: None,
+        record: Record = lambda log_event: None,
     ) -> None:
         self._host = host
         self._identity = identity
@@ -76,7 +76,7 @@ class Connections:
         self._inbox = inbox
         self._network = network
         host.fencing.is_connected = lambda peer: peer in network.peers
-        self._place_checks = place_checks
+        self._address_checks = address_checks
         self._record = record
         self.gate = Gate()
         self.on_peer: Callable[[HostId], None] = lambda host: None
@@ -103,7 +103,7 @@ class Connections:
             self._check_level(hello.host, hello.feature_level)
         if hello.role is Role.PEER and not hello.is_probe:
             self._admit_peer(hello)
-        elif hello.role is Role.LEARNER and (not hello.host or self._host.places.knows(hello.host)):
+        elif hello.role is Role.LEARNER and (not hello.host or self._host.addresses.knows(hello.host)):
             text = f"a learner needs an id that no voter host has, not {hello.host}"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
         elif hello.role is Role.LEARNER:
@@ -121,15 +121,17 @@ class Connections:
         )
 
     def _admit_peer(self, hello: Hello) -> None:
-        guard, places, host = self._guard, self._host.places, hello.host
+        guard, places, host = self._guard, self._host.addresses, hello.host
         if guard.has_rejoined(host, hello.identity):
             places.readmit(host)
         if not places.welcomes(host, hello.endpoint):
-            guard.check_barred(host, hello.identity)
+            guard.check_fenced(host, hello.identity)
             text = f"host {host} is not a voter host of this cluster other than host {self._identity.host}"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
         if hello.identity is None and not guard.may_dial(host) and places.lacks(host):
-            self._inbox.put(HostMet(now_us(), host, hello.endpoint))  # It is admitted once it has been probed there.
+            self._inbox.put(
+                HostDiscovered(now_us(), host, hello.endpoint)
+            )  # It is admitted once it has been probed there.
         guard.admit_peer(host, Start(hello.incarnation, hello.boot_nonce), hello.identity)
 
     def _answers_any_cluster_id(self, hello: Hello) -> bool:
@@ -143,7 +145,7 @@ class Connections:
         return self._is_in_map(hello) and hello.host in record.peers and not may_match(record.founding_id, FRESH)
 
     def _is_in_map(self, hello: Hello) -> bool:
-        shard_map = self._host.places.shard_map
+        shard_map = self._host.addresses.shard_map
         place = None if shard_map is None else shard_map.host_by_id(hello.host)
         return place is not None and place.endpoint == hello.endpoint
 
@@ -152,7 +154,7 @@ class Connections:
         return attrs.evolve(
             self._guard.present_to(hello.host),
             is_connected=hello.host in self._network.peers,
-            is_unwelcome=is_stranger or not self._host.places.welcomes(hello.host, hello.endpoint),
+            is_unwelcome=is_stranger or not self._host.addresses.welcomes(hello.host, hello.endpoint),
         )
 
     def introduce(self, hello: Hello, peer: HostId) -> Hello:
@@ -165,7 +167,7 @@ class Connections:
 
     def _check_endpoint(self, hello: Hello) -> None:
         """Others would be told it. Where a voter host listens that is known already, its hello does not decide."""
-        if hello.role is Role.CLIENT or not hello.endpoint or self._host.places.knows(hello.host):
+        if hello.role is Role.CLIENT or not hello.endpoint or self._host.addresses.knows(hello.host):
             return
         try:
             Endpoint.of(hello.endpoint)
@@ -208,8 +210,8 @@ class Connections:
         self._peer_links[host] = connection
         if former is not None:
             former.close()  # Its host has given it up, which may never be heard on it.
-        if self._host.places.lacks(host):
-            self._inbox.put(HostMet(now_us(), host, hello.endpoint))
+        if self._host.addresses.lacks(host):
+            self._inbox.put(HostDiscovered(now_us(), host, hello.endpoint))
         self._inbox.put(PeerConnected(now_us(), host))
         self.on_peer(host)
 
@@ -228,11 +230,11 @@ class Connections:
             if not connection.send(encode_reply(ErrorReply(request_id, error))):
                 connection.close()  # It does not read its replies.
 
-        def check(request: PlaceRequest) -> None:
-            self._place_checks.begin(request, number, refuse)
+        def check(request: AddressRequest) -> None:
+            self._address_checks.begin(request, number, refuse)
 
         def permits(principal: Principal, request: ClientRequest) -> bool:
-            shard_map = self._host.places.shard_map if principal.prefix else None
+            shard_map = self._host.addresses.shard_map if principal.prefix else None
             try:
                 principal.check_request(request, None if shard_map is None else shard_map.partitioning.slot_bytes)
             except ShardraftError as error:
@@ -254,7 +256,7 @@ class Connections:
 
     def fence(self, command: FenceHosts) -> None:
         """Carry out the host's decision to fence peers. Raises ``StorageError``."""
-        self._book.bar(command.hosts)
+        self._book.fence(command.hosts)
         for host in self._peer_links.keys() & set(command.hosts):
             self._peer_links[host].close()
         self._inbox.put(HostsFenced(now_us(), command))

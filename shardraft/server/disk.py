@@ -22,9 +22,9 @@ from shardraft.storage.log.commits import Job
 
 STOP_SECONDS_MAX: Final = 5.0
 """A thread that still works after this long hangs in a write that its disk does not finish."""
-REST_SECONDS: Final = 60.0
+IDLE_SECONDS: Final = 60.0
 """Without a job for so long a thread is at rest: longer than what was applied stays unflushed (``host.flushing``)."""
-PAUSES_AT_REST: Final = 15
+PAUSES_WHEN_IDLE: Final = 15
 """A pause of a thread at rest is so many times as long as the piece of work before it, since others may be busy."""
 CallSoon = Callable[[Callable[[], None]], object]
 """Has something called on the loop soon; may be called on any thread."""
@@ -34,7 +34,7 @@ class DiskThread:
     """One dedicated thread that runs jobs in order and brings each result back to the loop.
 
     Any exception of a job is fatal: after a failed sync the next one lies. ``on_failure`` then hears it, on
-    the loop, and no further job runs. Once there was no job for ``rest_seconds``, ``at_rest`` is called until it
+    the loop, and no further job runs. Once there was no job for ``idle_seconds``, ``when_idle`` is called until it
     returns False or a job comes: it does a little of what can wait, at most some ten milliseconds, and is followed by
     a pause, which a job ends. ``clock`` tells seconds. ``niceness`` is how much more of the processor others may have
     when they want it, as in ``nice(2)``, where the system counts it for each thread (Linux).
@@ -46,14 +46,14 @@ class DiskThread:
         on_failure: Callable[[BaseException], None],
         call_soon: CallSoon,
         *,
-        at_rest: Callable[[], bool] | None = None,
-        rest_seconds: float = REST_SECONDS,
+        when_idle: Callable[[], bool] | None = None,
+        idle_seconds: float = IDLE_SECONDS,
         clock: Callable[[], float] = time.monotonic,
         niceness: int = 0,
     ) -> None:
         self._queue: SimpleQueue[Job | None] = SimpleQueue()
-        self._at_rest = at_rest
-        self._rest_seconds = rest_seconds
+        self._when_idle = when_idle
+        self._idle_seconds = idle_seconds
         self._clock = clock
         self._niceness = niceness
         self._on_failure = on_failure
@@ -85,16 +85,16 @@ class DiskThread:
                 pass  # The process ends, and nobody waits for this any more.
 
     def _next_job(self) -> Job | None:
-        at_rest = self._at_rest
-        wait_seconds = self._rest_seconds
-        while at_rest is not None:
+        when_idle = self._when_idle
+        wait_seconds = self._idle_seconds
+        while when_idle is not None:
             try:
                 return self._queue.get(timeout=wait_seconds)
             except Empty:
                 begun = self._clock()
-                if not at_rest():
+                if not when_idle():
                     break
-                wait_seconds = PAUSES_AT_REST * (self._clock() - begun)
+                wait_seconds = PAUSES_WHEN_IDLE * (self._clock() - begun)
         return self._queue.get()
 
 

@@ -8,35 +8,35 @@ from typing import Final, Protocol
 import trio
 
 from shardraft.config import Limits
-from shardraft.errors import CopyFailed, CopyRefused
+from shardraft.errors import SnapshotFailed, SnapshotRefused
 from shardraft.host.events import (
     ChunkStaged,
-    CopyInstalled,
-    CopyNotSpooled,
-    CopyNotStaged,
-    CopyRejected,
-    CopySpooled,
     LevelHeld,
     LevelRaised,
     ReplicaCreated,
     ReplicaRemoved,
-    ShardMapKept,
+    ShardMapPersisted,
+    SnapshotInstalled,
+    SnapshotNotSpooled,
+    SnapshotNotStaged,
+    SnapshotRejected,
+    SnapshotSpooled,
     StateFlushed,
 )
 from shardraft.host.host import Host
 from shardraft.host.ports import Store, install
 from shardraft.host.turn import (
-    CopyCommand,
-    DropCopy,
+    DropSnapshot,
     FenceHosts,
     HoldLevel,
-    HostNote,
-    InstallCopy,
+    HostLogEvent,
+    InstallSnapshot,
     LevelCommand,
     LevelTurn,
     RemoveReplica,
     ReplicaCommand,
-    SpoolCopy,
+    SnapshotCommand,
+    SpoolSnapshot,
     StageChunk,
     StateBatch,
     Turn,
@@ -45,7 +45,7 @@ from shardraft.server.arrivals import LogCommitted
 from shardraft.server.disk import STOP_SECONDS_MAX, DiskThread
 from shardraft.server.inbox import Inbox
 from shardraft.server.turns import Network, Turns
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.log.clock import now_us
 from shardraft.storage.log.commits import LEARNER_LINGER_US, LogCommits, LogStore, nothing
 from shardraft.storage.log.writers import make_writer
@@ -62,7 +62,7 @@ class LoopStore(Store, LogStore, Protocol):
         """Delete some of what belongs to no replica, on the thread of the state; whether there is more of it."""
         ...
 
-    def merge_at_rest(self) -> bool:
+    def merge_when_idle(self) -> bool:
         """Do a little of what makes later reads cheaper, on the thread of the state; whether there is more of it."""
         ...
 
@@ -70,7 +70,7 @@ class LoopStore(Store, LogStore, Protocol):
 class Driver:
     """Carries out turns. Understands nothing of what it carries.
 
-    ``on_notes`` hears what the host says, ``on_places`` to which hosts links are to be kept, ``on_levels`` that all
+    ``on_log_events`` hears what the host says, ``on_addresses`` to which hosts links are to be kept, ``on_levels`` that all
     links are to be told how far the host is with feature levels; ``on_failure`` is called once when a disk fails, and
     the caller then ends the process (docs/protocol.md, "Promises"). ``on_dial`` hears where to look for a parent.
     """
@@ -82,9 +82,9 @@ class Driver:
         network: Network,
         inbox: Inbox,
         limits: Limits,
-        on_notes: Callable[[tuple[HostNote, ...]], None],
+        on_log_events: Callable[[tuple[HostLogEvent, ...]], None],
         on_failure: Callable[[BaseException], None],
-        on_places: Callable[[tuple[HostPlace, ...]], None],
+        on_addresses: Callable[[tuple[HostAddress, ...]], None],
         on_levels: Callable[[], None] = nothing,
         on_dial: Callable[[str], None] = lambda endpoint: None,
     ) -> None:
@@ -92,8 +92,8 @@ class Driver:
         self._store = store
         self._network = network
         self._inbox = inbox
-        self._on_notes = on_notes
-        self._on_places = on_places
+        self._on_log_events = on_log_events
+        self._on_addresses = on_addresses
         self._on_levels = on_levels
         self._on_dial = on_dial
         self.on_fence: Callable[[FenceHosts], None] = lambda command: None
@@ -105,10 +105,10 @@ class Driver:
         )
         inbox.add(self._writer.fileno(), self._log.hear)
         self._state = DiskThread(
-            "shardraft-state", on_failure, inbox.call_soon, at_rest=store.merge_at_rest, niceness=STATE_NICENESS
+            "shardraft-state", on_failure, inbox.call_soon, when_idle=store.merge_when_idle, niceness=STATE_NICENESS
         )
         self._pace = LoopPace()
-        self._copies = DiskThread("shardraft-copies", on_failure, inbox.call_soon)
+        self._snapshots = DiskThread("shardraft-copies", on_failure, inbox.call_soon)
         self._turns = Turns(
             host, network, inbox.arrivals, limits.turn_events_max, self._log, self._carry_out, self._carry_out_levels
         )
@@ -140,20 +140,20 @@ class Driver:
             self._flush(turn.state_batch)
         if turn.shard_map is not None:
             self._keep(turn.shard_map)
-        for command in turn.copies:
+        for command in turn.snapshots:
             self._copy(command)
         for change in turn.replicas:
             self._change_replica(change)
-        if turn.places is not None:
-            self._on_places(turn.places)
+        if turn.addresses is not None:
+            self._on_addresses(turn.addresses)
         for connection in turn.closes:
             self._network.close(connection)
         for endpoint in turn.dials:
             self._on_dial(endpoint)
         for fence in turn.fences:
             self.on_fence(fence)
-        if turn.notes:
-            self._on_notes(turn.notes)
+        if turn.log_events:
+            self._on_log_events(turn.log_events)
 
     def _carry_out_levels(self, levels: LevelTurn) -> None:
         if levels.notice is not None:
@@ -184,7 +184,7 @@ class Driver:
     def _keep(self, shard_map: ShardMap) -> None:
         def job() -> Callable[[], None]:
             self._store.save_shard_map(shard_map)
-            return lambda: self._inbox.put(ShardMapKept(now_us(), shard_map))
+            return lambda: self._inbox.put(ShardMapPersisted(now_us(), shard_map))
 
         self._state.submit(job)
 
@@ -221,32 +221,32 @@ class Driver:
         self._pace.give_way()
         return lambda: self._state.submit(self._sweep)
 
-    def _copy(self, command: CopyCommand) -> None:
-        if isinstance(command, SpoolCopy):
+    def _copy(self, command: SnapshotCommand) -> None:
+        if isinstance(command, SpoolSnapshot):
             self._spool(command)
-        elif isinstance(command, DropCopy):
-            self._copies.submit(self._dropping(command))
+        elif isinstance(command, DropSnapshot):
+            self._snapshots.submit(self._dropping(command))
         elif isinstance(command, StageChunk):
             self._state.submit(self._staging(command))
         else:
             self._install(command)
 
-    def _spool(self, command: SpoolCopy) -> None:
+    def _spool(self, command: SpoolSnapshot) -> None:
         def job() -> Callable[[], None]:
             try:
-                index, term, chunks = self._store.spool_copy(command.shard, command.copy_id, command.level)
-            except CopyFailed as failed:
-                not_spooled = CopyNotSpooled(now_us(), command.shard, command.copy_id, str(failed))
+                index, term, chunks = self._store.spool_snapshot(command.shard, command.snapshot_id, command.level)
+            except SnapshotFailed as failed:
+                not_spooled = SnapshotNotSpooled(now_us(), command.shard, command.snapshot_id, str(failed))
                 return lambda: self._inbox.put(not_spooled)
-            event = CopySpooled(now_us(), command.shard, command.copy_id, index, term, chunks)
+            event = SnapshotSpooled(now_us(), command.shard, command.snapshot_id, index, term, chunks)
             return lambda: self._inbox.put(event)
 
         # Its read transaction needs no writer's thread, and a flush need not wait for it.
-        self._copies.submit(job)
+        self._snapshots.submit(job)
 
-    def _dropping(self, command: DropCopy) -> Callable[[], Callable[[], None]]:
+    def _dropping(self, command: DropSnapshot) -> Callable[[], Callable[[], None]]:
         def job() -> Callable[[], None]:
-            self._store.drop_copy(command.copy_id)
+            self._store.drop_snapshot(command.snapshot_id)
             return nothing
 
         return job
@@ -255,10 +255,10 @@ class Driver:
         def job() -> Callable[[], None]:
             try:
                 self._store.stage_chunk(command.shard, command.number, command.data)
-            except CopyRefused:
+            except SnapshotRefused:
                 pass  # What was staged is gone with it, and the install that follows is refused and says why.
-            except CopyFailed as failed:
-                not_staged = CopyNotStaged(now_us(), command.shard, command.receipt, str(failed))
+            except SnapshotFailed as failed:
+                not_staged = SnapshotNotStaged(now_us(), command.shard, command.receipt, str(failed))
                 return lambda: self._inbox.put(not_staged)
             self._pace.give_way()
             if not command.is_awaited:
@@ -267,19 +267,19 @@ class Driver:
 
         return job
 
-    def _install(self, command: InstallCopy) -> None:
+    def _install(self, command: InstallSnapshot) -> None:
         """State first, then the log is reset on its own thread, behind every batch submitted so far."""
 
         def job() -> Callable[[], None]:
             try:
                 state = install(self._store, command)
-            except CopyFailed as failed:
-                rejected = CopyRejected(now_us(), command.shard, command.number, str(failed))
+            except SnapshotFailed as failed:
+                rejected = SnapshotRejected(now_us(), command.shard, command.number, str(failed))
                 return lambda: self._inbox.put(rejected)
 
             def reset() -> Callable[[], None]:
                 self._store.reset_log(command.shard, command.index, command.term)
-                return lambda: self._inbox.put(CopyInstalled(now_us(), command.shard, command.number, state))
+                return lambda: self._inbox.put(SnapshotInstalled(now_us(), command.shard, command.number, state))
 
             return lambda: self._log.submit(reset)
 
@@ -291,7 +291,7 @@ class Driver:
         The store may be closed only after True: a thread that hangs is inside it.
         """
         with trio.CancelScope(shield=True):
-            ended = [await thread.stop() for thread in (self._log_thread, self._state, self._copies)]
+            ended = [await thread.stop() for thread in (self._log_thread, self._state, self._snapshots)]
             ended.append(await trio.to_thread.run_sync(self._writer.stop, STOP_SECONDS_MAX))
         if not all(ended):
             return False

@@ -17,12 +17,12 @@ from shardraft.host.identity.incarnations import Start
 from shardraft.host.identity.rejoin import RejoinPlan, plan_rejoin, replacement_steps
 from shardraft.host.identity.upgrade import acquire_founding_id
 from shardraft.requests import ClientRequest
-from shardraft.requests.placement import REJOIN_SURVEY, SurveyReply, map_of
+from shardraft.requests.placement import REJOIN_REPORT_REQUEST, HostReport, map_of
 from shardraft.server.joining import converse_once
 from shardraft.server.links import PeerLinks, Surroundings
 from shardraft.server.placement import reply_in
 from shardraft.shards.founding import FRESH, is_complete
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.log.clock import now_us
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import shake_hands_as_client
@@ -59,8 +59,8 @@ class Enrollment:
         self._peer_links = peer_links
         self._ask_all = ask_all
         self._on_rejoin = on_rejoin
-        self._places: dict[HostId, HostPlace] = {}
-        self._dialed: tuple[HostPlace, ...] = ()
+        self._places: dict[HostId, HostAddress] = {}
+        self._dialed: tuple[HostAddress, ...] = ()
         self._cluster_ids: dict[HostId, bytes] = {}
         self._probing: dict[HostId, trio.Event] = {}
         self._unreachable: set[HostId] = set()
@@ -83,7 +83,7 @@ class Enrollment:
         finally:
             self._nursery = None
 
-    def connect_to(self, places: tuple[HostPlace, ...]) -> None:
+    def connect_to(self, places: tuple[HostAddress, ...]) -> None:
         """These are all the other voter hosts from now on."""
         self._places = {place.host: place for place in places}
         self.refresh()
@@ -116,24 +116,24 @@ class Enrollment:
         self._report_readiness()
         self._log_changes()
         # Only the founding id tells a new cluster from an upgraded or restored one: all hosts begin with the same map.
-        if self._guard.record.founding_id.startswith(FRESH) and self._host.places.allow_splits_by_default(now_us()):
+        if self._guard.record.founding_id.startswith(FRESH) and self._host.addresses.allow_splits_by_default(now_us()):
             self._around.inbox.put(Tick(now_us()))
 
     def _log_changes(self) -> None:
-        record, say = self._guard.record, self._around.telemetry.say
+        record, log = self._guard.record, self._around.telemetry.log
         if record is not self._seen:
             if record.founding_id != self._seen.founding_id and is_complete(record.founding_id):
-                say("founding-id-stored", founding_id=record.founding_id)
+                log("founding-id-stored", founding_id=record.founding_id)
             self._seen, self._changed = record, trio.current_time()
         for peer, text in self._guard.conflicts.items():
             if peer not in self._logged:
-                say("founding-conflict", logging.ERROR, reason=text)
+                log("founding-conflict", logging.ERROR, reason=text)
         self._logged = set(self._guard.conflicts)
 
     def _report_readiness(self) -> None:
         guard, host = self._guard, self._host
         if host.tree.learner is None:
-            conflict = guard.blocking_conflict(host.places.others, host.places.linked)
+            conflict = guard.blocking_conflict(host.addresses.others, host.addresses.linked)
         else:
             conflict = "" if host.tree.learner.parent else next(iter(guard.conflicts.values()), "")
         host.readiness.conflict = conflict or guard.current_conflict()
@@ -155,7 +155,7 @@ class Enrollment:
 
     def _decide(self) -> None:
         if self._host.tree.learner is None:
-            self._guard.decide(self._host.places.others, now_us())
+            self._guard.decide(self._host.addresses.others, now_us())
         if self._guard.failure:
             raise StorageError(self._guard.failure)
         if self._guard.awaits_founders:
@@ -176,7 +176,7 @@ class Enrollment:
                 await hurry.wait()
         del self._probing[peer]
 
-    async def _probe(self, place: HostPlace, attempt: int) -> HelloReply | None:
+    async def _probe(self, place: HostAddress, attempt: int) -> HelloReply | None:
         guard, record = self._guard, self._around.telemetry.record_transport
         refusals = self._host.readiness.refusals
         try:
@@ -199,7 +199,7 @@ class Enrollment:
         guard.probe_answered(place.host, start, reply.identity, is_restored=is_restored)
         return reply
 
-    async def _exchange_hellos(self, place: HostPlace) -> HelloReply:
+    async def _exchange_hellos(self, place: HostAddress) -> HelloReply:
         around, start = self._around, self._guard.probe_start
         if not is_endpoint(place.endpoint):
             raise OSError("invalid address")
@@ -218,13 +218,13 @@ class Enrollment:
 
     # Rejoining.
 
-    async def _survey(self, shard_map: ShardMap) -> list[SurveyReply]:
-        frames = await self._ask_all(shard_map, [(place.host, REJOIN_SURVEY) for place in shard_map.hosts])
-        return [reply for reply in map(reply_in, frames) if isinstance(reply, SurveyReply)]
+    async def _survey(self, shard_map: ShardMap) -> list[HostReport]:
+        frames = await self._ask_all(shard_map, [(place.host, REJOIN_REPORT_REQUEST) for place in shard_map.hosts])
+        return [reply for reply in map(reply_in, frames) if isinstance(reply, HostReport)]
 
     async def _rejoin(self) -> None:
-        guard, shard_map = self._guard, self._host.places.present
-        place = HostPlace(guard.host, self._around.greeting().endpoint)
+        guard, shard_map = self._guard, self._host.addresses.present
+        place = HostAddress(guard.host, self._around.greeting().endpoint)
         while guard.is_pending and shard_map is not None:
             await trio.sleep(_SURVEY_SECONDS)
             if not guard.rejoin_through:
@@ -253,8 +253,8 @@ class Enrollment:
         while self._guard.record.is_rejoining:
             had_lost = bool(self._guard.record.lost)
             await trio.sleep(_SURVEY_SECONDS if had_lost else _DEFERRED_SURVEY_SECONDS)
-            shard_map = self._host.places.as_of(now_us())
+            shard_map = self._host.addresses.as_of(now_us())
             await self._ask_all(shard_map, replacement_steps(self._guard, await self._survey(shard_map)))
             if had_lost and not self._guard.record.lost:
-                self._around.telemetry.say("rejoined")
+                self._around.telemetry.log("rejoined")
             self.refresh()

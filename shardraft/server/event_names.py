@@ -5,9 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.host.turn import (
-    CopyImpossible,
-    CopyNote,
-    DiskSpaceNote,
+    DiskSpaceLogEvent,
     LevelChanged,
     OutdatedBackup,
     ReplicaJoined,
@@ -15,9 +13,11 @@ from shardraft.host.turn import (
     ReplicaStopped,
     ShardForceRecovered,
     ShardSplit,
+    SnapshotImpossible,
+    SnapshotLogEvent,
     TransactionOutcomeLost,
 )
-from shardraft.learner.ready import LearnerNote
+from shardraft.learner.ready import LearnerLogEvent
 from shardraft.raft.ready import (
     BecameFollower,
     BecameLeader,
@@ -47,9 +47,9 @@ EVENT_NAMES: Final[dict[type, str]] = {
     Reconfigured: "reconfigured",
     TransferBegan: "transfer-began",
     TransferGivenUp: "transfer-given-up",
-    LearnerNote: "learner",
-    CopyNote: "copy",
-    CopyImpossible: "copy-impossible",
+    LearnerLogEvent: "learner",
+    SnapshotLogEvent: "copy",
+    SnapshotImpossible: "copy-impossible",
     ShardForceRecovered: "shard-force-recovered",
     OutdatedBackup: "outdated-backup",
     ReplicaStopped: "replica-stopped",
@@ -57,7 +57,7 @@ EVENT_NAMES: Final[dict[type, str]] = {
     ReplicaLeft: "replica-left",
     ShardSplit: "shard-split",
     LevelChanged: "level-changed",
-    DiskSpaceNote: "disk-space",
+    DiskSpaceLogEvent: "disk-space",
     TransactionOutcomeLost: "transaction-outcome-lost",
     ConnectionRefused: "connection-refused",
     HandlerFailed: "handler-failed",

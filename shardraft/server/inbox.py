@@ -21,7 +21,7 @@ SHORT_WAITS_OF_A_BUSY_LOOP: Final = 8
 class Inbox:
     """Events for the loop, from sockets that it reads itself, from threads, and from tasks of the same trio run.
 
-    ``put`` and ``wake`` are for tasks, ``call_soon`` for threads; ``add``, ``remove`` and ``room`` are a connection's
+    ``put`` and ``wake`` are for tasks, ``call_soon`` for threads; ``add``, ``remove`` and ``capacity`` are a connection's
     ``Readers``. All deadlines are on the host's own clock, ``clock``.
     """
 
@@ -41,10 +41,10 @@ class Inbox:
         self._dozing = trio.CancelScope()
         self._dozes_until_us = NEVER_US
 
-    async def room(self) -> None:
+    async def capacity(self) -> None:
         """Wait while the inbox is full."""
         while not self.arrivals.has_room():
-            self.arrivals.is_room_wanted = True
+            self.arrivals.is_capacity_wanted = True
             await self._room.park()
 
     async def doze(self, earliest_us: int, latest_us: int) -> None:

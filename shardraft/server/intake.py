@@ -19,7 +19,7 @@ from shardraft.host.events import (
     RequestReceived,
 )
 from shardraft.host.silence import ANSWER_US
-from shardraft.requests import ClientRequest, PlaceRequest
+from shardraft.requests import AddressRequest, ClientRequest
 from shardraft.storage.log.clock import now_us
 from shardraft.types import HostId
 from shardraft.wire.client import decode_request, refusal_of
@@ -137,7 +137,7 @@ class ClientIntake:
         number: int,
         gate: Gate,
         refuse: Callable[[int, ShardraftError], None],
-        check: Callable[[PlaceRequest], None],
+        check: Callable[[AddressRequest], None],
         permits: Callable[[ClientRequest], bool] | None,
     ) -> None:
         self._put = put
@@ -159,7 +159,7 @@ class ClientIntake:
                 continue
             if self._gate.is_closed:
                 self._refuse(request.request_id, Unavailable("this host is stopping"))
-            elif type(request) is PlaceRequest and request.endpoint:
+            elif type(request) is AddressRequest and request.endpoint:
                 self._check(request)
             else:
                 self._put(RequestReceived(time_us, self._number, request))

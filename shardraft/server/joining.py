@@ -10,7 +10,7 @@ import trio
 from shardraft.config import HostConfig
 from shardraft.errors import Conflict, ErrorCode, Overloaded, ProtocolError, ShardraftError
 from shardraft.host.events import Event, RequestReceived
-from shardraft.requests import MapReply, MapRequest, PlaceRequest
+from shardraft.requests import AddressRequest, MapReply, MapRequest
 from shardraft.server.options import ServerOptions
 from shardraft.server.telemetry import Telemetry
 from shardraft.shards.shard_map import ShardMap
@@ -55,7 +55,7 @@ async def hear_cluster_id(options: ServerOptions, telemetry: Telemetry) -> bytes
             return reply.cluster_id
         parents, attempts = parents[1:] + parents[:1], attempts + 1
         if attempts == 1:
-            telemetry.say("waiting-for-founding", reason=f"parent {reply.host} has not joined a cluster yet")
+            telemetry.log("waiting-for-founding", reason=f"parent {reply.host} has not joined a cluster yet")
         await trio.sleep(_WAIT_SECONDS_MIN)
 
 
@@ -131,12 +131,12 @@ async def converse_once(
     return heard[0]
 
 
-class PlaceChecks:
+class AddressChecks:
     """Where an operator says that a host listens is looked at before anything changes: does that host answer there?
 
     A slip would otherwise cut a host off that is well, and every client would be told it.
 
-    Lets a ``PlaceRequest`` on to the host, by ``put``, once it proved true; ``run`` carries the checks.
+    Lets a ``AddressRequest`` on to the host, by ``put``, once it proved true; ``run`` carries the checks.
     """
 
     def __init__(
@@ -154,7 +154,7 @@ class PlaceChecks:
         self._identity = identity
         self._config = config
         self._put = put
-        self._under_way = 0
+        self._in_flight = 0
         self._nursery: trio.Nursery | None = None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -163,18 +163,18 @@ class PlaceChecks:
             task_status.started()
             await trio.sleep_forever()
 
-    def begin(self, request: PlaceRequest, connection: int, refuse: Refuse) -> None:
+    def begin(self, request: AddressRequest, connection: int, refuse: Refuse) -> None:
         """Look there in the background; ``refuse`` answers if the host that is named does not."""
         assert self._nursery is not None, "clients are served once checks can run"
-        if self._under_way == CHECKS_AT_ONCE_MAX:
+        if self._in_flight == CHECKS_AT_ONCE_MAX:
             refuse(
                 request.request_id, Overloaded(f"{CHECKS_AT_ONCE_MAX} addresses are already being checked: try again")
             )
             return
-        self._under_way += 1
+        self._in_flight += 1
         self._nursery.start_soon(self._check, request, connection, refuse)
 
-    async def _check(self, request: PlaceRequest, connection: int, refuse: Refuse) -> None:
+    async def _check(self, request: AddressRequest, connection: int, refuse: Refuse) -> None:
         try:
             if is_endpoint(request.endpoint):  # What is none the host refuses in its own words.
                 await self._find(request)
@@ -183,9 +183,9 @@ class PlaceChecks:
         else:
             self._put(RequestReceived(now_us(), connection, request))
         finally:
-            self._under_way -= 1
+            self._in_flight -= 1
 
-    async def _find(self, request: PlaceRequest) -> None:
+    async def _find(self, request: AddressRequest) -> None:
         """Raise ``Conflict`` when another answers there, and ``Overloaded`` while nobody does: it may be starting."""
         endpoint, here = Endpoint.of(request.endpoint), self._identity
 

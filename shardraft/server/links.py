@@ -21,13 +21,13 @@ from shardraft.server.intake import LinkIntake
 from shardraft.server.poller import AT_THE_END
 from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
-from shardraft.shards.shard_map import HostPlace
+from shardraft.shards.shard_map import HostAddress
 from shardraft.storage.log.clock import now_us
 from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection, Readers
 from shardraft.transport.dialer import Caller, Dialer
 from shardraft.transport.flow import nothing
-from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, Record, TransportNote
+from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, Record, TransportLogEvent
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import NO_HOST, Endpoint, HostId
 from shardraft.wire.hello import Hello, HelloReply
@@ -53,12 +53,12 @@ class Surroundings:
     """The endpoints that rejected the latest attempt for a lasting reason; see ``host.readiness``."""
     via: TunnelUrl | None = None
 
-    def _note(self, record: Record, note: TransportNote) -> None:
-        if isinstance(note, ConnectionRefused) and note.code in _LASTING_REFUSALS:
-            self.refusals[note.remote] = note.text
-        elif isinstance(note, ConnectFailed):
-            self.refusals.pop(note.remote, None)
-        record(note)
+    def _note(self, record: Record, log_event: TransportLogEvent) -> None:
+        if isinstance(log_event, ConnectionRefused) and log_event.code in _LASTING_REFUSALS:
+            self.refusals[log_event.remote] = log_event.text
+        elif isinstance(log_event, ConnectFailed):
+            self.refusals.pop(log_event.remote, None)
+        record(log_event)
 
     def dialer(
         self, endpoint: Endpoint, caller: Caller, greeting: Callable[[], Hello], record: Record, readers: Readers
@@ -85,7 +85,7 @@ class PatientReader:
     def __init__(self, inbox: Inbox) -> None:
         self._inbox = inbox
         self._read: Callable[[], None] | None = None
-        self.room = inbox.room
+        self.capacity = inbox.capacity
 
     def add(self, fd: int, read: Callable[[], None]) -> None:
         self._inbox.add(fd, read, AT_THE_END)
@@ -160,7 +160,7 @@ class PeerLink:
         self.tell_level()
         self._watch = Watch(connection, reply)
         self._surroundings.network.peers[self._host] = connection
-        self._surroundings.telemetry.say("peer-connected", peer=self._host, remote=connection.remote)
+        self._surroundings.telemetry.log("peer-connected", peer=self._host, remote=connection.remote)
 
     def tell_level(self) -> None:
         """Say how far this host is with feature levels, if anybody is there to hear it."""
@@ -187,20 +187,20 @@ class PeerLink:
             if peers.get(self._host) is self._connection:  # And not one that a later link made.
                 del peers[self._host]
             self._connection = self._watch = None
-            self._surroundings.telemetry.say("peer-disconnected", peer=self._host)
+            self._surroundings.telemetry.log("peer-disconnected", peer=self._host)
 
     def _greeting(self) -> Hello:
         self._answered = False
         return self._surroundings.connections.introduce(self._surroundings.greeting(), self._host)
 
-    def _note(self, note: TransportNote) -> None:
-        self._surroundings.telemetry.record_transport(note)
+    def _note(self, log_event: TransportLogEvent) -> None:
+        self._surroundings.telemetry.record_transport(log_event)
         # The same code after the hello was answered comes from ``judge``, is about the peer's disk, and is no
         # reason to stop.
-        if isinstance(note, ConnectionRefused) and note.code is ErrorCode.STALE_DISK and not self._answered:
-            self._on_stale(note.text)
-        if isinstance(note, ConnectionRefused) and note.code is ErrorCode.CONFLICT:
-            self._surroundings.connections.note_conflict(self._host, note.text)
+        if isinstance(log_event, ConnectionRefused) and log_event.code is ErrorCode.STALE_DISK and not self._answered:
+            self._on_stale(log_event.text)
+        if isinstance(log_event, ConnectionRefused) and log_event.code is ErrorCode.CONFLICT:
+            self._surroundings.connections.note_conflict(self._host, log_event.text)
 
 
 class PeerLinks:
@@ -213,9 +213,9 @@ class PeerLinks:
         self._surroundings = surroundings
         self._on_stale = on_stale
         self._nursery: trio.Nursery | None = None
-        self._places: tuple[HostPlace, ...] = ()
-        self._scopes: dict[HostPlace, trio.CancelScope] = {}
-        self._links: dict[HostPlace, PeerLink] = {}
+        self._places: tuple[HostAddress, ...] = ()
+        self._scopes: dict[HostAddress, trio.CancelScope] = {}
+        self._links: dict[HostAddress, PeerLink] = {}
 
     async def run(self) -> None:
         """Keep the links until cancelled."""
@@ -234,7 +234,7 @@ class PeerLinks:
             if place.host == host:
                 link.hurry()
 
-    def connect_to(self, places: tuple[HostPlace, ...]) -> None:
+    def connect_to(self, places: tuple[HostAddress, ...]) -> None:
         """These are all the other hosts from now on; links to hosts, or places, that are gone end."""
         self._places = places
         self._follow()
@@ -254,7 +254,7 @@ class PeerLinks:
             if place not in self._scopes:
                 self._start(place, self._nursery)
 
-    def _start(self, place: HostPlace, nursery: trio.Nursery) -> None:
+    def _start(self, place: HostAddress, nursery: trio.Nursery) -> None:
         try:
             endpoint = Endpoint.of(place.endpoint)
         except ValueError as error:  # It was said by another host, or by an operator.
@@ -289,10 +289,10 @@ class ParentLink:
     def _greeting(self) -> Hello:
         return self._surroundings.connections.introduce(self._surroundings.greeting(), NO_HOST)
 
-    def _note(self, note: TransportNote) -> None:
-        self._surroundings.telemetry.record_transport(note)
-        if isinstance(note, ConnectionRefused) and note.code is ErrorCode.CONFLICT:
-            self._surroundings.connections.note_conflict(NO_HOST, note.text)
+    def _note(self, log_event: TransportLogEvent) -> None:
+        self._surroundings.telemetry.record_transport(log_event)
+        if isinstance(log_event, ConnectionRefused) and log_event.code is ErrorCode.CONFLICT:
+            self._surroundings.connections.note_conflict(NO_HOST, log_event.text)
 
     async def run_once(self) -> bool:
         """Connect, and serve the connection until it ends; whether there was one."""

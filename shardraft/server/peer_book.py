@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from shardraft.errors import ErrorCode, ProtocolError, StorageError
-from shardraft.host.identity.incarnations import MetStarts, Start
+from shardraft.host.identity.incarnations import KnownIncarnations, Start
 from shardraft.requests.error_texts import THIS_IS_CLUSTER
 from shardraft.storage.directory import DataDirectory, replace_file
 from shardraft.types import HostId
@@ -33,7 +33,7 @@ class PeerBook:
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / _FILE_NAME
         self.given: dict[HostId, str] | None = None
-        self.met = MetStarts(self._read())
+        self.met = KnownIncarnations(self._read())
         self.is_restored = DataDirectory(data_dir).restored.exists()
 
     def _read(self) -> dict[HostId, Start]:
@@ -73,10 +73,10 @@ class PeerBook:
                 f"unless the address is wrong, {_AFTER_RESTORE[hello.role]}",
             )
 
-    def bar(self, hosts: Iterable[HostId]) -> None:
+    def fence(self, hosts: Iterable[HostId]) -> None:
         """Never let these hosts in again. Raises ``StorageError`` when that cannot be remembered."""
         for host in hosts:
-            self.met.bar(host)
+            self.met.fence(host)
         self._write()
 
     def give(self, peers: Mapping[HostId, str]) -> None:

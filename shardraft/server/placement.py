@@ -19,7 +19,7 @@ from shardraft.host.host import Host
 from shardraft.placement.coordinator import ANSWER_MS_MAX, Decision
 from shardraft.placement.planner import Action, Step, describe
 from shardraft.requests import ClientReply, ClientRequest, ErrorReply
-from shardraft.requests.placement import SurveyReply, TellMapRequest
+from shardraft.requests.placement import HostReport, PushMapRequest
 from shardraft.server.joining import converse_once
 from shardraft.server.options import ServerOptions
 from shardraft.server.telemetry import Telemetry
@@ -35,7 +35,7 @@ _PAUSES_PER_WORK: Final = 20
 """With many shards the steward looks less often: planning takes a twentieth of a core at most."""
 
 
-class Stewardship:
+class PlacementDriver:
     """``run`` sleeps until ``look`` finds that a survey is due."""
 
     def __init__(
@@ -46,46 +46,46 @@ class Stewardship:
         self._listen = options.listen
         self._credentials = options.dialing
         self._via = options.via
-        host.surveys.domain = options.domain
-        host.surveys.disk_bytes = shutil.disk_usage(options.data_dir).total
+        host.reporter.domain = options.domain
+        host.reporter.disk_bytes = shutil.disk_usage(options.data_dir).total
         self._telemetry = telemetry
         self._due = trio.Event()
         self._work_seconds = 0.0
         self._said: set[tuple[int, tuple[HostId, ...]]] = set()
 
     def look(self) -> None:
-        if self._host.surveys.is_due(now_us()):
+        if self._host.reporter.is_due(now_us()):
             self._due.set()
 
     async def run(self) -> None:
         """Until cancelled."""
-        surveys, look_ms = self._host.surveys, self._host.config.planner.look_ms
+        surveys, poll_ms = self._host.reporter, self._host.config.planner.poll_ms
         while True:
             await self._due.wait()
             while surveys.is_due(now_us()):
                 decision = await self._survey()
                 if decision is not None:
                     await self._carry_out(decision)
-                surveys.end(4 * look_ms if decision is None else decision.pause_ms, now_us())
-                await trio.sleep(max(look_ms / 1000, _PAUSES_PER_WORK * self._work_seconds))
+                surveys.end(4 * poll_ms if decision is None else decision.pause_ms, now_us())
+                await trio.sleep(max(poll_ms / 1000, _PAUSES_PER_WORK * self._work_seconds))
             self._due = trio.Event()
 
     async def _survey(self) -> Decision | None:
-        shard_map, request = self._host.places.as_of(now_us()), self._host.surveys.begin()
+        shard_map, request = self._host.addresses.as_of(now_us()), self._host.reporter.begin()
         frames = await self.ask_all(shard_map, [(place.host, request) for place in shard_map.hosts])
         # With a thousand shards this takes longer than heartbeats can wait.
         return await trio.to_thread.run_sync(self._decide, frames)
 
     def _decide(self, frames: Sequence[bytes]) -> Decision | None:
         began = time.thread_time()
-        replies = [reply for reply in map(reply_in, frames) if isinstance(reply, SurveyReply)]
-        decision = self._host.surveys.steward.decide(replies, now_us()) if replies else None
+        replies = [reply for reply in map(reply_in, frames) if isinstance(reply, HostReport)]
+        decision = self._host.reporter.coordinator.decide(replies, now_us()) if replies else None
         self._work_seconds = time.thread_time() - began
         return decision
 
     async def _carry_out(self, decision: Decision) -> None:
-        shard_map, say = decision.shard_map, self._telemetry.say
-        await self.ask_all(shard_map, [(host, TellMapRequest(1, shard_map)) for host in decision.behind])
+        shard_map, log = decision.shard_map, self._telemetry.log
+        await self.ask_all(shard_map, [(host, PushMapRequest(1, shard_map)) for host in decision.behind])
         frames = await self.ask_all(shard_map, decision.splits)
         if decision.new_split is not None:
             self._record(decision.new_split, reply_in(frames[0]))
@@ -94,15 +94,15 @@ class Stewardship:
             self._record(move.step, reply)
         waits = {(step.shard, step.remove): step for step in decision.waits if step.remove and not step.add}
         for key in sorted(waits.keys() - self._said):
-            say("planner-waits", reason=describe(waits[key]))
+            log("planner-waits", reason=describe(waits[key]))
         self._said = set(waits)
 
     def _record(self, step: Step, reply: ClientReply | None) -> None:
-        say, counters = self._telemetry.say, self._host.outbox.counters
+        log, counters = self._telemetry.log, self._host.outbox.counters
         if isinstance(reply, ErrorReply) and reply.error.applied == "no":
-            say("planner-step-refused", logging.DEBUG, step=describe(step), reason=str(reply.error))
+            log("planner-step-refused", logging.DEBUG, step=describe(step), reason=str(reply.error))
             return
-        say("planner-step", step=describe(step))
+        log("planner-step", step=describe(step))
         counters.planned_splits += step.action is Action.SPLIT
         counters.planned_transfers += step.action is Action.LEAD
         counters.planned_moves += step.action is Action.CHANGE

@@ -14,8 +14,8 @@ from shardraft.host.events import DiskSpace, StopAsked
 from shardraft.host.host import Host
 from shardraft.host.identity.rejoin import RejoinPlan
 from shardraft.host.ports import Recovered
-from shardraft.host.silence import LOOK_US
-from shardraft.host.turn import Room
+from shardraft.host.silence import POLL_US
+from shardraft.host.turn import DiskUsage
 from shardraft.server.boot import open_guard
 from shardraft.server.certificates import CertificateWatch
 from shardraft.server.collector import spare_the_collector
@@ -23,11 +23,11 @@ from shardraft.server.connections import Connections, hello_of
 from shardraft.server.driver import Driver
 from shardraft.server.enrollment import Enrollment
 from shardraft.server.inbox import Inbox
-from shardraft.server.joining import PlaceChecks
+from shardraft.server.joining import AddressChecks
 from shardraft.server.links import ParentLinks, PeerLinks, Surroundings
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
-from shardraft.server.placement import Stewardship
+from shardraft.server.placement import PlacementDriver
 from shardraft.server.systemd import notify
 from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
@@ -35,16 +35,16 @@ from shardraft.storage.log.clock import now_us
 from shardraft.storage.store import DiskStore
 from shardraft.transport.handshake import TlsAcceptor
 from shardraft.transport.listener import Listener
-from shardraft.transport.log_events import HandlerFailed, TransportNote
+from shardraft.transport.log_events import HandlerFailed, TransportLogEvent
 from shardraft.types import NO_HOST, HostId, ReplicaId, ShardId
 from shardraft.wire.client import CapnpBatchCodec
 from shardraft.wire.hello import Hello, Role
 
-_HAND_OVER_SECONDS_MAX: Final = 2.0
+_TRANSFER_SECONDS_MAX: Final = 2.0
 """Leaderships that are not handed over by then (twice a handover's own limit) are left to an election."""
 _ANSWER_SECONDS_MAX: Final = 2.0
 """Requests under way when a stop is asked for may take this long; what becomes of later ones is then unknown."""
-_LOOK_SLACK_US: Final = LOOK_US // 5
+_POLL_SLACK_US: Final = POLL_US // 5
 """A look waits so long for the next round between hosts, to share its wake-up."""
 
 
@@ -67,7 +67,7 @@ class Running:
         self._telemetry = telemetry
         self._on_failure = on_failure
         self._stop_asked = False
-        self._room: Room | None = None
+        self._room: DiskUsage | None = None
         self._random = Random(secrets.randbits(64))
         self._inbox = Inbox(config.limits.inbox_events_max)
         self._network = Network()
@@ -108,23 +108,30 @@ class Running:
         options, config = self._options, self._options.config
         book = PeerBook(options.data_dir)
         self._guard = open_guard(options, recovered, book, secrets.SystemRandom())
-        self._place_checks = PlaceChecks(
+        self._address_checks = AddressChecks(
             self._identity, config, self._inbox.put, options.dialing, self._guard.expected_founding_id, options.via
         )
         self._connections = Connections(
-            self._host, self._identity, book, self._inbox, self._network, self._place_checks, self._guard, self._record
+            self._host,
+            self._identity,
+            book,
+            self._inbox,
+            self._network,
+            self._address_checks,
+            self._guard,
+            self._record,
         )
         self._peer_links = PeerLinks(self._surroundings(), self._disk_is_stale)
         self._parent_links = ParentLinks(self._surroundings())
-        self._stewardship = Stewardship(self._host, options, self._telemetry, self._guard.expected_founding_id)
+        self._placement = PlacementDriver(self._host, options, self._telemetry, self._guard.expected_founding_id)
         self._enrollment = Enrollment(
-            self._host, self._guard, self._surroundings(), self._peer_links, self._stewardship.ask_all, self._rejoin
+            self._host, self._guard, self._surroundings(), self._peer_links, self._placement.ask_all, self._rejoin
         )
         self._connections.on_peer = self._enrollment.heard_from
 
     def _rejoin(self, plan: RejoinPlan) -> None:
         if not self._stop_asked:
-            self._telemetry.say("rejoining", lost_replicas=len(plan.record.lost))
+            self._telemetry.log("rejoining", lost_replicas=len(plan.record.lost))
             self.request_stop()
             self.rejoin_plan = plan
 
@@ -146,7 +153,7 @@ class Running:
 
     def reload_certificates(self) -> None:
         if self._certificates is None:
-            self._telemetry.say("nothing-to-reload", reason="SIGHUP reloads certificates, and this process has none")
+            self._telemetry.log("nothing-to-reload", reason="SIGHUP reloads certificates, and this process has none")
         else:
             self._certificates.reload(self._listener.plain_connections)
 
@@ -157,7 +164,7 @@ class Running:
             background.start_soon(self._inbox.run_timer)
             background.start_soon(self._keep_looking)
             background.start_soon(self._keep_links)
-            await background.start(self._place_checks.run)
+            await background.start(self._address_checks.run)
             async with trio.open_nursery() as inbound:
                 await inbound.start(self._listener.serve, listeners)
                 self._say_started()
@@ -171,7 +178,7 @@ class Running:
         await driver.run(until=lambda: self._stop_asked)
         # Leaders first: while their successors take over, this host still serves, and then names them.
         self._inbox.put(StopAsked(now_us()))
-        with trio.move_on_after(_HAND_OVER_SECONDS_MAX):
+        with trio.move_on_after(_TRANSFER_SECONDS_MAX):
             await driver.run(until=lambda: host.departure.is_done)
         # Those who wait for an answer get it, so that no client is left with an unknown outcome.
         self._connections.gate.is_closed = True
@@ -187,7 +194,7 @@ class Running:
 
     def _say_started(self) -> None:
         identity = self._identity
-        self._telemetry.say(
+        self._telemetry.log(
             "started",
             endpoint=str(self._options.place),
             data_dir=str(self._options.data_dir),
@@ -212,7 +219,7 @@ class Running:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._parent_links.run)
                 nursery.start_soon(self._peer_links.run)
-                nursery.start_soon(self._stewardship.run)
+                nursery.start_soon(self._placement.run)
                 nursery.start_soon(self._enrollment.run)
 
     def _surroundings(self) -> Surroundings:
@@ -239,11 +246,13 @@ class Running:
 
     # What goes wrong.
 
-    def _record(self, note: TransportNote) -> None:
-        if isinstance(note, HandlerFailed) and isinstance(note.error, StorageError):
-            self._on_failure(note.error)  # Serving that connection met a bad disk, which is no fault of the connection.
+    def _record(self, log_event: TransportLogEvent) -> None:
+        if isinstance(log_event, HandlerFailed) and isinstance(log_event.error, StorageError):
+            self._on_failure(
+                log_event.error
+            )  # Serving that connection met a bad disk, which is no fault of the connection.
         else:
-            self._telemetry.record_transport(note)
+            self._telemetry.record_transport(log_event)
 
     def _disk_is_stale(self, text: str) -> None:
         try:
@@ -262,16 +271,16 @@ class Running:
                 self._host.outbox.counters.of_tls = gauges | {"tls_required": int(not self._options.takes_plain)}
             self._peer_links.look()
             self._parent_links.look()
-            self._stewardship.look()
+            self._placement.look()
             self._enrollment.look()
             # Links count looks as seconds, so they keep their rate, and none is made up for after a pause.
-            due_us = max(due_us, now_us() - _LOOK_SLACK_US) + LOOK_US
-            await self._inbox.doze(due_us, due_us + _LOOK_SLACK_US)
+            due_us = max(due_us, now_us() - _POLL_SLACK_US) + POLL_US
+            await self._inbox.doze(due_us, due_us + _POLL_SLACK_US)
 
     def _look_at_disk(self) -> bool:
         """Tell the host how much room the disk has; False when it cannot be asked."""
         try:
-            room = self._store.room()
+            room = self._store.disk_usage()
         except (OSError, StorageError) as error:
             self._on_failure(error)
             return False

@@ -15,18 +15,18 @@ import attrs
 
 from shardraft.errors import ErrorCode
 from shardraft.host.turn import (
-    CopyImpossible,
-    DiskSpaceNote,
-    HostNote,
+    DiskSpaceLogEvent,
+    HostLogEvent,
     OutdatedBackup,
     ReplicaStopped,
     ShardForceRecovered,
+    SnapshotImpossible,
     TransactionOutcomeLost,
 )
-from shardraft.learner.ready import WHOLE_LINK, LearnerNote
+from shardraft.learner.ready import WHOLE_LINK, LearnerLogEvent
 from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
 from shardraft.server.event_names import EVENT_NAMES
-from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed, TransportNote
+from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed, TransportLogEvent
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Membership, ReplicaId, ShardId
 
 PROVOKED_LINES_MAX: Final = 20
@@ -123,16 +123,16 @@ class Telemetry:
         """When somebody last met a limit, by what was said of it."""
         self._led: set[ShardId] = set()
 
-    def say(self, event: str, level: int = logging.INFO, **fields: object) -> None:
+    def log(self, event: str, level: int = logging.INFO, **fields: object) -> None:
         """One line: what happened and its fields."""
         self._logger.log(level, event, extra={"fields": {"host": self._host, **fields}})
 
     def warn(self, event: str, **fields: object) -> None:
-        self.say(event, logging.WARNING, **fields)
+        self.log(event, logging.WARNING, **fields)
 
     def fail(self, error: BaseException) -> None:
         """Say in one line why the process ends."""
-        self.say("failed", logging.ERROR, reason=str(error))
+        self.log("failed", logging.ERROR, reason=str(error))
 
     def last_line(self, error: BaseException) -> bytes:
         """What ``fail`` would write, for who cannot wait for a lock of the log."""
@@ -142,23 +142,27 @@ class Telemetry:
         formatter = handlers[0].formatter if handlers else None
         return f"{(formatter or _TextFormatter()).format(record)}\n".encode()
 
-    def record_transport(self, note: TransportNote) -> None:
+    def record_transport(self, log_event: TransportLogEvent) -> None:
         """Write down what happened to a connection; of attempts that go on in vain only some."""
-        event = EVENT_NAMES[type(note)]
-        if isinstance(note, HandlerFailed):
+        event = EVENT_NAMES[type(log_event)]
+        if isinstance(log_event, HandlerFailed):
             if self._may_speak(event):
-                fields = {"fields": {"host": self._host, "remote": note.remote}}
-                self._logger.error(event, exc_info=note.error, extra=fields)
-        elif self._is_repeated(note):
-            self.say(event, logging.DEBUG, **_fields_of(note))
+                fields = {"fields": {"host": self._host, "remote": log_event.remote}}
+                self._logger.error(event, exc_info=log_event.error, extra=fields)
+        elif self._is_repeated(log_event):
+            self.log(event, logging.DEBUG, **_fields_of(log_event))
         else:
-            self._warn_provoked(event, _fields_of(note))
+            self._warn_rate_limited(event, _fields_of(log_event))
 
-    def _is_repeated(self, note: TransportNote) -> bool:
+    def _is_repeated(self, log_event: TransportLogEvent) -> bool:
         """Whether an attempt in vain is neither the first nor a round one, or meets a limit that was told of lately."""
-        if isinstance(note, ConnectFailed):
-            return note.attempt & (note.attempt - 1) != 0
-        return isinstance(note, ConnectionRefused) and note.code is ErrorCode.OVERLOADED and self._is_told(note.text)
+        if isinstance(log_event, ConnectFailed):
+            return log_event.attempt & (log_event.attempt - 1) != 0
+        return (
+            isinstance(log_event, ConnectionRefused)
+            and log_event.code is ErrorCode.OVERLOADED
+            and self._is_told(log_event.text)
+        )
 
     def _is_told(self, text: str) -> bool:
         told, now = self._limits_told, time.monotonic()
@@ -168,53 +172,53 @@ class Telemetry:
             del told[next(iter(told))]
         return is_told
 
-    def record(self, notes: tuple[HostNote, ...]) -> None:
+    def record(self, log_events: tuple[HostLogEvent, ...]) -> None:
         """Write down what the host said in one turn."""
-        for note in notes:
-            event = EVENT_NAMES[type(note)]
-            if isinstance(note, Refused | OutdatedBackup):
-                self._warn_provoked(event, _fields_of(note))
+        for log_event in log_events:
+            event = EVENT_NAMES[type(log_event)]
+            if isinstance(log_event, Refused | OutdatedBackup):
+                self._warn_rate_limited(event, _fields_of(log_event))
                 continue
-            level = self._level_of(note)
+            level = self._level_of(log_event)
             if self._logger.isEnabledFor(level):
-                self.say(event, level, **self._told(note))
+                self.log(event, level, **self._told(log_event))
 
-    def _level_of(self, note: HostNote) -> int:
-        if isinstance(note, Campaigned):
+    def _level_of(self, log_event: HostLogEvent) -> int:
+        if isinstance(log_event, Campaigned):
             return logging.DEBUG
-        if isinstance(note, ReplicaStopped | StateLost | TransactionOutcomeLost):
+        if isinstance(log_event, ReplicaStopped | StateLost | TransactionOutcomeLost):
             return logging.ERROR
-        if isinstance(note, DiskSpaceNote | ShardForceRecovered):
+        if isinstance(log_event, DiskSpaceLogEvent | ShardForceRecovered):
             return logging.WARNING
-        if isinstance(note, CopyImpossible):
+        if isinstance(log_event, SnapshotImpossible):
             # It is tried again for as long as somebody needs it: the first time is told, and each round one.
-            return logging.DEBUG if note.attempt & (note.attempt - 1) else logging.WARNING
-        if isinstance(note, BecameLeader):
-            self._led.add(note.shard)
-        elif isinstance(note, BecameFollower):
-            led = note.shard in self._led
-            self._led.discard(note.shard)
+            return logging.DEBUG if log_event.attempt & (log_event.attempt - 1) else logging.WARNING
+        if isinstance(log_event, BecameLeader):
+            self._led.add(log_event.shard)
+        elif isinstance(log_event, BecameFollower):
+            led = log_event.shard in self._led
+            self._led.discard(log_event.shard)
             # Who follows nobody either led until then, which matters, or is about to say whom it follows.
-            return logging.INFO if led or note.leader != NO_REPLICA else logging.DEBUG
+            return logging.INFO if led or log_event.leader != NO_REPLICA else logging.DEBUG
         return logging.INFO
 
-    def _told(self, note: HostNote) -> dict[str, object]:
-        fields = _fields_of(note)
-        if isinstance(note, BecameFollower):
-            fields["leader"] = self.host_of(note.shard, note.leader) or None
-        elif isinstance(note, Reconfigured):
+    def _told(self, log_event: HostLogEvent) -> dict[str, object]:
+        fields = _fields_of(log_event)
+        if isinstance(log_event, BecameFollower):
+            fields["leader"] = self.host_of(log_event.shard, log_event.leader) or None
+        elif isinstance(log_event, Reconfigured):
             del fields["membership"]
-            fields |= _hosts_of(note.membership)
-        elif isinstance(note, LearnerNote) and note.shard == WHOLE_LINK:
+            fields |= _hosts_of(log_event.membership)
+        elif isinstance(log_event, LearnerLogEvent) and log_event.shard == WHOLE_LINK:
             del fields["shard"]
-        elif isinstance(note, StateLost):
+        elif isinstance(log_event, StateLost):
             fields["advice"] = (
                 "replace this host under a new id; copies of data directories are not backups: "
                 "see shardraft backup and shardraft restore"
             )
         return fields
 
-    def _warn_provoked(self, event: str, fields: dict[str, object]) -> None:
+    def _warn_rate_limited(self, event: str, fields: dict[str, object]) -> None:
         if self._may_speak(event):
             provoked = self._provoked[event]
             if provoked.suppressed:
@@ -225,10 +229,10 @@ class Telemetry:
         return self._provoked.setdefault(event, _Provoked()).may_speak(time.monotonic())
 
 
-def _fields_of(note: HostNote | TransportNote) -> dict[str, object]:
+def _fields_of(log_event: HostLogEvent | TransportLogEvent) -> dict[str, object]:
     """A note's ``host`` is somebody else's: the line's own ``host`` is who speaks."""
-    names = [field.name for field in attrs.fields(type(note))]
-    return {"about" if name == "host" else name: getattr(note, name) for name in names}
+    names = [field.name for field in attrs.fields(type(log_event))]
+    return {"about" if name == "host" else name: getattr(log_event, name) for name in names}
 
 
 def _hosts_of(membership: Membership) -> dict[str, object]:

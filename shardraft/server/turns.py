@@ -151,6 +151,6 @@ class Turns:
 
 def _has_more(turn: Turn) -> bool:
     """Whether there is anything of it that is rare."""
-    if turn.state_batch is not None or turn.shard_map is not None or turn.places is not None:
+    if turn.state_batch is not None or turn.shard_map is not None or turn.addresses is not None:
         return True
-    return bool(turn.copies or turn.replicas or turn.closes or turn.notes or turn.dials or turn.fences)
+    return bool(turn.snapshots or turn.replicas or turn.closes or turn.log_events or turn.dials or turn.fences)

@@ -23,7 +23,7 @@ from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.splits import FIRST_EPOCH, SHARDS_MAX, Split, outside_tags
 from shardraft.types import META_SHARD, NO_REPLICA, HostId, Index, Membership, ReplicaId, ShardId
 
-__all__ = ["HostPlace", "Partitioning", "Shard", "ShardMap", "SLOTS_DEFAULT", "VOTERS_ALLOWED"]
+__all__ = ["HostAddress", "Partitioning", "Shard", "ShardMap", "SLOTS_DEFAULT", "VOTERS_ALLOWED"]
 
 SLOTS_DEFAULT: Final = 1024
 VOTERS_ALLOWED: Final = (1, 3, 5)
@@ -70,7 +70,7 @@ def _drop(replicas: tuple[ReplicaId, ...], replica: ReplicaId) -> tuple[ReplicaI
 
 
 @attrs.frozen(slots=True)
-class HostPlace:
+class HostAddress:
     """A voter host and where it listens ("HOST:PORT")."""
 
     host: HostId
@@ -90,7 +90,7 @@ class ShardMap:
     epoch: int
     partitioning: Partitioning
     slots: int
-    hosts: tuple[HostPlace, ...]
+    hosts: tuple[HostAddress, ...]
     shards: tuple[Shard, ...]
     marks: tuple[Mark, ...] = ()
     splits: tuple[Split, ...] = ()
@@ -99,7 +99,7 @@ class ShardMap:
     _by_slot: tuple[Shard, ...] = attrs.field(init=False, eq=False, repr=False)
     _slot_heads: tuple[bytes, ...] = attrs.field(init=False, eq=False, repr=False)
     _by_id: dict[ShardId, Shard] = attrs.field(init=False, eq=False, repr=False)
-    _host_by_id: dict[HostId, HostPlace] = attrs.field(init=False, eq=False, repr=False)
+    _host_by_id: dict[HostId, HostAddress] = attrs.field(init=False, eq=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         object.__setattr__(self, "_starts", [shard.key_range.start for shard in self.shards])
@@ -127,7 +127,7 @@ class ShardMap:
     def bootstrap(
         cls,
         cluster_id: bytes,
-        hosts: tuple[HostPlace, ...],
+        hosts: tuple[HostAddress, ...],
         shards: int,
         partitioning: Partitioning = Partitioning.HASH,
         slots: int = SLOTS_DEFAULT,
@@ -250,7 +250,7 @@ class ShardMap:
         """Whether new splits may be started."""
         return any(mark.kind is MarkKind.RESHAPE and mark.value > 0 for mark in self.marks)
 
-    def with_hosts(self, places: Iterable[HostPlace]) -> ShardMap:
+    def with_hosts(self, places: Iterable[HostAddress]) -> ShardMap:
         """The map with those of ``places`` whose hosts it lacks; this very one if there are none."""
         more = [place for place in places if self.host_by_id(place.host) is None]
         if not more:
@@ -285,7 +285,7 @@ class ShardMap:
         """The shard of that id, or None when the map has none."""
         return self._by_id.get(shard)
 
-    def host_by_id(self, host: HostId) -> HostPlace | None:
+    def host_by_id(self, host: HostId) -> HostAddress | None:
         """The voter host of that id, or None when the map has none."""
         return self._host_by_id.get(host)
 
@@ -300,7 +300,7 @@ def _later(shard: Shard, other: Shard) -> Shard:
     return Shard(shard.shard, shard.key_range, other.membership, other.membership_index)
 
 
-def _round_robin(hosts: tuple[HostPlace, ...], first: int, voters: int) -> Membership:
+def _round_robin(hosts: tuple[HostAddress, ...], first: int, voters: int) -> Membership:
     return Membership.of({place + 1: hosts[(first + place) % len(hosts)].host for place in range(voters)})
 
 
@@ -314,7 +314,7 @@ def _check_slots(shard_map: ShardMap) -> None:
                 raise ValueError(f"the boundary {start.hex()} is not where one of {shard_map.slots} slots begins")
 
 
-def _check_hosts(hosts: tuple[HostPlace, ...]) -> None:
+def _check_hosts(hosts: tuple[HostAddress, ...]) -> None:
     for host in _repeated(place.host for place in hosts):
         raise ValueError(f"host {host} is in the map twice")
     for place in hosts:
@@ -350,7 +350,7 @@ def _check_splits(shard_map: ShardMap) -> None:
         epoch = split.epoch
 
 
-def _check_shard(shard: Shard, hosts: dict[HostId, HostPlace]) -> None:
+def _check_shard(shard: Shard, hosts: dict[HostId, HostAddress]) -> None:
     if not META_SHARD < shard.shard <= _SHARD_ID_MAX:
         raise ValueError(f"{shard.shard} is not a valid shard id: shard ids are 1 to {_SHARD_ID_MAX}")
     membership = shard.membership

@@ -14,7 +14,7 @@ from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.network import Network, Node, Stream, StreamEnd
 from shardraft.sim.process import Process
 from shardraft_router.core import NEVER_US, RouterCore
-from shardraft_router.core.call_slots import Places, Turn
+from shardraft_router.core.call_slots import CallSlots, SlotWaiter
 from shardraft_router.core.calls import Call
 
 _LOOKS: Final = 8
@@ -24,15 +24,15 @@ _RETRY_US: Final = (50_000, 250_000)
 
 _WAKES_US: Final = 3_000
 """A woken task runs within this, and others may come before it."""
-_PATIENCE_US: Final = 400_000
+_TIMEOUT_US: Final = 400_000
 """Some tasks wait for less than this."""
 
 
 class Crowd:
-    """The tasks of one client, its ``places``, and what must hold: first come, first served, and no place is lost."""
+    """The tasks of one client, its ``call_slots``, and what must hold: first come, first served, and no place is lost."""
 
     def __init__(self, places: int, agenda: Agenda, random: Random) -> None:
-        self.places = Places(places)
+        self.call_slots = CallSlots(places)
         self.coming = 0
         """Tasks that were granted a place and are not there yet."""
         self._agenda = agenda
@@ -40,7 +40,7 @@ class Crowd:
 
     def enter(self, begin: Callable[[], None], give_up: Callable[[], None]) -> None:
         """``begin`` a call as soon as there is a place for it, or ``give_up`` while it waits."""
-        places = self.places
+        places = self.call_slots
         if places.free > 0:
             if places.line:
                 raise SimulationFailure("a call passed another that waits for its turn")
@@ -50,43 +50,43 @@ class Crowd:
         turn = places.join()
         turn.waiter = begin
         if self._random.random() < 0.1:
-            self._agenda.after(self._random.randrange(_PATIENCE_US), self._give_up, turn, give_up)
+            self._agenda.after(self._random.randrange(_TIMEOUT_US), self._give_up, turn, give_up)
 
     def leave(self) -> None:
         """A call ended, however it did."""
-        self.places.free += 1
+        self.call_slots.free += 1
         self._grant()
 
     def _grant(self) -> None:
-        for turn in self.places.grant():
+        for turn in self.call_slots.grant():
             self.coming += 1
             self._agenda.after(self._random.randrange(_WAKES_US), self._come, turn)
 
-    def _come(self, turn: Turn) -> None:
+    def _come(self, turn: SlotWaiter) -> None:
         begin, turn.waiter = turn.waiter, None
         if begin is None:
             return  # It gave up meanwhile.
         self.coming -= 1
-        self.places.come(turn)
-        if self.places.free <= 0:
+        self.call_slots.come(turn)
+        if self.call_slots.free <= 0:
             raise SimulationFailure("a call was granted a place that another has taken")
-        self.places.free -= 1
+        self.call_slots.free -= 1
         begin()
 
-    def _give_up(self, turn: Turn, give_up: Callable[[], None]) -> None:
+    def _give_up(self, turn: SlotWaiter, give_up: Callable[[], None]) -> None:
         if turn.waiter is None:
             return
         turn.waiter = None
         self.coming -= turn.granted
-        self.places.come(turn)
+        self.call_slots.come(turn)
         self._grant()
         give_up()
 
-    def check(self, under_way: int) -> None:
+    def check(self, in_flight: int) -> None:
         """Every place is free, or somebody's."""
-        taken = self.places.size - self.places.free
-        if taken != under_way + self.coming:
-            raise SimulationFailure(f"{taken} places are taken, and {under_way} calls are under way")
+        taken = self.call_slots.size - self.call_slots.free
+        if taken != in_flight + self.coming:
+            raise SimulationFailure(f"{taken} places are taken, and {in_flight} calls are under way")
 
 
 class Directory(Protocol):

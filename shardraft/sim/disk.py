@@ -21,35 +21,35 @@ from itertools import accumulate, chain, takewhile
 from random import Random
 from typing import Any, Final, TypeAlias
 
-from shardraft.errors import CopyFailed, CopyRefused, StorageError
+from shardraft.errors import SnapshotFailed, SnapshotRefused, StorageError
 from shardraft.host.events import (
     ChunkStaged,
-    CopyInstalled,
-    CopyNotSpooled,
-    CopyNotStaged,
-    CopyRejected,
-    CopySpooled,
     DiskSpace,
     LevelHeld,
     LevelRaised,
     ReplicaCreated,
     ReplicaRemoved,
-    ShardMapKept,
+    ShardMapPersisted,
+    SnapshotInstalled,
+    SnapshotNotSpooled,
+    SnapshotNotStaged,
+    SnapshotRejected,
+    SnapshotSpooled,
     StateFlushed,
 )
 from shardraft.host.ports import install
 from shardraft.host.turn import (
-    CopyCommand,
     CreateReplica,
-    DropCopy,
+    DropSnapshot,
     HoldLevel,
-    InstallCopy,
+    InstallSnapshot,
     LevelCommand,
     LogBatch,
     RaiseLevel,
     RemoveReplica,
     ReplicaCommand,
-    SpoolCopy,
+    SnapshotCommand,
+    SpoolSnapshot,
     StageChunk,
     StateBatch,
 )
@@ -59,12 +59,12 @@ from shardraft.sim.clock import Agenda, drawing
 from shardraft.sim.faults.crash_points import Point
 from shardraft.sim.store import SimStore
 
-LogJob: TypeAlias = "list[tuple[int, LogBatch]] | tuple[InstallCopy, MachineState] | RemoveReplica"
-StateJob: TypeAlias = StateBatch | CopyCommand | ReplicaCommand | LevelCommand | ShardMap
+LogJob: TypeAlias = "list[tuple[int, LogBatch]] | tuple[InstallSnapshot, MachineState] | RemoveReplica"
+StateJob: TypeAlias = StateBatch | SnapshotCommand | ReplicaCommand | LevelCommand | ShardMap
 
 LOG_COMMIT_US: Final = (120, 700)
 STATE_COMMIT_US: Final = (500, 8_000)
-COPY_STEP_US: Final = (50, 600)
+SNAPSHOT_STEP_US: Final = (50, 600)
 STALL_US_MAX: Final = 1_500_000
 """However slow a disk is, no step of it takes longer."""
 
@@ -163,16 +163,18 @@ class SimDisk:
         self._agenda = agenda
         self._random = random
         self._draw_log_us = drawing(random, LOG_COMMIT_US)
-        draw_state_us, draw_copy_us = drawing(random, STATE_COMMIT_US), drawing(random, COPY_STEP_US)
+        draw_state_us, draw_snapshot_us = drawing(random, STATE_COMMIT_US), drawing(random, SNAPSHOT_STEP_US)
         self._draws_us: dict[type, Callable[[], int]] = {
-            **dict.fromkeys((StateBatch, InstallCopy, CreateReplica, ShardMap, RaiseLevel, HoldLevel), draw_state_us),
-            **dict.fromkeys((StageChunk, SpoolCopy, DropCopy), draw_copy_us),
+            **dict.fromkeys(
+                (StateBatch, InstallSnapshot, CreateReplica, ShardMap, RaiseLevel, HoldLevel), draw_state_us
+            ),
+            **dict.fromkeys((StageChunk, SpoolSnapshot, DropSnapshot), draw_snapshot_us),
         }
         """How long a job of each kind takes that is not one of the log."""
         self._is_crashing = False
         self._log = _Thread(self, self._carry_out_log)
         self._state = _Thread(self, self._carry_out_state)
-        self._copies = _Thread(self, self._carry_out_copy)
+        self._copies = _Thread(self, self._carry_out_snapshot)
 
     def hang(self, *, log: bool, state: bool) -> None:
         """Finish nothing of the log, of the state, or of both, until ``release``; a crash changes nothing about it."""
@@ -224,7 +226,7 @@ class SimDisk:
 
     def submit_state(self, job: StateJob) -> None:
         """Flush, keep a map, or work on a copy, after all that was submitted before."""
-        if isinstance(job, SpoolCopy | DropCopy):
+        if isinstance(job, SpoolSnapshot | DropSnapshot):
             self._copies.submit(job)
         else:
             self._state.submit(job)
@@ -235,7 +237,7 @@ class SimDisk:
         if isinstance(job, list):
             numbers, batches = zip(*job, strict=True)
             self.store.commit_log(list(batches))
-            self._look_for_room()
+            self._report_free_space()
             if not self._is_crashing:
                 self.on_committed(numbers)
                 self.at_point(Point.DURABLE)
@@ -245,18 +247,18 @@ class SimDisk:
         else:
             install, state = job
             self.store.reset_log(install.shard, install.index, install.term)
-            self._tell(Point.RESET, CopyInstalled, install.shard, install.number, state)
+            self._tell(Point.RESET, SnapshotInstalled, install.shard, install.number, state)
 
     def _carry_out_state(
-        self, job: StateBatch | ShardMap | StageChunk | InstallCopy | ReplicaCommand | LevelCommand
+        self, job: StateBatch | ShardMap | StageChunk | InstallSnapshot | ReplicaCommand | LevelCommand
     ) -> None:
         if isinstance(job, StateBatch):
             self.store.commit_state(job)
-            self._look_for_room()
+            self._report_free_space()
             self._tell(Point.FLUSHED, StateFlushed, job.number)
         elif isinstance(job, ShardMap):
             self.store.save_shard_map(job)
-            self._tell(Point.FLUSHED, ShardMapKept, job)
+            self._tell(Point.FLUSHED, ShardMapPersisted, job)
         elif isinstance(job, StageChunk):
             self._stage(job)
         elif isinstance(job, CreateReplica):
@@ -276,25 +278,25 @@ class SimDisk:
     def _stage(self, job: StageChunk) -> None:
         try:
             self.store.stage_chunk(job.shard, job.number, job.data)
-        except CopyRefused:
+        except SnapshotRefused:
             # What was staged is gone with it, and the install that follows will be refused.
             if job.is_awaited and not self._is_crashing:
                 self.on_event(ChunkStaged, job.shard, job.receipt)
             return
-        except CopyFailed as failed:
-            self._tell(Point.STAGED, CopyNotStaged, job.shard, job.receipt, str(failed))
+        except SnapshotFailed as failed:
+            self._tell(Point.STAGED, SnapshotNotStaged, job.shard, job.receipt, str(failed))
             return
         if job.is_awaited:
             self._tell(Point.STAGED, ChunkStaged, job.shard, job.receipt)
         elif not self._is_crashing:
             self.at_point(Point.STAGED)
 
-    def _install(self, job: InstallCopy) -> None:
+    def _install(self, job: InstallSnapshot) -> None:
         """State first; then the log is reset on its own thread, after every batch submitted so far."""
         try:
             state = install(self.store, job)
-        except CopyFailed as failed:
-            self._tell(Point.STAGED, CopyRejected, job.shard, job.number, str(failed))
+        except SnapshotFailed as failed:
+            self._tell(Point.STAGED, SnapshotRejected, job.shard, job.number, str(failed))
             return
         if not self._is_crashing and not self.at_point(Point.INSTALLED):
             self._log.submit((job, state))
@@ -305,24 +307,24 @@ class SimDisk:
         if not self._is_crashing and not self.at_point(Point.INSTALLED):
             self._log.submit(job)
 
-    def _carry_out_copy(self, job: SpoolCopy | DropCopy) -> None:
-        if isinstance(job, SpoolCopy):
+    def _carry_out_snapshot(self, job: SpoolSnapshot | DropSnapshot) -> None:
+        if isinstance(job, SpoolSnapshot):
             try:
-                spooled = self.store.spool_copy(job.shard, job.copy_id, job.level)
-            except CopyFailed as failed:
-                self._tell(Point.SPOOLED, CopyNotSpooled, job.shard, job.copy_id, str(failed))
+                spooled = self.store.spool_snapshot(job.shard, job.snapshot_id, job.level)
+            except SnapshotFailed as failed:
+                self._tell(Point.SPOOLED, SnapshotNotSpooled, job.shard, job.snapshot_id, str(failed))
                 return
-            self._tell(Point.SPOOLED, CopySpooled, job.shard, job.copy_id, *spooled)
+            self._tell(Point.SPOOLED, SnapshotSpooled, job.shard, job.snapshot_id, *spooled)
         else:
-            self.store.drop_copy(job.copy_id)
+            self.store.drop_snapshot(job.snapshot_id)
 
-    def _look_for_room(self) -> None:
+    def _report_free_space(self) -> None:
         """Tell how much room is left on a disk that has little; one that is full takes nothing more."""
         if self.store.size_bytes is None or self._is_crashing:
             return
         if self.store.is_full:
             raise StorageError("the disk is full")
-        self.on_event(DiskSpace, self.store.room())
+        self.on_event(DiskSpace, self.store.disk_usage())
 
     def _tell(self, point: Point, kind: type, *fields: object) -> None:
         if not self._is_crashing:

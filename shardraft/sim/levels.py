@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Final
 
-from shardraft.host.events import CopyInstalled, PeerFrameReceived
+from shardraft.host.events import PeerFrameReceived, SnapshotInstalled
 from shardraft.host.messages import LevelNotice, PeerMessage
 from shardraft.host.turn import Turn
 from shardraft.raft.entry import Entry
@@ -175,16 +175,16 @@ class LevelLinks:
         def written(write: LogWrite) -> None:
             before(write)
             for entry in write.entries:
-                self._check_barred(process, write.shard, entry.index, entry.term)
+                self._check_fenced(process, write.shard, entry.index, entry.term)
 
         process.disk.store.on_written = written
 
     def check_event(self, process: Process, event: Any) -> None:
         """The same of a copy that was installed."""
-        if type(event) is CopyInstalled:
-            self._check_barred(process, event.shard, event.state.last_applied, event.state.last_applied_term)
+        if type(event) is SnapshotInstalled:
+            self._check_fenced(process, event.shard, event.state.last_applied, event.state.last_applied_term)
 
-    def _check_barred(self, process: Process, shard: ShardId, index: Index, term: Term) -> None:
+    def _check_fenced(self, process: Process, shard: ShardId, index: Index, term: Term) -> None:
         level, raised = self._levels.get((shard, index, term), 0), process.newest_disk.level
         if level > raised:
             raise SimulationFailure(

@@ -14,7 +14,7 @@ import attrs
 
 from shardraft.errors import ProtocolError
 from shardraft.host.events import ParentConnected, ParentUnreachable, PeerConnected, PeerDisconnected
-from shardraft.host.silence import LOOK_US, Silence
+from shardraft.host.silence import POLL_US, Silence
 from shardraft.sim.clock import Agenda
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.network import Direction, Network
@@ -80,14 +80,14 @@ class PeerLinks:
             return False
         transport = self._voters[source].config.transport
         swallowed = self._swallowed[source, target] = _Swallowed(Silence(transport.unanswered_ms_max))
-        self._agenda.after(LOOK_US, self._look, source, target, swallowed)
+        self._agenda.after(POLL_US, self._look, source, target, swallowed)
         return True
 
     def _look(self, source: HostId, target: HostId, swallowed: _Swallowed) -> None:
         if self._swallowed.get((source, target)) is not swallowed:
             return
         if self._voters[source].is_paused or not swallowed.silence.is_too_long(swallowed.sent, 0):
-            self._agenda.after(LOOK_US, self._look, source, target, swallowed)
+            self._agenda.after(POLL_US, self._look, source, target, swallowed)
             return
         del self._swallowed[source, target]
         if self._network.reaches_both_ways(source, target):
@@ -211,7 +211,7 @@ class ParentDialer:
         """Something swallowed open connections. If it was one of these, the child finds out that it is not answered."""
         for number in self.edges:
             silence = Silence(self.child.config.transport.unanswered_ms_max)
-            self._agenda.after(LOOK_US, self._look, number, silence)
+            self._agenda.after(POLL_US, self._look, number, silence)
 
     def _look(self, number: int, silence: Silence) -> None:
         if number not in self.child.streams:
@@ -222,7 +222,7 @@ class ParentDialer:
             return
         if silence.is_doubtful:
             stream.send(end, ())
-        self._agenda.after(LOOK_US, self._look, number, silence)
+        self._agenda.after(POLL_US, self._look, number, silence)
 
     def process_started(self) -> None:
         """The child has no connection yet."""

@@ -309,7 +309,7 @@ class Process:
                 self._send(number, link_messages)
                 if self.crash_point is not None and self.reaches(Point.ANSWERED):
                     return
-        if turn.state_batch is not None or turn.shard_map is not None or turn.copies or turn.replicas:
+        if turn.state_batch is not None or turn.shard_map is not None or turn.snapshots or turn.replicas:
             self._ask_state_disk(turn)
         for number in turn.closes:
             self.close(number)
@@ -317,7 +317,7 @@ class Process:
             self.on_dial(endpoint)
         for fence in turn.fences:
             for peer in fence.hosts:
-                self.disk.store.met.bar(peer)
+                self.disk.store.met.fence(peer)
             self.take(HostsFenced, fence)
 
     def _carry_out_levels(self, levels: LevelTurn) -> None:
@@ -327,7 +327,7 @@ class Process:
             self.disk.submit_state(command)
 
     def _ask_state_disk(self, turn: Turn) -> None:
-        for job in (turn.state_batch, turn.shard_map, *turn.copies, *turn.replicas):
+        for job in (turn.state_batch, turn.shard_map, *turn.snapshots, *turn.replicas):
             if job is None:
                 continue
             self.disk.submit_state(job)

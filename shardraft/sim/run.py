@@ -168,8 +168,8 @@ class Simulation:
         world.run_until(world.agenda.now_us)
         if world.splitter is not None:
             world.splitter.await_end()
-        if world.stewards is not None:
-            world.stewards.await_silence()
+        if world.placement is not None:
+            world.placement.await_silence()
         healed_us = world.agenda.now_us
         if is_silent:
             self._demand([])  # Before a write wakes anybody.
@@ -307,7 +307,7 @@ class Simulation:
             reads=told.reads,
             stale_reads=told.stale_reads,
             duplicates=sum(oracle.duplicates for oracle in oracles),
-            copies=world.copies_installed,
+            copies=world.snapshots_installed,
             recovery_ms=recovery_ms,
             checked=checked,
         )

@@ -7,7 +7,7 @@ import struct
 import zlib
 from typing import Any, Final
 
-from shardraft.errors import CopyRefused
+from shardraft.errors import SnapshotRefused
 from shardraft.kv.commands import BatchResult, Expiring, Expiry, Stored
 from shardraft.kv.machine import MachineState, SessionRecord
 from shardraft.shards.keyspace import KeyRange
@@ -20,7 +20,7 @@ _MARSHAL_VERSION: Final = 2
 """Later versions share equal objects by identity, and the bytes would depend on how values came to be."""
 
 
-def encode_copy(
+def encode_snapshot(
     state: MachineState, items: dict[bytes, Stored], expiries: set[Expiry], chunk_bytes: int
 ) -> list[bytes]:
     """The chunks of a snapshot, keys in ascending order; equal snapshots have equal chunks."""
@@ -79,7 +79,7 @@ def _chunk(number: int, count: int, whole_checksum: int, piece: bytes) -> bytes:
     return zlib.crc32(rest).to_bytes(4, "little") + rest
 
 
-class StagedCopy:
+class StagedSnapshot:
     """The chunks of one snapshot received so far, in order."""
 
     def __init__(self) -> None:
@@ -93,32 +93,32 @@ class StagedCopy:
         return sum(map(len, self._pieces))
 
     def add(self, number: int, data: bytes) -> None:
-        """Take the next chunk; raises ``CopyRefused`` when it is damaged or not the next of the same snapshot."""
+        """Take the next chunk; raises ``SnapshotRefused`` when it is damaged or not the next of the same snapshot."""
         if len(data) < _HEADER.size or zlib.crc32(memoryview(data)[4:]) != int.from_bytes(data[:4], "little"):
-            raise CopyRefused(f"chunk {number} of a snapshot is damaged")
+            raise SnapshotRefused(f"chunk {number} of a snapshot is damaged")
         _, its_number, count, whole_checksum = _HEADER.unpack_from(data)
         if not self._pieces:
             self._count, self._whole_checksum = count, whole_checksum
         if its_number != number or number != len(self._pieces):
-            raise CopyRefused(f"chunk {its_number} of a snapshot came where chunk {len(self._pieces)} was due")
+            raise SnapshotRefused(f"chunk {its_number} of a snapshot came where chunk {len(self._pieces)} was due")
         if (count, whole_checksum) != (self._count, self._whole_checksum):
-            raise CopyRefused(f"chunk {number} belongs to another copy than those before it")
+            raise SnapshotRefused(f"chunk {number} belongs to another copy than those before it")
         self._pieces.append(data[_HEADER.size :])
 
     def complete_at(
         self, shard: ShardId, index: Index, term: Term
     ) -> tuple[MachineState, dict[bytes, Stored], set[Expiry]]:
-        """The snapshot; raises ``CopyRefused`` unless all chunks are there and are that shard's state at that entry."""
+        """The snapshot; raises ``SnapshotRefused`` unless all chunks are there and are that shard's state at that entry."""
         state, items, expiries = self.decode()
         if (state.shard, state.last_applied, state.last_applied_term) != (shard, index, term):
-            raise CopyRefused(f"a copy is of shard {state.shard} at {state.last_applied}, not what was announced")
+            raise SnapshotRefused(f"a copy is of shard {state.shard} at {state.last_applied}, not what was announced")
         return state, items, expiries
 
     def decode(self) -> tuple[MachineState, dict[bytes, Stored], set[Expiry]]:
-        """Raises ``CopyRefused`` if a chunk is missing."""
+        """Raises ``SnapshotRefused`` if a chunk is missing."""
         whole = b"".join(self._pieces)
         if not self._pieces or len(self._pieces) != self._count or zlib.crc32(whole) != self._whole_checksum:
-            raise CopyRefused(f"{len(self._pieces)} chunks of {self._count} are no whole copy")
+            raise SnapshotRefused(f"{len(self._pieces)} chunks of {self._count} are no whole copy")
         fields, sessions, items, *later = marshal.loads(whole)
         state = _state(fields, sessions)
         expiries = {(expires_ms, key) for expires_ms, key in later[0]} if later else set()

@@ -12,10 +12,10 @@ from typing import Final
 
 import attrs
 
-from shardraft.errors import CopyFailed, StorageError
-from shardraft.host.identity.incarnations import MetStarts, Start
+from shardraft.errors import SnapshotFailed, StorageError
+from shardraft.host.identity.incarnations import KnownIncarnations, Start
 from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone, first_state, shards_kept_on
-from shardraft.host.turn import LogBatch, Room, StateBatch
+from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.records import decode_record, encode_record
@@ -25,7 +25,7 @@ from shardraft.raft.entry import EntryError, decode_entry
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.shards.shard_map import ShardMap
-from shardraft.sim.snapshots import StagedCopy, encode_copy
+from shardraft.sim.snapshots import StagedSnapshot, encode_snapshot
 from shardraft.types import INTEGER_MAX, LEVEL_NOT_HELD, NO_REPLICA, Identity, Index, ReplicaId, ShardId, Term
 
 COPY_NONCES: Final = 1 << 32
@@ -139,7 +139,7 @@ class SimStore:
         self.level = level
         """The feature level to which it is raised."""
         self.level_hold = LEVEL_NOT_HELD
-        self.met = MetStarts({})
+        self.met = KnownIncarnations({})
         """The starts of other hosts that this one has met; they stay like everything on the disk."""
         self.superseded = ""
         """Why no process starts from this disk any more: another host knows a later start."""
@@ -169,7 +169,7 @@ class SimStore:
         """What the disk holds of the logs, where a start believed the kernel."""
         self._spooled: dict[int, list[bytes]] = {}
         self._pinned: dict[int, tuple[MachineState, list[bytes]]] = {}
-        self._staged: dict[ShardId, StagedCopy] = {}
+        self._staged: dict[ShardId, StagedSnapshot] = {}
         if shard_map is not None:
             self.save_shard_map(shard_map)
 
@@ -184,20 +184,20 @@ class SimStore:
         if self._held is not None:
             self.logs, self._held = self._held, None
 
-    def room(self) -> Room:
+    def disk_usage(self) -> DiskUsage:
         """What there is room for, and what takes the rest."""
         if self.size_bytes is None:
-            return Room(_PLENTY_BYTES)
+            return DiskUsage(_PLENTY_BYTES)
         log_bytes = sum(len(encoded) for log in self.logs.values() for encoded in log.encoded)
         state_bytes = sum(
             len(key) + len(stored.value) for kept in self.states.values() for key, stored in kept.items.items()
         )
-        return Room(max(0, self.size_bytes - log_bytes - state_bytes), 0, state_bytes, log_bytes)
+        return DiskUsage(max(0, self.size_bytes - log_bytes - state_bytes), 0, state_bytes, log_bytes)
 
     @property
     def is_full(self) -> bool:
         """Whether nothing more can be written."""
-        return self.size_bytes is not None and self.room().disk_bytes == 0
+        return self.size_bytes is not None and self.disk_usage().disk_bytes == 0
 
     def remember(self, lost: Sequence[LogBatch]) -> None:
         """Have the kernel show writes that failed, and that the disk never got, until ``drop_cached``."""
@@ -224,7 +224,7 @@ class SimStore:
         )
         copy.level_hold = self.level_hold
         copy.identity, copy.shard_map = identity, shard_map
-        copy.met = MetStarts(dict(self.met.in_order()))
+        copy.met = KnownIncarnations(dict(self.met.in_order()))
         copy.logs = {shard: log.copy() for shard, log in self.logs.items()}
         copy.replicas, copy.tombstones = dict(self.replicas), dict(self.tombstones)
         copy.states = {shard: kept.copy() for shard, kept in self.states.items()}
@@ -407,61 +407,65 @@ class SimStore:
 
     # Copies.
 
-    def pin_copies(self, shards: dict[int, ShardId]) -> None:
+    def pin_snapshots(self, shards: dict[int, ShardId]) -> None:
         """Fix the contents of snapshots that are spooled later."""
-        for copy_id, shard in shards.items():
-            self._pinned[copy_id] = self._snapshot(shard)
+        for snapshot_id, shard in shards.items():
+            self._pinned[snapshot_id] = self._snapshot(shard)
 
     def _snapshot(self, shard: ShardId) -> tuple[MachineState, list[bytes]]:
         kept = self.states[shard]
         if self.flipped is not None:
             self.get_many(shard, tuple(kept.items), INTEGER_MAX)
-        return kept.state, encode_copy(kept.state, kept.items, kept.expiries, self._chunk_bytes)
+        return kept.state, encode_snapshot(kept.state, kept.items, kept.expiries, self._chunk_bytes)
 
-    def spool_copy(self, shard: ShardId, copy_id: int, level: int = 0) -> tuple[Index, Term, int]:
+    def spool_snapshot(self, shard: ShardId, snapshot_id: int, level: int = 0) -> tuple[Index, Term, int]:
         """Make a snapshot of the flushed state; its index, term and number of chunks.
 
         Its form is the same at every feature ``level``: here all programs are one.
         """
-        state, chunks = self._pinned.pop(copy_id) if copy_id in self._pinned else self._snapshot(shard)
-        self._take_room(sum(map(len, chunks)))
-        self._spooled[copy_id] = chunks
+        state, chunks = self._pinned.pop(snapshot_id) if snapshot_id in self._pinned else self._snapshot(shard)
+        self._take_space(sum(map(len, chunks)))
+        self._spooled[snapshot_id] = chunks
         return state.last_applied, state.last_applied_term, len(chunks)
 
-    def _take_room(self, size_bytes: int) -> None:
+    def _take_space(self, size_bytes: int) -> None:
         """Refuse what does not fit beside the other copies."""
         if self.room_bytes is None:
             return
         taken = sum(sum(map(len, chunks)) for chunks in self._spooled.values())
         taken += sum(staged.size_bytes for staged in self._staged.values())
         if taken + size_bytes > self.room_bytes:
-            raise CopyFailed(f"a snapshot takes {size_bytes} bytes, and the disk has {self.room_bytes - taken} free")
+            raise SnapshotFailed(
+                f"a snapshot takes {size_bytes} bytes, and the disk has {self.room_bytes - taken} free"
+            )
 
-    def read_chunk(self, copy_id: int, number: int) -> bytes:
+    def read_chunk(self, snapshot_id: int, number: int) -> bytes:
         """One chunk of a spooled snapshot."""
-        chunk = self._spooled[copy_id][number]
+        chunk = self._spooled[snapshot_id][number]
         if not self.damages_next_chunk:
             return chunk
         self.damages_next_chunk = False
         return chunk[:-1] + bytes([chunk[-1] ^ 1])
 
-    def drop_copy(self, copy_id: int) -> None:
+    def drop_snapshot(self, snapshot_id: int) -> None:
         """Forget a spooled snapshot."""
-        self._spooled.pop(copy_id, None)
-        self._pinned.pop(copy_id, None)
+        self._spooled.pop(snapshot_id, None)
+        self._pinned.pop(snapshot_id, None)
 
     def stage_chunk(self, shard: ShardId, number: int, data: bytes) -> None:
         """Keep one received chunk; number 0 starts anew, any other follows the last."""
         staged = self._staged.pop(shard, None)
         if number == 0 or staged is None:
-            staged = StagedCopy()
+            staged = StagedSnapshot()
         staged.add(number, data)
-        self._take_room(staged.size_bytes)
+        self._take_space(staged.size_bytes)
         self._staged[shard] = staged
 
-    def install_copy(self, shard: ShardId, index: Index, term: Term, convert: Convert | None = None) -> MachineState:
+    def install_snapshot(
+        self, shard: ShardId, index: Index, term: Term, convert: Convert | None = None
+    ) -> MachineState:
         """Replace the shard's state by the staged copy: the first half of an install."""
-        state, items, expiries = self._staged.pop(shard, StagedCopy()).complete_at(shard, index, term)
+        state, items, expiries = self._staged.pop(shard, StagedSnapshot()).complete_at(shard, index, term)
         kept = KeptState(state, items, expiries)
         if convert is not None:
             kept = kept.part(convert(state))

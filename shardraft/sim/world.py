@@ -18,20 +18,20 @@ import attrs
 from shardraft.config import HostConfig
 from shardraft.errors import StorageError
 from shardraft.host.events import (
-    CopyInstalled,
     DiskSpace,
     PeerFrameReceived,
     PeerIsReceiving,
     PeerIsSending,
     ReplicaCreated,
     RequestReceived,
+    SnapshotInstalled,
 )
 from shardraft.host.messages import LevelNotice, PeerMessage, TransactionMessage
 from shardraft.host.turn import Turn
 from shardraft.raft.messages import ShardMessage
 from shardraft.raft.ready import BecameLeader, Role
 from shardraft.shards.marks import Mark, MarkKind
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.checks.elections import Leases
 from shardraft.sim.checks.invariants import Invariants, Judge, is_caught_up, is_settled
 from shardraft.sim.client import Crowd, SimClient
@@ -40,11 +40,11 @@ from shardraft.sim.codec import PlainCodec
 from shardraft.sim.disk import SimDisk
 from shardraft.sim.failure import TRAIL_LINES, SimulationFailure
 from shardraft.sim.faults.crash_points import CrashPoint
-from shardraft.sim.faults.upgrades import Programs
+from shardraft.sim.faults.upgrades import UpgradeFaults
 from shardraft.sim.levels import LevelLinks
 from shardraft.sim.network import LinkQuality, Network, Node
 from shardraft.sim.operators.operator import Operator
-from shardraft.sim.operators.placement import Stewards
+from shardraft.sim.operators.placement import SimPlacement
 from shardraft.sim.operators.splits import Splitter
 from shardraft.sim.options import (
     SimulationOptions,
@@ -95,7 +95,7 @@ class World:
         self.step_filters: list[StepFilter] = []
         self.silenced: set[ShardId] = set()
         """Shards whose Raft messages are all lost."""
-        self.copies_installed = 0
+        self.snapshots_installed = 0
         self._standings = Standings()
         self.processes: dict[HostId, Process] = {}
         self.reassigned: dict[str, Process] = {}
@@ -117,9 +117,9 @@ class World:
         self._make_learners()
         self.absent: set[HostId] = set()
         """Hosts that do not start: they have not joined yet, or are lost for good."""
-        self.stewards = Stewards(self) if options.planner else None
+        self.placement = SimPlacement(self) if options.planner else None
         self.splitter = Splitter(self) if options.splits else None
-        self.programs: Programs | None = None
+        self.programs: UpgradeFaults | None = None
         self.levels: LevelLinks | None = None
         if options.upgrades:
             self._make_programs()
@@ -136,8 +136,8 @@ class World:
         self.clients: list[SimClient] = []
         for _ in range(workload.clients):
             client = self.add_client(vary_router(self.random, self.config))
-            if workload.places:
-                client.crowd = Crowd(workload.places, self.agenda, self.random)
+            if workload.call_slots:
+                client.crowd = Crowd(workload.call_slots, self.agenda, self.random)
             if workload.bytes_per_second:
                 self.network.lines[client.node] = workload.bytes_per_second
 
@@ -156,7 +156,7 @@ class World:
 
     def _make_map(self) -> ShardMap:
         options, cluster_id = self.options, self.random.randbytes(16)
-        hosts = tuple(HostPlace(host, _endpoint(host)) for host in range(1, options.hosts + options.spares + 1))
+        hosts = tuple(HostAddress(host, _endpoint(host)) for host in range(1, options.hosts + options.spares + 1))
         marks = [Mark(MarkKind.PLANNER_OFF, 0, 1, 1)] if options.splits and not options.planner else []
         marks += [Mark(MarkKind.RESHAPE, 0, 1, 1)] if options.splits else []
         founded = ShardMap.bootstrap(cluster_id, hosts[: options.hosts], options.shards)
@@ -217,7 +217,7 @@ class World:
             link.go_along, link.on_linked = links.go_along, links.linked
         for process in self.processes.values():
             links.watch(process)
-        self.programs = Programs(self)
+        self.programs = UpgradeFaults(self)
 
     def add_client(
         self, limits: RouterLimits, on_completed: Callable[[Call], None] | None = None, endpoints: tuple[str, ...] = ()
@@ -387,7 +387,7 @@ class World:
     def make_room(self, process: Process) -> None:
         """The disk of a process has enough room again."""
         process.disk.store.size_bytes = None
-        process.take(DiskSpace, process.disk.store.room())
+        process.take(DiskSpace, process.disk.store.disk_usage())
 
     # Looking at it.
 
@@ -489,8 +489,8 @@ class World:
             self.parents[process.node].process_started()
         else:
             self.peers.process_started(process)
-        if self.stewards is not None:
-            self.stewards.started(process)
+        if self.placement is not None:
+            self.placement.started(process)
 
     def connection_closed(self, process: Process, number: int) -> None:
         """A stream of the process is gone."""
@@ -507,10 +507,10 @@ class World:
                 self.readers.observer.requested(process.node, event)
         elif kind is PeerFrameReceived:
             self.invariants.pre_votes.taken(process.host, event)
-        elif kind is CopyInstalled:
+        elif kind is SnapshotInstalled:
             replica = process.host.replicas.get(event.shard)
-            self.copies_installed += int(replica is None or not replica.is_being_filled)
-            if process.host.copying.installs_ordered(event.shard):
+            self.snapshots_installed += int(replica is None or not replica.is_being_filled)
+            if process.host.snapshots.installs_ordered(event.shard):
                 self.count(SENT_BY_FOLLOWER)
             self.invariants.flushed.check_all(process.node, event.shard)
         elif kind is ReplicaCreated:
@@ -518,13 +518,13 @@ class World:
             process.stopped.discard(event.shard)
         if self.levels is not None:
             self.levels.check_event(process, event)
-        if self.stewards is not None:
-            self.stewards.placement.stepped(process, event)
+        if self.placement is not None:
+            self.placement.placement.stepped(process, event)
         self.trace.event(self.agenda.now_us, process.node, event)
 
     def turn_begun(self, process: Process, turn: Turn) -> None:
         """Check what the host knows and what leaves at once, before any of it does."""
-        for note in turn.notes:
+        for note in turn.log_events:
             if type(note) is BecameLeader:
                 self.note(f"{process.node} leads shard {note.shard} in term {note.term}")
                 self.leases.check_elected(process, note)

@@ -15,7 +15,7 @@ A data directory::
 
 ``identity.create_data_directory`` and ``store.open_store`` are the doors. Threads: ``begin_commit`` and ``end_commit``
 belong to the loop; ``commit_log``, ``reset_log`` and ``remove_log`` to the log's thread, while nothing that was begun
-is under way; ``commit_state``, ``save_shard_map``, ``install_copy``, ``create_replica``, ``remove_replica``,
+is under way; ``commit_state``, ``save_shard_map``, ``install_snapshot``, ``create_replica``, ``remove_replica``,
 ``raise_level`` and ``hold_level`` to the state's; ``get``, ``scan``, ``read_entries`` and ``read_chunk`` may be called
 on any.
 """

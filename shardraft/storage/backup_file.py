@@ -31,11 +31,11 @@ from shardraft.kv.machine import MachineState
 from shardraft.kv.records import check_record
 from shardraft.octets.functions import crc32
 from shardraft.platform import files
-from shardraft.requests.recovery import Holding
+from shardraft.requests.recovery import ReplicaInfo
 from shardraft.shards.founding import FOUNDING_ID_BYTES
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.storage.directory import rename_file
-from shardraft.storage.snapshots.incoming import CheckedCopy
+from shardraft.storage.snapshots.incoming import CheckedSnapshot
 from shardraft.types import NO_HOST, ShardId
 from shardraft.wire.stored import decode_shard_map, encode_shard_map
 
@@ -88,12 +88,12 @@ class Backup:
         return self.chunks_of(next(each for each in self.shards if each.state.shard == shard))
 
     @property
-    def holdings(self) -> list[Holding]:
+    def holdings(self) -> list[ReplicaInfo]:
         """The snapshots, described so that recovery can compare them with surviving replicas."""
         holdings = []
         for state in (saved.state for saved in self.shards):
             lineage, term, index = int.from_bytes(state.lineage, "big"), state.last_applied_term, state.last_applied
-            held = Holding(NO_HOST, state.shard, lineage, term, index, index, state.revision, state.last_replica)
+            held = ReplicaInfo(NO_HOST, state.shard, lineage, term, index, index, state.revision, state.last_replica)
             holdings.append(attrs.evolve(held, end=state.key_range.end))
         return holdings
 
@@ -205,7 +205,7 @@ def read_backup(path: str | os.PathLike[str], advance: Advance = lambda count: N
 
 def _read_snapshot(reader: _Reader, shard: Shard) -> SavedShard:
     offset = reader.file.tell()
-    copy = CheckedCopy(shard.shard, reader.part(_CHUNK))
+    copy = CheckedSnapshot(shard.shard, reader.part(_CHUNK))
     keys = 0
     for number in range(1, copy.chunks):
         records, _ = copy.take(number, reader.part(_CHUNK))

@@ -18,7 +18,7 @@ CREATING_NAME: Final = "creating"
 LOCK_NAME: Final = "lock"
 LOG_NAME: Final = "log"
 STATE_NAME: Final = "state"
-COPIES_NAME: Final = "copies"
+SNAPSHOTS_NAME: Final = "copies"
 SUPERSEDED_NAME: Final = "superseded"
 RESTORING_NAME: Final = "restoring"
 RESTORED_NAME: Final = "restored"
@@ -53,8 +53,8 @@ class DataDirectory:
         return self.path / STATE_NAME
 
     @property
-    def copies(self) -> Path:
-        return self.path / COPIES_NAME
+    def snapshots(self) -> Path:
+        return self.path / SNAPSHOTS_NAME
 
     @property
     def superseded(self) -> Path:

@@ -11,7 +11,7 @@ State environment::
     run0 ..      a leaf's last key in ``keys``    -> a leaf of rows, with empty records for deletions: flushes that
                  are not merged into ``keys`` yet (``runs``, ``octets.pack_leaves``)
 
-The *home* of a shard is its number, or one of a counter, ``next_home`` (``homes``).
+The *home* of a shard is its number, or one of a counter, ``next_home`` (``namespaces``).
 
 The format record of the state environment tells the feature level to which the data directory is *raised*
 (``Store.raise_level``): its version is 1 and that level. A program that knows only lower levels refuses a newer
@@ -41,7 +41,7 @@ SHARD_MAP_KEY: Final = b"shard_map"
 RUNS_KEY: Final = b"runs"
 DIGESTS_KEY: Final = b"digests"
 LEVEL_HOLD_KEY: Final = b"level_hold"
-NEXT_HOME_KEY: Final = b"next_home"
+NEXT_NAMESPACE_KEY: Final = b"next_home"
 REPLICA_PREFIX: Final = b"replica"
 
 SHARD_KEY: Final = struct.Struct(">I")
@@ -62,7 +62,7 @@ _FORMAT_KIND: Final = 17
 _RUNS_KIND: Final = 18
 _REPLICA_KIND: Final = 19
 _LEVEL_HOLD_KIND: Final = 20
-_NEXT_HOME_KIND: Final = 21
+_NEXT_NAMESPACE_KIND: Final = 21
 _DIGESTS_KIND: Final = 22
 _BASE_BODY: Final = struct.Struct("<BBHQQ")
 _BASE: Final = struct.Struct("<IBBHQQ")
@@ -81,15 +81,15 @@ _REPLICA_BODY: Final = struct.Struct("<BBHI")
 _REPLICA: Final = struct.Struct("<IBBHI")
 _LEVEL_HOLD_BODY: Final = struct.Struct("<BBH")
 _LEVEL_HOLD: Final = struct.Struct("<IBBH")
-_NEXT_HOME_BODY: Final = struct.Struct("<BBHI")
-_NEXT_HOME: Final = struct.Struct("<IBBHI")
+_NEXT_NAMESPACE_BODY: Final = struct.Struct("<BBHI")
+_NEXT_NAMESPACE: Final = struct.Struct("<IBBHI")
 _DIGESTS_HEAD: Final = struct.Struct("<BBHIIII")
 """Behind format and kind: the number of runs, the start, the numbers of shards and of homes in each tree."""
 _DIGESTED_RUN: Final = struct.Struct("<BII")
 _DIGESTED_SHARD: Final = struct.Struct("<IQ")
-_DIGESTED_HOME: Final = struct.Struct("<4s16s")
+_DIGESTED_NAMESPACE: Final = struct.Struct("<4s16s")
 
-HomeDigests: TypeAlias = dict[bytes, int]
+NamespaceDigests: TypeAlias = dict[bytes, int]
 """``octets.digest_rows`` of each home that has rows in a tree, by its prefix."""
 RunSum: TypeAlias = tuple[int, int]
 """How many leaves a run has, and the CRC-32 over the keys and leaves of all of them."""
@@ -181,8 +181,8 @@ class Digests:
     start: int
     indexes: dict[ShardId, Index]
     runs: dict[int, RunSum]
-    keys: HomeDigests
-    expiries: HomeDigests
+    keys: NamespaceDigests
+    expiries: NamespaceDigests
 
 
 def encode_digests(digests: Digests) -> bytes:
@@ -191,9 +191,12 @@ def encode_digests(digests: Digests) -> bytes:
     parts = [_DIGESTS_HEAD.pack(FORMAT_VERSION, _DIGESTS_KIND, len(digests.runs), digests.start, *counts)]
     parts += [_DIGESTED_RUN.pack(run, leaves, digest) for run, (leaves, digest) in digests.runs.items()]
     parts += [_DIGESTED_SHARD.pack(shard, index) for shard, index in digests.indexes.items()]
-    for homes in (digests.keys, digests.expiries):
+    for namespaces in (digests.keys, digests.expiries):
         # Signed: deleting a row that a disk brought back takes away more than was added.
-        parts += [_DIGESTED_HOME.pack(home, of.to_bytes(16, "little", signed=True)) for home, of in homes.items()]
+        parts += [
+            _DIGESTED_NAMESPACE.pack(namespace, of.to_bytes(16, "little", signed=True))
+            for namespace, of in namespaces.items()
+        ]
     body = b"".join(parts)
     return _CHECKSUM.pack(crc32(body)) + body
 
@@ -203,16 +206,16 @@ def decode_digests(record: bytes) -> Digests:
     runs_at = _CHECKSUM.size + _DIGESTS_HEAD.size
     _, _, runs, start, shards, keys, expiries = _DIGESTS_HEAD.unpack_from(record.ljust(runs_at), _CHECKSUM.size)
     shards_at = runs_at + runs * _DIGESTED_RUN.size
-    homes_at = shards_at + shards * _DIGESTED_SHARD.size
-    _check(record, homes_at + (keys + expiries) * _DIGESTED_HOME.size, _DIGESTS_KIND, "record of digests")
-    stored_homes = _DIGESTED_HOME.iter_unpack(record[homes_at:])
-    homes = [(home, int.from_bytes(digest, "little", signed=True)) for home, digest in stored_homes]
+    namespaces_at = shards_at + shards * _DIGESTED_SHARD.size
+    _check(record, namespaces_at + (keys + expiries) * _DIGESTED_NAMESPACE.size, _DIGESTS_KIND, "record of digests")
+    stored_namespaces = _DIGESTED_NAMESPACE.iter_unpack(record[namespaces_at:])
+    namespaces = [(namespace, int.from_bytes(digest, "little", signed=True)) for namespace, digest in stored_namespaces]
     return Digests(
         start,
-        dict(_DIGESTED_SHARD.iter_unpack(record[shards_at:homes_at])),
+        dict(_DIGESTED_SHARD.iter_unpack(record[shards_at:namespaces_at])),
         {run: (leaves, digest) for run, leaves, digest in _DIGESTED_RUN.iter_unpack(record[runs_at:shards_at])},
-        dict(homes[:keys]),
-        dict(homes[keys:]),
+        dict(namespaces[:keys]),
+        dict(namespaces[keys:]),
     )
 
 
@@ -242,16 +245,16 @@ def decode_level_hold(record: bytes) -> int:
     return level
 
 
-def encode_next_home(number: int) -> bytes:
+def encode_next_namespace(number: int) -> bytes:
     """The lowest home that no shard was ever given."""
-    body = _NEXT_HOME_BODY.pack(FORMAT_VERSION, _NEXT_HOME_KIND, 0, number)
+    body = _NEXT_NAMESPACE_BODY.pack(FORMAT_VERSION, _NEXT_NAMESPACE_KIND, 0, number)
     return _CHECKSUM.pack(crc32(body)) + body
 
 
-def decode_next_home(record: bytes) -> int:
-    """The number of ``encode_next_home``; raises ``StorageError``."""
-    _check(record, _NEXT_HOME.size, _NEXT_HOME_KIND, "count of storage prefixes")
-    number: int = _NEXT_HOME.unpack(record)[4]
+def decode_next_namespace(record: bytes) -> int:
+    """The number of ``encode_next_namespace``; raises ``StorageError``."""
+    _check(record, _NEXT_NAMESPACE.size, _NEXT_NAMESPACE_KIND, "count of storage prefixes")
+    number: int = _NEXT_NAMESPACE.unpack(record)[4]
     return number
 
 

@@ -13,8 +13,8 @@ PAUSE_SECONDS_MAX: Final = 0.02
 """A pause is as long as the transaction before it took, and no longer than this."""
 SHARE_OF_IDLE_TIME: Final = 0.5
 """Pauses of one flush may take so much of the time in which nothing was flushed lately."""
-COPY_PAUSE_SECONDS_MAX: Final = 0.05
-COPY_PAUSES_PER_WORK: Final = 6
+SNAPSHOT_PAUSE_SECONDS_MAX: Final = 0.05
+SNAPSHOT_PAUSES_PER_WORK: Final = 6
 """Beside a busy loop a copy pauses so many times as long as it worked, and no longer than this at a time."""
 
 
@@ -94,7 +94,7 @@ class LoopPace:
     def give_way(self) -> None:
         """A piece of work is done."""
         own, others = self._own_seconds(), self._others_seconds()
-        pause = COPY_PAUSES_PER_WORK * min(own - self._own, others - self._others)
+        pause = SNAPSHOT_PAUSES_PER_WORK * min(own - self._own, others - self._others)
         self._own, self._others = own, others
         if pause > 0:
-            self._sleep(min(pause, COPY_PAUSE_SECONDS_MAX))
+            self._sleep(min(pause, SNAPSHOT_PAUSE_SECONDS_MAX))

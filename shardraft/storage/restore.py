@@ -17,13 +17,13 @@ import attrs
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, StorageError
 from shardraft.host.identity.record import IdentityRecord
-from shardraft.host.ports import begin_life, empty_state
+from shardraft.host.ports import begin_recovery_epoch, empty_state
 from shardraft.kv.machine import MachineState
 from shardraft.raft.membership import encode_membership
 from shardraft.shards.founding import FOUNDING_ID_BYTES, RESTORED
 from shardraft.shards.lineage import first_number
 from shardraft.shards.marks import DRAIN_LOST, MarkKind
-from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
+from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.storage.backup_file import Advance, Backup
 from shardraft.storage.directory import LOCK_NAME, DataDirectory, DirectoryLock, rename_file, replace_file
 from shardraft.storage.identity import create_data_directory
@@ -44,17 +44,17 @@ class Restore:
     """One restore of a backup, with what was drawn for it: all of its hosts are made from equal ones."""
 
     backup: Backup
-    hosts: tuple[HostPlace, ...]
+    hosts: tuple[HostAddress, ...]
     cluster_id: bytes
     drawn_us: int
 
     @classmethod
-    def draw(cls, backup: Backup, hosts: Sequence[HostPlace], wall_us: int) -> Restore:
+    def draw(cls, backup: Backup, hosts: Sequence[HostAddress], wall_us: int) -> Restore:
         """A new cluster."""
         return cls(backup, tuple(hosts), secrets.token_bytes(16), wall_us)
 
     @classmethod
-    def of_ticket(cls, backup: Backup, hosts: Sequence[HostPlace], ticket: str, wall_us: int) -> Restore:
+    def of_ticket(cls, backup: Backup, hosts: Sequence[HostAddress], ticket: str, wall_us: int) -> Restore:
         """The cluster that was drawn on another machine. Raises ``InvalidArgument`` for the ticket of another."""
         ticket = ticket.strip().lower()
         try:
@@ -91,7 +91,7 @@ class Restore:
         return first_number(highest, self.drawn_us)
 
     @property
-    def placed_hosts(self) -> tuple[HostPlace, ...]:
+    def placed_hosts(self) -> tuple[HostAddress, ...]:
         """The hosts that get replicas.
 
         A shard map keeps dead hosts until an operator removes them. So if the host ids are those of the backup, skip
@@ -154,14 +154,16 @@ class Restore:
                 store.stage_chunk(shard.shard, number, chunk)
                 advance(len(chunk))
             convert = partial(_restored_state, shard, start)
-            store.install_copy(shard.shard, saved.state.last_applied, saved.state.last_applied_term, convert)
+            store.install_snapshot(shard.shard, saved.state.last_applied, saved.state.last_applied_term, convert)
             store.reset_log(shard.shard, start, _FIRST_TERM)
 
 
 def _restored_state(shard: Shard, start: Index, saved: MachineState) -> MachineState:
     """The register of splits starts empty: the map has all that happened, and an unfinished one is dropped."""
     state, membership = attrs.evolve(saved, splits=b"", transactions=b""), shard.membership
-    return begin_life(state, start, _FIRST_TERM, encode_membership(membership), membership.members[-1].replica)
+    return begin_recovery_epoch(
+        state, start, _FIRST_TERM, encode_membership(membership), membership.members[-1].replica
+    )
 
 
 def check_vacant(directory: Path) -> None:
@@ -189,7 +191,7 @@ def discard(directory: Path) -> None:
         return
     lock = DirectoryLock(places)
     try:
-        for folder in (places.log, places.state, places.copies):
+        for folder in (places.log, places.state, places.snapshots):
             shutil.rmtree(folder, ignore_errors=True)
         for file in (places.identity, places.starting, places.creating, directory / RECORD_NAME):
             file.unlink(missing_ok=True)

@@ -13,9 +13,9 @@ import attrs
 import lmdb
 
 from shardraft.config import Limits
-from shardraft.errors import CopyFailed, StorageError
+from shardraft.errors import SnapshotFailed, StorageError
 from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone
-from shardraft.host.turn import LogBatch, Room, StateBatch
+from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.kv.machine import MachineState
 from shardraft.kv.scan import Scan
@@ -29,8 +29,8 @@ from shardraft.storage.inspection import REPLACE_HOST, drop_cached, dry_run, ins
 from shardraft.storage.log.log import SegmentedLog, StoredLog
 from shardraft.storage.log.migration import take_over
 from shardraft.storage.snapshots.files import in_mib
-from shardraft.storage.snapshots.incoming import IncomingCopies
-from shardraft.storage.snapshots.outgoing import OutgoingCopies
+from shardraft.storage.snapshots.incoming import IncomingSnapshots
+from shardraft.storage.snapshots.outgoing import OutgoingSnapshots
 from shardraft.storage.state.writing import StateEnvironment
 from shardraft.types import NO_REPLICA, HostId, Identity, Index, ReplicaId, ShardId, Term
 
@@ -70,7 +70,7 @@ def open_store(
     try:
         drop_cached(places.path, places.log, places.state)
         current = check_directory(places, cluster_id, host)
-        _clear_copies(places)
+        _clear_snapshots(places)
         take_over(places, current)
         state_is_long = inspect_data_file(places.state)
         if not state_is_long:
@@ -93,10 +93,10 @@ def shrink_state(directory: Path, limits: Limits) -> tuple[int, int]:
     places = DataDirectory(directory)
     check_directory(places, None, None)
     lock = DirectoryLock(places)
-    old, new = places.state / "data.mdb", places.copies / "data.mdb"
+    old, new = places.state / "data.mdb", places.snapshots / "data.mdb"
     try:
         drop_cached(places.state)
-        _clear_copies(places)
+        _clear_snapshots(places)
         if not inspect_data_file(places.state):
             dry_run(places.state)
         before = old.stat()
@@ -110,7 +110,7 @@ def shrink_state(directory: Path, limits: Limits) -> tuple[int, int]:
     except (OSError, lmdb.Error) as error:
         raise StorageError(f"{old} cannot be rewritten ({error}): check the disk") from error
     finally:
-        shutil.rmtree(places.copies, ignore_errors=True)
+        shutil.rmtree(places.snapshots, ignore_errors=True)
         lock.release()
 
 
@@ -124,20 +124,20 @@ def _copy_compactly(places: DataDirectory, limits: Limits) -> None:
                 f"the state holds {in_mib(needed_bytes)} and the disk has {in_mib(places.free_bytes())} for its copy: "
                 "free some disk space, or replace this host by a new one"
             )
-        state.lmdb.copy(str(places.copies), compact=True)
+        state.lmdb.copy(str(places.snapshots), compact=True)
     finally:
         state.close()
 
 
-def _clear_copies(places: DataDirectory) -> None:
+def _clear_snapshots(places: DataDirectory) -> None:
     """Delete what a crash left of copies: they are of a process's life only, and whoever was sent one asks again.
 
     It comes before anything is written, since they may be what fills the disk. Where no directory can be made for new
     ones, the host runs without copies, and says why each time that one is wanted.
     """
-    shutil.rmtree(places.copies, ignore_errors=True)
+    shutil.rmtree(places.snapshots, ignore_errors=True)
     with suppress(OSError):
-        places.copies.mkdir(mode=0o700, exist_ok=True)
+        places.snapshots.mkdir(mode=0o700, exist_ok=True)
 
 
 def _open(
@@ -190,14 +190,16 @@ class DiskStore:
         self._lock = lock
         self._log = log
         self._state = state
-        chunk_bytes, frame_bytes_max = limits.copy_chunk_bytes, limits.frame_bytes_max
-        self._outgoing = OutgoingCopies(places.copies, state, self.room_for_copies, chunk_bytes, frame_bytes_max)
+        chunk_bytes, frame_bytes_max = limits.snapshot_chunk_bytes, limits.frame_bytes_max
+        self._outgoing = OutgoingSnapshots(
+            places.snapshots, state, self.space_for_snapshots, chunk_bytes, frame_bytes_max
+        )
         self._limits = limits
         self._disk_free_bytes_min = limits.disk_free_bytes_min
         if (disk_bytes := shutil.disk_usage(places.path).total) < SMALL_DISK_BYTES:
             self._disk_free_bytes_min = min(limits.disk_free_bytes_min, disk_bytes // 4)
-        self._incoming = IncomingCopies(
-            places.copies, state, self.room_for_copies, self.room_for_state, chunk_bytes, frame_bytes_max
+        self._incoming = IncomingSnapshots(
+            places.snapshots, state, self.space_for_snapshots, self.space_for_state, chunk_bytes, frame_bytes_max
         )
         # The hot paths, without a call in between.
         self.get = state.get
@@ -269,13 +271,13 @@ class DiskStore:
 
     def commit_state(self, batch: StateBatch) -> None:
         self._state.commit(batch)
-        if self._is_short_of_room() and _mostly_deletes(batch):
+        if self._is_low_on_space() and _mostly_deletes(batch):
             # A deletion in a run frees nothing, and no host comes to rest while an operator deletes.
             reserve_bytes = self._limits.delete_free_bytes_min + MERGE_FREE_BYTES_MIN
-            while self._places.free_bytes() >= reserve_bytes and self._state.merge_at_rest():
+            while self._places.free_bytes() >= reserve_bytes and self._state.merge_when_idle():
                 pass
 
-    def _is_short_of_room(self) -> bool:
+    def _is_low_on_space(self) -> bool:
         limits, state_bytes = self._limits, self._state.used_bytes() - self._state.unused_bytes()
         left_bytes = min(self._places.free_bytes() - limits.disk_free_bytes_min, limits.state_bytes_max - state_bytes)
         return left_bytes < limits.disk_regained_bytes
@@ -284,7 +286,7 @@ class DiskStore:
         """Delete some of what belongs to nobody; whether there may be more. It belongs to the state's thread."""
         return self._state.sweep()
 
-    def merge_at_rest(self) -> bool:
+    def merge_when_idle(self) -> bool:
         """Delete some of what belongs to nobody, or merge a piece of what was flushed; whether there is more to do.
 
         It belongs to the state's thread. Merging is never worth the last of a disk: what is merged takes room until the
@@ -294,7 +296,7 @@ class DiskStore:
             return True
         if self.free_bytes() < self._disk_free_bytes_min + 2 * self._state.runs_bytes():
             return False
-        return self._state.merge_at_rest() or self._state.scrub()
+        return self._state.merge_when_idle() or self._state.scrub()
 
     def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
         return self._state.scan(shard, start, end, within)
@@ -302,22 +304,24 @@ class DiskStore:
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         return self._state.due(shard, until_ms, rows_max, after)
 
-    def pin_copies(self, shards: dict[int, ShardId]) -> None:
+    def pin_snapshots(self, shards: dict[int, ShardId]) -> None:
         self._outgoing.pin(list(shards))
 
-    def spool_copy(self, shard: ShardId, copy_id: int, level: int = 0) -> tuple[Index, Term, int]:
-        return self._outgoing.spool(shard, copy_id, level)
+    def spool_snapshot(self, shard: ShardId, snapshot_id: int, level: int = 0) -> tuple[Index, Term, int]:
+        return self._outgoing.spool(shard, snapshot_id, level)
 
-    def read_chunk(self, copy_id: int, number: int) -> bytes:
-        return self._outgoing.read(copy_id, number)
+    def read_chunk(self, snapshot_id: int, number: int) -> bytes:
+        return self._outgoing.read(snapshot_id, number)
 
-    def drop_copy(self, copy_id: int) -> None:
-        self._outgoing.drop(copy_id)
+    def drop_snapshot(self, snapshot_id: int) -> None:
+        self._outgoing.drop(snapshot_id)
 
     def stage_chunk(self, shard: ShardId, number: int, data: bytes) -> None:
         self._incoming.stage(shard, number, data)
 
-    def install_copy(self, shard: ShardId, index: Index, term: Term, convert: Convert | None = None) -> MachineState:
+    def install_snapshot(
+        self, shard: ShardId, index: Index, term: Term, convert: Convert | None = None
+    ) -> MachineState:
         return self._incoming.install(shard, index, term, convert or (lambda state: state))
 
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
@@ -334,10 +338,10 @@ class DiskStore:
         """How much more can be written before the disk or the map is full, at least; a few microseconds."""
         return min(self._places.free_bytes(), self._state.free_bytes())
 
-    def room_for_copies(self) -> int:
+    def space_for_snapshots(self) -> int:
         """How much the files of copies may still take: the log and the state need what is kept in reserve.
 
-        Raises ``CopyFailed`` when the disk does not say.
+        Raises ``SnapshotFailed`` when the disk does not say.
         """
         return max(0, self._disk_bytes() - self._disk_free_bytes_min)
 
@@ -345,13 +349,13 @@ class DiskStore:
         try:
             return self._places.free_bytes()
         except OSError as error:
-            raise CopyFailed(f"{self.directory} does not say how much is free ({error}): check the disk") from error
+            raise SnapshotFailed(f"{self.directory} does not say how much is free ({error}): check the disk") from error
 
-    def room_for_state(self) -> int:
+    def space_for_state(self) -> int:
         """How much of a copy the state may still take, also where nothing lies any more inside its file.
 
         That room may be in pieces which are too small for large values. So half of the reserve is never counted on.
-        Raises ``CopyFailed`` like ``room_for_copies``.
+        Raises ``SnapshotFailed`` like ``space_for_snapshots``.
         """
         free_bytes = self._disk_bytes()
         if free_bytes < self._disk_free_bytes_min // 2:
@@ -359,11 +363,11 @@ class DiskStore:
         above_reserve = min(free_bytes, self._state.free_bytes()) - self._disk_free_bytes_min
         return max(0, above_reserve + self._state.unused_bytes())
 
-    def room(self) -> Room:
+    def disk_usage(self) -> DiskUsage:
         """What there is room for, and what takes the rest; some microseconds."""
         unused_bytes = self._state.unused_bytes()
         state_bytes = self._state.used_bytes() - unused_bytes
-        return Room(self._places.free_bytes(), unused_bytes, state_bytes, self._log.held_bytes)
+        return DiskUsage(self._places.free_bytes(), unused_bytes, state_bytes, self._log.held_bytes)
 
     def close(self) -> None:
         """Give the directory back. No other thread uses the store any more."""

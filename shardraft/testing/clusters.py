@@ -21,7 +21,7 @@ from anyio.to_thread import run_sync
 from shardraft.admin.view import view_of
 from shardraft.errors import InvalidArgument, Unavailable
 from shardraft.local.fork_server import FORK_SERVER, Fork
-from shardraft.local.layout import ASK_SECONDS_MAX, Layout, Place, Wish, all_work, settle
+from shardraft.local.layout import ASK_SECONDS_MAX, Layout, LayoutOptions, LocalNode, all_work, settle
 from shardraft.local.sizes import check_host_count, tiers
 from shardraft.reporting import CANNOT_LISTEN
 from shardraft.requests import StatusReply
@@ -63,7 +63,7 @@ def cluster(
         raise InvalidArgument(f"a cluster has 1 to {SHARDS_MAX} shards, not {shards}")
     if partitioning not in ("hash", "range"):
         raise InvalidArgument(f'partitioning is "hash" or "range", not {partitioning!r}')
-    return _Starting(Wish(hosts, shards, counts, None, partitioning), config or {}, tls)
+    return _Starting(LayoutOptions(hosts, shards, counts, None, partitioning), config or {}, tls)
 
 
 class _Processes:
@@ -107,8 +107,8 @@ class _Processes:
     def _log_path(self, host: HostId) -> Path:
         return self.data_dir / f"{self._place(host).name}.log"
 
-    def _place(self, host: HostId) -> Place:
-        places = {place.host: place for place in self._layout.places}
+    def _place(self, host: HostId) -> LocalNode:
+        places = {place.host: place for place in self._layout.nodes}
         if host not in places:
             raise InvalidArgument(f"this cluster has no host {host!r}, only {', '.join(map(str, places))}")
         return places[host]
@@ -151,8 +151,8 @@ class BlockingCluster(_Processes):
     def _start(self) -> None:
         layout = self._layout
         # Tier by tier: a learner that finds no parent would wait before it tries again.
-        for tier in sorted({place.tier for place in layout.places}):
-            for place in layout.places:
+        for tier in sorted({place.tier for place in layout.nodes}):
+            for place in layout.nodes:
                 if place.tier == tier:
                     self._launch(place.host)
             begun = attrs.evolve(layout, learners=tuple(each for each in layout.learners if each.tier <= tier))
@@ -217,7 +217,7 @@ class AsyncCluster(_Processes):
 class _Starting:
     """The context of both kinds."""
 
-    def __init__(self, wish: Wish, config: Tables, tls: bool) -> None:
+    def __init__(self, wish: LayoutOptions, config: Tables, tls: bool) -> None:
         self._tls = tls
         self._wish = wish
         self._config = config

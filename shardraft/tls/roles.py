@@ -85,7 +85,12 @@ class Principal:
         right = NEEDED.get(type(request))
         if right is None:
             raise PermissionDenied(f"no role may send a {type(request).__name__}")
-        if isinstance(request, requests.PlaceRequest) and self.host and request.host == self.host and request.endpoint:
+        if (
+            isinstance(request, requests.AddressRequest)
+            and self.host
+            and request.host == self.host
+            and request.endpoint
+        ):
             right = Right.VOTE
         self.check(right, _keys_of(request, slot_bytes) if self.prefix else ())
 

@@ -41,7 +41,7 @@ class Readers(Protocol):
         """Call nobody for ``fd`` any more; twice is once."""
         ...
 
-    async def room(self) -> None:
+    async def capacity(self) -> None:
         """Wait until more may be read: for streams that are no sockets and read themselves."""
         ...
 
@@ -224,7 +224,7 @@ class Connection:
                 take(frames)
             else:
                 hear()
-            await readers.room()
+            await readers.capacity()
 
     async def _receive(self) -> bytes:
         """What one receive brings; b"" at the end.

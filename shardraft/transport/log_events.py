@@ -52,5 +52,5 @@ class ClientCertificateEnds:
     text: str
 
 
-TransportNote: TypeAlias = ConnectionRefused | HandlerFailed | ConnectFailed | RequestDenied | ClientCertificateEnds
-Record: TypeAlias = Callable[[TransportNote], None]
+TransportLogEvent: TypeAlias = ConnectionRefused | HandlerFailed | ConnectFailed | RequestDenied | ClientCertificateEnds
+Record: TypeAlias = Callable[[TransportLogEvent], None]

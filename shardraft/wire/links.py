@@ -12,7 +12,7 @@ from shardraft.learner.messages import (
     AttachOutcome,
     AttachReply,
     ChildHello,
-    DescendantPlace,
+    DescendantAddress,
     Detach,
     FeedAck,
     FeedEntries,
@@ -48,7 +48,7 @@ def _write_child_hello(builder: Any, hello: ChildHello) -> None:
 
 def _read_child_hello(reader: Any) -> ChildHello:
     descendants = tuple(
-        DescendantPlace(place.host, place.endpoint, place.tier, place.parent) for place in reader.descendants
+        DescendantAddress(place.host, place.endpoint, place.tier, place.parent) for place in reader.descendants
     )
     return ChildHello(reader.child, reader.endpoint, descendants, reader.level, reader.silenceMs, reader.isGuest)
 

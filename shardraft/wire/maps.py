@@ -6,7 +6,7 @@ from typing import Any
 
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.marks import Mark, MarkKind, newest
-from shardraft.shards.shard_map import HostPlace, Partitioning, Shard, ShardMap
+from shardraft.shards.shard_map import HostAddress, Partitioning, Shard, ShardMap
 from shardraft.shards.splits import decode_splits, encode_splits
 from shardraft.types import Member, Membership
 
@@ -56,7 +56,7 @@ def read_shard_map(reader: Any) -> ShardMap:
         reader.epoch,
         Partitioning(reader.partitioning.raw),
         reader.slots,
-        tuple(HostPlace(place.host, place.endpoint) for place in reader.hosts),
+        tuple(HostAddress(place.host, place.endpoint) for place in reader.hosts),
         tuple(
             Shard(
                 place.shard, KeyRange(place.start, place.end), read_membership(place.membership), place.membershipIndex

@@ -8,21 +8,21 @@ from typing import Any, Final, TypeAlias
 
 from shardraft.host.messages import (
     Ask,
-    CopyChunk,
-    CopyOrder,
-    CopyOrderOutcome,
-    CopyOrderReply,
-    CopyReply,
+    DelegatedChunk,
     HashCheck,
     LevelNotice,
-    OrderedChunk,
     Proof,
     RemovalNotice,
     Round,
     RoundReply,
+    SnapshotChunk,
+    SnapshotChunkReply,
+    SnapshotDelegation,
+    SnapshotDelegationOutcome,
+    SnapshotDelegationReply,
     TransactionMessage,
 )
-from shardraft.raft.contact import Place
+from shardraft.raft.contact import QuiescentGroup
 from shardraft.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -159,7 +159,7 @@ def _unpack_heartbeats(rows: Rows, _: list[bytes]) -> Sequence[Heartbeat]:
 
 def _pack_heartbeat_reply(message: HeartbeatReply) -> bytes:
     m = message
-    return _ONE.pack(m.shard, m.from_replica, m.to_replica, m.lacks_room, m.term, m.round)
+    return _ONE.pack(m.shard, m.from_replica, m.to_replica, m.lacks_space, m.term, m.round)
 
 
 def _unpack_heartbeat_replies(rows: Rows, _: list[bytes]) -> Sequence[HeartbeatReply]:
@@ -177,14 +177,14 @@ def _unpack_timeout_nows(rows: Rows, _: list[bytes]) -> Sequence[TimeoutNow]:
     return [TimeoutNow(shard, term, sender, target, word & _FLAG == 1) for shard, sender, target, word, term in rows]
 
 
-def _pack_copy_chunk(message: CopyChunk) -> bytes:
+def _pack_snapshot_chunk(message: SnapshotChunk) -> bytes:
     return _CHUNK.pack(
         message.shard,
         message.from_replica,
         message.to_replica,
         message.checksum,
         message.term,
-        message.copy_id,
+        message.snapshot_id,
         message.index,
         message.index_term,
         message.number,
@@ -192,60 +192,62 @@ def _pack_copy_chunk(message: CopyChunk) -> bytes:
     )
 
 
-def _unpack_copy_chunks(rows: Rows, chunks: list[bytes]) -> Sequence[CopyChunk]:
+def _unpack_snapshot_chunks(rows: Rows, chunks: list[bytes]) -> Sequence[SnapshotChunk]:
     return [
-        CopyChunk(shard, term, sender, target, copy_id, index, index_term, number, count, checksum, data)
-        for (shard, sender, target, checksum, term, copy_id, index, index_term, number, count), data in zip(
+        SnapshotChunk(shard, term, sender, target, snapshot_id, index, index_term, number, count, checksum, data)
+        for (shard, sender, target, checksum, term, snapshot_id, index, index_term, number, count), data in zip(
             rows, chunks, strict=True
         )
     ]
 
 
-def _pack_copy_reply(message: CopyReply) -> bytes:
+def _pack_chunk_reply(message: SnapshotChunkReply) -> bytes:
     m = message
-    return _TWO.pack(m.shard, m.from_replica, m.to_replica, m.refused, m.term, m.copy_id, m.next_number)
+    return _TWO.pack(m.shard, m.from_replica, m.to_replica, m.refused, m.term, m.snapshot_id, m.next_number)
 
 
-def _unpack_copy_replies(rows: Rows, _: list[bytes]) -> Sequence[CopyReply]:
+def _unpack_chunk_replies(rows: Rows, _: list[bytes]) -> Sequence[SnapshotChunkReply]:
     return [
-        CopyReply(shard, term, sender, target, copy_id, next_number, word & _FLAG == 1)
-        for shard, sender, target, word, term, copy_id, next_number in rows
+        SnapshotChunkReply(shard, term, sender, target, snapshot_id, next_number, word & _FLAG == 1)
+        for shard, sender, target, word, term, snapshot_id, next_number in rows
     ]
 
 
-def _pack_ordered_chunk(message: OrderedChunk) -> bytes:
-    return _pack_copy_chunk(message) + message.order.to_bytes(8, "little")
+def _pack_ordered_chunk(message: DelegatedChunk) -> bytes:
+    return _pack_snapshot_chunk(message) + message.order.to_bytes(8, "little")
 
 
-def _unpack_ordered_chunks(rows: Rows, chunks: list[bytes]) -> Sequence[OrderedChunk]:
+def _unpack_ordered_chunks(rows: Rows, chunks: list[bytes]) -> Sequence[DelegatedChunk]:
     return [
-        OrderedChunk(shard, term, sender, target, copy_id, index, index_term, number, count, checksum, data, order)
-        for (shard, sender, target, checksum, term, copy_id, index, index_term, number, count, order), data in zip(
+        DelegatedChunk(
+            shard, term, sender, target, snapshot_id, index, index_term, number, count, checksum, data, order
+        )
+        for (shard, sender, target, checksum, term, snapshot_id, index, index_term, number, count, order), data in zip(
             rows, chunks, strict=True
         )
     ]
 
 
-def _pack_copy_order(message: CopyOrder) -> bytes:
+def _pack_delegation(message: SnapshotDelegation) -> bytes:
     m = message
     return _ORDER.pack(m.shard, m.from_replica, m.to_replica, 0, m.term, m.order, m.index_min, m.source, m.target)
 
 
-def _unpack_copy_orders(rows: Rows, _: list[bytes]) -> Sequence[CopyOrder]:
+def _unpack_delegations(rows: Rows, _: list[bytes]) -> Sequence[SnapshotDelegation]:
     return [
-        CopyOrder(shard, term, sender, receiver, order, index_min, source, target)
+        SnapshotDelegation(shard, term, sender, receiver, order, index_min, source, target)
         for shard, sender, receiver, _, term, order, index_min, source, target in rows
     ]
 
 
-def _pack_copy_order_reply(message: CopyOrderReply) -> bytes:
+def _pack_delegation_reply(message: SnapshotDelegationReply) -> bytes:
     m = message
     return _TWO.pack(m.shard, m.from_replica, m.to_replica, m.outcome, m.term, m.order, m.index)
 
 
-def _unpack_copy_order_replies(rows: Rows, _: list[bytes]) -> Sequence[CopyOrderReply]:
+def _unpack_delegation_replies(rows: Rows, _: list[bytes]) -> Sequence[SnapshotDelegationReply]:
     return [
-        CopyOrderReply(shard, term, sender, target, order, index, _OUTCOMES[outcome])
+        SnapshotDelegationReply(shard, term, sender, target, order, index, _OUTCOMES[outcome])
         for shard, sender, target, outcome, term, order, index in rows
     ]
 
@@ -275,7 +277,7 @@ def _pack_round(message: Round) -> bytes:
 
 
 def _lists_of_round(message: Round) -> Sequence[bytes]:
-    places = [_PLACE.pack(p.shard, p.from_replica, p.to_replica, 0, p.term) for p in message.places]
+    places = [_PLACE.pack(p.shard, p.from_replica, p.to_replica, 0, p.term) for p in message.groups]
     return b"".join(places), _pack_shards(message.removed)
 
 
@@ -290,8 +292,10 @@ def _lists_of_rounds(rows: Rows) -> int:
     return 2 * len(rows)
 
 
-def _read_places(column: bytes) -> tuple[Place, ...]:
-    return tuple([Place(shard, term, sender, target) for shard, sender, target, _, term in _PLACE.iter_unpack(column)])
+def _read_places(column: bytes) -> tuple[QuiescentGroup, ...]:
+    return tuple(
+        [QuiescentGroup(shard, term, sender, target) for shard, sender, target, _, term in _PLACE.iter_unpack(column)]
+    )
 
 
 def _pack_round_reply(message: RoundReply) -> bytes:
@@ -349,7 +353,7 @@ def _read_shards(column: bytes) -> tuple[int, ...]:
 
 
 _ENTRIES: Final = Payloads("entries", lambda message: [entry.encoded for entry in message.entries], _entries_of)
-_OUTCOMES: Final = {int(outcome): outcome for outcome in CopyOrderOutcome}
+_OUTCOMES: Final = {int(outcome): outcome for outcome in SnapshotDelegationOutcome}
 _CHUNKS: Final = Payloads("chunks", lambda message: (message.data,))
 _ORDERED_CHUNKS: Final = Payloads("orderedData", lambda message: (message.data,))
 _TRANSACTION_DATA: Final = Payloads("transactionData", lambda message: (message.payload,))
@@ -357,8 +361,8 @@ _ROUND_LISTS: Final = Payloads("roundLists", _lists_of_round, _lists_of_rounds)
 _EXCEPTED: Final = Payloads("excepted", lambda message: (_pack_shards(message.excepted),))
 
 LINKED_KINDS: Final[dict[type, Kind]] = {
-    CopyChunk: RecordKind(10, "copyChunks", _CHUNK, _pack_copy_chunk, _unpack_copy_chunks, _CHUNKS),
-    CopyReply: RecordKind(11, "copyReplies", _TWO, _pack_copy_reply, _unpack_copy_replies),
+    SnapshotChunk: RecordKind(10, "copyChunks", _CHUNK, _pack_snapshot_chunk, _unpack_snapshot_chunks, _CHUNKS),
+    SnapshotChunkReply: RecordKind(11, "copyReplies", _TWO, _pack_chunk_reply, _unpack_chunk_replies),
     LevelNotice: RecordKind(27, "levelNotices", _LEVELS, _pack_level_notice, _unpack_level_notices),
     Ask: RecordKind(28, "asks", _ASK, _pack_ask, _unpack_asks),
     Proof: RecordKind(29, "proofs", _PROOF, _pack_proof, _unpack_proofs),
@@ -387,9 +391,11 @@ PEER_KINDS: Final[dict[type, Kind]] = {
     CommitAdvance: RecordKind(14, "commitAdvances", _ONE, _pack_commit_advance, _unpack_commit_advances),
     HashCheck: RecordKind(15, "hashChecks", _TWO, _pack_hash_check, _unpack_hash_checks),
     RemovalNotice: RecordKind(16, "removalNotices", _PLAIN, _pack_removal_notice, _unpack_removal_notices),
-    CopyOrder: RecordKind(17, "copyOrders", _ORDER, _pack_copy_order, _unpack_copy_orders),
-    CopyOrderReply: RecordKind(18, "copyOrderReplies", _TWO, _pack_copy_order_reply, _unpack_copy_order_replies),
-    OrderedChunk: RecordKind(
+    SnapshotDelegation: RecordKind(17, "copyOrders", _ORDER, _pack_delegation, _unpack_delegations),
+    SnapshotDelegationReply: RecordKind(
+        18, "copyOrderReplies", _TWO, _pack_delegation_reply, _unpack_delegation_replies
+    ),
+    DelegatedChunk: RecordKind(
         19, "orderedChunks", _ORDERED_CHUNK, _pack_ordered_chunk, _unpack_ordered_chunks, _ORDERED_CHUNKS
     ),
     TransactionMessage: RecordKind(

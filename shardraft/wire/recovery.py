@@ -10,14 +10,14 @@ from shardraft.requests.recovery import (
     FenceRequest,
     FetchRequest,
     ForceRecoverRequest,
-    Holding,
     HoldSplitsRequest,
     InventoryRequest,
     PauseRequest,
     PinRequest,
+    RecoveryReply,
+    RecoveryRequest,
     ReplayRequest,
-    RescueReply,
-    RescueRequest,
+    ReplicaInfo,
     StageRequest,
 )
 from shardraft.types import Membership
@@ -27,7 +27,7 @@ from shardraft.wire.schema import MALFORMED, load
 _FIXED_WORDS: Final = 64
 
 
-def encode_rescue_request(request: RescueRequest) -> bytes:
+def encode_recovery_request(request: RecoveryRequest) -> bytes:
     """One framed message."""
     words = len(request.data) // 8 if isinstance(request, StageRequest) else 0
     words += 2 * len(request.shards) if isinstance(request, PinRequest) else 0
@@ -63,7 +63,7 @@ def encode_rescue_request(request: RescueRequest) -> bytes:
     return framed
 
 
-def decode_rescue_request(request_id: int, message: Any) -> ClientRequest:
+def decode_recovery_request(request_id: int, message: Any) -> ClientRequest:
     """The value of a ``Request`` that holds one. Raises ``UnknownRequest``, or one of ``schema.MALFORMED``."""
     rescue = message.rescue
     try:
@@ -101,7 +101,7 @@ def decode_rescue_request(request_id: int, message: Any) -> ClientRequest:
     )
 
 
-def encode_rescue_reply(reply: RescueReply) -> bytes:
+def encode_recovery_reply(reply: RecoveryReply) -> bytes:
     """One framed message."""
     message = load("client").Reply.new_message(_FIXED_WORDS * (1 + len(reply.holdings)) + len(reply.data) // 8)
     message.requestId = reply.request_id
@@ -116,7 +116,7 @@ def encode_rescue_reply(reply: RescueReply) -> bytes:
         write_membership(place.init("membership"), held.membership)
         place.mayStand, place.appliedIndex = held.may_stand, held.applied_index
         place.transactionIndex, place.openTransactions = held.transaction_index, held.open_transactions
-        place.unfilled, place.splitIndex = held.is_unfilled, held.split_index
+        place.unfilled, place.splitIndex = held.awaits_split_state, held.split_index
         _write_end(place, held.end)
     framed: bytes = message.to_bytes()
     return framed
@@ -131,10 +131,10 @@ def _read_end(reader: Any) -> bytes | None:
     return bytes(reader.end) if reader.knowsEnd else None
 
 
-def decode_rescue_reply(request_id: int, rescue: Any) -> ClientReply:
-    """The value of a ``RescueReply`` struct; raises one of ``schema.MALFORMED``."""
+def decode_recovery_reply(request_id: int, rescue: Any) -> ClientReply:
+    """The value of a ``RecoveryReply`` struct; raises one of ``schema.MALFORMED``."""
     holdings = [
-        Holding(
+        ReplicaInfo(
             held.host,
             held.shard,
             held.lineage,
@@ -155,7 +155,7 @@ def decode_rescue_reply(request_id: int, rescue: Any) -> ClientReply:
         )
         for held in rescue.holdings
     ]
-    return RescueReply(
+    return RecoveryReply(
         request_id,
         tuple(holdings),
         rescue.index,

@@ -33,31 +33,31 @@ from shardraft.requests import (
     ChangesReply,
     ChildStatus,
     ClientReply,
+    DiskStatus,
     ErrorReply,
     FollowerStatus,
-    LearnerPlace,
+    LearnerAddress,
     LevelStatus,
     MapReply,
     Readiness,
     ReadReply,
     Refused,
-    RoomStatus,
     ScanReply,
     ShardStatus,
     StatusReply,
     WriteReply,
 )
 from shardraft.requests.admin import StuckTransactions
-from shardraft.requests.placement import SurveyReply
-from shardraft.requests.recovery import RescueReply
+from shardraft.requests.placement import HostReport
+from shardraft.requests.recovery import RecoveryReply
 from shardraft.requests.table import REPLY_NAMES
 from shardraft.types import INTEGER_MAX
 from shardraft.wire.changes import decode_changes_reply, encode_changes_reply
 from shardraft.wire.flat import FlatCodecs
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
 from shardraft.wire.reads import decode_read_reply, encode_read_reply
-from shardraft.wire.recovery import decode_rescue_reply, encode_rescue_reply
-from shardraft.wire.reports import decode_survey, encode_survey
+from shardraft.wire.recovery import decode_recovery_reply, encode_recovery_reply
+from shardraft.wire.reports import decode_report, encode_report
 from shardraft.wire.schema import MALFORMED, data_list, items_bytes, load, open_message, pack_numbers, unpack_numbers
 from shardraft.wire.writes import decode_write_reply, encode_write_reply
 
@@ -193,7 +193,7 @@ def _encode_map(reply: MapReply) -> bytes:
 
 
 def _decode_map(request_id: int, reader: Any) -> ClientReply:
-    learners = tuple(LearnerPlace(place.host, place.endpoint, place.tier, place.parent) for place in reader.learners)
+    learners = tuple(LearnerAddress(place.host, place.endpoint, place.tier, place.parent) for place in reader.learners)
     return MapReply(request_id, read_shard_map(reader.shardMap), learners, reader.valueBytesMax, reader.featureLevel)
 
 
@@ -289,7 +289,7 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
             for place in reader.children
         ),
         _read_level_status(reader.level),
-        _read_room(reader.room),
+        _read_disk_status(reader.room),
         tuple((place.name, place.value) for place in reader.counters),
         reader.build,
         _read_readiness(reader.readiness),
@@ -306,9 +306,9 @@ def _read_level_status(reader: Any) -> LevelStatus:
     return LevelStatus(reader.known, reader.raised, reader.inUse, reader.hold, tuple(reader.awaited))
 
 
-def _read_room(reader: Any) -> RoomStatus:
+def _read_disk_status(reader: Any) -> DiskStatus:
     free_bytes = None if reader.freeBytes == _NOT_KNOWN else reader.freeBytes
-    return RoomStatus(free_bytes, Refused(reader.refused), reader.reason)
+    return DiskStatus(free_bytes, Refused(reader.refused), reader.reason)
 
 
 def _read_shard_status(reader: Any) -> ShardStatus:
@@ -372,9 +372,9 @@ _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     ChangesReply: encode_changes_reply,
     MapReply: _encode_map,
     StatusReply: _encode_status,
-    RescueReply: encode_rescue_reply,
+    RecoveryReply: encode_recovery_reply,
     ChangeMembersReply: _encode_change_members,
-    SurveyReply: encode_survey,
+    HostReport: encode_report,
     ErrorReply: _encode_error,
 }
 _DECODERS: Final[dict[str, Callable[[int, Any], ClientReply]]] = {
@@ -384,9 +384,9 @@ _DECODERS: Final[dict[str, Callable[[int, Any], ClientReply]]] = {
     "changes": decode_changes_reply,
     "map": _decode_map,
     "status": _decode_status,
-    "rescue": decode_rescue_reply,
+    "rescue": decode_recovery_reply,
     "changeMembers": _decode_change_members,
-    "survey": decode_survey,
+    "survey": decode_report,
     "error": _decode_error,
 }
 _FLAT: Final = FlatCodecs("Reply", {name: reply for reply, name in REPLY_NAMES.items() if name not in _DECODERS})

@@ -6,18 +6,18 @@ from typing import Any
 
 from shardraft.config import PlannerConfig
 from shardraft.requests.placement import (
-    Hearing,
+    FailedMove,
+    HostReport,
+    LastContact,
+    PushMapRequest,
     ReplicaReport,
-    Setback,
-    SurveyReply,
-    TellMapRequest,
 )
 from shardraft.shards.splits import decode_splits, encode_splits
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
 from shardraft.wire.schema import load
 
 
-def encode_tell_map(request: TellMapRequest) -> bytes:
+def encode_tell_map(request: PushMapRequest) -> bytes:
     """One framed message of a single segment."""
     message = load("client").Request.new_message(24 + shard_map_bytes(request.shard_map) // 8)
     write_shard_map(message.init("tellMap"), request.shard_map)
@@ -26,11 +26,11 @@ def encode_tell_map(request: TellMapRequest) -> bytes:
     return framed
 
 
-def decode_tell_map(request_id: int, message: Any) -> TellMapRequest:
-    return TellMapRequest(request_id, read_shard_map(message.tellMap))
+def decode_tell_map(request_id: int, message: Any) -> PushMapRequest:
+    return PushMapRequest(request_id, read_shard_map(message.tellMap))
 
 
-def encode_survey(reply: SurveyReply) -> bytes:
+def encode_report(reply: HostReport) -> bytes:
     """One framed message of a single segment."""
     words = sum([32 + 4 * len(each.membership.members) + 3 * len(each.followers) for each in reply.replicas])
     words += 3 * (len(reply.heard) + len(reply.setbacks)) + len(reply.domain) + shard_map_bytes(reply.shard_map) // 8
@@ -57,9 +57,9 @@ def _split_words(report: ReplicaReport) -> int:
     return 12 + (len(report.end) + len(report.middle) + len(report.load_boundary)) // 8
 
 
-def decode_survey(request_id: int, reader: Any) -> SurveyReply:
+def decode_report(request_id: int, reader: Any) -> HostReport:
     """Raises one of ``schema.MALFORMED``."""
-    return SurveyReply(
+    return HostReport(
         request_id,
         reader.host,
         reader.uptimeMs,
@@ -71,35 +71,43 @@ def decode_survey(request_id: int, reader: Any) -> SurveyReply:
         _read_config(reader.config),
         tuple([_read_report(each) for each in reader.replicas]),
         _read_hearings(reader.heard),
-        tuple([Setback(each.host, max(1, each.times), each.agoMs) for each in reader.setbacks]),
+        tuple([FailedMove(each.host, max(1, each.times), each.agoMs) for each in reader.setbacks]),
         decode_splits(reader.intent),
         reader.level,
     )
 
 
 def _write_config(builder: Any, config: PlannerConfig) -> None:
-    builder.deadAfterMs, builder.calmMs, builder.settleMs = config.dead_after_ms, config.calm_ms, config.settle_ms
-    builder.patienceMs, builder.avoidMs, builder.manualMs = config.patience_ms, config.avoid_ms, config.manual_ms
+    builder.deadAfterMs, builder.calmMs, builder.settleMs = (
+        config.dead_after_ms,
+        config.suspect_after_ms,
+        config.settle_ms,
+    )
+    builder.patienceMs, builder.avoidMs, builder.manualMs = (
+        config.move_timeout_ms,
+        config.target_backoff_ms,
+        config.manual_ms,
+    )
     builder.movesMax, builder.freeBytesMin = config.moves_max, config.free_bytes_min
-    builder.lookMs, builder.restMs = config.look_ms, config.rest_ms
-    builder.splitBytes, builder.togetherMs = config.split_bytes, config.together_ms
+    builder.lookMs, builder.restMs = config.poll_ms, config.idle_poll_ms
+    builder.splitBytes, builder.togetherMs = config.split_bytes, config.split_cooldown_ms
     builder.loadWindowMs, builder.busyOperationsPerSecond = config.load_window_ms, config.busy_operations_per_second
 
 
 def _read_config(reader: Any) -> PlannerConfig:
     return PlannerConfig(
         dead_after_ms=reader.deadAfterMs,
-        calm_ms=reader.calmMs,
+        suspect_after_ms=reader.calmMs,
         settle_ms=reader.settleMs,
-        patience_ms=reader.patienceMs,
-        avoid_ms=reader.avoidMs,
+        move_timeout_ms=reader.patienceMs,
+        target_backoff_ms=reader.avoidMs,
         manual_ms=reader.manualMs,
         moves_max=reader.movesMax,
         free_bytes_min=reader.freeBytesMin,
-        look_ms=reader.lookMs,
-        rest_ms=reader.restMs,
+        poll_ms=reader.lookMs,
+        idle_poll_ms=reader.restMs,
         split_bytes=reader.splitBytes,
-        together_ms=reader.togetherMs,
+        split_cooldown_ms=reader.togetherMs,
         load_window_ms=reader.loadWindowMs,
         busy_operations_per_second=reader.busyOperationsPerSecond,
     )
@@ -152,10 +160,10 @@ def _read_report(reader: Any) -> ReplicaReport:
     )
 
 
-def _write_hearings(builders: Any, hearings: tuple[Hearing, ...]) -> None:
+def _write_hearings(builders: Any, hearings: tuple[LastContact, ...]) -> None:
     for builder, hearing in zip(builders, hearings, strict=True):
         builder.host, builder.silentMs, builder.matchIndex = hearing.host, hearing.silent_ms, hearing.match_index
 
 
-def _read_hearings(readers: Any) -> tuple[Hearing, ...]:
-    return tuple([Hearing(each.host, each.silentMs, each.matchIndex) for each in readers])
+def _read_hearings(readers: Any) -> tuple[LastContact, ...]:
+    return tuple([LastContact(each.host, each.silentMs, each.matchIndex) for each in readers])

@@ -156,7 +156,7 @@ def decode_machine_state(stored: bytes) -> MachineState:
         raise _damaged(_MACHINE_STATE) from None
 
 
-def decode_home(stored: bytes) -> tuple[int, KeyRange]:
+def decode_namespace(stored: bytes) -> tuple[int, KeyRange]:
     """The ``home`` and the range in a machine state, without the rest of it. Raises ``StorageError``."""
     body = _open_envelope(stored, _MACHINE_STATE)
     try:

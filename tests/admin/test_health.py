@@ -8,10 +8,10 @@ import pytest
 from shardraft.admin.health import LEARNER_AGE_SECONDS_MAX, check_stop, health_of
 from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, IN_SYNC_SILENCE_MS_MAX, Unreachable, view_of
 from shardraft.cli.status import as_value
-from shardraft.requests import FollowerStatus, Readiness, Refused, RoomStatus
+from shardraft.requests import DiskStatus, FollowerStatus, Readiness, Refused
 from shardraft.requests.admin import NAMED_MAX, named
 from shardraft.shards.marks import DRAIN_LOST, Mark, MarkKind
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.types import Membership
 from tests.admin.test_view import JOINT, THREE, process, shard
 from tests.gateway.reports import ReportedCluster
@@ -111,7 +111,7 @@ def test_a_sole_voter_is_healthy_but_cannot_stop():
 
 
 def test_a_shard_with_no_reachable_replica_comes_from_the_map():
-    places = tuple(HostPlace(host, f"h:{host}") for host in range(1, 8))
+    places = tuple(HostAddress(host, f"h:{host}") for host in range(1, 8))
     view = view_of(cluster(), ShardMap.bootstrap(b"id", places, 2, voters_max=3))
     (finding,) = health_of(view).findings
     assert (finding.code, finding.shards, finding.hosts) == ("no-quorum", (2,), (4, 5, 6))
@@ -142,7 +142,7 @@ def test_a_majority_in_one_of_several_domains_is_a_warning(domains, warns):
     [
         ({"readiness": Readiness()}, ["healthy", "readiness-unknown"], [1, 2, 3]),
         ({"readiness": Readiness(False, "new-cause", "why")}, ["degraded", "new-cause"], [3]),
-        ({"room": RoomStatus(1, Refused.PUTS, "full")}, ["degraded", "disk-space"], [1, 2, 3]),
+        ({"room": DiskStatus(1, Refused.PUTS, "full")}, ["degraded", "disk-space"], [1, 2, 3]),
         ({"counters": (("certificate_warning", 1),)}, ["healthy", "certificate"], [1, 2, 3]),
     ],
 )

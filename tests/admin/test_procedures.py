@@ -8,7 +8,7 @@ from shardraft.admin.members import CONCURRENT_SHARDS_MAX, MemberChange, change_
 from shardraft.admin.procedure import Send, ask
 from shardraft.errors import DeadlineExceeded, ShardraftError, Unavailable
 from shardraft.host.control.backups import APPLY_US_MAX
-from shardraft.requests.recovery import FetchRequest, RescueReply
+from shardraft.requests.recovery import FetchRequest, RecoveryReply
 from shardraft.sim.operators.procedures import SimAdmin
 from tests.sim.cluster import Cluster
 
@@ -74,12 +74,12 @@ def test_a_long_request_waits_for_a_live_host_but_not_for_a_frozen_one():
     started_us = world.agenda.now_us
     world.agenda.after(100_000, world.processes[1].pause, 5_000_000)
     with pytest.raises(Unavailable, match="lags behind"):
-        admin.run(ask(ENDPOINTS[0], never_applied, RescueReply))
+        admin.run(ask(ENDPOINTS[0], never_applied, RecoveryReply))
     assert world.agenda.now_us - started_us > 0.9 * APPLY_US_MAX
 
     world.agenda.after(100_000, world.processes[1].pause, 50_000_000)
     with pytest.raises(Unavailable, match="stopped responding"):
-        admin.run(ask(ENDPOINTS[0], never_applied, RescueReply))
+        admin.run(ask(ENDPOINTS[0], never_applied, RecoveryReply))
 
 
 def test_chunks_are_pipelined_up_to_a_limit():
@@ -89,5 +89,5 @@ def test_chunks_are_pipelined_up_to_a_limit():
         effect, value = procedure.send(value), None
         in_flight.append(in_flight[-1] + (1 if isinstance(effect, Send) else -1))
         if not isinstance(effect, Send):
-            value = [RescueReply(0, chunks=20, data=bytes([effect.sent[0].request.number]))]
+            value = [RecoveryReply(0, chunks=20, data=bytes([effect.sent[0].request.number]))]
     assert (taken, max(in_flight)) == (list(range(19)), CHUNKS_IN_FLIGHT_MAX)

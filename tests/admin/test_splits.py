@@ -60,7 +60,7 @@ def test_a_split_at_a_key_can_be_repeated_and_every_host_hears_of_it():
     first = admin.run(split(1, key_in(300)))
     assert (first.shard, first.new_shard, first.slot, first.already_done) == (1, 2, 300, False)
     assert cluster.leader(2) is not None
-    assert len(cluster.host(4).places.shard_map.shards) == 2
+    assert len(cluster.host(4).addresses.shard_map.shards) == 2
     assert admin.run(split(2)).slot == 662
     assert admin.run(split(1, key_in(300))) == attrs.evolve(first, already_done=True)
     assert admin.run(operations.transfer(3, cluster.followers(3)[0]))

@@ -16,10 +16,10 @@ from shardraft.host.counters import OUTDATED_BACKUP_US
 from shardraft.host.transactions.status import STUCK_US
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import StatusRequest
-from shardraft.requests.recovery import PAUSE_MS_MAX, FetchRequest, PauseRequest, RescueReply
+from shardraft.requests.recovery import PAUSE_MS_MAX, FetchRequest, PauseRequest, RecoveryReply
 from shardraft.sim.operators.procedures import SimAdmin
 from shardraft.sim.scenarios.disaster import Aftermath
-from shardraft.sim.snapshots import StagedCopy
+from shardraft.sim.snapshots import StagedSnapshot
 from tests.sim.cluster import Cluster
 
 
@@ -94,7 +94,7 @@ class Sink:
         self.chunks = []
 
     def commit_shard(self):
-        copy = StagedCopy()
+        copy = StagedSnapshot()
         for number, chunk in enumerate(self.chunks):
             copy.add(number, chunk)
         self.values.append([stored.value for stored in copy.decode()[1].values()])
@@ -167,7 +167,7 @@ def test_a_backup_fails_rather_than_trust_its_pause(monkeypatch):
 def test_a_pause_delays_only_cross_shard_writes_and_expires():
     story = Story()
     with pytest.raises(InvalidArgument, match="at most"):
-        story.admin.run(ask(story.endpoints[0], PauseRequest(0, PAUSE_MS_MAX + 1), RescueReply))
+        story.admin.run(ask(story.endpoints[0], PauseRequest(0, PAUSE_MS_MAX + 1), RecoveryReply))
     story.admin.run(ask_all(story.endpoints, PauseRequest(0, 2_000)))
     SimAdmin(story.world, story.endpoints).run(ask_all(story.endpoints, PauseRequest(0, 0)))
     call = story.start()
@@ -180,12 +180,12 @@ def test_a_pause_delays_only_cross_shard_writes_and_expires():
 
 def test_stale_and_outdated_backups_cause_warnings():
     story = Story()
-    story.admin.run(ask(story.endpoints[0], FetchRequest(0, 1, 0), RescueReply))
+    story.admin.run(ask(story.endpoints[0], FetchRequest(0, 1, 0), RecoveryReply))
     story.transact()
     story.back_up(stale=True)
     assert STALE_WARNING in story.messages
     assert not story.findings("outdated-backup")
-    story.admin.run(ask(story.endpoints[0], FetchRequest(0, 1, 0), RescueReply))
+    story.admin.run(ask(story.endpoints[0], FetchRequest(0, 1, 0), RecoveryReply))
     assert [(each.severity, each.hosts) for each in story.findings("outdated-backup")] == [("warning", (1,))]
     story.cluster.host(1).outbox.counters.outdated_backup_us -= OUTDATED_BACKUP_US
     assert not story.findings("outdated-backup")

@@ -5,9 +5,9 @@ from __future__ import annotations
 import attrs
 
 from shardraft.admin.view import Unreachable, change_of, level_in_words, view_of
-from shardraft.cli.status import as_value, room_in_words
+from shardraft.cli.status import as_value, describe_disk_status
 from shardraft.local.layout import Layout, Place, all_work
-from shardraft.requests import FollowerStatus, LevelStatus, Refused, RoomStatus, ShardStatus, StatusReply
+from shardraft.requests import DiskStatus, FollowerStatus, LevelStatus, Refused, ShardStatus, StatusReply
 from shardraft.types import Endpoint, Member, Membership
 
 THREE = Membership.of({1: 1, 2: 2, 3: 3})
@@ -208,8 +208,11 @@ def test_the_status_says_who_keeps_the_feature_level_from_rising() -> None:
 
 def test_the_status_says_how_much_room_hosts_have_and_what_they_refuse() -> None:
     reason = "its disk has 100 MiB left, and 256 MiB are needed"
-    low = attrs.evolve(process(3), room=RoomStatus(100 << 20, Refused.PUTS, reason))
-    view = view_of([process(1), attrs.evolve(process(2), room=RoomStatus(7 << 30)), low])
+    low = attrs.evolve(process(3), room=DiskStatus(100 << 20, Refused.PUTS, reason))
+    view = view_of([process(1), attrs.evolve(process(2), room=DiskStatus(7 << 30)), low])
     told = [(host["free_bytes"], host["refuses"], host["reason"]) for host in as_value(view)["hosts"]]
     assert told == [(None, None, None), (7 << 30, None, None), (100 << 20, "puts", reason)]
-    assert room_in_words(low) == f"host 3 is low on disk space: {reason}; it refuses puts where no other host can lead"
+    assert (
+        describe_disk_status(low)
+        == f"host 3 is low on disk space: {reason}; it refuses puts where no other host can lead"
+    )

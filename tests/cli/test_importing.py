@@ -15,7 +15,7 @@ import trio.testing
 from shardraft.bulk import directories, importing
 from shardraft.bulk.directories import files_below, records_of_directory
 from shardraft.bulk.importing import BYTES_IN_FLIGHT_MAX, CHUNKS_IN_FLIGHT_MAX, NOT_WRITTEN, UNKNOWN, Import
-from shardraft.bulk.records import BadRecord, Record, Remarks
+from shardraft.bulk.records import BadRecord, ImportWarnings, Record
 from shardraft.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -35,8 +35,8 @@ class Keys:
     def __init__(self, refuse: Callable[[bytes], ShardraftError | None] = lambda _key: None) -> None:
         self.values: dict[bytes, bytes] = {}
         self.calls = 0
-        self.under_way = 0
-        self.most_under_way = 0
+        self.in_flight = 0
+        self.most_in_flight = 0
         self._refuse = refuse
 
     async def put_many(self, items: Mapping[bytes, bytes], ttl_seconds: float | None) -> dict[bytes, int]:
@@ -44,10 +44,10 @@ class Keys:
             if isinstance(self._refuse(key), InvalidArgument | TooLarge):
                 raise self._refuse(key) or AssertionError
         self.calls += 1
-        self.under_way += 1
-        self.most_under_way = max(self.most_under_way, self.under_way)
+        self.in_flight += 1
+        self.most_in_flight = max(self.most_in_flight, self.in_flight)
         await trio.testing.wait_all_tasks_blocked()
-        self.under_way -= 1
+        self.in_flight -= 1
         errors = {key: error for key in items if (error := self._refuse(key)) is not None}
         self.values |= {key: value for key, value in items.items() if key not in errors}
         if errors:
@@ -81,7 +81,7 @@ async def test_everything_is_written_in_chunks() -> None:
 async def test_no_more_chunks_are_in_flight_than_the_limit() -> None:
     router = Keys()
     await import_into(router, numbered(10_000))
-    assert router.most_under_way == CHUNKS_IN_FLIGHT_MAX
+    assert router.most_in_flight == CHUNKS_IN_FLIGHT_MAX
 
 
 async def test_large_values_make_small_chunks() -> None:
@@ -95,7 +95,7 @@ async def test_no_more_bytes_are_in_flight_than_the_limit() -> None:
     sizes = [BYTES_IN_FLIGHT_MAX // 4] * 20 + [2 * BYTES_IN_FLIGHT_MAX]
     await import_into(router, iter([(b"%2d" % number, bytes(size - 2)) for number, size in enumerate(sizes)]))
     assert len(router.values) == 21
-    assert router.most_under_way == 4
+    assert router.most_in_flight == 4
 
 
 async def test_of_equal_keys_the_later_one_stands() -> None:
@@ -158,7 +158,7 @@ async def test_failures_do_not_fill_the_memory(monkeypatch: pytest.MonkeyPatch) 
 
 async def test_only_so_many_keys_are_remembered_to_report_repeats(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importing, "KEYS_REMEMBERED_MAX", 1)
-    remarks = Remarks()
+    remarks = ImportWarnings()
     assert len(list(importing.prepared([Record(b"a", b""), Record(b"b", b"")] * 2, b"", (), None, remarks))) == 4
     assert list(remarks.lines()) == ["left out: values that a later record of the same key replaces (1): a"]
 
@@ -194,7 +194,7 @@ async def test_a_directory_that_cannot_be_listed_is_an_error_and_not_left_out(
     (tmp_path / "open").mkdir()
     (tmp_path / "open" / "file").write_bytes(b"1")
     (tmp_path / "link").symlink_to("open/file")
-    assert list(files_below(tmp_path, (), Remarks())) == [tmp_path / "open" / "file"]
+    assert list(files_below(tmp_path, (), ImportWarnings())) == [tmp_path / "open" / "file"]
     # Permissions do not stop root, as which tests may run.
     scandir = os.scandir
 
@@ -205,4 +205,4 @@ async def test_a_directory_that_cannot_be_listed_is_an_error_and_not_left_out(
 
     monkeypatch.setattr(os, "scandir", refusing)
     with pytest.raises(PermissionError):
-        list(files_below(tmp_path, (), Remarks()))
+        list(files_below(tmp_path, (), ImportWarnings()))

@@ -114,7 +114,7 @@ async def add_unseen(cluster: DevCluster, host: int) -> dict[int, str]:
     """Add a host to shard 1 that never ran, as a program may; where the others listen."""
     async with open_router(cluster.endpoints) as router:
         await router.admin.change_members(1, add=host)
-        return await router.admin.places()
+        return await router.admin.addresses()
 
 
 def test_what_cannot_be_changed_is_refused_and_said(cluster: DevCluster) -> None:

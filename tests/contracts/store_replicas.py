@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardraft.errors import CopyRefused
+from shardraft.errors import SnapshotRefused
 from shardraft.host.ports import RecoveredShard, Store, Tombstone
 from shardraft.kv.commands import Stored
 from shardraft.kv.machine import MachineState
@@ -22,7 +22,7 @@ from tests.contracts.store_world import (
     read,
     recovered,
     scanned,
-    send_copy,
+    send_snapshot,
     started,
     state_at,
 )
@@ -122,15 +122,15 @@ class StoreReplicasContract(StoreStories):
         started(source)
         append(source, LogWrite(2, 0, entries=entries(2, 1, 3)))
         flush(source, state_at(2, 3), {b"z": Stored(1, b"z")})
-        index, term = send_copy(source, 2, used)
+        index, term = send_snapshot(source, 2, used)
         self.remove(used, 2)
         used.create_replica(4, MachineState(2, UPPER, 1))
-        with pytest.raises(CopyRefused):
-            used.install_copy(2, index, term)
+        with pytest.raises(SnapshotRefused):
+            used.install_snapshot(2, index, term)
 
     def test_a_copy_leaves_the_replica_its_number(self, world: StoreWorld, used: Store) -> None:
         target = started(world.make_store())
         target.create_replica(8, MachineState(1, LOWER, 1))
-        target.install_copy(1, *send_copy(used, 1, target))
+        target.install_snapshot(1, *send_snapshot(used, 1, target))
         target.reset_log(1, 3, 1)
         assert recovered(world.crash(target), 1).replica == 8

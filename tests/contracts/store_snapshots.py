@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardraft.errors import CopyFailed, CopyRefused
+from shardraft.errors import SnapshotFailed, SnapshotRefused
 from shardraft.host.ports import RecoveredShard, Store, first_state
 from shardraft.kv.commands import Stored
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
@@ -22,13 +22,13 @@ from tests.contracts.store_world import (
     read,
     recovered,
     scanned,
-    send_copy,
+    send_snapshot,
     started,
     state_at,
 )
 
 
-class StoreCopiesContract(StoreStories):
+class StoreSnapshotsContract(StoreStories):
     """A part of ``StoreContract``."""
 
     @pytest.fixture
@@ -57,9 +57,9 @@ class StoreCopiesContract(StoreStories):
     def test_a_copy_takes_the_place_of_the_whole_state(
         self, world: StoreWorld, filled: Store, target: Store, level: int
     ) -> None:
-        index, term = send_copy(filled, 1, target, level=level)
+        index, term = send_snapshot(filled, 1, target, level=level)
         assert (index, term) == (40, 3)
-        assert target.install_copy(1, index, term) == state_at(1, 40, 3, SESSIONS)
+        assert target.install_snapshot(1, index, term) == state_at(1, 40, 3, SESSIONS)
         target.reset_log(1, index, term)
         again = started(world.crash(target))
         assert recovered(again, 1) == RecoveredShard(
@@ -69,21 +69,21 @@ class StoreCopiesContract(StoreStories):
         assert again.get(1, b"gone") is None
 
     def test_the_old_state_is_read_until_the_copy_is_installed(self, filled: Store, target: Store) -> None:
-        index, term = send_copy(filled, 1, target)
+        index, term = send_snapshot(filled, 1, target)
         assert scanned(target, 1) == [(b"000", Stored(9, b"old")), (b"gone", Stored(8, b"old"))]
         flush(target, state_at(1, 3), {b"gone": None}, number=3)
         assert target.get(1, b"000") == Stored(9, b"old")
-        target.install_copy(1, index, term)
+        target.install_snapshot(1, index, term)
         assert target.get(1, b"000") == Stored(1, b"0" * 150)
 
     def test_installing_one_shard_leaves_the_others(self, filled: Store, target: Store) -> None:
-        target.install_copy(1, *send_copy(filled, 1, target))
+        target.install_snapshot(1, *send_snapshot(filled, 1, target))
         target.reset_log(1, 40, 3)
         assert target.get(2, b"y") == Stored(1, b"stays")
         assert read(target, 2, 1, 3) == encoded(entries(2, 1, 2))
 
     def test_the_log_goes_on_behind_an_installed_copy(self, world: StoreWorld, filled: Store, target: Store) -> None:
-        target.install_copy(1, *send_copy(filled, 1, target))
+        target.install_snapshot(1, *send_snapshot(filled, 1, target))
         target.reset_log(1, 40, 3)
         append(target, LogWrite(1, 1, entries=entries(1, 41, 42, term=5)))
         assert read(target, 1, 41, 43) == encoded(entries(1, 41, 42, term=5))
@@ -96,7 +96,7 @@ class StoreCopiesContract(StoreStories):
 
         See docs/protocol.md, "Snapshot transfers".
         """
-        target.install_copy(1, *send_copy(filled, 1, target))
+        target.install_snapshot(1, *send_snapshot(filled, 1, target))
         again = started(world.crash(target))
         found = recovered(again, 1)
         assert found.state == state_at(1, 40, 3, SESSIONS)
@@ -104,61 +104,61 @@ class StoreCopiesContract(StoreStories):
         assert found.hard_state == HardState(5, 2, 40)
 
     def test_a_copy_is_of_the_moment_when_it_was_spooled(self, filled: Store, target: Store) -> None:
-        index, term, chunks = filled.spool_copy(1, 1)
+        index, term, chunks = filled.spool_snapshot(1, 1)
         flush(filled, state_at(1, 41, 3), {b"000": Stored(99, b"later"), b"later": Stored(99, b"later")}, number=3)
         for number in range(chunks):
             target.stage_chunk(1, number, filled.read_chunk(1, number))
-        assert target.install_copy(1, index, term).last_applied == 40
+        assert target.install_snapshot(1, index, term).last_applied == 40
         assert target.get(1, b"000") == Stored(1, b"0" * 150)
         assert target.get(1, b"later") is None
 
     def test_a_pinned_copy_ignores_later_flushes(self, filled: Store, target: Store) -> None:
         pinned = scanned(filled, 1)
-        filled.pin_copies(dict.fromkeys((1, 2, 3, 4), 1))
+        filled.pin_snapshots(dict.fromkeys((1, 2, 3, 4), 1))
         for index in range(41, 46):
             flush(filled, state_at(1, index, 3), {b"000": Stored(index, b"later")}, number=index - 38)
-        filled.drop_copy(1)
-        assert (filled.spool_copy(1, 2)[0], filled.spool_copy(1, 5)[0]) == (40, 45)
-        for number in range(filled.spool_copy(1, 3)[2]):
+        filled.drop_snapshot(1)
+        assert (filled.spool_snapshot(1, 2)[0], filled.spool_snapshot(1, 5)[0]) == (40, 45)
+        for number in range(filled.spool_snapshot(1, 3)[2]):
             target.stage_chunk(1, number, filled.read_chunk(3, number))
-        target.install_copy(1, 40, 3)
+        target.install_snapshot(1, 40, 3)
         assert scanned(target, 1) == pinned
 
     def test_a_copy_has_many_chunks_of_about_the_size_that_was_asked_for(self, filled: Store) -> None:
-        _, _, chunks = filled.spool_copy(1, 1)
+        _, _, chunks = filled.spool_snapshot(1, 1)
         sizes = [len(filled.read_chunk(1, number)) for number in range(chunks)]
         assert chunks >= 5
         assert max(sizes) < 2 * CHUNK_BYTES
 
     def test_an_empty_shard_can_be_copied(self, world: StoreWorld, store: Store, target: Store) -> None:
-        assert send_copy(store, 1, target) == (0, 0)
-        assert target.install_copy(1, 0, 0) == first_state(SHARD_MAP, SHARD_MAP.shards[0])
+        assert send_snapshot(store, 1, target) == (0, 0)
+        assert target.install_snapshot(1, 0, 0) == first_state(SHARD_MAP, SHARD_MAP.shards[0])
         assert scanned(target, 1) == []
 
     def test_a_copy_that_was_installed_can_be_copied_on(self, world: StoreWorld, filled: Store, target: Store) -> None:
-        target.install_copy(1, *send_copy(filled, 1, target))
+        target.install_snapshot(1, *send_snapshot(filled, 1, target))
         third = started(world.make_store())
-        third.install_copy(1, *send_copy(target, 1, third))
+        third.install_snapshot(1, *send_snapshot(target, 1, third))
         assert scanned(third, 1) == scanned(filled, 1)
 
     def test_two_copies_of_one_shard_may_be_sent_at_once(self, filled: Store, target: Store) -> None:
-        first = filled.spool_copy(1, 1)
+        first = filled.spool_snapshot(1, 1)
         flush(filled, state_at(1, 41, 3), {b"000": Stored(99, b"later")}, number=3)
-        second = filled.spool_copy(1, 2)
+        second = filled.spool_snapshot(1, 2)
         assert (first[0], second[0]) == (40, 41)
-        filled.drop_copy(1)
+        filled.drop_snapshot(1)
         for number in range(second[2]):
             target.stage_chunk(1, number, filled.read_chunk(2, number))
-        target.install_copy(1, 41, 3)
+        target.install_snapshot(1, 41, 3)
         assert target.get(1, b"000") == Stored(99, b"later")
 
     def test_staging_begins_anew_with_chunk_zero(self, filled: Store, target: Store) -> None:
-        index, term, chunks = filled.spool_copy(1, 1)
+        index, term, chunks = filled.spool_snapshot(1, 1)
         for number in (0, 1, 2):
             target.stage_chunk(1, number, filled.read_chunk(1, number))
         for number in range(chunks):
             target.stage_chunk(1, number, filled.read_chunk(1, number))
-        assert target.install_copy(1, index, term).last_applied == 40
+        assert target.install_snapshot(1, index, term).last_applied == 40
 
     def assert_unchanged(self, world: StoreWorld, target: Store) -> None:
         again = started(world.crash(target))
@@ -166,11 +166,11 @@ class StoreCopiesContract(StoreStories):
         assert scanned(again, 1) == [(b"000", Stored(9, b"old")), (b"gone", Stored(8, b"old"))]
 
     def test_a_copy_without_its_last_chunk_is_refused(self, world: StoreWorld, filled: Store, target: Store) -> None:
-        index, term, chunks = filled.spool_copy(1, 1)
+        index, term, chunks = filled.spool_snapshot(1, 1)
         for number in range(chunks - 1):
             target.stage_chunk(1, number, filled.read_chunk(1, number))
-        with pytest.raises(CopyRefused):
-            target.install_copy(1, index, term)
+        with pytest.raises(SnapshotRefused):
+            target.install_snapshot(1, index, term)
         self.assert_unchanged(world, target)
 
     @pytest.mark.parametrize("number", [1, 3])
@@ -178,17 +178,17 @@ class StoreCopiesContract(StoreStories):
         self, world: StoreWorld, filled: Store, target: Store, number: int
     ) -> None:
         """1 comes twice, 3 comes where 2 is due."""
-        filled.spool_copy(1, 1)
+        filled.spool_snapshot(1, 1)
         for before in (0, 1):
             target.stage_chunk(1, before, filled.read_chunk(1, before))
-        with pytest.raises(CopyRefused):
+        with pytest.raises(SnapshotRefused):
             target.stage_chunk(1, number, filled.read_chunk(1, number))
         self.assert_unchanged(world, target)
 
     def test_a_chunk_under_another_number_is_refused(self, filled: Store, target: Store) -> None:
-        filled.spool_copy(1, 1)
+        filled.spool_snapshot(1, 1)
         target.stage_chunk(1, 0, filled.read_chunk(1, 0))
-        with pytest.raises(CopyRefused):
+        with pytest.raises(SnapshotRefused):
             target.stage_chunk(1, 1, filled.read_chunk(1, 2))
 
     @pytest.mark.parametrize("number", [0, 1])
@@ -196,89 +196,89 @@ class StoreCopiesContract(StoreStories):
     def test_a_chunk_with_a_flipped_bit_is_refused(
         self, world: StoreWorld, filled: Store, target: Store, number: int, at: int
     ) -> None:
-        filled.spool_copy(1, 1)
+        filled.spool_snapshot(1, 1)
         if number == 1:
             target.stage_chunk(1, 0, filled.read_chunk(1, 0))
         chunk = bytearray(filled.read_chunk(1, number))
         chunk[at] ^= 1
-        with pytest.raises(CopyRefused):
+        with pytest.raises(SnapshotRefused):
             target.stage_chunk(1, number, bytes(chunk))
         self.assert_unchanged(world, target)
 
     @pytest.mark.parametrize("size", [0, 3, 40])
     def test_a_short_chunk_is_refused(self, filled: Store, target: Store, size: int) -> None:
-        filled.spool_copy(1, 1)
+        filled.spool_snapshot(1, 1)
         target.stage_chunk(1, 0, filled.read_chunk(1, 0))
-        with pytest.raises(CopyRefused):
+        with pytest.raises(SnapshotRefused):
             target.stage_chunk(1, 1, filled.read_chunk(1, 1)[:size])
 
     def test_chunks_of_two_copies_do_not_make_one(self, world: StoreWorld, filled: Store, target: Store) -> None:
-        index, term, chunks = filled.spool_copy(1, 1)
+        index, term, chunks = filled.spool_snapshot(1, 1)
         flush(filled, state_at(1, 41, 3), {b"099": Stored(99, b"x" * 300)}, number=3)
-        filled.spool_copy(1, 2)
-        with pytest.raises(CopyRefused):  # noqa: PT012 - the mixture may be noticed at the chunk or at the end.
+        filled.spool_snapshot(1, 2)
+        with pytest.raises(SnapshotRefused):  # noqa: PT012 - the mixture may be noticed at the chunk or at the end.
             for number in range(chunks):
                 target.stage_chunk(1, number, filled.read_chunk(1 if number < chunks - 1 else 2, number))
-            target.install_copy(1, index, term)
+            target.install_snapshot(1, index, term)
         self.assert_unchanged(world, target)
 
     @pytest.mark.parametrize(("index", "term"), [(39, 3), (41, 3), (40, 2)])
     def test_a_copy_of_another_index_or_term_than_announced_is_refused(
         self, world: StoreWorld, filled: Store, target: Store, index: Index, term: Term
     ) -> None:
-        send_copy(filled, 1, target)
-        with pytest.raises(CopyRefused):
-            target.install_copy(1, index, term)
+        send_snapshot(filled, 1, target)
+        with pytest.raises(SnapshotRefused):
+            target.install_snapshot(1, index, term)
         self.assert_unchanged(world, target)
 
     def test_a_copy_of_another_shard_is_refused(self, world: StoreWorld, filled: Store, target: Store) -> None:
-        index, term, chunks = filled.spool_copy(2, 1)
-        with pytest.raises(CopyRefused):  # noqa: PT012 - it may be noticed at the first chunk or at the end.
+        index, term, chunks = filled.spool_snapshot(2, 1)
+        with pytest.raises(SnapshotRefused):  # noqa: PT012 - it may be noticed at the first chunk or at the end.
             for number in range(chunks):
                 target.stage_chunk(1, number, filled.read_chunk(1, number))
-            target.install_copy(1, index, term)
+            target.install_snapshot(1, index, term)
         self.assert_unchanged(world, target)
 
     def test_what_was_staged_does_not_outlive_a_crash(self, world: StoreWorld, filled: Store, target: Store) -> None:
-        index, term = send_copy(filled, 1, target)
+        index, term = send_snapshot(filled, 1, target)
         again = started(world.crash(target))
-        with pytest.raises(CopyRefused):
-            again.install_copy(1, index, term)
+        with pytest.raises(SnapshotRefused):
+            again.install_snapshot(1, index, term)
 
     def test_a_refused_copy_must_come_anew_from_its_first_chunk(self, filled: Store, target: Store) -> None:
-        _, _, chunks = filled.spool_copy(1, 1)
+        _, _, chunks = filled.spool_snapshot(1, 1)
         for number in range(chunks - 1):
             target.stage_chunk(1, number, filled.read_chunk(1, number))
-        with pytest.raises(CopyRefused):
+        with pytest.raises(SnapshotRefused):
             target.stage_chunk(1, chunks - 1, b"garbage")
-        with pytest.raises(CopyRefused):
+        with pytest.raises(SnapshotRefused):
             target.stage_chunk(1, chunks - 1, filled.read_chunk(1, chunks - 1))
-        target.install_copy(1, *send_copy(filled, 1, target, copy_id=2))
+        target.install_snapshot(1, *send_snapshot(filled, 1, target, snapshot_id=2))
         assert target.get(1, b"099") == filled.get(1, b"099")
 
     def test_a_copy_without_room_is_not_made_and_can_be_once_there_is(self, world: StoreWorld, filled: Store) -> None:
         world.fill_disk(filled, is_full=True)
-        for copy_id in (1, 2):
-            with pytest.raises(CopyFailed, match="a snapshot"):
-                filled.spool_copy(1, copy_id)
+        for snapshot_id in (1, 2):
+            with pytest.raises(SnapshotFailed, match="a snapshot"):
+                filled.spool_snapshot(1, snapshot_id)
         flush(filled, state_at(1, 41, 3), {b"000": Stored(99, b"goes on")}, number=3)
         world.fill_disk(filled, is_full=False)
-        assert filled.spool_copy(1, 3)[:2] == (41, 3)
+        assert filled.spool_snapshot(1, 3)[:2] == (41, 3)
         assert filled.read_chunk(3, 0)
 
     def test_a_copy_that_runs_out_of_room_on_its_way_in_is_dropped_and_may_come_anew(
         self, world: StoreWorld, filled: Store, target: Store
     ) -> None:
-        index, term, chunks = filled.spool_copy(1, 7)
+        index, term, chunks = filled.spool_snapshot(1, 7)
         target.stage_chunk(1, 0, filled.read_chunk(7, 0))
         target.stage_chunk(1, 1, filled.read_chunk(7, 1))
         world.fill_disk(target, is_full=True)
-        with pytest.raises(CopyFailed, match="a snapshot"):
+        with pytest.raises(SnapshotFailed, match="a snapshot"):
             target.stage_chunk(1, 2, filled.read_chunk(7, 2))
-        with pytest.raises(CopyRefused):
-            target.install_copy(1, index, term)
+        with pytest.raises(SnapshotRefused):
+            target.install_snapshot(1, index, term)
         assert recovered(target, 1).state == state_at(1, 2)
         world.fill_disk(target, is_full=False)
         for number in range(chunks):
             target.stage_chunk(1, number, filled.read_chunk(7, number))
-        assert target.install_copy(1, index, term) == state_at(1, 40, 3, SESSIONS)
+        assert target.install_snapshot(1, index, term) == state_at(1, 40, 3, SESSIONS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from shardraft.errors import CopyRefused
+from shardraft.errors import SnapshotRefused
 from shardraft.host.ports import empty_state
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiring
@@ -21,7 +21,7 @@ from tests.contracts.store_world import (
     image_of,
     recovered,
     scanned,
-    send_copy,
+    send_snapshot,
     started,
     state_at,
 )
@@ -94,7 +94,7 @@ class StoreSplitsContract(StoreStories):
         target.save_shard_map(SHARD_MAP)
         split(prepare_split(started(target)))
         flush(target, CHILD, {b"g": HIGH[b"f"]}, number=2)
-        assert target.install_copy(3, *send_copy(split(whole), 3, target, level=SPLITS_LEVEL)) == CHILD
+        assert target.install_snapshot(3, *send_snapshot(split(whole), 3, target, level=SPLITS_LEVEL)) == CHILD
         again = started(world.crash(target))
         assert_holds(again, PARENT, LOW)
         assert_holds(again, CHILD, HIGH)
@@ -106,7 +106,7 @@ class StoreSplitsContract(StoreStories):
         split(prepare_split(started(target)))
         newer = {b"f": Expiring(9, b"newer", 20), b"g": HIGH[b"f"]}
         flush(target, CHILD, newer, number=2)
-        target.install_copy(1, *send_copy(whole, 1, target, level=SPLITS_LEVEL))
+        target.install_snapshot(1, *send_snapshot(whole, 1, target, level=SPLITS_LEVEL))
         assert dict(scanned(target, 1)) == LOW | HIGH
         assert dict(scanned(target, 3)) == HIGH | newer
         assert dict(scanned(started(world.crash(target)), 3)) == HIGH | newer
@@ -119,7 +119,9 @@ class StoreSplitsContract(StoreStories):
         assert scanned(again, 3) == []
 
     def test_a_part_of_a_snapshot_can_become_another_shard(self, world, whole):
-        assert whole.install_copy(1, *send_copy(whole, 1, whole, level=SPLITS_LEVEL), lambda state: CHILD) == CHILD
+        assert (
+            whole.install_snapshot(1, *send_snapshot(whole, 1, whole, level=SPLITS_LEVEL), lambda state: CHILD) == CHILD
+        )
         again = started(world.crash(whole))
         assert_holds(again, state_at(1, 4), LOW | HIGH)
         assert_holds(again, CHILD, HIGH)
@@ -127,8 +129,8 @@ class StoreSplitsContract(StoreStories):
 
     def test_a_snapshot_that_cannot_be_converted_changes_nothing(self, whole):
         def refuse(state):
-            raise CopyRefused("it is too narrow")
+            raise SnapshotRefused("it is too narrow")
 
-        with pytest.raises(CopyRefused, match="too narrow"):
-            whole.install_copy(1, *send_copy(whole, 1, whole, level=SPLITS_LEVEL), refuse)
+        with pytest.raises(SnapshotRefused, match="too narrow"):
+            whole.install_snapshot(1, *send_snapshot(whole, 1, whole, level=SPLITS_LEVEL), refuse)
         assert_holds(whole, state_at(1, 4), LOW | HIGH)

@@ -22,7 +22,7 @@ from tests.contracts.store_expiries import StoreExpiriesContract
 from tests.contracts.store_levels import StoreLevelsContract
 from tests.contracts.store_log import StoreLogContract
 from tests.contracts.store_replicas import StoreReplicasContract
-from tests.contracts.store_snapshots import StoreCopiesContract
+from tests.contracts.store_snapshots import StoreSnapshotsContract
 from tests.contracts.store_splits import StoreSplitsContract
 from tests.contracts.store_world import (
     CHUNK_BYTES,
@@ -46,7 +46,7 @@ __all__ = ["CHUNK_BYTES", "CLUSTER", "HOST", "StoreContract", "StoreWorld"]
 
 class StoreContract(
     StoreLogContract,
-    StoreCopiesContract,
+    StoreSnapshotsContract,
     StoreReplicasContract,
     StoreLevelsContract,
     StoreExpiriesContract,

@@ -16,7 +16,7 @@ from shardraft.raft.entry import Entry, EntryKind, encode_entry
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.ready import LogWrite
 from shardraft.shards.keyspace import KeyRange
-from shardraft.shards.shard_map import HostPlace, Partitioning, Shard, ShardMap
+from shardraft.shards.shard_map import HostAddress, Partitioning, Shard, ShardMap
 from shardraft.types import Index, Membership, ShardId, Term
 
 CLUSTER = bytes(range(16))
@@ -31,7 +31,7 @@ SHARD_MAP = ShardMap(
     epoch=1,
     partitioning=Partitioning.RANGE,
     slots=1024,
-    hosts=(HostPlace(1, "h1:1"), HostPlace(2, "h2:1"), HostPlace(3, "h3:1")),
+    hosts=(HostAddress(1, "h1:1"), HostAddress(2, "h2:1"), HostAddress(3, "h3:1")),
     shards=(Shard(1, LOWER, MEMBERSHIP), Shard(2, UPPER, MEMBERSHIP)),
 )
 CHANGED_MEMBERSHIP = encode_membership(Membership.of({1: 1, 2: 2, 8: 3}))
@@ -119,11 +119,13 @@ def encoded(some: Sequence[Entry]) -> list[bytes]:
     return [one.encoded for one in some]
 
 
-def send_copy(source: Store, shard: ShardId, target: Store, copy_id: int = 7, level: int = 0) -> tuple[Index, Term]:
+def send_snapshot(
+    source: Store, shard: ShardId, target: Store, snapshot_id: int = 7, level: int = 0
+) -> tuple[Index, Term]:
     """Spool a copy in one store and stage all of it in another."""
-    index, term, chunks = source.spool_copy(shard, copy_id, level)
+    index, term, chunks = source.spool_snapshot(shard, snapshot_id, level)
     for number in range(chunks):
-        target.stage_chunk(shard, number, source.read_chunk(copy_id, number))
+        target.stage_chunk(shard, number, source.read_chunk(snapshot_id, number))
     return index, term
 
 

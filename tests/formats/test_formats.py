@@ -12,7 +12,7 @@ from shardraft.kv.machine import MachineState, SessionRecord
 from shardraft.raft.entry import EntryKind, decode_entry, encode_entry
 from shardraft.raft.ready import HardState, LogWrite
 from shardraft.shards.keyspace import KeyRange
-from shardraft.shards.shard_map import HostPlace, Partitioning, Shard, ShardMap
+from shardraft.shards.shard_map import HostAddress, Partitioning, Shard, ShardMap
 from shardraft.storage.store import open_store
 from shardraft.types import FEATURE_LEVEL, Membership
 from shardraft.wire.batch import CapnpBatchCodec
@@ -30,7 +30,7 @@ SHARD_MAP = ShardMap(
     epoch=3,
     partitioning=Partitioning.HASH,
     slots=1024,
-    hosts=(HostPlace(1, "10.0.0.1:7000"), HostPlace(2, "[::1]:7001"), HostPlace(3, "three:7002")),
+    hosts=(HostAddress(1, "10.0.0.1:7000"), HostAddress(2, "[::1]:7001"), HostAddress(3, "three:7002")),
     shards=(Shard(1, LOWER, MEMBERSHIP), Shard(2, UPPER, MEMBERSHIP)),
 )
 

@@ -10,7 +10,7 @@ from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.host.identity.record import IdentityRecord, LostReplica
 from shardraft.kv.commands import ADD, Outcome
-from shardraft.kv.machine import Machine
+from shardraft.kv.machine import ShardStateMachine
 from shardraft.raft.entry import EntryKind, decode_entry
 from shardraft.shards.founding import Directory, Vote
 from shardraft.storage.backup_file import read_backup
@@ -37,7 +37,7 @@ def test_state_and_log_are_read_and_replayed(tmp_path):
 
     entries = [decode_entry(each, 1) for each in store.read_entries(1, 1, len(shard.log.terms) + 1, 1 << 20)]
     assert [entry.payload for entry in entries if entry.kind == EntryKind.FOUNDING] == [FOUNDING_ID]
-    machine, batches = Machine(shard.state, store, Limits()), []
+    machine, batches = ShardStateMachine(shard.state, store, Limits()), []
     for entry in entries[shard.state.last_applied :]:
         batches.append(CapnpBatchCodec().decode_batch(entry.payload))
         machine.apply_batch(entry.index, entry.term, entry.time_us, entry.checksum, batches[-1])

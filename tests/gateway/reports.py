@@ -8,10 +8,10 @@ import anyio.lowlevel
 
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.config import PlannerConfig
-from shardraft.requests.admin import FollowerStatus, Readiness, RoomStatus, ShardStatus, StatusReply
-from shardraft.requests.placement import Hearing, ReplicaReport, SurveyReply
+from shardraft.requests.admin import DiskStatus, FollowerStatus, Readiness, ShardStatus, StatusReply
+from shardraft.requests.placement import HostReport, LastContact, ReplicaReport
 from shardraft.shards.keyspace import Partitioning, split_evenly
-from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
+from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.types import Membership
 
 INDEX = 100_000
@@ -45,15 +45,15 @@ class ReportedCluster:
         if self.survey_error:
             raise self.survey_error
         shard_map, config = self._map(), PlannerConfig()
-        heard = tuple(Hearing(host, config.dead_after_ms + 1) for host in self.down)
+        heard = tuple(LastContact(host, config.dead_after_ms + 1) for host in self.down)
         common = (2 * 10**12, 10**12, 0, shard_map, config)
         return [
-            SurveyReply(0, host, 10**6, f"rack-{host}", *common, [self._report(host, s) for s in shards], heard, ())
+            HostReport(0, host, 10**6, f"rack-{host}", *common, [self._report(host, s) for s in shards], heard, ())
             for host, shards in self._running(shard_map)
         ]
 
     def _map(self):
-        hosts = tuple(HostPlace(host, f"host-{host}.test:7400") for host in range(1, self.hosts + 1))
+        hosts = tuple(HostAddress(host, f"host-{host}.test:7400") for host in range(1, self.hosts + 1))
         shards = tuple(
             Shard(n + 1, keys, Membership.of(dict(enumerate(random.Random(n).sample(range(1, self.hosts + 1), 3), 1))))
             for n, keys in enumerate(split_evenly(self.shards, 1024))
@@ -90,7 +90,7 @@ class ReportedCluster:
         rates = {"read_requests_total": 100, "log_sync_us_sum": 60_000, "log_sync_us_count": 50}
         rates |= {"requests_overloaded_total": 0, "requests_timed_out_total": 0}
         counters = tuple((name, rate * self.seconds) for name, rate in rates.items())
-        fields = {"counters": counters, "readiness": Readiness(True), "room": RoomStatus(10**12)}
+        fields = {"counters": counters, "readiness": Readiness(True), "room": DiskStatus(10**12)}
         return StatusReply(0, host, "0.2.0", tier, parent, self.seconds * 1000, tuple(shards), (), **fields)
 
 

@@ -9,15 +9,10 @@ from collections.abc import Callable
 from random import Random
 
 from shardraft.config import HostConfig
-from shardraft.errors import CopyFailed, CopyRefused
+from shardraft.errors import SnapshotFailed, SnapshotRefused
 from shardraft.host.events import (
     ChunkStaged,
     ConnectionClosed,
-    CopyInstalled,
-    CopyNotSpooled,
-    CopyNotStaged,
-    CopyRejected,
-    CopySpooled,
     Event,
     LevelHeld,
     LevelRaised,
@@ -29,27 +24,32 @@ from shardraft.host.events import (
     ReplicaCreated,
     ReplicaRemoved,
     RequestReceived,
-    ShardMapKept,
+    ShardMapPersisted,
+    SnapshotInstalled,
+    SnapshotNotSpooled,
+    SnapshotNotStaged,
+    SnapshotRejected,
+    SnapshotSpooled,
     StateFlushed,
 )
 from shardraft.host.host import Host
 from shardraft.host.ports import install
 from shardraft.host.turn import (
-    CopyCommand,
     CreateReplica,
-    DropCopy,
+    DropSnapshot,
     HoldLevel,
-    HostNote,
-    InstallCopy,
+    HostLogEvent,
+    InstallSnapshot,
     LevelTurn,
     ReplicaCommand,
-    SpoolCopy,
+    SnapshotCommand,
+    SpoolSnapshot,
     StageChunk,
     Turn,
 )
 from shardraft.kv.commands import PUT, Batch
 from shardraft.requests import ClientReply, ClientRequest, WriteRequest
-from shardraft.shards.shard_map import HostPlace, Partitioning, ShardMap
+from shardraft.shards.shard_map import HostAddress, Partitioning, ShardMap
 from shardraft.sim.codec import PlainCodec
 from shardraft.sim.store import SimStore
 from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD
@@ -67,7 +67,7 @@ class Process:
         self.is_learner = is_learner
         self.config = config
         self.replies: list[ClientReply] = []
-        self.notes: list[HostNote] = []
+        self.log_events: list[HostLogEvent] = []
         self.links: dict[int, tuple[Process, int]] = {}
         self.spooled_levels: list[int] = []
         """The feature level of each copy that it made."""
@@ -118,7 +118,7 @@ class Cluster:
         self.now_us = 1_000_000
         self.loses: Callable[[int, int, object], bool] = lambda source, target, message: False
         """Whether a message between voter hosts is lost; asked of each, in the order in which they are sent."""
-        places = tuple(HostPlace(host, f"host{host}:1") for host in range(1, hosts + 1))
+        places = tuple(HostAddress(host, f"host{host}:1") for host in range(1, hosts + 1))
         self.shard_map = ShardMap.bootstrap(CLUSTER_ID, places, shards, partitioning, voters_max=voters_max)
         self.processes: dict[int, Process] = {}
         self._connection = 100
@@ -211,14 +211,14 @@ class Cluster:
                 other[0].host.step(LinkFrameReceived(self.now_us, other[1], messages))
         for _, replies in turn.replies:
             process.replies.extend(replies)
-        process.notes.extend(turn.notes)
+        process.log_events.extend(turn.log_events)
         if turn.state_batch is not None:
             process.store.commit_state(turn.state_batch)
             process.host.step(StateFlushed(self.now_us, turn.state_batch.number))
         if turn.shard_map is not None:
             process.store.save_shard_map(turn.shard_map)
-            process.host.step(ShardMapKept(self.now_us, turn.shard_map))
-        for command in turn.copies:
+            process.host.step(ShardMapPersisted(self.now_us, turn.shard_map))
+        for command in turn.snapshots:
             self._copy(process, command)
         for connection in turn.closes:
             self.cut(process, connection)
@@ -229,7 +229,7 @@ class Cluster:
             self.sync(process)
         for change in changes:
             self._change_replica(process, change)
-        writes = turn.log_batch or turn.state_batch or turn.copies or changes
+        writes = turn.log_batch or turn.state_batch or turn.snapshots or changes
         return bool(turn.messages or turn.link_messages or writes or turn.levels)
 
     def _tell_levels(self, process: Process, levels: LevelTurn) -> None:
@@ -283,38 +283,38 @@ class Cluster:
             store.remove_log(command.shard)
             process.host.step(ReplicaRemoved(self.now_us, command.shard))
 
-    def _copy(self, process: Process, command: CopyCommand) -> None:
+    def _copy(self, process: Process, command: SnapshotCommand) -> None:
         store, host = process.store, process.host
-        if isinstance(command, SpoolCopy):
+        if isinstance(command, SpoolSnapshot):
             process.spooled_levels.append(command.level)
             try:
-                index, term, chunks = store.spool_copy(command.shard, command.copy_id, command.level)
-            except CopyFailed as failed:
-                host.step(CopyNotSpooled(self.now_us, command.shard, command.copy_id, str(failed)))
+                index, term, chunks = store.spool_snapshot(command.shard, command.snapshot_id, command.level)
+            except SnapshotFailed as failed:
+                host.step(SnapshotNotSpooled(self.now_us, command.shard, command.snapshot_id, str(failed)))
                 return
-            host.step(CopySpooled(self.now_us, command.shard, command.copy_id, index, term, chunks))
-        elif isinstance(command, DropCopy):
-            store.drop_copy(command.copy_id)
+            host.step(SnapshotSpooled(self.now_us, command.shard, command.snapshot_id, index, term, chunks))
+        elif isinstance(command, DropSnapshot):
+            store.drop_snapshot(command.snapshot_id)
         elif isinstance(command, StageChunk):
             try:
                 store.stage_chunk(command.shard, command.number, command.data)
-            except CopyRefused:
+            except SnapshotRefused:
                 pass
-            except CopyFailed as failed:
-                host.step(CopyNotStaged(self.now_us, command.shard, command.receipt, str(failed)))
+            except SnapshotFailed as failed:
+                host.step(SnapshotNotStaged(self.now_us, command.shard, command.receipt, str(failed)))
                 return
             if command.is_awaited:
                 host.step(ChunkStaged(self.now_us, command.shard, command.receipt))
         else:
-            assert isinstance(command, InstallCopy)
+            assert isinstance(command, InstallSnapshot)
             self.sync(process)
             try:
                 state = install(store, command)
-            except CopyFailed as failed:
-                host.step(CopyRejected(self.now_us, command.shard, command.number, str(failed)))
+            except SnapshotFailed as failed:
+                host.step(SnapshotRejected(self.now_us, command.shard, command.number, str(failed)))
                 return
             store.reset_log(command.shard, command.index, command.term)
-            host.step(CopyInstalled(self.now_us, command.shard, command.number, state))
+            host.step(SnapshotInstalled(self.now_us, command.shard, command.number, state))
 
     # What clients do.
 

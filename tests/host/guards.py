@@ -4,7 +4,7 @@ from itertools import count
 from random import Random
 
 from shardraft.host.identity.guard import IdentityGuard, JoinPolicy
-from shardraft.host.identity.incarnations import MetStarts
+from shardraft.host.identity.incarnations import KnownIncarnations
 from shardraft.host.identity.record import IdentityRecord
 from shardraft.shards.founding import FRESH, Directory
 
@@ -16,5 +16,5 @@ _ids = count(1)
 def member(host, founding_id=OURS, *, met=None, record=None, generation=0, founders=(1, 2, 3), **policy):
     """A host on a new directory, or on ``record``. With an empty ``founding_id`` it is pending."""
     record = record or IdentityRecord(directory=Directory(next(_ids), generation), founding_id=founding_id)
-    starts, allowed = MetStarts(met or {}), JoinPolicy(founders=founders, **policy)
+    starts, allowed = KnownIncarnations(met or {}), JoinPolicy(founders=founders, **policy)
     return IdentityGuard(host, record, allowed, starts, starts.meet, lambda _: None, Random(next(_ids)))

@@ -7,17 +7,17 @@ import pytest
 
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError
-from shardraft.host.control.addresses import Places
-from shardraft.host.events import HostMet, ShardMapKept
+from shardraft.host.control.addresses import AddressBook
+from shardraft.host.events import HostDiscovered, ShardMapPersisted
 from shardraft.host.outbox import Outbox
 from shardraft.host.turn import Turn
 from shardraft.requests import (
+    AddressReply,
+    AddressRequest,
     ChangeMembersRequest,
     ErrorReply,
     MapReply,
     MapRequest,
-    PlaceReply,
-    PlaceRequest,
 )
 from shardraft.shards.shard_map import ShardMap
 from tests.host.cluster import CLIENT, Cluster, Process
@@ -42,13 +42,13 @@ def told_map(cluster: Cluster, process: Process, request_id: int) -> ShardMap:
 
 def place(cluster: Cluster, process: Process, request_id: int, host: int, endpoint: str) -> ShardraftError | None:
     """Tell a host where another listens; what it refused it with."""
-    cluster.ask(process, PlaceRequest(request_id, host, endpoint))
+    cluster.ask(process, AddressRequest(request_id, host, endpoint))
     cluster.settle()
     cluster.turn(process)
     reply = cluster.reply_to(process, request_id)
     if isinstance(reply, ErrorReply):
         return reply.error
-    assert reply == PlaceReply(request_id)
+    assert reply == AddressReply(request_id)
     return None
 
 
@@ -63,34 +63,34 @@ def turn(cluster: Cluster, process: Process) -> Turn:
 def test_the_first_turn_says_which_hosts_to_be_connected_to() -> None:
     cluster = Cluster()
     first = cluster.processes[1]
-    assert turn(cluster, first).places == cluster.shard_map.hosts[1:]
-    assert turn(cluster, first).places is None
+    assert turn(cluster, first).addresses == cluster.shard_map.hosts[1:]
+    assert turn(cluster, first).addresses is None
 
 
 def test_a_place_is_answered_when_it_is_kept_and_not_before(cluster: Cluster) -> None:
     first = cluster.processes[1]
-    cluster.ask(first, PlaceRequest(7, 4, "host4:1"))
+    cluster.ask(first, AddressRequest(7, 4, "host4:1"))
     made = turn(cluster, first)
     assert made.replies == ()
-    assert made.places is not None
-    assert [each.host for each in made.places] == [2, 3, 4]
+    assert made.addresses is not None
+    assert [each.host for each in made.addresses] == [2, 3, 4]
     assert made.shard_map is not None
     assert hosts_of(made.shard_map)[4] == "host4:1"
-    first.host.step(ShardMapKept(cluster.now_us, made.shard_map))
-    assert turn(cluster, first).replies == ((CLIENT, (PlaceReply(7),)),)
+    first.host.step(ShardMapPersisted(cluster.now_us, made.shard_map))
+    assert turn(cluster, first).replies == ((CLIENT, (AddressReply(7),)),)
 
 
 def test_a_place_that_is_known_already_is_answered_at_once_and_one_being_kept_with_it(cluster: Cluster) -> None:
     first = cluster.processes[1]
-    cluster.ask(first, PlaceRequest(7, 2, "host2:1"))
-    assert turn(cluster, first).replies == ((CLIENT, (PlaceReply(7),)),)
-    cluster.ask(first, PlaceRequest(8, 4, "host4:1"))
+    cluster.ask(first, AddressRequest(7, 2, "host2:1"))
+    assert turn(cluster, first).replies == ((CLIENT, (AddressReply(7),)),)
+    cluster.ask(first, AddressRequest(8, 4, "host4:1"))
     made = turn(cluster, first)
-    cluster.ask(first, PlaceRequest(9, 4, "host4:1"))
+    cluster.ask(first, AddressRequest(9, 4, "host4:1"))
     assert turn(cluster, first).replies == ()
     assert made.shard_map is not None
-    first.host.step(ShardMapKept(cluster.now_us, made.shard_map))
-    assert turn(cluster, first).replies == ((CLIENT, (PlaceReply(8), PlaceReply(9))),)
+    first.host.step(ShardMapPersisted(cluster.now_us, made.shard_map))
+    assert turn(cluster, first).replies == ((CLIENT, (AddressReply(8), AddressReply(9))),)
 
 
 def test_places_survive_a_restart_and_reach_clients(cluster: Cluster) -> None:
@@ -103,13 +103,13 @@ def test_places_survive_a_restart_and_reach_clients(cluster: Cluster) -> None:
 
 
 def test_a_stranger_that_says_hello_is_met_but_a_known_host_is_where_the_operator_said(cluster: Cluster) -> None:
-    places = cluster.processes[1].host.places
+    places = cluster.processes[1].host.addresses
     assert places.welcomes(4, "host4:1")
     assert not places.welcomes(4, ""), "nobody could answer it"
     assert not places.welcomes(1, "host1:1"), "that is this host itself"
     assert not places.welcomes(0, "host0:1")
-    places.met(HostMet(cluster.now_us, 4, "host4:1"))
-    places.met(HostMet(cluster.now_us, 2, "0.0.0.0:1"))
+    places.met(HostDiscovered(cluster.now_us, 4, "host4:1"))
+    places.met(HostDiscovered(cluster.now_us, 2, "0.0.0.0:1"))
     assert hosts_of(told_map(cluster, cluster.processes[1], 7)) == {
         1: "host1:1", 2: "host2:1", 3: "host3:1", 4: "host4:1"
     }  # fmt: skip
@@ -119,8 +119,8 @@ def test_what_is_no_address_gets_into_no_map(cluster: Cluster) -> None:
     first = cluster.processes[1]
     assert isinstance(place(cluster, first, 7, 4, "http://host4:1"), InvalidArgument)
     assert isinstance(place(cluster, first, 8, 2, "host2"), InvalidArgument)
-    assert not first.host.places.welcomes(4, "http://host4:1")
-    first.host.places.met(HostMet(cluster.now_us, 4, "http://host4:1"))
+    assert not first.host.addresses.welcomes(4, "http://host4:1")
+    first.host.addresses.met(HostDiscovered(cluster.now_us, 4, "http://host4:1"))
     assert place(cluster, first, 9, 5, " ::1:7400") is None
     expected = {1: "host1:1", 2: "host2:1", 3: "host3:1", 5: "[::1]:7400"}
     assert hosts_of(told_map(cluster, first, 10)) == expected
@@ -131,12 +131,12 @@ def test_a_kept_place_that_is_no_address_gives_way_to_what_the_host_or_an_operat
     kept = [attrs.evolve(each, endpoint="http://" + each.endpoint) for each in cluster.shard_map.hosts[1:]]
     shard_map = attrs.evolve(cluster.shard_map, hosts=(cluster.shard_map.hosts[0], *kept))
     told: list[ShardMap] = []
-    places = Places(1, shard_map, {}, Limits(), Outbox(), told.append)
+    places = AddressBook(1, shard_map, {}, Limits(), Outbox(), told.append)
     assert places.lacks(2)
-    places.met(HostMet(0, 2, "http://host2:1"))
+    places.met(HostDiscovered(0, 2, "http://host2:1"))
     assert told == []
-    places.met(HostMet(0, 2, "host2:1"))
-    places.asked(CLIENT, PlaceRequest(7, 3, "host3:1"), 0)
+    places.met(HostDiscovered(0, 2, "host2:1"))
+    places.asked(CLIENT, AddressRequest(7, 3, "host3:1"), 0)
     assert told[-1] == cluster.shard_map
     assert not places.lacks(2)
 
@@ -147,7 +147,7 @@ def test_a_cluster_has_no_more_hosts_than_its_limit() -> None:
     first = cluster.processes[1]
     assert place(cluster, first, 7, 4, "host4:1") is None
     assert isinstance(place(cluster, first, 8, 5, "host5:1"), Overloaded)
-    assert not first.host.places.welcomes(5, "host5:1")
+    assert not first.host.addresses.welcomes(5, "host5:1")
     assert place(cluster, first, 9, 4, "elsewhere:1") is None
 
 
@@ -163,11 +163,11 @@ def test_a_host_is_forgotten_only_when_no_shard_needs_it(cluster: Cluster) -> No
         cluster.run(1)
     assert place(cluster, first, 20, 3, "") is None
     assert hosts_of(told_map(cluster, first, 21)) == {1: "host1:1", 2: "host2:1"}
-    assert not first.host.places.welcomes(3, "host3:1"), "it was removed"
+    assert not first.host.addresses.welcomes(3, "host3:1"), "it was removed"
     first.start(cluster.now_us)
     assert hosts_of(told_map(cluster, first, 22)) == {1: "host1:1", 2: "host2:1"}
     assert place(cluster, first, 23, 3, "host3:1") is None
-    assert first.host.places.welcomes(3, "host3:1"), "an operator called it back"
+    assert first.host.addresses.welcomes(3, "host3:1"), "an operator called it back"
 
 
 def test_clients_are_told_the_present_configuration_once_its_hosts_are_known(cluster: Cluster) -> None:
@@ -210,9 +210,9 @@ def test_who_holds_nothing_forgets_a_host_that_the_others_let_go() -> None:
     """It keeps how shards were when it joined; only the one voter of a shard stays in its map."""
     shard_map = Cluster().shard_map
     told: list[ShardMap] = []
-    places = Places(4, shard_map, {}, Limits(), Outbox(), told.append)
+    places = AddressBook(4, shard_map, {}, Limits(), Outbox(), told.append)
     for request_id, host in enumerate((1, 2, 3)):
-        places.asked(CLIENT, PlaceRequest(request_id, host, ""), 0)
+        places.asked(CLIENT, AddressRequest(request_id, host, ""), 0)
     assert [hosts_of(each) for each in told] == [{2: "host2:1", 3: "host3:1"}, {3: "host3:1"}]
     assert all([member.host for member in shard.membership.members] == [3] for shard in told[-1].shards)
     assert not places.welcomes(3, "host3:1")

@@ -15,10 +15,10 @@ from shardraft.errors import (
     WrongShard,
 )
 from shardraft.requests import (
+    CompactReply,
+    CompactRequest,
     ErrorReply,
     ShardStatus,
-    SnapshotReply,
-    SnapshotRequest,
     StatusReply,
     StatusRequest,
     TransferReply,
@@ -154,7 +154,7 @@ def test_requests_of_operators_count_among_those_in_flight() -> None:
     first = cluster.processes[1]
     del cluster.processes[3]
     cluster.ask(first, TransferRequest(7, SHARD, 5_000, host=3))
-    cluster.ask(first, SnapshotRequest(8, SHARD, 5_000))
+    cluster.ask(first, CompactRequest(8, SHARD, 5_000))
     cluster.settle()
     assert isinstance(refusal(cluster, first, 8), Overloaded)
 
@@ -162,11 +162,11 @@ def test_requests_of_operators_count_among_those_in_flight() -> None:
 # Snapshot
 
 
-def snapshot(cluster: Cluster, process: Process, request_id: int) -> SnapshotReply:
-    cluster.ask(process, SnapshotRequest(request_id, SHARD, 5_000))
+def snapshot(cluster: Cluster, process: Process, request_id: int) -> CompactReply:
+    cluster.ask(process, CompactRequest(request_id, SHARD, 5_000))
     cluster.settle()
     reply = cluster.reply_to(process, request_id)
-    assert isinstance(reply, SnapshotReply)
+    assert isinstance(reply, CompactReply)
     return reply
 
 
@@ -178,7 +178,7 @@ def test_a_snapshot_flushes_the_state_and_cuts_the_log_behind_it(cluster: Cluste
         applied, before = replica.machine.last_applied, replica.log.log_bytes
         assert replica.machine.flushed_index < applied
         reply = snapshot(cluster, process, 50)
-        assert reply == SnapshotReply(50, applied, applied + 1, before, 0, 0)
+        assert reply == CompactReply(50, applied, applied + 1, before, 0, 0)
         assert (replica.machine.flushed_index, replica.log.first_index) == (applied, applied + 1)
         process.start(cluster.now_us)
         assert process.host.replicas[SHARD].machine.last_applied == applied
@@ -239,7 +239,7 @@ def test_a_learner_takes_a_snapshot_and_no_transfer(cluster: Cluster) -> None:
 
 def test_a_snapshot_of_a_shard_that_is_not_here_is_refused(cluster: Cluster) -> None:
     first = cluster.processes[1]
-    cluster.ask(first, SnapshotRequest(50, 99, 5_000))
+    cluster.ask(first, CompactRequest(50, 99, 5_000))
     cluster.settle()
     assert isinstance(refusal(cluster, first, 50), WrongShard)
 
@@ -273,7 +273,7 @@ def test_the_followers_of_a_shard_that_rests_are_not_called_silent(cluster: Clus
     cluster.run(20)
     leading = cluster.processes[1].host.voters[SHARD].raft.leading
     assert leading is not None
-    assert leading.rest.resting
+    assert leading.quiescence.is_quiescent
     assert max(each.silent_ms for each in status(cluster, cluster.processes[1], 50).followers) <= BETWEEN_ROUNDS_MS
 
 

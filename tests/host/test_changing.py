@@ -105,7 +105,7 @@ def test_a_stopped_replica_on_a_living_host_counts_as_silent_in_a_group_at_rest(
     cluster.run(3)
     raft = first.host.voters[SHARD].raft
     assert raft.leading is not None
-    assert raft.leading.rest.resting
+    assert raft.leading.quiescence.is_quiescent
     change(cluster, first, 7, remove=2)
     assert isinstance(refusal(cluster, first, 7), Conflict)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from shardraft.config import HostConfig, Limits
-from shardraft.host.messages import CopyOrder
-from shardraft.host.turn import CopyNote
+from shardraft.host.messages import SnapshotDelegation
+from shardraft.host.turn import SnapshotLogEvent
 from shardraft.raft.log import RaftLog
 from tests.host.cluster import Cluster, Process, put_batch, write_request
 from tests.host.test_host import SHARD, key_of, put
@@ -50,12 +50,12 @@ class Story:
         self.cluster.processes[self.slow.host.host] = self.slow
 
     @property
-    def copies_installed(self) -> int:
+    def snapshots_installed(self) -> int:
         return said(self.slow, "installed a copy")
 
 
 def said(process: Process, what: str) -> int:
-    return sum(1 for note in process.notes if isinstance(note, CopyNote) and what in note.what)
+    return sum(1 for note in process.log_events if isinstance(note, SnapshotLogEvent) and what in note.what)
 
 
 def test_a_follower_with_a_slow_disk_finds_the_entries_that_it_lacks() -> None:
@@ -66,7 +66,7 @@ def test_a_follower_with_a_slow_disk_finds_the_entries_that_it_lacks() -> None:
     story.cluster.sync(story.slow)
     story.write(5)
     assert story.caught_up()
-    assert story.copies_installed == 0
+    assert story.snapshots_installed == 0
     assert story.log.log_bytes <= LIMITS.log_bytes_max, "nobody needs the others any more"
 
 
@@ -77,7 +77,7 @@ def test_a_follower_that_was_away_for_a_moment_needs_no_copy() -> None:
     story.come_back()
     story.write(5)
     assert story.caught_up()
-    assert story.copies_installed == 0
+    assert story.snapshots_installed == 0
 
 
 def test_a_log_is_held_up_to_its_limit_and_the_follower_is_named_once() -> None:
@@ -100,7 +100,7 @@ def test_a_follower_that_is_silent_for_long_holds_nothing() -> None:
     story.come_back()
     story.write(20)
     assert story.caught_up()
-    assert story.copies_installed == 1
+    assert story.snapshots_installed == 1
 
 
 def test_what_all_logs_may_hold_together_is_held_for_nobody() -> None:
@@ -134,24 +134,24 @@ def test_a_log_is_held_while_a_copy_is_on_its_way_and_for_those_who_catch_up_aft
         log_bytes_max=8_000,
         log_held_bytes_max=20_000,
         flush_age_ms_max=100,
-        copy_bytes_per_second_max=2_000,
-        copy_chunks_in_flight_max=1,
+        snapshot_bytes_per_second_max=2_000,
+        snapshot_chunks_in_flight_max=1,
     )
     story = Story(limits)
-    story.cluster.loses = lambda source, target, message: from_the_leader and isinstance(message, CopyOrder)
+    story.cluster.loses = lambda source, target, message: from_the_leader and isinstance(message, SnapshotDelegation)
     story.leave()
     story.write(150)
     story.come_back()
     longest = 0
     for _ in range(400):
         story.write(1)
-        if story.copies_installed:
+        if story.snapshots_installed:
             break
         longest = max(longest, story.log.log_bytes)
     assert longest > 20_000
     story.write(20)
     assert story.caught_up()
-    assert story.copies_installed == 1
+    assert story.snapshots_installed == 1
     kept = "the leader's snapshot is kept for a while, and so is what follows it"
     assert (story.log.log_bytes > 20_000) is from_the_leader, kept
     story.write(100)
@@ -190,7 +190,7 @@ def test_the_logs_of_a_host_together_keep_to_its_limit_and_the_largest_give_way(
 def test_what_small_logs_leave_is_shared_evenly(logs_bytes: list[int], each_max: int, room_bytes: int) -> None:
     config = HostConfig(limits=Limits(log_bytes_max=64, host_log_bytes_max=100))
     compaction = Cluster(hosts=1, shards=1, config=config).processes[1].host.compaction
-    compaction.share_room(logs_bytes)
+    compaction.share_space(logs_bytes)
     assert (compaction.log_bytes_max, compaction.room_bytes) == (each_max, room_bytes)
-    compaction.share_room([])
+    compaction.share_space([])
     assert compaction.log_bytes_max == 64, "what was scarce is not so for ever"

@@ -8,15 +8,15 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import Conflict, NotLeader, Overloaded
 from shardraft.host.events import DiskSpace
-from shardraft.host.turn import DiskSpaceNote, Room
+from shardraft.host.turn import DiskSpaceLogEvent, DiskUsage
 from shardraft.kv.commands import DELETE
-from shardraft.requests import Refused, RoomStatus, StatusReply, StatusRequest, WriteReply
+from shardraft.requests import DiskStatus, Refused, StatusReply, StatusRequest, WriteReply
 from tests.host.cluster import Cluster, Process, put_batch, write_request
 from tests.host.test_host import SHARD, follower_of, key_of, put, refusal
 
 MIB = 1 << 20
-PLENTY = Room(1 << 50)
-LOW = Room(100 * MIB)
+PLENTY = DiskUsage(1 << 50)
+LOW = DiskUsage(100 * MIB)
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def cluster() -> Cluster:
     return cluster
 
 
-def measure(cluster: Cluster, room: Room, *processes: Process) -> None:
+def measure(cluster: Cluster, room: DiskUsage, *processes: Process) -> None:
     """These disks, or all, have so much room."""
     for process in processes or cluster.processes.values():
         process.host.step(DiskSpace(cluster.now_us, room))
@@ -37,7 +37,7 @@ def delete(cluster: Cluster, process: Process, request_id: int, name: bytes) -> 
     cluster.ask(process, write_request(request_id, SHARD, attrs.evolve(batch, kinds=bytes([DELETE]))))
 
 
-def status(cluster: Cluster, process: Process) -> RoomStatus:
+def status(cluster: Cluster, process: Process) -> DiskStatus:
     cluster.ask(process, StatusRequest(99))
     cluster.settle()
     reply = process.replies.pop()
@@ -88,8 +88,8 @@ def test_where_no_host_has_room_puts_are_refused_and_deletes_come_out_of_a_reser
     reason = "its disk has 100 MiB left, and 256 MiB are needed"
     assert str(error) == f"host {leader.host.host} takes deletes only, and no other host has more disk space: {reason}"
     assert isinstance(cluster.reply_to(leader, 3), WriteReply)
-    assert status(cluster, leader) == RoomStatus(100 * MIB, Refused.PUTS, reason)
-    measure(cluster, Room(Limits().delete_free_bytes_min - 1))
+    assert status(cluster, leader) == DiskStatus(100 * MIB, Refused.PUTS, reason)
+    measure(cluster, DiskUsage(Limits().delete_free_bytes_min - 1))
     delete(cluster, leader, 4, b"k")
     cluster.settle()
     assert str(refusal(cluster, leader, 4)).startswith(f"host {leader.host.host} takes no writes")
@@ -114,18 +114,20 @@ def test_a_disk_that_was_low_has_to_regain_more_than_it_lacked(cluster: Cluster)
         (limits.disk_free_bytes_min + limits.disk_regained_bytes - 1, True),
         (limits.disk_free_bytes_min + limits.disk_regained_bytes, False),
     ):
-        host.step(DiskSpace(cluster.now_us, Room(free_bytes)))
-        assert host.room.is_low is is_low
-    notes = [note.is_low for note in host.begin_turn(cluster.now_us).notes if isinstance(note, DiskSpaceNote)]
-    assert notes == [True, False]
+        host.step(DiskSpace(cluster.now_us, DiskUsage(free_bytes)))
+        assert host.disk_space.is_low is is_low
+    log_events = [
+        note.is_low for note in host.begin_turn(cluster.now_us).log_events if isinstance(note, DiskSpaceLogEvent)
+    ]
+    assert log_events == [True, False]
 
 
 def test_room_inside_the_file_of_the_state_counts_but_for_half_of_what_is_needed(cluster: Cluster) -> None:
     host, needed = cluster.leader_of(SHARD).host, Limits().disk_free_bytes_min
-    host.step(DiskSpace(cluster.now_us, Room(needed // 2, unused_bytes=needed // 2)))
-    assert not host.room.is_low
-    host.step(DiskSpace(cluster.now_us, Room(needed // 2 - 1, unused_bytes=1 << 40)))
-    assert host.room.is_low
+    host.step(DiskSpace(cluster.now_us, DiskUsage(needed // 2, unused_bytes=needed // 2)))
+    assert not host.disk_space.is_low
+    host.step(DiskSpace(cluster.now_us, DiskUsage(needed // 2 - 1, unused_bytes=1 << 40)))
+    assert host.disk_space.is_low
 
 
 def test_a_full_state_takes_deletes_until_it_has_room_again() -> None:
@@ -140,18 +142,18 @@ def test_a_full_state_takes_deletes_until_it_has_room_again() -> None:
     assert "its state holds 160 MiB of 160 MiB (state_bytes_max)" in str(refusal(cluster, leader, 1))
     assert isinstance(cluster.reply_to(leader, 2), WriteReply)
     measure(cluster, attrs.evolve(PLENTY, state_bytes=151 * MIB))
-    assert leader.host.room.is_low
+    assert leader.host.disk_space.is_low
     measure(cluster, attrs.evolve(PLENTY, state_bytes=149 * MIB))
-    assert status(cluster, leader) == RoomStatus(11 * MIB)
+    assert status(cluster, leader) == DiskStatus(11 * MIB)
 
 
 def test_a_replica_that_comes_to_a_host_with_little_room_knows_it(cluster: Cluster) -> None:
     host = follower_of(cluster).host
     host.step(DiskSpace(cluster.now_us, LOW))
     voter = host.voters[SHARD]
-    voter.raft.lacks_room = False  # As one that was made a moment ago.
-    host.room.tell(voter, cluster.now_us)
-    assert voter.raft.lacks_room
+    voter.raft.lacks_space = False  # As one that was made a moment ago.
+    host.disk_space.tell(voter, cluster.now_us)
+    assert voter.raft.lacks_space
 
 
 def test_logs_may_hold_less_where_the_disk_has_little_room(cluster: Cluster) -> None:
@@ -160,10 +162,10 @@ def test_logs_may_hold_less_where_the_disk_has_little_room(cluster: Cluster) -> 
     spare = limits.disk_free_bytes_min + limits.disk_regained_bytes
     for room, each in (
         (PLENTY, limits.log_bytes_max),
-        (Room(spare, log_bytes=60 * MIB), 10 * MIB),
-        (Room(spare + 30 * MIB, log_bytes=30 * MIB), 10 * MIB),
-        (Room(0), limits.host_log_bytes_min // 2),
+        (DiskUsage(spare, log_bytes=60 * MIB), 10 * MIB),
+        (DiskUsage(spare + 30 * MIB, log_bytes=30 * MIB), 10 * MIB),
+        (DiskUsage(0), limits.host_log_bytes_min // 2),
     ):
-        assert compaction.room_measured(room) is (room is not PLENTY)
-        compaction.share_room(logs)
+        assert compaction.space_measured(room) is (room is not PLENTY)
+        compaction.share_space(logs)
         assert compaction.log_bytes_max == each

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import attrs
 
-from shardraft.host.turn import CopyImpossible
+from shardraft.host.turn import SnapshotImpossible
 from shardraft.learner.ready import Following
 from tests.host.cluster import Process
 from tests.host.test_compaction import said
@@ -12,11 +12,11 @@ from tests.host.test_delegated_snapshots import LIMITS, Orders
 from tests.host.test_host import SHARD
 from tests.host.test_leaving_parents import following
 
-AGAIN = attrs.evolve(LIMITS, copy_again_ms_min=2_000, copy_again_ms_max=8_000)
+AGAIN = attrs.evolve(LIMITS, snapshot_again_ms_min=2_000, snapshot_again_ms_max=8_000)
 
 
 def failures(process: Process) -> list[int]:
-    return [note.attempt for note in process.notes if isinstance(note, CopyImpossible)]
+    return [note.attempt for note in process.log_events if isinstance(note, SnapshotImpossible)]
 
 
 def test_a_learner_turns_from_a_parent_without_room_to_one_that_has_it() -> None:
@@ -81,7 +81,7 @@ def test_a_follower_without_room_says_so_at_once_and_is_not_sent_copy_after_copy
     story.come_back()
     story.cluster.run(12)
     assert 2 <= len(failures(story.slow)) <= 10
-    assert len({chunk.copy_id for _, chunk in story.sent}) <= 10
+    assert len({chunk.snapshot_id for _, chunk in story.sent}) <= 10
     story.slow.store.room_bytes = None
     story.run_until_installed()
     story.write(5)
@@ -98,7 +98,7 @@ def test_a_snapshot_for_a_lost_replica_is_refused_and_frees_its_slot() -> None:
     for step in (cluster.connect, cluster.disconnect, cluster.connect):
         step(story.leader.host.host, emptied.host.host)
     cluster.run(1)
-    assert not any(each.host.copying.sends_to_follower(SHARD) for each in senders)
+    assert not any(each.host.snapshots.sends_to_follower(SHARD) for each in senders)
     cluster.run(60)
     assert [said(each, "copy begun") for each in senders] == [1, 1]
     assert not emptied.host.voters

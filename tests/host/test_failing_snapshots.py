@@ -5,38 +5,38 @@ from __future__ import annotations
 import pytest
 
 from shardraft.config import Limits
-from shardraft.errors import CopyFailed
-from shardraft.host.events import CopyNotSpooled, CopySpooled
-from shardraft.host.snapshots.outbound import OutboundCopies
-from shardraft.host.turn import CopyImpossible, DropCopy, SpoolCopy
+from shardraft.errors import SnapshotFailed
+from shardraft.host.events import SnapshotNotSpooled, SnapshotSpooled
+from shardraft.host.snapshots.outbound import OutboundSnapshots
+from shardraft.host.turn import DropSnapshot, SnapshotImpossible, SpoolSnapshot
 from tests.host.test_outbound_snapshots import FIRST_ID, FOLLOWER, SECOND_US, Source, learner
 
 
 def test_a_snapshot_that_cannot_be_made_fails_for_all_who_want_it_and_is_not_tried_at_once() -> None:
-    source = Source(Limits(copy_again_ms_min=5_000, copy_again_ms_max=15_000), spools=False)
+    source = Source(Limits(snapshot_again_ms_min=5_000, snapshot_again_ms_max=15_000), spools=False)
     source.want(FOLLOWER, learner(9))
-    source.copies.not_spooled(CopyNotSpooled(0, 7, FIRST_ID, "no room"))
+    source.copies.not_spooled(SnapshotNotSpooled(0, 7, FIRST_ID, "no room"))
     ready = source.turn()
     assert ready.failed == (FOLLOWER, learner(9))
-    assert ready.notes == (CopyImpossible(7, 1, "no room"),)
-    assert not source.copies.can_copy(7)
-    assert source.copies.can_copy(8)
+    assert ready.log_events == (SnapshotImpossible(7, 1, "no room"),)
+    assert not source.copies.can_make_snapshot(7)
+    assert source.copies.can_make_snapshot(8)
     assert source.copies.needed_above(7) is None
     assert source.want(learner(9)).failed == (learner(9),)
     assert source.copies.next_deadline_us == 5 * SECOND_US
     assert source.later(4).possible == ()
     assert source.later(1).possible == (7,)
-    assert source.commands == [SpoolCopy(7, FIRST_ID)]
+    assert source.commands == [SpoolSnapshot(7, FIRST_ID)]
     source.want(learner(9))
-    assert source.commands[1:] == [SpoolCopy(7, FIRST_ID + 1)]
+    assert source.commands[1:] == [SpoolSnapshot(7, FIRST_ID + 1)]
 
 
 def test_the_wait_for_the_next_snapshot_doubles_up_to_its_limit_until_one_arrives() -> None:
-    source = Source(Limits(copy_again_ms_min=5_000, copy_again_ms_max=15_000), spools=False)
+    source = Source(Limits(snapshot_again_ms_min=5_000, snapshot_again_ms_max=15_000), spools=False)
     waits = []
     for number in range(4):
         source.want(learner(9))
-        source.copies.not_spooled(CopyNotSpooled(source.now_us, 7, FIRST_ID + number, "no room"))
+        source.copies.not_spooled(SnapshotNotSpooled(source.now_us, 7, FIRST_ID + number, "no room"))
         source.turn()
         due_us = source.copies.next_deadline_us
         assert due_us is not None
@@ -50,35 +50,35 @@ def test_the_wait_for_the_next_snapshot_doubles_up_to_its_limit_until_one_arrive
     source.spools = False
     source.first_index[7] = 200
     source.want(learner(9))
-    source.copies.not_spooled(CopyNotSpooled(source.now_us, 7, FIRST_ID + 5, "no room"))
-    assert source.turn().notes == (CopyImpossible(7, 1, "no room"),)
+    source.copies.not_spooled(SnapshotNotSpooled(source.now_us, 7, FIRST_ID + 5, "no room"))
+    assert source.turn().log_events == (SnapshotImpossible(7, 1, "no room"),)
 
 
 def test_a_snapshot_that_cannot_be_read_back_fails_and_is_dropped() -> None:
-    def read_chunk(copy_id: int, number: int) -> bytes:
-        raise CopyFailed("cannot be read")
+    def read_chunk(snapshot_id: int, number: int) -> bytes:
+        raise SnapshotFailed("cannot be read")
 
-    copies = OutboundCopies(Limits(), FIRST_ID, read_chunk, lambda shard: 1)
+    copies = OutboundSnapshots(Limits(), FIRST_ID, read_chunk, lambda shard: 1)
     copies.want(learner(9), 0)
     copies.take_ready(0)
-    copies.spooled(CopySpooled(0, 7, FIRST_ID, 100, 4, 2))
+    copies.spooled(SnapshotSpooled(0, 7, FIRST_ID, 100, 4, 2))
     assert copies.take_ready(0).chunks == ()
     assert copies.next_deadline_us == 0
     ready = copies.take_ready(0)
     assert ready.failed == (learner(9),)
-    assert ready.commands == (DropCopy(FIRST_ID),)
-    assert not copies.can_copy(7)
+    assert ready.commands == (DropSnapshot(FIRST_ID),)
+    assert not copies.can_make_snapshot(7)
 
 
 def test_a_shard_that_leaves_waits_for_nothing() -> None:
     source = Source(spools=False)
     source.want(learner(9))
     assert not source.copies.leave(7, 0)
-    source.copies.not_spooled(CopyNotSpooled(0, 7, FIRST_ID, "no room"))
+    source.copies.not_spooled(SnapshotNotSpooled(0, 7, FIRST_ID, "no room"))
     assert source.copies.leave(7, 0)
-    assert source.copies.can_copy(7)
+    assert source.copies.can_make_snapshot(7)
 
 
 def test_the_longest_wait_is_not_below_the_shortest() -> None:
-    with pytest.raises(ValueError, match="copy_again_ms_max must be at least"):
-        Limits(copy_again_ms_min=2, copy_again_ms_max=1)
+    with pytest.raises(ValueError, match="snapshot_again_ms_max must be at least"):
+        Limits(snapshot_again_ms_min=2, snapshot_again_ms_max=1)

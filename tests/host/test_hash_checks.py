@@ -11,7 +11,7 @@ from shardraft.config import HostConfig, Limits
 from shardraft.errors import NotLeader, Unavailable
 from shardraft.host.events import PeerFrameReceived
 from shardraft.host.messages import HashCheck
-from shardraft.host.replica import Comparing
+from shardraft.host.replica import HashChecker
 from shardraft.host.turn import ReplicaStopped
 from shardraft.kv.machine import HASH_CHECKS_MAX
 from shardraft.raft.ready import Refused
@@ -37,7 +37,7 @@ def write(cluster: Cluster, first: int, count: int) -> None:
 
 
 def stops(process: Process) -> list[ReplicaStopped]:
-    return [note for note in process.notes if isinstance(note, ReplicaStopped)]
+    return [note for note in process.log_events if isinstance(note, ReplicaStopped)]
 
 
 def test_equal_replicas_compare_and_go_on(cluster: Cluster) -> None:
@@ -111,13 +111,13 @@ def test_a_stopped_replica_ends_the_copies_that_it_sends() -> None:
     cluster.run(1)
     cluster.add_learner(101, parent=astray.host.host)
     cluster.run(1)
-    assert astray.host.copying.needed_above(SHARD) is not None, "a snapshot is sent, and kept for whoever asks next"
+    assert astray.host.snapshots.needed_above(SHARD) is not None, "a snapshot is sent, and kept for whoever asks next"
     astray.host.voters[SHARD].machine.applied_hash ^= 1
     write(cluster, 50, 2 * EVERY)
     assert stops(astray)
     cluster.run(1)
-    assert astray.host.copying.needed_above(SHARD) is None
-    assert astray.host.copying.deadline_us is None
+    assert astray.host.snapshots.needed_above(SHARD) is None
+    assert astray.host.snapshots.deadline_us is None
 
 
 @pytest.mark.parametrize("index", [0, TERM_MAX + 1, 2**64 - 1])
@@ -128,7 +128,7 @@ def test_an_impossible_index_is_refused(cluster: Cluster, index: int) -> None:
     check = HashCheck(SHARD, sender.term, sender.replica, receiver.replica, index, 0)
     follower.host.step(PeerFrameReceived(cluster.now_us, leader.host, (check,)))
     cluster.settle()
-    assert any(isinstance(note, Refused) and "tells its hash" in note.reason for note in follower.notes)
+    assert any(isinstance(note, Refused) and "tells its hash" in note.reason for note in follower.log_events)
     assert receiver.term == term
     assert not stops(follower)
 
@@ -137,7 +137,7 @@ def test_an_impossible_index_is_refused(cluster: Cluster, index: int) -> None:
 
 
 def test_a_hash_that_comes_early_is_compared_when_the_replica_gets_there() -> None:
-    comparing = Comparing()
+    comparing = HashChecker()
     comparing.expect(8, 11, 1)
     assert comparing.difference({4: 7}, 7) is None
     assert comparing.difference({4: 7, 8: 12}, 8) == (8, 1)
@@ -145,13 +145,13 @@ def test_a_hash_that_comes_early_is_compared_when_the_replica_gets_there() -> No
 
 
 def test_a_hash_of_an_index_that_nobody_remembers_says_nothing() -> None:
-    comparing = Comparing()
+    comparing = HashChecker()
     comparing.expect(8, 11, 1)
     assert comparing.difference({16: 5}, 16) is None
 
 
 def test_of_too_many_hashes_that_come_early_the_lowest_are_forgotten() -> None:
-    comparing = Comparing()
+    comparing = HashChecker()
     for index in range(1, HASH_CHECKS_MAX + 3):
         comparing.expect(index, 0, 1)
     assert comparing.difference({1: 9, 2: 9, 3: 9}, 2) is None

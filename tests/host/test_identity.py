@@ -7,10 +7,10 @@ import pytest
 
 from shardraft.errors import ErrorCode, ProtocolError, Unavailable
 from shardraft.host.identity.guard import CONFLICT_SECONDS
-from shardraft.host.identity.incarnations import BARRED, Start
+from shardraft.host.identity.incarnations import FENCED, Start
 from shardraft.host.identity.rejoin import plan_rejoin
 from shardraft.shards.founding import FOUNDERS_MAX, RESTORED, UPGRADED, is_complete
-from shardraft.shards.shard_map import HostPlace
+from shardraft.shards.shard_map import HostAddress
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role, decode_hello, encode_hello
 from tests.host.guards import OTHER, OURS, member
 
@@ -107,7 +107,7 @@ def test_hosts_that_admitted_different_directories_of_a_founder_do_not_connect()
 
 @pytest.mark.parametrize("ours", [OURS, UPGRADED, COMMITTED])
 def test_another_founding_is_a_conflict_even_if_it_has_fenced_this_host(ours):
-    intact, foreign = member(3, ours), member(1, OTHER, met={3: BARRED})
+    intact, foreign = member(3, ours), member(1, OTHER, met={3: FENCED})
     assert refusal(intact, foreign) is refusal(foreign, intact) is ErrorCode.CONFLICT
     assert intact.record.founding_id == ours
     assert "shardraft recover" in intact.blocking_conflict((1, 2), ())
@@ -140,7 +140,7 @@ def test_a_directory_that_was_replaced_by_rejoining_is_stale():
 
 def test_a_fenced_host_cannot_rejoin():
     emptied = member(3, b"", may_rejoin=True)
-    probe(emptied, member(1, met={3: BARRED}))
+    probe(emptied, member(1, met={3: FENCED}))
     assert "given up as lost" in emptied.failure
 
 
@@ -149,7 +149,7 @@ def test_a_second_process_does_not_replace_a_running_host():
     probe(twin, member(1, met={3: Start(1, 1)}))
     twin.answers[1] = attrs.evolve(twin.answers[1], is_connected=True)
     with pytest.raises(Unavailable, match="another process is connected as host 3"):
-        plan_rejoin(twin, HostPlace(3, "three:1"), [])
+        plan_rejoin(twin, HostAddress(3, "three:1"), [])
 
 
 @pytest.mark.parametrize("founding_id", [OTHER, UPGRADED])

@@ -264,7 +264,7 @@ def test_a_level_that_this_program_does_not_know_is_not_believed() -> None:
     process.host.step(PeerFrameReceived(cluster.now_us, 2, (LevelNotice(9, 9, 9, 9),)))
     cluster.run(1)
     assert process.store.level == 1
-    assert process.host.levels.deaf_to == {2: 9}
+    assert process.host.levels.blocked_until_level == {2: 9}
 
 
 # Learners.

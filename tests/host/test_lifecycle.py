@@ -11,7 +11,7 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import NotLeader
 from shardraft.host.events import PeerFrameReceived
-from shardraft.host.messages import CopyChunk, OrderedChunk, RemovalNotice
+from shardraft.host.messages import DelegatedChunk, RemovalNotice, SnapshotChunk
 from shardraft.host.turn import ReplicaJoined, ReplicaLeft
 from shardraft.raft.membership import MembershipChange
 from shardraft.raft.messages import AppendEntries, RequestPreVote, RequestVote
@@ -89,7 +89,7 @@ def test_a_host_makes_the_replica_that_a_leader_names(cluster: Cluster) -> None:
     change(cluster, add={NEW_REPLICA: NEW_HOST})
     new = cluster.processes[NEW_HOST]
     assert membership(cluster).voters == (1, 2, 3, NEW_REPLICA)
-    assert new.notes.count(ReplicaJoined(SHARD, NEW_REPLICA)) == 1
+    assert new.log_events.count(ReplicaJoined(SHARD, NEW_REPLICA)) == 1
     voter = new.host.voters[SHARD]
     assert voter.raft.is_voter
     assert voter.machine.last_applied == cluster.leader_of(SHARD).host.voters[SHARD].machine.last_applied
@@ -132,8 +132,8 @@ def test_a_copy_makes_a_replica_when_the_leader_sends_it_and_not_when_another_do
     cluster: Cluster, is_ordered: bool
 ) -> None:
     new = cluster.processes[NEW_HOST]
-    chunk = CopyChunk(SHARD, 9, 1, NEW_REPLICA, 1, 5, 9, 0, 2, 0, b"")
-    hear(cluster, new, 1, OrderedChunk(**attrs.asdict(chunk), order=7) if is_ordered else chunk)
+    chunk = SnapshotChunk(SHARD, 9, 1, NEW_REPLICA, 1, 5, 9, 0, 2, 0, b"")
+    hear(cluster, new, 1, DelegatedChunk(**attrs.asdict(chunk), order=7) if is_ordered else chunk)
     assert holders(cluster) == ([1, 2, 3] if is_ordered else [1, 2, 3, NEW_HOST])
 
 
@@ -143,7 +143,7 @@ def test_nothing_is_made_for_what_no_leader_says_and_no_map_knows(cluster: Clust
     message = RequestVote(SHARD, 9, 1, NEW_REPLICA, 9, 9) if shard == SHARD else AppendEntries(99, 9, 1, 7, 0, 0, 0, ())
     hear(cluster, new, 1, message)
     assert holders(cluster) == [1, 2, 3]
-    assert [type(note) for note in new.notes] == ([] if shard == SHARD else [Refused])
+    assert [type(note) for note in new.log_events] == ([] if shard == SHARD else [Refused])
 
 
 def test_a_replica_that_was_made_in_vain_makes_room_for_a_later_one(cluster: Cluster) -> None:
@@ -163,7 +163,7 @@ def test_a_removed_replica_is_gone_and_its_number_never_comes_back(cluster: Clus
     process, replica = cluster.processes[host], replica_on(cluster, host)
     change(cluster, remove=(replica,))
     assert host not in holders(cluster)
-    assert process.notes.count(ReplicaLeft(SHARD, replica)) == 1
+    assert process.log_events.count(ReplicaLeft(SHARD, replica)) == 1
     assert (process.store.states, process.store.logs) == ({}, {})
     hear(cluster, process, cluster.leader_of(SHARD).host.host, append_to(cluster, replica))
     assert host not in holders(cluster)
@@ -219,7 +219,7 @@ def test_a_host_that_was_away_when_it_was_removed_and_added_again_begins_anew(cl
     change(cluster, add={9: host})
     assert replica_on(cluster, host) == 9
     assert membership(cluster).host_of(9) == host
-    assert away.notes.count(ReplicaLeft(SHARD, old)) == 1
+    assert away.log_events.count(ReplicaLeft(SHARD, old)) == 1
 
 
 def test_a_removed_replica_that_missed_it_is_told_even_when_no_log_tells_it_any_more(cluster: Cluster) -> None:

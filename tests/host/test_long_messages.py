@@ -31,7 +31,7 @@ class SlowLeader(Cluster):
     def __init__(self, config: HostConfig | None = None) -> None:
         super().__init__(config=config)
         self.slow = 0
-        self.under_way: list[Frame] = []
+        self.in_flight: list[Frame] = []
 
     def _send(self, process: Process, messages: tuple[tuple[int, tuple[object, ...]], ...]) -> None:
         source = process.host.host
@@ -40,24 +40,24 @@ class SlowLeader(Cluster):
                 self.processes[host].host.step(PeerIsReceiving(self.now_us, source))
             elif source == self.slow:
                 arrives_us = self.now_us + int(LINE_SECONDS * 1e6)
-                self.under_way.append(Frame(arrives_us, source, host, of_host))  # type: ignore[arg-type]
+                self.in_flight.append(Frame(arrives_us, source, host, of_host))  # type: ignore[arg-type]
             else:
                 super()._send(process, ((host, of_host),))
 
     def run_slowly(self, seconds: float, *, parts_are_heard: bool = True) -> None:
         for _ in range(int(seconds / STEP_SECONDS)):
             self.run(STEP_SECONDS)
-            while self.under_way and self.under_way[0].arrives_us <= self.now_us:
-                frame = self.under_way.pop(0)
+            while self.in_flight and self.in_flight[0].arrives_us <= self.now_us:
+                frame = self.in_flight.pop(0)
                 receiver = self.processes[frame.target].host
                 receiver.step(PeerFrameReceived(self.now_us, frame.source, frame.messages))
             if parts_are_heard:
-                for target, source in sorted({(frame.target, frame.source) for frame in self.under_way}):
+                for target, source in sorted({(frame.target, frame.source) for frame in self.in_flight}):
                     self.processes[target].host.step(PeerIsSending(self.now_us, source))
 
     def elections(self) -> list[object]:
-        notes = [note for process in self.processes.values() for note in process.notes]
-        return [note for note in notes if isinstance(note, Campaigned | BecameFollower)]
+        log_events = [note for process in self.processes.values() for note in process.log_events]
+        return [note for note in log_events if isinstance(note, Campaigned | BecameFollower)]
 
 
 def slow_leader(config: HostConfig | None = None) -> tuple[SlowLeader, Process]:
@@ -65,7 +65,7 @@ def slow_leader(config: HostConfig | None = None) -> tuple[SlowLeader, Process]:
     cluster.run(8)
     leader = cluster.leader_of(SHARD)
     for process in cluster.processes.values():
-        process.notes.clear()
+        process.log_events.clear()
     cluster.slow = leader.host.host
     return cluster, leader
 

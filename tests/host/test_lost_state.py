@@ -7,7 +7,7 @@ import pytest
 from shardraft.errors import NotLeader, Unavailable
 from shardraft.host.events import PeerFrameReceived
 from shardraft.host.messages import Round, RoundReply
-from shardraft.raft.contact import Place
+from shardraft.raft.contact import QuiescentGroup
 from shardraft.raft.messages import CommitAdvance, Heartbeat
 from shardraft.raft.ready import StateLost
 from shardraft.requests import Consistency
@@ -30,7 +30,7 @@ def write(cluster: Cluster, first: int, count: int) -> None:
 
 
 def losses(process: Process) -> list[StateLost]:
-    return [note for note in process.notes if isinstance(note, StateLost)]
+    return [note for note in process.log_events if isinstance(note, StateLost)]
 
 
 def test_a_follower_on_a_disk_of_an_earlier_time_stops_and_the_others_go_on(cluster: Cluster) -> None:
@@ -92,12 +92,12 @@ def test_a_leader_that_stops_leaves_no_read_without_an_answer(cluster: Cluster) 
 def test_a_replica_that_stopped_is_not_taken_for_one_that_rests(cluster: Cluster) -> None:
     sender, astray = cluster.leader_of(SHARD).host.host, follower_of(cluster)
     raft, peer = astray.host.voters[SHARD].raft, astray.host.rounds._peer(sender)
-    assert raft.resting_on is peer.contact
+    assert raft.quiescent_contact is peer.contact
     accuse(cluster, astray, sender, raft.term)
-    notes = astray.host.begin_turn(cluster.now_us).notes
-    assert any(isinstance(note, StateLost) for note in notes)
+    log_events = astray.host.begin_turn(cluster.now_us).log_events
+    assert any(isinstance(note, StateLost) for note in log_events)
     assert peer.contact.left == {SHARD}
-    place, number = Place(SHARD, raft.term, raft.leader, raft.replica), peer.heard + 1
+    place, number = QuiescentGroup(SHARD, raft.term, raft.leader, raft.replica), peer.heard + 1
     astray.host.step(PeerFrameReceived(cluster.now_us, sender, (Round(number, 1, 0, (place,)),)))
     answers = dict(astray.host.begin_turn(cluster.now_us).messages)[sender]
     assert RoundReply(number, 1, (SHARD,)) in answers

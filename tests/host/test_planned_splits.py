@@ -18,7 +18,7 @@ from shardraft.placement.splits import finishing_request, starting_request
 from shardraft.placement.state import state_of
 from shardraft.raft.entry import EntryKind
 from shardraft.requests import Consistency, ReadRequest
-from shardraft.requests.placement import SurveyRequest, TellMapRequest, map_of, map_to_tell
+from shardraft.requests.placement import HostReportRequest, PushMapRequest, map_of, map_to_tell
 from shardraft.shards.keyspace import Partitioning
 from shardraft.shards.marks import MarkKind
 from tests.host.cluster import Cluster, put_batch, write_request
@@ -44,7 +44,7 @@ class Planned:
         if reshaping:
             shard_map = map_to_tell(self.survey(), (MarkKind.RESHAPE, 0, 1))
             for process in self.cluster.processes.values():
-                self.ask(process, TellMapRequest(1, shard_map))
+                self.ask(process, PushMapRequest(1, shard_map))
 
     def ask(self, process, request):
         process.replies.clear()
@@ -54,8 +54,8 @@ class Planned:
 
     def survey(self):
         for process in self.cluster.processes.values():
-            process.host.step(DiskSpace(self.cluster.now_us, process.store.room()))
-        return [self.ask(process, SurveyRequest(1)) for process in self.cluster.processes.values()]
+            process.host.step(DiskSpace(self.cluster.now_us, process.store.disk_usage()))
+        return [self.ask(process, HostReportRequest(1)) for process in self.cluster.processes.values()]
 
     def shards(self):
         return state_of(self.survey()).shards
@@ -76,7 +76,7 @@ class Planned:
 
     def coordinate(self, rounds):
         for _ in range(rounds):
-            decision = self.cluster.leader_of(1).host.surveys.steward.decide(self.survey(), self.cluster.now_us)
+            decision = self.cluster.leader_of(1).host.reporter.coordinator.decide(self.survey(), self.cluster.now_us)
             for host, request in [*decision.splits, *[(move.leader, move.request) for move in decision.moves]]:
                 self.ask(self.cluster.processes[host], request)
             self.cluster.run(0.5)
@@ -97,7 +97,7 @@ def test_a_large_shard_is_split_until_all_parts_are_small_enough(partitioning):
     sizes = [shard.size_bytes for shard in planned.shards()]
     assert sizes == pytest.approx([250 * ROW_BYTES] * 4, rel=0.1)
     assert all(shard.together_ms for shard in planned.shards())
-    planned.cluster.now_us += 1000 * PlannerConfig().together_ms
+    planned.cluster.now_us += 1000 * PlannerConfig().split_cooldown_ms
     assert not any(report.together_ms for reply in planned.survey() for report in reply.replicas)
 
 
@@ -154,7 +154,7 @@ def test_a_shard_far_below_the_limit_is_seldom_measured_again():
 
 
 def test_each_cancelled_split_doubles_the_wait_up_to_a_limit():
-    planned, waits_ms = Planned(avoid_ms=5000), []
+    planned, waits_ms = Planned(target_backoff_ms=5000), []
     leader = planned.cluster.leader_of(1)
     for _ in range(3):
         planned.record_split(b"m")

@@ -11,17 +11,17 @@ from shardraft.admin.recover import can_elect
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, Unavailable
 from shardraft.host.control.backups import APPLY_US_MAX, FETCH_IDLE_US_MAX, FETCHES_MAX, SPOOLED_AHEAD_MAX
 from shardraft.host.events import ConnectionClosed, DiskSpace, HostsFenced, RequestReceived
-from shardraft.host.turn import Room
+from shardraft.host.turn import DiskUsage
 from shardraft.requests import ClientRequest, ErrorReply
 from shardraft.requests.recovery import (
     FenceRequest,
     FetchRequest,
     ForceRecoverRequest,
-    Holding,
     InventoryRequest,
     PauseRequest,
     PinRequest,
-    RescueReply,
+    RecoveryReply,
+    ReplicaInfo,
     StageRequest,
 )
 from shardraft.requests.table import REQUEST_KINDS
@@ -81,7 +81,7 @@ def test_pinned_snapshots_are_spooled_ahead_up_to_a_limit() -> None:
 def test_a_pin_stays_while_it_is_kept_alive_and_disk_space_lasts(cluster: Cluster) -> None:
     host, store = cluster.processes[1].host, cluster.processes[1].store
     reserve = host.config.limits.disk_free_bytes_min
-    host.step(DiskSpace(cluster.now_us, Room(reserve + 1000, state_bytes=1000)))
+    host.step(DiskSpace(cluster.now_us, DiskUsage(reserve + 1000, state_bytes=1000)))
     ask(cluster, PinRequest(1, ((1, 2),)))
     for _ in range(3):
         cluster.now_us += FETCH_IDLE_US_MAX // 2
@@ -89,7 +89,7 @@ def test_a_pin_stays_while_it_is_kept_alive_and_disk_space_lasts(cluster: Cluste
     assert (len(store._spooled), len(store._pinned)) == (0, 1)
     assert ask(cluster, FetchRequest(1, 1, 0, index_min=2)).index == 2
     ask(cluster, PinRequest(1, ((1, 2),)))
-    host.step(DiskSpace(cluster.now_us, Room(reserve)))
+    host.step(DiskSpace(cluster.now_us, DiskUsage(reserve)))
     cluster.run(0.1)
     assert store._spooled == store._pinned == {}
 
@@ -115,7 +115,7 @@ def test_a_bad_snapshot_costs_nothing_and_a_second_operator_is_refused(cluster: 
     ask(cluster, StageRequest(1, 1, 0, b"no chunk"))
     assert ask(cluster, attrs.evolve(REVIVE, staged_index=5, staged_term=1)) is Conflict
     assert [held.last_index for held in ask(cluster, InventoryRequest(1)).holdings] == [2]
-    assert ask(cluster, REVIVE) == RescueReply(1)
+    assert ask(cluster, REVIVE) == RecoveryReply(1)
     assert ask(cluster, attrs.evolve(REVIVE, start=2 * NUMBERS_GAP, term=2000)) is Conflict
     stored = cluster.leader_of(1).host.voters[1].machine.get(KEY)
     assert stored is not None
@@ -124,7 +124,7 @@ def test_a_bad_snapshot_costs_nothing_and_a_second_operator_is_refused(cluster: 
 
 def test_a_joint_configuration_needs_a_majority_of_each_half() -> None:
     joint = Membership(tuple(Member(each, each) for each in range(1, 6)), (1, 2, 3), (3, 4, 5))
-    held = {each: Holding(each, 1, 0, 1, 9, 9, 0, 5, each, joint, may_stand=True) for each in range(1, 6)}
+    held = {each: ReplicaInfo(each, 1, 0, 1, 9, 9, 0, 5, each, joint, may_stand=True) for each in range(1, 6)}
     assert not can_elect([held[1], held[2], held[3]])
     assert can_elect([held[2], held[3], held[4]])
 
@@ -151,10 +151,10 @@ def test_fencing_refuses_connected_hosts_and_replies_only_when_it_is_durable(clu
     host.fencing.is_connected = lambda peer: peer == 2
     for hosts in ((1,), (3, 2)):
         assert ask(cluster, FenceRequest(1, hosts)) is Conflict
-    assert ask(cluster, FenceRequest(1, (3,), is_trial=True)) == RescueReply(1)
+    assert ask(cluster, FenceRequest(1, (3,), is_trial=True)) == RecoveryReply(1)
 
     host.step(RequestReceived(cluster.now_us, 1, FenceRequest(2, (3,))))
     turn = host.begin_turn(cluster.now_us)
     assert ([each.hosts for each in turn.fences], turn.replies) == ([(3,)], ())
     host.step(HostsFenced(cluster.now_us, turn.fences[0]))
-    assert host.begin_turn(cluster.now_us).replies == ((1, (RescueReply(2),)),)
+    assert host.begin_turn(cluster.now_us).replies == ((1, (RecoveryReply(2),)),)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.host.events import PeerFrameReceived
-from shardraft.host.voter import STRANGERS_MAX, Roster
+from shardraft.host.voter import STRANGERS_MAX, ReplicaHosts
 from shardraft.raft.membership import MembershipChange
 from shardraft.raft.messages import AppendEntries, AppendEntriesReply, RequestVote, RequestVoteReply
 from shardraft.raft.ready import Refused
@@ -38,34 +38,34 @@ def group() -> FakeGroup:
 
 
 @pytest.fixture
-def roster(group: FakeGroup) -> Roster:
-    return Roster(group)  # type: ignore[arg-type]  # It asks for ``host_of`` alone.
+def roster(group: FakeGroup) -> ReplicaHosts:
+    return ReplicaHosts(group)  # type: ignore[arg-type]  # It asks for ``host_of`` alone.
 
 
-def test_members_are_where_raft_says_and_raft_is_asked_once(roster: Roster, group: FakeGroup) -> None:
+def test_members_are_where_raft_says_and_raft_is_asked_once(roster: ReplicaHosts, group: FakeGroup) -> None:
     assert [roster[1], roster[2], roster[1], roster[2]] == [10, 20, 10, 20]
     assert group.asked == 2
 
 
-def test_what_nobody_knows_is_nowhere(roster: Roster) -> None:
+def test_what_nobody_knows_is_nowhere(roster: ReplicaHosts) -> None:
     assert roster[3] == NO_HOST
     assert len(roster) == 0, "nor is it remembered, so that lookups cost no memory"
 
 
-def test_nobody_speaks_for_a_member_on_another_host(roster: Roster) -> None:
+def test_nobody_speaks_for_a_member_on_another_host(roster: ReplicaHosts) -> None:
     assert roster.meet(1, 10, is_answer=False)
     assert not roster.meet(1, 20, is_answer=False)
     assert roster[1] == 10
 
 
-def test_a_stranger_is_answered_where_it_spoke_from_last(roster: Roster) -> None:
+def test_a_stranger_is_answered_where_it_spoke_from_last(roster: ReplicaHosts) -> None:
     assert roster.meet(3, 30, is_answer=False)
     assert roster[3] == 30
     assert roster.meet(3, 40, is_answer=False)
     assert roster[3] == 40
 
 
-def test_once_a_stranger_is_a_member_raft_alone_says_where_it_is(roster: Roster, group: FakeGroup) -> None:
+def test_once_a_stranger_is_a_member_raft_alone_says_where_it_is(roster: ReplicaHosts, group: FakeGroup) -> None:
     roster.meet(3, 30, is_answer=False)
     group.members[3] = 33
     roster.reconfigured()
@@ -74,7 +74,7 @@ def test_once_a_stranger_is_a_member_raft_alone_says_where_it_is(roster: Roster,
 
 
 def test_an_uncommitted_configuration_refutes_answers_and_nobody_who_leads_or_stands_for_election(
-    roster: Roster, group: FakeGroup
+    roster: ReplicaHosts, group: FakeGroup
 ) -> None:
     group.uncommitted = {2}
     assert not roster.meet(2, 30, is_answer=True)
@@ -85,13 +85,13 @@ def test_an_uncommitted_configuration_refutes_answers_and_nobody_who_leads_or_st
     assert roster[2] == 20, "its configuration may still be committed"
 
 
-def test_strangers_are_still_known_after_a_configuration_without_them(roster: Roster) -> None:
+def test_strangers_are_still_known_after_a_configuration_without_them(roster: ReplicaHosts) -> None:
     roster.meet(3, 30, is_answer=False)
     roster.reconfigured()
     assert roster[3] == 30
 
 
-def test_of_too_many_strangers_the_one_met_first_is_forgotten(roster: Roster) -> None:
+def test_of_too_many_strangers_the_one_met_first_is_forgotten(roster: ReplicaHosts) -> None:
     for replica in range(100, 100 + STRANGERS_MAX):
         roster.meet(replica, 5, is_answer=False)
     roster.meet(1_000, 5, is_answer=False)
@@ -161,7 +161,7 @@ def test_nobody_speaks_for_the_leader_from_another_host(cluster: Cluster) -> Non
     hear(cluster, follower, 9, append)
     turn = follower.host.begin_turn(cluster.now_us)
     assert raft.term == leader.term
-    assert [type(note) for note in turn.notes] == [Refused]
+    assert [type(note) for note in turn.log_events] == [Refused]
 
 
 def test_a_removed_replica_is_addressed_no_more(cluster: Cluster) -> None:

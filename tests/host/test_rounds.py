@@ -11,7 +11,7 @@ import pytest
 from shardraft.config import HostConfig, RaftConfig
 from shardraft.host.events import PeerConnected, PeerDisconnected, PeerFrameReceived
 from shardraft.host.messages import ROUND_CHANGES_MAX, PeerMessage, Round, RoundReply
-from shardraft.raft.contact import Contact, Place
+from shardraft.raft.contact import Contact, QuiescentGroup
 from shardraft.raft.messages import Heartbeat
 from shardraft.raft.ready import BecameLeader, Campaigned, Refused, Role
 from shardraft.requests import Consistency, ReadReply
@@ -52,13 +52,13 @@ class Wire(Cluster):
         process.host.step(PeerFrameReceived(self.now_us, sender, messages))
         self.settle()
 
-    def notes_of(self, *kinds: type) -> list[object]:
-        return [note for process in self.processes.values() for note in process.notes if isinstance(note, kinds)]
+    def log_events_of(self, *kinds: type) -> list[object]:
+        return [note for process in self.processes.values() for note in process.log_events if isinstance(note, kinds)]
 
     def forget(self) -> None:
         self.sent.clear()
         for process in self.processes.values():
-            process.notes.clear()
+            process.log_events.clear()
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ def cluster() -> Wire:
 
 def rests(process: Process, shard: int = SHARD) -> bool:
     raft = process.host.voters[shard].raft
-    return raft.leading.rest.resting if raft.leading is not None else raft.resting_on is not None
+    return raft.leading.quiescence.is_quiescent if raft.leading is not None else raft.quiescent_contact is not None
 
 
 def all_rest(processes: Iterable[Process]) -> bool:
@@ -85,7 +85,7 @@ def test_idle_groups_send_rounds_of_their_hosts_and_nothing_else(cluster: Wire) 
     pairs = 2 * len({process.host.host for process in cluster.processes.values() if process.host.leads()})
     assert cluster.sent[Round] <= pairs * 10 * 20 + pairs
     assert all_rest(cluster.processes.values())
-    assert cluster.notes_of(Campaigned) == []
+    assert cluster.log_events_of(Campaigned) == []
 
 
 def test_a_hundred_idle_groups_cost_as_many_messages_as_two() -> None:
@@ -162,7 +162,7 @@ def test_when_a_host_falls_silent_each_of_its_groups_is_led_again_and_nobody_vot
     cluster.isolated.add(dead.host.host)
     cluster.run(3)
     assert not dead.host.leads(), "check-quorum ends the office of those that rested, too"
-    won = [note.shard for note in cluster.notes_of(BecameLeader) if isinstance(note, BecameLeader)]
+    won = [note.shard for note in cluster.log_events_of(BecameLeader) if isinstance(note, BecameLeader)]
     assert set(won) == led
     assert len(won) <= 2 * len(led)
     alive = [process for process in cluster.processes.values() if process is not dead]
@@ -173,7 +173,7 @@ def test_when_a_host_falls_silent_each_of_its_groups_is_led_again_and_nobody_vot
         process.host.step(PeerConnected(cluster.now_us, dead.host.host))
         dead.host.step(PeerConnected(cluster.now_us, process.host.host))
     cluster.run(3)
-    assert cluster.notes_of(BecameLeader) == []
+    assert cluster.log_events_of(BecameLeader) == []
     cluster.run(HANDED_BACK_SECONDS)
     assert set(dead.host.leads()) == led, "what it should lead is handed back to it, without a vote against anybody"
     assert all_rest(cluster.processes.values())
@@ -199,7 +199,7 @@ def test_a_host_that_comes_back_unnoticed_wakes_its_leaders_by_asking(cluster: W
     cluster.forget()
     cluster.run(3)
     assert cluster.leader_of(SHARD) is leader
-    assert cluster.notes_of(BecameLeader) == []
+    assert cluster.log_events_of(BecameLeader) == []
     cluster.run(HANDED_BACK_SECONDS)
     assert all_rest(cluster.processes.values())
 
@@ -229,7 +229,9 @@ def test_a_follower_that_restarted_is_excepted_until_it_heard_its_leader(cluster
     cluster.run(1)
     assert cluster.sent[Heartbeat] > 0, "the exception woke the leader"
     assert cluster.leader_of(SHARD) is leader
-    assert [note for note in cluster.notes_of(Campaigned) if isinstance(note, Campaigned) and note.shard == SHARD] == []
+    assert [
+        note for note in cluster.log_events_of(Campaigned) if isinstance(note, Campaigned) and note.shard == SHARD
+    ] == []
     cluster.run(HANDED_BACK_SECONDS)
     assert all_rest(cluster.processes.values())
 
@@ -256,7 +258,7 @@ def test_a_change_of_the_list_that_is_lost_is_told_again(cluster: Wire) -> None:
     cluster.lost.clear()
     cluster.run(0.1)
     assert all_rest(cluster.processes.values())
-    assert cluster.notes_of(Campaigned) == []
+    assert cluster.log_events_of(Campaigned) == []
 
 
 def test_lost_answers_change_nothing_but_the_groups_wake(cluster: Wire) -> None:
@@ -265,7 +267,7 @@ def test_lost_answers_change_nothing_but_the_groups_wake(cluster: Wire) -> None:
     cluster.run(0.8)
     assert cluster.sent[Heartbeat] > 0
     assert cluster.leader_of(SHARD) is leader
-    assert cluster.notes_of(Campaigned) == []
+    assert cluster.log_events_of(Campaigned) == []
 
 
 def test_rounds_of_a_stale_leader_are_excepted_after_a_higher_term(cluster: Wire) -> None:
@@ -274,7 +276,7 @@ def test_rounds_of_a_stale_leader_are_excepted_after_a_higher_term(cluster: Wire
     assert isinstance(message, Round)
     follower = follower_of(cluster)
     raft = follower.host.voters[SHARD].raft
-    place = Place(SHARD, raft.term, raft.leader, raft.replica)
+    place = QuiescentGroup(SHARD, raft.term, raft.leader, raft.replica)
     raft.become_follower(raft.term + 1, 0, "a later term was seen")
     peer = follower.host.rounds._peer(stale.host.host)
     number = peer.heard + 1
@@ -303,7 +305,7 @@ def test_a_round_twice_or_overtaken_counts_for_nothing(cluster: Wire) -> None:
     heard_us, version = peer.contact.heard_us, peer.version
     cluster.now_us += 7
     cluster.forget()
-    cluster.give(process, sender, message, attrs.evolve(message, number=message.number - 1, since=0, places=()))
+    cluster.give(process, sender, message, attrs.evolve(message, number=message.number - 1, since=0, groups=()))
     assert (peer.contact.heard_us, peer.version) == (heard_us, version)
     assert cluster.sent[RoundReply] == 0
 
@@ -323,14 +325,16 @@ def test_an_impossible_round_is_refused_and_changes_nothing(cluster: Wire, messa
     leader, follower = cluster.leader_of(SHARD), follower_of(cluster)
     terms = [voter.raft.term for voter in follower.host.voters.values()]
     cluster.give(follower, leader.host.host, message)
-    assert len(cluster.notes_of(Refused)) == 1
+    assert len(cluster.log_events_of(Refused)) == 1
     assert [voter.raft.term for voter in follower.host.voters.values()] == terms
     cluster.run(0.5)
     assert all_rest(cluster.processes.values())
 
 
-@pytest.mark.parametrize("place", [Place(99, 1, 1, 2), Place(SHARD, 2**63, 1, 2), Place(SHARD, 1, 9, 9)])
-def test_a_place_that_cannot_be_is_excepted(cluster: Wire, place: Place) -> None:
+@pytest.mark.parametrize(
+    "place", [QuiescentGroup(99, 1, 1, 2), QuiescentGroup(SHARD, 2**63, 1, 2), QuiescentGroup(SHARD, 1, 9, 9)]
+)
+def test_a_place_that_cannot_be_is_excepted(cluster: Wire, place: QuiescentGroup) -> None:
     follower = follower_of(cluster)
     term = follower.host.voters[SHARD].raft.term
     sender = cluster.leader_of(SHARD).host.host
@@ -344,7 +348,7 @@ def test_a_place_that_cannot_be_is_excepted(cluster: Wire, place: Place) -> None
 def test_a_long_list_is_told_in_parts() -> None:
     contact = Contact(10)
     for shard in range(1, 6):
-        contact.lead(Place(shard, 1, 1, 2), 0)
+        contact.lead(QuiescentGroup(shard, 1, 1, 2), 0)
     assert contact.changes_since(0, 3) == (13, [1, 2, 3])
     assert contact.changes_since(13, 3) == (15, [4, 5])
     contact.wake(2)

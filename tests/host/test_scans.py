@@ -11,16 +11,16 @@ from hypothesis import strategies as st
 from shardraft.config import Limits
 from shardraft.host.reads.scans import scan_page
 from shardraft.kv.commands import PUT, Batch
-from shardraft.kv.machine import Machine, MachineState
+from shardraft.kv.machine import MachineState, ShardStateMachine
 from shardraft.requests import NO_KEYS, Consistency, ScanRequest
 from shardraft.shards.keyspace import KeyRange
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.store import SimStore
 
 
-def machine_with(keys: Iterable[bytes], end: bytes = b"") -> Machine:
-    store = SimStore(bytes(16), 1, ShardMap.bootstrap(bytes(16), (HostPlace(1, "h:1"),), 1))
-    machine, written = Machine(MachineState(1, KeyRange(b"", end), 1), store, Limits()), list(keys)
+def machine_with(keys: Iterable[bytes], end: bytes = b"") -> ShardStateMachine:
+    store = SimStore(bytes(16), 1, ShardMap.bootstrap(bytes(16), (HostAddress(1, "h:1"),), 1))
+    machine, written = ShardStateMachine(MachineState(1, KeyRange(b"", end), 1), store, Limits()), list(keys)
     machine.apply_batch(
         1, 1, 0, 0, Batch(bytes(16), 1, 1, True, False, 1, bytes([PUT]) * len(written), written, written)
     )

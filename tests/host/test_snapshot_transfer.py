@@ -8,32 +8,32 @@ import attrs
 import pytest
 
 from shardraft.config import Limits
-from shardraft.host.events import CopySpooled
-from shardraft.host.messages import CopyChunk, CopyReply
-from shardraft.host.snapshots.transfer import CopyReceiver, CopySender, CopyTarget, Received, SenderState
-from shardraft.host.turn import InstallCopy, StageChunk
+from shardraft.host.events import SnapshotSpooled
+from shardraft.host.messages import SnapshotChunk, SnapshotChunkReply
+from shardraft.host.snapshots.transfer import Received, SenderState, SnapshotReceiver, SnapshotSender, SnapshotTarget
+from shardraft.host.turn import InstallSnapshot, StageChunk
 
 SHARD, SOURCE = 7, 1
 LIMITS = Limits()
 SECOND_US = 1_000_000
-TARGET = CopyTarget(SHARD, host=3, term=5, from_replica=1, to_replica=3)
+TARGET = SnapshotTarget(SHARD, host=3, term=5, from_replica=1, to_replica=3)
 
 
-def data_of(copy_id: int, number: int) -> bytes:
-    return f"chunk {number} of copy {copy_id}".encode()
+def data_of(snapshot_id: int, number: int) -> bytes:
+    return f"chunk {number} of copy {snapshot_id}".encode()
 
 
-def spooled(copy_id: int = 11, index: int = 100, chunks: int = 6) -> CopySpooled:
-    return CopySpooled(0, SHARD, copy_id, index, 4, chunks)
+def spooled(snapshot_id: int = 11, index: int = 100, chunks: int = 6) -> SnapshotSpooled:
+    return SnapshotSpooled(0, SHARD, snapshot_id, index, 4, chunks)
 
 
-def sender_of(copy: CopySpooled) -> CopySender:
-    sender = CopySender(TARGET, LIMITS, data_of)
+def sender_of(copy: SnapshotSpooled) -> SnapshotSender:
+    sender = SnapshotSender(TARGET, LIMITS, data_of)
     sender.begin(copy)
     return sender
 
 
-def take_chunks(sender: CopySender, now_us: int) -> list[CopyChunk]:
+def take_chunks(sender: SnapshotSender, now_us: int) -> list[SnapshotChunk]:
     """All that may leave at that moment."""
     taken = []
     while sender.has_chunk:
@@ -41,22 +41,22 @@ def take_chunks(sender: CopySender, now_us: int) -> list[CopyChunk]:
     return taken
 
 
-def chunks_of(copy: CopySpooled) -> list[CopyChunk]:
+def chunks_of(copy: SnapshotSpooled) -> list[SnapshotChunk]:
     """All chunks of a copy, in order, as a sender with a wide window sends them."""
-    sender = CopySender(TARGET, Limits(copy_chunks_in_flight_max=1000), data_of)
+    sender = SnapshotSender(TARGET, Limits(snapshot_chunks_in_flight_max=1000), data_of)
     sender.begin(copy)
     return take_chunks(sender, 0)
 
 
-def damaged(chunk: CopyChunk) -> CopyChunk:
+def damaged(chunk: SnapshotChunk) -> SnapshotChunk:
     return attrs.evolve(chunk, data=bytes([chunk.data[0] ^ 1]) + chunk.data[1:])
 
 
-def reply_to(copy: CopySpooled, next_number: int, *, refused: bool = False) -> CopyReply:
-    return CopyReply(SHARD, 5, 3, 1, copy.copy_id, next_number, refused)
+def reply_to(copy: SnapshotSpooled, next_number: int, *, refused: bool = False) -> SnapshotChunkReply:
+    return SnapshotChunkReply(SHARD, 5, 3, 1, copy.snapshot_id, next_number, refused)
 
 
-def numbers(chunks: list[CopyChunk]) -> list[int]:
+def numbers(chunks: list[SnapshotChunk]) -> list[int]:
     return [chunk.number for chunk in chunks]
 
 
@@ -68,7 +68,7 @@ def next_number(received: Received) -> int | None:
 
 
 def test_a_sender_waits_for_its_snapshot() -> None:
-    sender = CopySender(TARGET, LIMITS, data_of)
+    sender = SnapshotSender(TARGET, LIMITS, data_of)
     assert take_chunks(sender, 0) == []
     assert sender.next_deadline_us is None
     sender.begin(spooled())
@@ -77,7 +77,7 @@ def test_a_sender_waits_for_its_snapshot() -> None:
 
 def test_a_chunk_says_what_it_is_part_of() -> None:
     (chunk, *_) = take_chunks(sender_of(spooled()), 0)
-    assert chunk == CopyChunk(SHARD, 5, 1, 3, 11, 100, 4, 0, 6, chunk.checksum, b"chunk 0 of copy 11")
+    assert chunk == SnapshotChunk(SHARD, 5, 1, 3, 11, 100, 4, 0, 6, chunk.checksum, b"chunk 0 of copy 11")
 
 
 def test_a_bounded_number_of_chunks_is_on_its_way() -> None:
@@ -142,7 +142,7 @@ def test_a_receiver_that_was_restarted_is_sent_everything_again() -> None:
 def test_replies_to_another_copy_and_replies_that_make_no_sense_change_nothing() -> None:
     sender = sender_of(spooled())
     take_chunks(sender, 0)
-    sender.received(reply_to(spooled(copy_id=10), 6), 1)
+    sender.received(reply_to(spooled(snapshot_id=10), 6), 1)
     sender.received(reply_to(spooled(), 7), 1)
     assert sender.state is SenderState.SENDING
     assert take_chunks(sender, 1) == []
@@ -165,7 +165,7 @@ def test_a_silent_receiver_is_given_up() -> None:
     assert sender.next_deadline_us is None
 
 
-def under_way(sender: CopySender, seconds: range) -> None:
+def in_flight(sender: SnapshotSender, seconds: range) -> None:
     """The receiver says all the time that it receives part of a long message."""
     for tenth in range(10 * seconds.start, 10 * seconds.stop):
         sender.is_receiving(tenth * SECOND_US // 10)
@@ -175,7 +175,7 @@ def under_way(sender: CopySender, seconds: range) -> None:
 def test_what_is_on_its_way_over_a_slow_link_is_not_sent_again() -> None:
     sender = sender_of(spooled(chunks=20))
     assert numbers(take_chunks(sender, 0)) == [0, 1, 2, 3]
-    under_way(sender, range(25))
+    in_flight(sender, range(25))
     assert take_chunks(sender, 25 * SECOND_US) == []
     sender.received(reply_to(spooled(), 1), 25 * SECOND_US)
     assert numbers(take_chunks(sender, 25 * SECOND_US)) == [4]
@@ -184,26 +184,26 @@ def test_what_is_on_its_way_over_a_slow_link_is_not_sent_again() -> None:
 def test_a_receiver_that_is_busy_for_ever_may_have_lost_a_chunk() -> None:
     sender = sender_of(spooled(chunks=20))
     take_chunks(sender, 0)
-    under_way(sender, range(31))
+    in_flight(sender, range(31))
     assert numbers(take_chunks(sender, 31 * SECOND_US)) == [0, 1, 2, 3]
 
 
 def test_the_wait_for_the_next_answer_is_measured_by_the_last() -> None:
     sender = sender_of(spooled(chunks=20))
     take_chunks(sender, 0)
-    under_way(sender, range(29))
+    in_flight(sender, range(29))
     sender.received(reply_to(spooled(), 4), 29 * SECOND_US)
     take_chunks(sender, 29 * SECOND_US)
-    under_way(sender, range(29, 29 + 57))
+    in_flight(sender, range(29, 29 + 57))
     assert take_chunks(sender, 86 * SECOND_US) == []
-    under_way(sender, range(86, 88))
+    in_flight(sender, range(86, 88))
     assert numbers(take_chunks(sender, 88 * SECOND_US)) == [4, 5, 6, 7]
 
 
 def test_chunks_that_arrive_twice_over_a_slow_link_are_not_taken_for_lost_ones() -> None:
     sender = sender_of(spooled(chunks=20))
     take_chunks(sender, 0)
-    under_way(sender, range(31))
+    in_flight(sender, range(31))
     assert numbers(take_chunks(sender, 31 * SECOND_US)) == [0, 1, 2, 3]
     sender.received(reply_to(spooled(), 4), 32 * SECOND_US)
     assert numbers(take_chunks(sender, 32 * SECOND_US)) == [4, 5, 6, 7]
@@ -215,7 +215,7 @@ def test_chunks_that_arrive_twice_over_a_slow_link_are_not_taken_for_lost_ones()
 def test_a_receiver_that_says_nothing_more_is_given_up_on_a_slow_link_too() -> None:
     sender = sender_of(spooled())
     take_chunks(sender, 0)
-    under_way(sender, range(5))
+    in_flight(sender, range(5))
     sender.tick(15 * SECOND_US)
     assert sender.state is SenderState.FAILED
 
@@ -224,24 +224,24 @@ def test_a_receiver_that_says_nothing_more_is_given_up_on_a_slow_link_too() -> N
 
 
 def test_chunks_are_staged_in_order_and_answered_and_the_last_has_the_copy_installed() -> None:
-    receiver = CopyReceiver(SHARD, LIMITS)
+    receiver = SnapshotReceiver(SHARD, LIMITS)
     first, second = chunks_of(spooled(chunks=2))
     assert receiver.receive(SOURCE, first, 50, 0) == Received(
-        CopyReply(SHARD, 5, 3, 1, 11, 1), (StageChunk(SHARD, 0, data_of(11, 0), 1),)
+        SnapshotChunkReply(SHARD, 5, 3, 1, 11, 1), (StageChunk(SHARD, 0, data_of(11, 0), 1),)
     )
     assert receiver.index_on_its_way == 100
     assert not receiver.installing
     received = receiver.receive(SOURCE, second, 50, 0)
-    assert received.commands == (StageChunk(SHARD, 1, data_of(11, 1), 1), InstallCopy(SHARD, 1, 100, 4))
+    assert received.commands == (StageChunk(SHARD, 1, data_of(11, 1), 1), InstallSnapshot(SHARD, 1, 100, 4))
     assert received.reply is None, "nothing is promised before it is persisted"
     assert receiver.installing
-    assert receiver.installed(1) == CopyReply(SHARD, 5, 3, 1, 11, 2)
+    assert receiver.installed(1) == SnapshotChunkReply(SHARD, 5, 3, 1, 11, 2)
     assert not receiver.installing
     assert receiver.index_on_its_way is None
 
 
 def test_a_chunk_out_of_order_is_answered_with_the_one_that_is_needed() -> None:
-    receiver = CopyReceiver(SHARD, LIMITS)
+    receiver = SnapshotReceiver(SHARD, LIMITS)
     chunks = chunks_of(spooled())
     receiver.receive(SOURCE, chunks[0], 50, 0)
     for number, needed, staged in ((2, 1, []), (1, 2, [1]), (0, 2, []), (1, 2, []), (5, 2, []), (2, 3, [2])):
@@ -252,7 +252,7 @@ def test_a_chunk_out_of_order_is_answered_with_the_one_that_is_needed() -> None:
 
 def test_a_slow_disk_slows_the_sender_down() -> None:
     """Every third chunk has to be on disk before it or any later one is answered."""
-    receiver = CopyReceiver(SHARD, Limits(copy_chunks_unstaged_max=3))
+    receiver = SnapshotReceiver(SHARD, Limits(snapshot_chunks_unstaged_max=3))
     chunks = chunks_of(spooled(chunks=9))
     received = [receiver.receive(SOURCE, chunk, 50, 0) for chunk in chunks[:6]]
     assert list(map(next_number, received)) == [1, 2, None, None, None, None]
@@ -269,7 +269,7 @@ def test_a_slow_disk_slows_the_sender_down() -> None:
 
 
 def test_a_damaged_chunk_is_asked_for_again_and_twice_damaged_the_copy_is_refused() -> None:
-    receiver = CopyReceiver(SHARD, LIMITS)
+    receiver = SnapshotReceiver(SHARD, LIMITS)
     chunks = chunks_of(spooled())
     receiver.receive(SOURCE, chunks[0], 50, 0)
     received = receiver.receive(SOURCE, damaged(chunks[1]), 50, 0)
@@ -284,7 +284,7 @@ def test_a_damaged_chunk_is_asked_for_again_and_twice_damaged_the_copy_is_refuse
 
 
 def test_a_copy_that_is_not_newer_than_the_own_state_is_refused() -> None:
-    receiver = CopyReceiver(SHARD, LIMITS)
+    receiver = SnapshotReceiver(SHARD, LIMITS)
     received = receiver.receive(SOURCE, chunks_of(spooled(index=100))[0], 100, 0)
     assert received.reply is not None
     assert received.reply.refused
@@ -292,7 +292,7 @@ def test_a_copy_that_is_not_newer_than_the_own_state_is_refused() -> None:
 
 
 def test_a_copy_in_the_making_is_refused_once_the_own_state_passed_it() -> None:
-    receiver = CopyReceiver(SHARD, LIMITS)
+    receiver = SnapshotReceiver(SHARD, LIMITS)
     chunks = chunks_of(spooled(index=100, chunks=2))
     receiver.receive(SOURCE, chunks[0], 50, 0)
     received = receiver.receive(SOURCE, chunks[1], 100, 0)
@@ -303,7 +303,7 @@ def test_a_copy_in_the_making_is_refused_once_the_own_state_passed_it() -> None:
 
 @pytest.mark.parametrize(("number", "chunks"), [(6, 6), (-1, 6), (0, 0)])
 def test_a_chunk_with_an_impossible_number_is_refused(number: int, chunks: int) -> None:
-    receiver = CopyReceiver(SHARD, LIMITS)
+    receiver = SnapshotReceiver(SHARD, LIMITS)
     chunk = attrs.evolve(chunks_of(spooled())[0], number=number, chunks=chunks)
     received = receiver.receive(SOURCE, chunk, 50, 0)
     assert received.reply is not None
@@ -311,13 +311,13 @@ def test_a_chunk_with_an_impossible_number_is_refused(number: int, chunks: int) 
 
 
 def test_a_receiver_that_knows_nothing_of_a_copy_asks_for_its_beginning() -> None:
-    receiver = CopyReceiver(SHARD, LIMITS)
+    receiver = SnapshotReceiver(SHARD, LIMITS)
     received = receiver.receive(SOURCE, chunks_of(spooled())[3], 50, 0)
     assert (next_number(received), received.commands) == (0, ())
 
 
 def test_chunks_of_two_copies_never_mix() -> None:
-    receiver = CopyReceiver(SHARD, LIMITS)
+    receiver = SnapshotReceiver(SHARD, LIMITS)
     old, later = chunks_of(spooled(11)), chunks_of(spooled(12, index=100))
     receiver.receive(SOURCE, old[0], 50, 0)
     assert next_number(receiver.receive(SOURCE, later[1], 50, 0)) == 0, "a later copy begins at its beginning"
@@ -328,7 +328,7 @@ def test_chunks_of_two_copies_never_mix() -> None:
 
 
 def test_a_copy_of_another_source_takes_over_when_it_is_newer_or_the_first_fell_silent() -> None:
-    receiver = CopyReceiver(SHARD, LIMITS)
+    receiver = SnapshotReceiver(SHARD, LIMITS)
     ours = chunks_of(spooled(11, index=100))
     receiver.receive(SOURCE, ours[0], 50, 0)
     same_age = chunks_of(spooled(5, index=100))
@@ -340,10 +340,10 @@ def test_a_copy_of_another_source_takes_over_when_it_is_newer_or_the_first_fell_
 
 
 def test_while_a_copy_is_installed_its_sender_hears_that_the_receiver_lives() -> None:
-    receiver = CopyReceiver(SHARD, LIMITS)
+    receiver = SnapshotReceiver(SHARD, LIMITS)
     (only,) = chunks_of(spooled(chunks=1))
     receiver.receive(SOURCE, only, 50, 0)
-    assert receiver.receive(SOURCE, only, 50, 1) == Received(CopyReply(SHARD, 5, 3, 1, 11, 0))
+    assert receiver.receive(SOURCE, only, 50, 1) == Received(SnapshotChunkReply(SHARD, 5, 3, 1, 11, 0))
     assert receiver.receive(SOURCE, chunks_of(spooled(12, index=200))[0], 50, 1) == Received()
     receiver.abandon()
     assert receiver.installing, "the store is at it; it cannot be called back"
@@ -352,7 +352,7 @@ def test_while_a_copy_is_installed_its_sender_hears_that_the_receiver_lives() ->
 
 
 def test_an_installation_that_was_not_asked_for_is_no_news() -> None:
-    receiver = CopyReceiver(SHARD, LIMITS)
+    receiver = SnapshotReceiver(SHARD, LIMITS)
     assert receiver.installed(1) is None
     (only,) = chunks_of(spooled(chunks=1))
     receiver.receive(SOURCE, only, 50, 0)
@@ -368,31 +368,31 @@ class Transfer:
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        self.copy_id = 11
+        self.snapshot_id = 11
         self.now_us = 0
         self.wild = True
         self.own_index = 50
         self.store: dict[int, bytes] = {}
         self.installed: list[bytes] = []
-        self.installing: InstallCopy | None = None
+        self.installing: InstallSnapshot | None = None
         self.awaited: StageChunk | None = None
-        self.network: list[CopyChunk | CopyReply] = []
-        self.receiver = CopyReceiver(SHARD, LIMITS)
+        self.network: list[SnapshotChunk | SnapshotChunkReply] = []
+        self.receiver = SnapshotReceiver(SHARD, LIMITS)
         self.restart_sender()
 
     def restart_sender(self) -> None:
-        self.copy_id += 1
-        self.sender = sender_of(spooled(self.copy_id, 100 + self.copy_id % 2, chunks=9))
+        self.snapshot_id += 1
+        self.sender = sender_of(spooled(self.snapshot_id, 100 + self.snapshot_id % 2, chunks=9))
 
     def restart_receiver(self) -> None:
         if self.installing is None:
-            self.receiver = CopyReceiver(SHARD, LIMITS)
+            self.receiver = SnapshotReceiver(SHARD, LIMITS)
 
-    def send(self, message: CopyChunk | CopyReply) -> None:
+    def send(self, message: SnapshotChunk | SnapshotChunkReply) -> None:
         if not self.wild:
             self.network.append(message)
             return
-        if isinstance(message, CopyChunk) and self.random.random() < 0.05:
+        if isinstance(message, SnapshotChunk) and self.random.random() < 0.05:
             message = damaged(message)
         for _ in range(self.random.choice((0, 1, 1, 1, 1, 2))):
             self.network.insert(self.random.randint(max(0, len(self.network) - 3), len(self.network)), message)
@@ -419,8 +419,8 @@ class Transfer:
         if self.installing is not None and self.random.random() < 0.5:
             self.install(self.installing)
 
-    def deliver(self, message: CopyChunk | CopyReply) -> None:
-        if isinstance(message, CopyReply):
+    def deliver(self, message: SnapshotChunk | SnapshotChunkReply) -> None:
+        if isinstance(message, SnapshotChunkReply):
             self.sender.received(message, self.now_us)
             return
         received = self.receiver.receive(SOURCE, message, self.own_index, self.now_us)
@@ -436,7 +436,7 @@ class Transfer:
         if received.reply is not None:
             self.send(received.reply)
 
-    def install(self, command: InstallCopy) -> None:
+    def install(self, command: InstallSnapshot) -> None:
         copies = {data.split()[-1] for data in self.store.values()}
         assert len(copies) == 1, "chunks of two copies mixed"
         assert [data.split()[1] for data in self.store.values()] == [str(n).encode() for n in range(9)]
@@ -463,4 +463,4 @@ def test_under_loss_doubling_reordering_damage_and_restarts_a_copy_arrives_whole
             break
     assert transfer.own_index >= transfer.sender.index, "once the network behaves, the copy arrives"
     if transfer.sender.state is SenderState.FINISHED:
-        assert transfer.installed[-1] == str(transfer.copy_id).encode(), "what counts as finished was installed"
+        assert transfer.installed[-1] == str(transfer.snapshot_id).encode(), "what counts as finished was installed"

@@ -5,7 +5,7 @@ from shardraft.host.splits.leader import DRAIN_US_MAX, FLUSH_US_MAX
 from shardraft.host.splits.local import FILL_WAIT_US_MAX
 from shardraft.host.transactions.messages import Vote
 from shardraft.requests import WriteReply
-from shardraft.requests.placement import TellMapRequest
+from shardraft.requests.placement import PushMapRequest
 from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitRequest
 from shardraft.shards.splits import Split, encode_splits
 from tests.host.transacting import TransactingCluster, put
@@ -103,8 +103,8 @@ def test_an_empty_child_takes_a_snapshot_if_its_parent_stays_behind():
     behind = next(process for process in cluster.processes.values() if 2 not in process.host.leads())
     cluster.lose_shard(2, to=behind.host.host)
     cluster.outcome(cluster.split(FIRST))
-    cluster.submit(TellMapRequest(next(cluster.ids), cluster.shard_map.with_splits((FIRST,))), behind)
+    cluster.submit(PushMapRequest(next(cluster.ids), cluster.shard_map.with_splits((FIRST,))), behind)
     cluster.run(FILL_WAIT_US_MAX / 1e6 - 0.5)
-    assert behind.host.replicas[4].is_unfilled
+    assert behind.host.replicas[4].awaits_split_state
     cluster.run(4)
     assert behind.host.replicas[4].machine.get(UPPER + b"key").value == b"kept"

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from shardraft.host.timing import LOOK_US, Timing
+from shardraft.host.timing import POLL_US, Timing
 from shardraft.types import NEVER_US
 
 pytestmark = pytest.mark.replaces_code
@@ -45,9 +45,9 @@ def test_a_turn_looks_when_the_deadline_that_was_told_has_come() -> None:
 
 def test_a_host_that_takes_turn_after_turn_looks_now_and_then() -> None:
     parts = Parts()
-    for now_us in range(0, 3 * LOOK_US, LOOK_US // 4):
+    for now_us in range(0, 3 * POLL_US, POLL_US // 4):
         parts.timing.turn(now_us)
-    assert parts.looks == [0, LOOK_US, 2 * LOOK_US]
+    assert parts.looks == [0, POLL_US, 2 * POLL_US]
 
 
 def test_whose_time_has_come_is_told_and_takes_part_in_the_turn() -> None:

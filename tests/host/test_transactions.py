@@ -11,7 +11,7 @@ from shardraft.host.events import DiskSpace, PeerFrameReceived
 from shardraft.host.messages import TransactionMessage
 from shardraft.host.transactions.messages import Receipt, Vote
 from shardraft.host.transactions.wait_queue import SNAPSHOT_READS_MAX
-from shardraft.host.turn import Room
+from shardraft.host.turn import DiskUsage
 from shardraft.kv.commands import (
     ADD,
     ANY_REVISION,
@@ -26,7 +26,7 @@ from shardraft.kv.counters import ADD_VALUE
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
 from shardraft.kv.transactions.table import RECORDS_MAX
 from shardraft.raft.ready import Refused
-from shardraft.requests import Consistency, ReadRequest, ScanRequest, SnapshotRequest, WriteRequest
+from shardraft.requests import CompactRequest, Consistency, ReadRequest, ScanRequest, WriteRequest
 from shardraft.requests.error_texts import KEY_HELD
 from shardraft.shards.keyspace import KeyRange
 from shardraft.tls.roles import Principal
@@ -97,7 +97,7 @@ def test_a_restart_at_any_stage_applies_the_transaction_once(cluster, lost, is_f
     cluster.run(0.1)
     assert cluster.machine(1).transactions.is_active or cluster.machine(2).transactions.is_active
     for process in cluster.processes.values() if is_flushed else ():
-        assert cluster.submit(SnapshotRequest(next(cluster.ids), shard=1, timeout_ms=1000), process)()
+        assert cluster.submit(CompactRequest(next(cluster.ids), shard=1, timeout_ms=1000), process)()
     for host in cluster.processes:
         cluster.crash(host).start(cluster.now_us)
     for pair in ((1, 2), (1, 3), (2, 3)):
@@ -247,7 +247,7 @@ def test_low_disk_space_refuses_new_puts_but_lets_a_prepared_transaction_finish(
     cluster = TransactingCluster(voters_max=1)
     cluster.lose(Apply)
     prepared = cluster.transact(put(cluster.a), put(cluster.b))
-    cluster.leader_of(2).host.step(DiskSpace(cluster.now_us, Room(100 << 20)))
+    cluster.leader_of(2).host.step(DiskSpace(cluster.now_us, DiskUsage(100 << 20)))
     cluster.finish()
     assert prepared().result.revisions == (1, 1)
     assert "shard 2 are low on disk space" in str(cluster.transact(put(cluster.a), put(cluster.b))().error)
@@ -307,7 +307,7 @@ def test_invalid_requests_and_messages_are_refused(cluster):
     leader = cluster.leader_of(1)
     leader.host.step(PeerFrameReceived(cluster.now_us, 2, (TransactionMessage(1, 2, 2, 0, b"truncated"),)))
     assert cluster.send(batch)().result.revisions == (1, 1)
-    assert any(isinstance(note, Refused) for note in leader.notes)
+    assert any(isinstance(note, Refused) for note in leader.log_events)
 
 
 def test_below_the_feature_level_transactions_are_refused_with_that_reason():

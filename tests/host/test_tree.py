@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 from shardraft.config import HostConfig, Limits
-from shardraft.errors import CopyRefused, NotLeader
+from shardraft.errors import NotLeader, SnapshotRefused
 from shardraft.host.events import LinkFrameReceived, LinkIsSending
 from shardraft.kv.machine import MachineState
 from shardraft.learner.messages import ChildHello
@@ -94,7 +94,7 @@ def test_a_learner_resumes_from_its_own_disk(cluster: Cluster) -> None:
     cluster.attach(101, 1)
     cluster.run(1)
     assert in_step(cluster, learner)
-    assert not [note for note in learner.notes if "copy" in getattr(note, "what", "")]
+    assert not [note for note in learner.log_events if "copy" in getattr(note, "what", "")]
 
 
 def test_a_learner_that_fell_behind_the_log_is_given_a_copy(cluster: Cluster) -> None:
@@ -108,7 +108,7 @@ def test_a_learner_that_fell_behind_the_log_is_given_a_copy(cluster: Cluster) ->
     assert in_step(cluster, learner)
     write_many(cluster, 401, 5)
     assert in_step(cluster, learner)
-    assert [note for note in learner.notes if getattr(note, "what", "").startswith("installed a copy")]
+    assert [note for note in learner.log_events if getattr(note, "what", "").startswith("installed a copy")]
 
 
 def test_a_follower_that_fell_behind_the_log_is_given_a_copy(cluster: Cluster) -> None:
@@ -170,13 +170,13 @@ def test_a_copy_that_the_store_rejects_changes_nothing_and_another_is_made(clust
     cluster.run(1)
     cluster.cut(learner, next(iter(learner.links)))
     write_many(cluster, 1, 400)
-    install = learner.store.install_copy
+    install = learner.store.install_snapshot
 
     def reject_once(*arguments: int) -> MachineState:
-        learner.store.install_copy = install  # type: ignore[method-assign]
-        raise CopyRefused("chunk 1 of a snapshot is damaged")
+        learner.store.install_snapshot = install  # type: ignore[method-assign]
+        raise SnapshotRefused("chunk 1 of a snapshot is damaged")
 
-    learner.store.install_copy = reject_once  # type: ignore[method-assign]  # A disk that damages one chunk.
+    learner.store.install_snapshot = reject_once  # type: ignore[method-assign]  # A disk that damages one chunk.
     before = learner.host.replicas[SHARD].machine.last_applied
     cluster.attach(101, 1)
     cluster.settle()
@@ -216,4 +216,4 @@ def test_why_a_child_is_sent_away_is_noted(cluster: Cluster) -> None:
     host.step(LinkFrameReceived(cluster.now_us, 77, (ChildHello(1, "one:1", ()),)))
     turn = host.begin_turn(cluster.now_us)
     assert turn.closes == (77,)
-    assert [note.reason for note in turn.notes if isinstance(note, Refused)] == ["host 1 is above host 1: a loop"]
+    assert [note.reason for note in turn.log_events if isinstance(note, Refused)] == ["host 1 is above host 1: a loop"]

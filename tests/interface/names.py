@@ -22,10 +22,10 @@ from shardraft.cli.main import group
 from shardraft.config import HostConfig
 from shardraft.gateway.metrics import TLS_GAUGES
 from shardraft.gateway.routes import ROUTES
-from shardraft.host.turn import HostNote
+from shardraft.host.turn import HostLogEvent
 from shardraft.requests import error_texts
 from shardraft.server.event_names import EVENT_NAMES
-from shardraft.transport.log_events import TransportNote
+from shardraft.transport.log_events import TransportLogEvent
 from tests.dev_cluster import dev_cluster
 from tests.rules import ROOT
 
@@ -109,7 +109,7 @@ def route_names():
 
 
 def log_event_names():
-    for event in typing.get_args(HostNote) + typing.get_args(TransportNote):
+    for event in typing.get_args(HostLogEvent) + typing.get_args(TransportLogEvent):
         yield (name := EVENT_NAMES[event])
         yield from (f"{name} {field.name}" for field in attrs.fields(event))
     for path in (ROOT / "shardraft" / "server").rglob("*.py"):

@@ -22,7 +22,7 @@ from shardraft.kv.commands import (
     Stored,
 )
 from shardraft.kv.expiries import EXPIRY_BUDGET, Ended
-from shardraft.kv.machine import Machine, MachineImage, MachineState
+from shardraft.kv.machine import MachineImage, MachineState, ShardStateMachine
 from shardraft.kv.records import decode_record, encode_record
 from shardraft.kv.renewals import renewed
 from shardraft.kv.scan import Scan
@@ -135,7 +135,7 @@ class MemoryStore:
 class LogEntry(Protocol):
     """A committed entry, which can be applied any number of times to machines that are there."""
 
-    def apply(self, machine: Machine, index: int) -> Any: ...
+    def apply(self, machine: ShardStateMachine, index: int) -> Any: ...
 
 
 @attrs.frozen
@@ -144,7 +144,7 @@ class _BatchEntry:
     checksum: int
     batch: Batch
 
-    def apply(self, machine: Machine, index: int) -> ApplyResult:
+    def apply(self, machine: ShardStateMachine, index: int) -> ApplyResult:
         return machine.apply_batch(index, 1, self.time_us, self.checksum, self.batch)
 
 
@@ -152,7 +152,7 @@ class _BatchEntry:
 class _NoopEntry:
     time_us: int
 
-    def apply(self, machine: Machine, index: int) -> None:
+    def apply(self, machine: ShardStateMachine, index: int) -> None:
         machine.apply_noop(index, 1, self.time_us, 5)
 
 
@@ -161,7 +161,7 @@ class _ExpiryEntry:
     time_us: int
     before_us: int
 
-    def apply(self, machine: Machine, index: int) -> int:
+    def apply(self, machine: ShardStateMachine, index: int) -> int:
         return machine.apply_expiry(index, 1, self.time_us, 6, self.before_us)
 
 
@@ -170,7 +170,7 @@ class _KeyExpiryEntry:
     time_us: int
     budget: bytes
 
-    def apply(self, machine: Machine, index: int) -> Ended:
+    def apply(self, machine: ShardStateMachine, index: int) -> Ended:
         return machine.apply_key_expiry(index, 1, self.time_us, 7, self.budget)
 
 
@@ -181,7 +181,7 @@ class Replica:
         state = MachineState(SHARD, key_range or KeyRange(), epoch=1)
         self.limits = limits
         self.store = MemoryStore(state)
-        self.machine = Machine(state, self.store, limits)
+        self.machine = ShardStateMachine(state, self.store, limits)
         self.log: list[LogEntry] = []
         self.image: MachineImage | None = None
         self.time_us = 0
@@ -231,7 +231,7 @@ class Replica:
     def crash(self) -> None:
         """Lose the memory; start from the store and replay the log."""
         self.image = None
-        self.machine = Machine(self.store.state, self.store, self.limits)
+        self.machine = ShardStateMachine(self.store.state, self.store, self.limits)
         for index in range(self.machine.last_applied + 1, len(self.log) + 1):
             self.log[index - 1].apply(self.machine, index)
 

@@ -10,7 +10,7 @@ import pytest
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, ShardraftError, TooLarge, WrongShard
 from shardraft.kv.commands import DELETE, PUT, Batch
-from shardraft.kv.machine import Machine, MachineState
+from shardraft.kv.machine import MachineState, ShardStateMachine
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import INTEGER_MAX
 from tests.kv.replica import SHARD, MemoryStore, batch_of, delete, put
@@ -18,9 +18,9 @@ from tests.kv.replica import SHARD, MemoryStore, batch_of, delete, put
 LIMITS = Limits(key_bytes_max=8, value_bytes_max=10, batch_operations_max=4, batch_bytes_max=30)
 
 
-def machine(key_range: KeyRange | None = None) -> Machine:
+def machine(key_range: KeyRange | None = None) -> ShardStateMachine:
     state = MachineState(SHARD, key_range or KeyRange(), epoch=5)
-    return Machine(state, MemoryStore(state), LIMITS)
+    return ShardStateMachine(state, MemoryStore(state), LIMITS)
 
 
 def refusal_of(batch: Batch, **check: Any) -> ShardraftError:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.kv.commands import BatchResult, Outcome, Stored
-from shardraft.kv.machine import Machine, MachineState
+from shardraft.kv.machine import MachineState, ShardStateMachine
 from shardraft.shards.keyspace import KeyRange
 from tests.kv.replica import LIMITS, SHARD, MemoryStore, Op, Replica, batch_of, delete, outcomes_of, put
 
@@ -247,7 +247,7 @@ def test_neither_term_nor_leaders_time_goes_back(replica: Replica) -> None:
 def test_the_rolling_hash_names_every_entry_and_their_order() -> None:
     def hash_of(*checksums: int) -> int:
         state = MachineState(SHARD, KeyRange(), 1)
-        machine = Machine(state, MemoryStore(state), LIMITS)
+        machine = ShardStateMachine(state, MemoryStore(state), LIMITS)
         for index, checksum in enumerate(checksums, start=1):
             machine.apply_noop(index, 1, 0, checksum)
         return machine.applied_hash
@@ -267,7 +267,7 @@ def test_a_configuration_that_was_applied_is_part_of_the_state(replica: Replica)
     machine.apply_membership(2, 1, 0, 5, b"second, without 7", 4)
     assert (machine.state().membership, machine.state().last_replica) == (b"second, without 7", 7)
     assert (machine.last_applied, machine.revision) == (2, 0)
-    assert Machine(machine.state(), replica.store, LIMITS).state() == machine.state()
+    assert ShardStateMachine(machine.state(), replica.store, LIMITS).state() == machine.state()
 
 
 def test_a_restarted_machine_goes_on_exactly_where_the_state_was(replica: Replica) -> None:

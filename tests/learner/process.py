@@ -17,29 +17,29 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import ProtocolError
-from shardraft.host.events import CopySpooled
-from shardraft.host.messages import CopyChunk, CopyReply, LinkMessage
-from shardraft.host.snapshots.outbound import OutboundCopies
-from shardraft.host.snapshots.transfer import CopyReceiver, CopyTarget
-from shardraft.host.turn import InstallCopy, SpoolCopy, StageChunk
+from shardraft.host.events import SnapshotSpooled
+from shardraft.host.messages import LinkMessage, SnapshotChunk, SnapshotChunkReply
+from shardraft.host.snapshots.outbound import OutboundSnapshots
+from shardraft.host.snapshots.transfer import SnapshotReceiver, SnapshotTarget
+from shardraft.host.turn import InstallSnapshot, SpoolSnapshot, StageChunk
 from shardraft.learner.feed import Feed
 from shardraft.learner.learner import Learner
 from shardraft.learner.messages import Attach, ChildHello, FeedAck, ParentHello
 from shardraft.raft.entry import Entry
 from shardraft.raft.log import RaftLog
 from shardraft.raft.ready import LogSummary, LogWrite
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.types import HostId, Index, ShardId, Term
 
 SHARDS: tuple[ShardId, ...] = (1, 2)
-SHARD_MAP = ShardMap.bootstrap(b"c" * 16, (HostPlace(1, "one:1"),), shards=len(SHARDS))
+SHARD_MAP = ShardMap.bootstrap(b"c" * 16, (HostAddress(1, "one:1"),), shards=len(SHARDS))
 LIMITS = Limits(
     children_max=4,
     feed_bytes_in_flight_max=400,
     feed_message_bytes_max=200,
     feed_link_bytes_in_flight_max=600,
     feed_turn_bytes_max=500,
-    copy_chunks_in_flight_max=2,
+    snapshot_chunks_in_flight_max=2,
 )
 _CHUNK_ENTRIES = 4
 
@@ -90,9 +90,9 @@ class Replica:
         self.process = process
         self.log = RaftLog(shard, process, summary, cache_bytes_max=300)
         self.applied = list(stored.applied)
-        self.receiver = CopyReceiver(shard, LIMITS)
+        self.receiver = SnapshotReceiver(shard, LIMITS)
         self.staged: list[bytes] = []
-        self.install: InstallCopy | None = None
+        self.install: InstallSnapshot | None = None
 
     @property
     def last_index(self) -> Index:
@@ -161,15 +161,15 @@ class Process:
     def start(self) -> None:
         self.incarnation += 1
         self.writes: deque[LogWrite] = deque()
-        self.spools: list[SpoolCopy] = []
+        self.spools: list[SpoolSnapshot] = []
         self.snapshots: dict[int, list[bytes]] = {}
         self.links: dict[int, Link] = {}
         self.feed = Feed(self.host, LIMITS, heartbeat_ms=50)
         self.learner = Learner(self.host, f"host{self.host}:1", LIMITS, self.shard_map)
-        self.copies = OutboundCopies(
+        self.copies = OutboundSnapshots(
             LIMITS,
             self.incarnation << 32,
-            lambda copy_id, number: self.snapshots[copy_id][number],
+            lambda snapshot_id, number: self.snapshots[snapshot_id][number],
             lambda shard: self.replicas[shard].log.first_index,
         )
         self.replicas: dict[ShardId, Replica] = {}
@@ -208,9 +208,9 @@ class Process:
 
     def dispatch(self, connection: int, message: LinkMessage, from_child: bool) -> None:
         now_us = self.tree.now_us
-        if isinstance(message, CopyChunk):
+        if isinstance(message, SnapshotChunk):
             self.chunk(connection, message)
-        elif isinstance(message, CopyReply):
+        elif isinstance(message, SnapshotChunkReply):
             self.copies.reply_of_child(connection, message, now_us)
         elif not from_child:
             self.learner.received(connection, message, now_us)
@@ -222,9 +222,9 @@ class Process:
             assert isinstance(message, FeedAck)
             self.feed.acknowledged(connection, message)
 
-    def chunk(self, connection: int, chunk: CopyChunk) -> None:
+    def chunk(self, connection: int, chunk: SnapshotChunk) -> None:
         replica = self.replicas[chunk.shard]
-        if not self.learner.copy_source(connection, chunk.shard):
+        if not self.learner.snapshot_source(connection, chunk.shard):
             return
         received = replica.receiver.receive(self.learner.parent, chunk, replica.last_index, self.tree.now_us)
         for command in received.commands:
@@ -257,14 +257,14 @@ class Process:
         ready = self.feed.take_ready()
         for connection, messages in ready.messages:
             self.send(connection, messages)
-        for connection, shard in ready.copies_wanted:
-            self.copies.want(CopyTarget(shard, connection=connection), now_us)
+        for connection, shard in ready.snapshots_wanted:
+            self.copies.want(SnapshotTarget(shard, connection=connection), now_us)
         copies = self.copies.take_ready(now_us)
-        self.spools += [command for command in copies.commands if isinstance(command, SpoolCopy)]
+        self.spools += [command for command in copies.commands if isinstance(command, SpoolSnapshot)]
         for target, chunk in copies.chunks:
             self.send(target.connection, (chunk,))
         for target, index in copies.finished:
-            self.feed.copy_finished(target.connection, target.shard, index)
+            self.feed.snapshot_finished(target.connection, target.shard, index)
         for connection in (*ready.closes, *(target.connection for target in copies.failed)):
             self.hang_up(connection)
 
@@ -335,8 +335,10 @@ class Process:
             struct.pack(f"<{len(part)}I", *part)
             for part in (stored.applied[at : at + _CHUNK_ENTRIES] for at in range(0, index, _CHUNK_ENTRIES))
         ] or [b""]
-        self.snapshots[command.copy_id] = chunks
-        spooled = CopySpooled(self.tree.now_us, command.shard, command.copy_id, index, stored.applied_term, len(chunks))
+        self.snapshots[command.snapshot_id] = chunks
+        spooled = SnapshotSpooled(
+            self.tree.now_us, command.shard, command.snapshot_id, index, stored.applied_term, len(chunks)
+        )
         self.copies.spooled(spooled)
 
     def install_one(self, shard: ShardId) -> None:
@@ -347,18 +349,18 @@ class Process:
             return
         while self.writes:
             self.persist_one()
-        self.store_copy(replica, command)
+        self.store_snapshot(replica, command)
         self.disk[shard].reset_log()
         replica.applied = list(self.disk[shard].applied)
         replica.log.reset(command.index, command.term)
         reply = replica.receiver.installed(command.number)
         assert reply is not None
-        self.learner.copy_installed(shard)
+        self.learner.snapshot_installed(shard)
         self.feed.committed(shard, command.index)
         if self.learner.is_attached:
             self.send(self.link_up, (reply,))
 
-    def store_copy(self, replica: Replica, command: InstallCopy) -> None:
+    def store_snapshot(self, replica: Replica, command: InstallSnapshot) -> None:
         data = b"".join(replica.staged)
         state = list(struct.unpack(f"<{len(data) // 4}I", data))
         assert len(state) == command.index, "the staged chunks are the state at the copy's index"
@@ -371,7 +373,7 @@ class Process:
             self.persist_one()
         for replica in self.replicas.values():
             if replica.install is not None and not self.writes and random.random() < 0.5:
-                self.store_copy(replica, replica.install)
+                self.store_snapshot(replica, replica.install)
         for link in self.links.values():
             link.close()
         if self.is_voter:

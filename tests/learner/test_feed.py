@@ -115,7 +115,7 @@ def test_a_parked_child_that_the_parent_jumps_over_with_a_copy_gets_a_copy_too()
     parent.feed.committed(SHARD, 20)
     parent.turn()
     assert parent.told(9) == [AttachOutcome.PARKED, AttachOutcome.COPYING]
-    assert parent.last.copies_wanted == ((9, SHARD),)
+    assert parent.last.snapshots_wanted == ((9, SHARD),)
 
 
 def test_a_parked_child_exactly_at_the_copy_of_its_parent_goes_on() -> None:
@@ -135,7 +135,9 @@ def test_a_parked_child_exactly_at_the_copy_of_its_parent_goes_on() -> None:
 def test_a_child_whose_last_entry_has_another_term_diverged_and_is_given_nothing() -> None:
     parent = Parent(log=ListLog(entries(1, 5, term=2)))
     assert parent.attach(9, 4, term=1) is AttachOutcome.DIVERGED
-    assert [note.what for note in parent.last.notes if note.shard == SHARD] == ["the child diverged at index 4"]
+    assert [log_event.what for log_event in parent.last.log_events if log_event.shard == SHARD] == [
+        "the child diverged at index 4"
+    ]
     parent.commit(6, term=2)
     assert parent.given(9) == []
 
@@ -156,11 +158,11 @@ def test_a_child_whose_next_entry_is_compacted_gets_a_copy_and_then_what_follows
     parent = Parent(log=ListLog(entries(1, 9)))
     parent.log.compact_to(6)
     assert parent.attach(9, 3) is AttachOutcome.COPYING
-    assert parent.last.copies_wanted == ((9, SHARD),)
+    assert parent.last.snapshots_wanted == ((9, SHARD),)
     parent.commit(10)
-    assert not parent.last.copies_wanted, "a copy is asked for once"
+    assert not parent.last.snapshots_wanted, "a copy is asked for once"
     assert parent.given(9) == []
-    parent.feed.copy_finished(9, SHARD, 8)
+    parent.feed.snapshot_finished(9, SHARD, 8)
     parent.turn()
     assert parent.told(9) == [AttachOutcome.COPYING, AttachOutcome.STREAMING]
     assert parent.given(9) == [9, 10]
@@ -178,16 +180,16 @@ def test_a_host_that_cannot_make_a_copy_says_that_it_lacks_the_shard_to_those_wh
     parent.log.compact_to(6)
     parent.attach(8, 6)
     assert parent.attach(9, 3) is AttachOutcome.COPYING
-    parent.feed.cannot_copy(9, SHARD)
+    parent.feed.snapshot_unavailable(9, SHARD)
     parent.turn()
     assert parent.told(9) == [AttachOutcome.COPYING, AttachOutcome.UNKNOWN_SHARD]
     assert parent.attach(9, 3) is AttachOutcome.UNKNOWN_SHARD
-    assert parent.last.copies_wanted == ()
+    assert parent.last.snapshots_wanted == ()
     parent.commit(10)
     assert (parent.given(8), parent.given(9)) == ([7, 8, 9, 10], [])
-    parent.feed.let_copy(SHARD)
+    parent.feed.snapshot_available(SHARD)
     assert parent.attach(9, 3) is AttachOutcome.COPYING
-    assert parent.last.copies_wanted == ((9, SHARD),)
+    assert parent.last.snapshots_wanted == ((9, SHARD),)
 
 
 def test_a_copy_that_the_log_no_longer_follows_is_followed_by_another() -> None:
@@ -195,10 +197,10 @@ def test_a_copy_that_the_log_no_longer_follows_is_followed_by_another() -> None:
     parent.log.compact_to(6)
     parent.attach(9, 3)
     parent.log.compact_to(8)
-    parent.feed.copy_finished(9, SHARD, 7)
+    parent.feed.snapshot_finished(9, SHARD, 7)
     parent.turn()
     assert parent.told(9) == [AttachOutcome.COPYING, AttachOutcome.COPYING]
-    assert parent.last.copies_wanted == ((9, SHARD),)
+    assert parent.last.snapshots_wanted == ((9, SHARD),)
 
 
 def test_a_child_whose_copy_is_ahead_of_its_parent_is_parked_until_the_parent_gets_there() -> None:
@@ -206,7 +208,7 @@ def test_a_child_whose_copy_is_ahead_of_its_parent_is_parked_until_the_parent_ge
     parent = Parent(log=ListLog(entries(1, 9)))
     parent.log.compact_to(6)
     parent.attach(9, 3)
-    parent.feed.copy_finished(9, SHARD, 12)
+    parent.feed.snapshot_finished(9, SHARD, 12)
     parent.turn()
     assert parent.told(9) == [AttachOutcome.COPYING, AttachOutcome.PARKED]
     parent.commit(14, term=2)
@@ -217,8 +219,8 @@ def test_a_child_whose_copy_is_ahead_of_its_parent_is_parked_until_the_parent_ge
 def test_news_of_a_copy_that_nobody_waits_for_changes_nothing() -> None:
     parent = Parent(log=ListLog(entries(1, 9)))
     parent.attach(9, 9)
-    parent.feed.copy_finished(9, SHARD, 4)
-    parent.feed.copy_finished(77, SHARD, 4)
+    parent.feed.snapshot_finished(9, SHARD, 4)
+    parent.feed.snapshot_finished(77, SHARD, 4)
     parent.commit(10)
     assert parent.given(9) == [10]
 
@@ -231,7 +233,7 @@ def test_a_feed_pins_nothing_so_a_slow_child_falls_from_the_log_to_a_copy() -> N
     parent.log.compact_to(8)
     parent.acknowledge(9, 3)
     assert parent.told(9) == [AttachOutcome.STREAMING, AttachOutcome.COPYING]
-    assert parent.last.copies_wanted == ((9, SHARD),)
+    assert parent.last.snapshots_wanted == ((9, SHARD),)
 
 
 def test_a_parent_that_was_itself_replaced_by_a_copy_gives_its_children_one() -> None:

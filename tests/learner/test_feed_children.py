@@ -12,7 +12,7 @@ from shardraft.learner.messages import (
     Attach,
     AttachOutcome,
     ChildHello,
-    DescendantPlace,
+    DescendantAddress,
     FeedAck,
     FeedHeartbeat,
     ParentHello,
@@ -59,7 +59,7 @@ def test_a_child_above_this_host_is_refused_as_a_loop() -> None:
     with pytest.raises(ProtocolError):
         feed.greet(1, ChildHello(5, "us:1", ()))
     with pytest.raises(ProtocolError):
-        feed.greet(1, ChildHello(6, "six:1", (DescendantPlace(5, "us:1", 3, 6),)))
+        feed.greet(1, ChildHello(6, "six:1", (DescendantAddress(5, "us:1", 3, 6),)))
     assert feed.children() == ()
 
 
@@ -76,22 +76,22 @@ def test_a_detached_child_is_given_nothing_more_and_its_late_news_is_ignored() -
 def test_descendants_are_the_children_and_what_they_told_of_theirs() -> None:
     feed = Feed(1, Limits(), heartbeat_ms=50)
     feed.set_hello(HELLO)
-    grandchild = DescendantPlace(30, "grandchild:1", 2, 20)
+    grandchild = DescendantAddress(30, "grandchild:1", 2, 20)
     feed.greet(1, ChildHello(20, "child:1", ()))
     feed.greet(1, ChildHello(20, "child:1", (grandchild,)))
     feed.greet(2, ChildHello(10, "other:1", ()))
     assert feed.descendants == (
-        DescendantPlace(10, "other:1", 1, 1),
-        DescendantPlace(20, "child:1", 1, 1),
+        DescendantAddress(10, "other:1", 1, 1),
+        DescendantAddress(20, "child:1", 1, 1),
         grandchild,
     )
     feed.detach(1)
-    assert list(feed.descendants) == [DescendantPlace(10, "other:1", 1, 1)]
+    assert list(feed.descendants) == [DescendantAddress(10, "other:1", 1, 1)]
 
 
 def test_descendants_beyond_the_limit_are_not_listed() -> None:
     feed = Feed(1, Limits(descendants_max=3), heartbeat_ms=50)
-    below = tuple(DescendantPlace(host, "far:1", 2, 20) for host in range(30, 40))
+    below = tuple(DescendantAddress(host, "far:1", 2, 20) for host in range(30, 40))
     feed.greet(1, ChildHello(20, "child:1", below))
     assert [place.host for place in feed.descendants] == [20, 30, 31]
 

@@ -130,9 +130,9 @@ def test_a_shard_that_got_a_copy_leaves_its_part_of_the_link_to_the_others() -> 
     two.logs[1].append(entries(7, 9, shard=1))
     two.logs[1].compact_to(8)
     two.feed.committed(1, 9)
-    assert two.turn().copies_wanted == ((9, 1),)
+    assert two.turn().snapshots_wanted == ((9, 1),)
     assert two.given[2] == []
-    two.feed.copy_finished(9, 1, 8)
+    two.feed.snapshot_finished(9, 1, 8)
     two.turn()
     assert two.given == {1: [1, 2, 3, 4, 5, 6, 9], 2: [1, 2, 3, 4, 5]}
     assert [status.acknowledged_index for status in two.feed.children()[0].shards] == [8, 0]

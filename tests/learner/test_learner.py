@@ -12,7 +12,7 @@ from shardraft.learner.messages import (
     AttachOutcome,
     AttachReply,
     ChildHello,
-    DescendantPlace,
+    DescendantAddress,
     FeedAck,
     FeedEntries,
     FeedHeartbeat,
@@ -20,13 +20,13 @@ from shardraft.learner.messages import (
     ParentHello,
 )
 from shardraft.learner.ready import Following, LearnerReady
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.types import FEATURE_LEVEL, Index
 from tests.learner.logs import SHARD, ListLog, ListShard, entries, entry
 
 US, PARENT, GRANDPARENT = 50, 20, 1
 SECOND_US = 1_000_000
-SHARD_MAP = attrs.evolve(ShardMap.bootstrap(b"c" * 16, (HostPlace(1, "one:1"),), shards=1), epoch=3)
+SHARD_MAP = attrs.evolve(ShardMap.bootstrap(b"c" * 16, (HostAddress(1, "one:1"),), shards=1), epoch=3)
 HELLO = ParentHello(PARENT, 1, (GRANDPARENT, PARENT), SHARD_MAP)
 
 
@@ -168,7 +168,7 @@ def test_a_parent_of_another_cluster_is_left() -> None:
 
 
 def test_descendants_are_told_when_they_change_and_only_then(child: Child) -> None:
-    below = (DescendantPlace(60, "below:1", 3, US),)
+    below = (DescendantAddress(60, "below:1", 3, US),)
     child.learner.set_descendants(below)
     child.turn()
     assert child.said == [ChildHello(US, "us:1", below, FEATURE_LEVEL, 1_000)]
@@ -308,7 +308,9 @@ def test_a_diverged_shard_serves_nothing_and_takes_nothing_over_any_link() -> No
     child = Child(ListLog(entries(1, 5)))
     child.attach(AttachOutcome.DIVERGED)
     assert child.learner.has_diverged(SHARD)
-    assert [note.what for note in child.ready.notes if note.shard == SHARD] == ["diverged at index 5"]
+    assert [log_event.what for log_event in child.ready.log_events if log_event.shard == SHARD] == [
+        "diverged at index 5"
+    ]
     child.hear(AttachReply(SHARD, AttachOutcome.STREAMING, 9), feed(6, 7))
     child.learner.disconnected(1, child.now_us)
     child.said.clear()
@@ -322,10 +324,10 @@ def test_a_diverged_shard_serves_nothing_and_takes_nothing_over_any_link() -> No
 def test_after_a_copy_the_learner_takes_what_follows_it() -> None:
     child = Child(ListLog(entries(1, 5)))
     child.attach(AttachOutcome.COPYING)
-    assert child.learner.copy_source(1, SHARD) == PARENT
+    assert child.learner.snapshot_source(1, SHARD) == PARENT
     assert not child.learner.is_following
     child.shard.log.reset(40, 2)
-    child.learner.copy_installed(SHARD)
+    child.learner.snapshot_installed(SHARD)
     child.hear(AttachReply(SHARD, AttachOutcome.STREAMING, 42), feed(41, 42, term=2))
     assert child.shard.last_index == 42
     child.said.clear()
@@ -346,7 +348,7 @@ def test_no_entries_are_asked_for_or_taken_while_a_copy_is_being_installed() -> 
     assert child.shard.last_index == 5
     child.shard.log.reset(40, 2)
     child.shard.installing = False
-    child.learner.copy_installed(SHARD)
+    child.learner.snapshot_installed(SHARD)
     child.turn()
     assert child.said[1:] == [Attach(SHARD, 40, 2, 0, 3)]
 

@@ -21,7 +21,7 @@ async def fill_state(router: Router) -> None:
     keys = list(VALUES)
     for some in (keys, keys[:1000], *([key] for key in keys[:5])):
         await router.put_many({key: VALUES[key] for key in some})
-        await router.admin.snapshot(1, 1)
+        await router.admin.compact(1, 1)
 
 
 def test_a_host_names_the_file_whose_sectors_cannot_be_read(tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ async def write(router: Router, first: int, last: int) -> int:
         except ShardraftError:
             return number - first
     try:
-        await router.admin.snapshot(1, 1)
+        await router.admin.compact(1, 1)
     except ShardraftError:
         pass
     return last - first

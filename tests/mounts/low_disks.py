@@ -82,7 +82,7 @@ def test_a_snapshot_frees_the_files_of_the_log(tmp_path: Path) -> None:
     async def write_and_cut(router: Router) -> None:
         await router.put_many({b"key-%d" % number: os.urandom(10_000) for number in range(3000)})
         for shard in (1, 2):
-            await router.admin.snapshot(shard, 1)
+            await router.admin.compact(shard, 1)
 
     with process_cluster(tmp_path, hosts=1, shards=2) as cluster:
         call(cluster, write_and_cut)
@@ -94,7 +94,7 @@ def test_a_learner_that_needs_more_than_there_is_room_for_ends_no_voter(tmp_path
     async def write(router: Router) -> None:
         for first in range(0, 60, 4):
             await router.put_many({b"key-%d" % (first + number): os.urandom(1 << 20) for number in range(4)})
-        await router.admin.snapshot(1, 1)
+        await router.admin.compact(1, 1)
 
     with small_disk(tmp_path / "small", 160) as disk:
         cluster = ProcessCluster(

@@ -10,9 +10,9 @@ import pytest
 from shardraft.config import PlannerConfig
 from shardraft.placement.planner import TRANSFERS_MAX, Action, describe, plan
 from shardraft.placement.state import ClusterState, HostState, ShardState, state_of
-from shardraft.requests.placement import REJOIN_SURVEY
+from shardraft.requests.placement import REJOIN_REPORT_REQUEST
 from shardraft.shards.marks import MARKS_MAX, Mark, MarkKind, newest
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from tests.host.cluster import Cluster
 
 DEAD = {"answers": False, "silent_ms": 600_001}
@@ -86,7 +86,7 @@ def test_a_rejoining_host_is_not_asked_to_lead_shards_that_it_has_lost() -> None
     emptied.start(hosts.now_us)
     hosts.run(15)
     for process in hosts.processes.values():
-        hosts.ask(process, REJOIN_SURVEY)
+        hosts.ask(process, REJOIN_REPORT_REQUEST)
     hosts.run(0)
     steps = plan(state_of([process.replies[-1] for process in hosts.processes.values()]))
     assert [step for step in steps if step.action is Action.LEAD and step.add == (3,)] == []
@@ -103,7 +103,7 @@ def test_after_an_operators_change_only_repairs_go_on() -> None:
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 4, 8, 32])
 def test_a_new_cluster_of_five_is_even(shards: int) -> None:
-    places = tuple(HostPlace(host, f"h{host}:1") for host in range(1, 6))
+    places = tuple(HostAddress(host, f"h{host}:1") for host in range(1, 6))
     first = ShardMap.bootstrap(bytes(16), places, shards, voters_max=3).shards
     assert plan(cluster(5, " ".join("".join(str(one.host) for one in of.membership.members) for of in first))) == []
 

@@ -12,7 +12,7 @@ import trio
 import shardraft
 import shardraft_router
 from shardraft.local.certificates import certify_local_cluster
-from shardraft.local.layout import Wish, settle
+from shardraft.local.layout import LayoutOptions, settle
 from shardraft.platform.processes import child_environment
 from shardraft.tls.credentials import Credentials
 from shardraft_router.runtime import waiting_trio
@@ -60,7 +60,7 @@ def test_a_daemon_may_close_all_descriptors_after_importing_the_client():
 def test_a_lazy_import_shows_the_real_error(tmp_path, monkeypatch):
     (tmp_path / "broken_module.py").write_text("import time; time.NO_SUCH_CLOCK")
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setitem(shardraft_router._HOME_OF, "Broken", "broken_module")
+    monkeypatch.setitem(shardraft_router._MODULE_OF, "Broken", "broken_module")
     with pytest.raises(ImportError, match="NO_SUCH_CLOCK"):
         from shardraft_router import Broken  # noqa: F401
 
@@ -119,7 +119,7 @@ def test_asyncio_works_beside_an_old_trio(monkeypatch):
 
 
 def test_certificates_are_read_without_the_private_ssl_function(tmp_path, monkeypatch):
-    certify_local_cluster(tmp_path / "tls", settle(tmp_path, Wish(1, 1, (), None, None)))
+    certify_local_cluster(tmp_path / "tls", settle(tmp_path, LayoutOptions(1, 1, (), None, None)))
     folders = [tmp_path / "tls" / name for name in ("admin", "gateway", "host-1")]
     expected = [Credentials(folder).certificate for folder in folders]
     monkeypatch.delattr(ssl._ssl, "_test_decode_cert")

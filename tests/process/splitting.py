@@ -26,7 +26,7 @@ KEYS_PER_WRITER = (SHARDS_MIN + 1) * SPLIT_BYTES // VALUE_BYTES // WRITERS
 CONFIG = f"""
 [planner]
 split_bytes = {SPLIT_BYTES}
-together_ms = 1000
+split_cooldown_ms = 1000
 settle_ms = 500
 look_ms = 200
 rest_ms = 1000

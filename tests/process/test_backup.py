@@ -22,9 +22,9 @@ from shardraft.cli.recover import recover_command
 from shardraft.cli.restore import restore_command
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, StorageError, Unavailable
 from shardraft.placement.state import state_of
-from shardraft.requests import LearnerPlace, PlaceReply
-from shardraft.requests.placement import TellMapRequest
-from shardraft.requests.recovery import FenceRequest, RescueReply
+from shardraft.requests import AddressReply, LearnerAddress
+from shardraft.requests.placement import PushMapRequest
+from shardraft.requests.recovery import FenceRequest, RecoveryReply
 from shardraft.shards.lineage import NUMBERS_GAP, SMALL_GAP
 from shardraft.storage.backup_file import BackupFile, read_backup
 from shardraft.testing import BlockingCluster, cluster
@@ -37,7 +37,7 @@ from tests.eventually import eventually
 pytestmark = pytest.mark.slow
 
 ITEMS = {b"key-%d" % number: b"%d" % number * 50 for number in range(200)}
-SMALL_CHUNKS = {"limits": {"copy_chunk_bytes": 1024}}
+SMALL_CHUNKS = {"limits": {"snapshot_chunk_bytes": 1024}}
 PATIENCE = 60.0
 
 
@@ -94,7 +94,7 @@ def wait_until_equal(hosts: BlockingCluster) -> None:
 
 def without_the_learner(endpoints):
     found = yield from take_inventory(endpoints)
-    told = attrs.evolve(found.nodes[3].map_reply, learners=(LearnerPlace(101, found.nodes[101].endpoint, 1, 3),))
+    told = attrs.evolve(found.nodes[3].map_reply, learners=(LearnerAddress(101, found.nodes[101].endpoint, 1, 3),))
     return attrs.evolve(found, nodes={3: attrs.evolve(found.nodes[3], map_reply=told)})
 
 
@@ -221,7 +221,7 @@ def test_no_connected_host_is_fenced_and_a_shard_of_which_nothing_is_left_may_be
         router.put_many(kept)  # So hosts 4 and 5 are connected.
         for is_trial in (True, False):
             with pytest.raises(Conflict, match="host 4 is still connected to host 5"):
-                run_procedure(router, ask(hosts.endpoint_of(4), FenceRequest(1, (5,), is_trial), RescueReply))
+                run_procedure(router, ask(hosts.endpoint_of(4), FenceRequest(1, (5,), is_trial), RecoveryReply))
 
         done = run("recover", "--lost", "1,2,3", "--allow-empty", "--endpoint", hosts.endpoint, "--timeout", PATIENCE)
         assert [(each["shard"], each["source"]) for each in done["done"]] == [(1, "nothing")]
@@ -304,7 +304,7 @@ def test_backup_restore_and_recover_around_splits(tmp_path: Path) -> None:
         hosts.kill(2)
         hosts.restart(3)
         with open_router([hosts.endpoint_of(3)], timeout_seconds=PATIENCE) as survivor:
-            run_procedure(survivor, ask(hosts.endpoint_of(3), TellMapRequest(0, split_map), PlaceReply))
+            run_procedure(survivor, ask(hosts.endpoint_of(3), PushMapRequest(0, split_map), AddressReply))
         done = run("recover", "--lost", "1,2", "--backup", tmp_path / "before", *there)["done"]
         assert [(each["shard"], each["source"]) for each in done] == [(shard, "the backup") for shard in (3, 2, 1)]
         assert router.admin.split(3).new_shard > SMALL_GAP

@@ -17,7 +17,7 @@ SHORT_LOGS = """
 log_bytes_max = 50000
 log_held_bytes_max = 50000
 flush_age_ms_max = 100
-copy_chunk_bytes = 4096
+snapshot_chunk_bytes = 4096
 """
 
 

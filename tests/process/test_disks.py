@@ -96,7 +96,7 @@ def test_a_full_state_takes_deletes_and_then_puts_again(tmp_path: Path) -> None:
     async def fill_and_empty(router: Router) -> None:
         for first in range(0, 40, 4):
             await router.put_many({key: os.urandom(1 << 20) for key in keys[first : first + 4]})
-        await router.admin.snapshot(1, 1)
+        await router.admin.compact(1, 1)
         with pytest.raises(
             ShardraftError, match="takes deletes only, and no other host has more disk space: its state holds"
         ):

@@ -13,7 +13,7 @@ from tests.dev_cluster import SHARDRAFT
 
 pytestmark = pytest.mark.slow
 
-PATIENT = {"limits": {"silence_ms_max": 30_000, "parent_patience_ms": 30_000, "parent_lacks_ms_max": 30_000}}
+PATIENT = {"limits": {"silence_ms_max": 30_000, "parent_hedge_ms": 30_000, "parent_lacks_ms_max": 30_000}}
 """On a busy machine nobody is left for being slow."""
 LOOKS_MAX = 200
 

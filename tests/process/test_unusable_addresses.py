@@ -10,10 +10,14 @@ import pytest
 from shardraft.cli import main
 from shardraft.server.boot import open_voter_store
 from shardraft.server.options import ServerOptions
-from shardraft.shards.shard_map import HostPlace
+from shardraft.shards.shard_map import HostAddress
 from tests.process.cluster import ProcessCluster
 
-UNUSABLE = (HostPlace(4, "http://127.0.0.1:7404"), HostPlace(5, "[http://127.0.0.1]:7405"), HostPlace(6, "ü..b:7001"))
+UNUSABLE = (
+    HostAddress(4, "http://127.0.0.1:7404"),
+    HostAddress(5, "[http://127.0.0.1]:7405"),
+    HostAddress(6, "ü..b:7001"),
+)
 
 
 def keep_unusable(cluster: ProcessCluster) -> None:
@@ -45,6 +49,6 @@ def test_kept_addresses_that_cannot_be_used_harm_nobody_and_can_be_mended(
         assert UNUSABLE[1].endpoint in run("status")
         for host in UNUSABLE:
             run("member", "remove", "--host", str(host.host))
-        assert cluster.shard_map().hosts == (HostPlace(1, place),)
+        assert cluster.shard_map().hosts == (HostAddress(1, place),)
     finally:
         cluster.abolish()

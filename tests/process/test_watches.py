@@ -181,7 +181,7 @@ async def test_a_prefix_is_picked_out_of_several_flushes_and_the_buffer(router: 
     for wave in range(3):
         for host in (1, 2, 3):
             for shard in (1, 2, 3, 4):
-                await router.admin.snapshot(shard, host)
+                await router.admin.compact(shard, host)
         written = {b"m%d/%d" % (number % 3, number): b"%d" % wave for number in range(wave * 300, wave * 300 + 600)}
         await router.put_many(written)
         expected |= {key: value for key, value in written.items() if key.startswith(b"m1/")}

@@ -21,9 +21,9 @@ from shardraft.raft.entry import Entry, EntryKind, encode_entry
 from shardraft.raft.log import RaftLog
 from shardraft.raft.membership import UNKNOWN, MembershipChange, decode_membership
 from shardraft.raft.messages import ShardMessage
-from shardraft.raft.ready import BecameLeader, HardState, RaftNote, ReadLost, ReadState, Ready, Refused, Role
+from shardraft.raft.ready import BecameLeader, HardState, RaftLogEvent, ReadLost, ReadState, Ready, Refused, Role
 from shardraft.types import NO_REPLICA, HostId, Index, Member, Membership, ReplicaId, Term
-from tests.raft.law import NOBODY, SHARD, Copy, CopyDone, Disk, Law, Lost, Message, is_quorum
+from tests.raft.law import NOBODY, SHARD, Copy, Disk, Law, Lost, Message, SnapshotDone, is_quorum
 
 ONE_SECOND_US = 1_000_000
 
@@ -41,10 +41,10 @@ class Node:
         self.disk = Disk(membership)
         self.disk_paused = False
         self.pending: deque[Ready] = deque()
-        self.notes: list[RaftNote] = []
+        self.log_events: list[RaftLogEvent] = []
         self.read_states: list[ReadState] = []
         self.reads_lost: list[ReadLost] = []
-        self.copies_wanted: list[ReplicaId] = []
+        self.snapshots_wanted: list[ReplicaId] = []
         self.checked_index: Index = 0
         self.raft = self._start()
 
@@ -94,7 +94,7 @@ class Node:
     def restart(self) -> None:
         """Crash, losing every write that is not finished, and start from the disk."""
         self.pending.clear()
-        self.copies_wanted.clear()
+        self.snapshots_wanted.clear()
         self.checked_index = 0
         self.raft = self._start()
 
@@ -107,14 +107,14 @@ class Node:
             self.pending.append(ready)
             for entry in ready.write.entries:
                 self.cluster.law.check_entry(entry, self.raft.log, self.disk.membership)
-        self.notes += ready.notes
+        self.log_events += ready.log_events
         self.read_states += ready.read_states
         self.reads_lost += ready.reads_lost
-        self.copies_wanted += ready.copies_wanted
-        for note in ready.notes:
-            if isinstance(note, BecameLeader):
-                self.cluster.law.check_leader(note, self.replica, self.membership)
-            self.cluster.say(self.replica, note)
+        self.snapshots_wanted += ready.snapshots_wanted
+        for log_event in ready.log_events:
+            if isinstance(log_event, BecameLeader):
+                self.cluster.law.check_leader(log_event, self.replica, self.membership)
+            self.cluster.say(self.replica, log_event)
         for state in ready.read_states:
             self.cluster.say(self.replica, state)
         for lost in ready.reads_lost:
@@ -226,21 +226,21 @@ class Cluster:
         node = self.node(message.to_replica)
         if isinstance(message, Copy):
             self.say(NOBODY, message)
-            self._deliver_copy(node, message)
-        elif isinstance(message, CopyDone):
-            node.raft.copy_finished(message.from_replica, message.index)
+            self._deliver_snapshot(node, message)
+        elif isinstance(message, SnapshotDone):
+            node.raft.snapshot_finished(message.from_replica, message.index)
         else:
             self.say(NOBODY, message)
             node.raft.step(message, node.now_us)
         node.check_commits()
 
-    def _deliver_copy(self, node: Node, copy: Copy) -> None:
-        if not node.raft.accept_copy(copy.from_replica, copy.term, node.now_us):
-            self.send(CopyDone(node.replica, copy.from_replica, None))
+    def _deliver_snapshot(self, node: Node, copy: Copy) -> None:
+        if not node.raft.accept_snapshot(copy.from_replica, copy.term, node.now_us):
+            self.send(SnapshotDone(node.replica, copy.from_replica, None))
             return
         if node.raft.begin_restore(copy.index, copy.index_term):
             node.install(copy)
-        self.send(CopyDone(node.replica, copy.from_replica, copy.index))  # It is held, by this copy or before.
+        self.send(SnapshotDone(node.replica, copy.from_replica, copy.index))  # It is held, by this copy or before.
 
     def deliver_all(self) -> None:
         """Deliver what is on its way at this moment, in order."""
@@ -248,16 +248,16 @@ class Cluster:
         for message in waiting:
             self.deliver(message)
 
-    def send_copies(self, node: Node) -> None:
+    def send_snapshots(self, node: Node) -> None:
         """Answer every wish for a snapshot with one of all that the node has committed."""
         raft = node.raft
-        for replica in node.copies_wanted:
+        for replica in node.snapshots_wanted:
             index = raft.commit_index
             term = raft.log.term_at(index)
             assert term is not None
             membership = node.membership_at(index)
             self.send(Copy(raft.term, node.replica, replica, index, term, raft.last_time_us(), membership))
-        node.copies_wanted.clear()
+        node.snapshots_wanted.clear()
 
     def prepare(self, replica: ReplicaId, terms: tuple[Term, ...], *, current_term: Term = 0) -> None:
         """Start ``replica`` anew from a disk that holds one entry of each of ``terms``, in that order."""
@@ -278,7 +278,7 @@ class Cluster:
                 node.take()
             while node.pending and not node.disk_paused:
                 node.persist()
-            self.send_copies(node)
+            self.send_snapshots(node)
 
     def stabilize(self, turns_max: int = 200) -> None:
         """Turns and deliveries until nothing is left to do; no time passes."""
@@ -378,4 +378,4 @@ class Cluster:
         return [log.term_at(index) or 0 for index in range(log.first_index, log.last_index + 1)]
 
     def refusals(self, replica: ReplicaId) -> list[str]:
-        return [note.reason for note in self.nodes[replica].notes if isinstance(note, Refused)]
+        return [log_event.reason for log_event in self.nodes[replica].log_events if isinstance(log_event, Refused)]

@@ -37,7 +37,7 @@ class Copy:
 
 
 @attrs.frozen(slots=True)
-class CopyDone:
+class SnapshotDone:
     """The answer to a snapshot; ``index`` is None when it was not wanted."""
 
     from_replica: ReplicaId
@@ -45,7 +45,7 @@ class CopyDone:
     index: Index | None
 
 
-Message = ShardMessage | Copy | CopyDone
+Message = ShardMessage | Copy | SnapshotDone
 
 
 @attrs.frozen(slots=True)
@@ -158,10 +158,14 @@ class Law:
                 return at, self.memberships[at, term]
         return 0, base
 
-    def check_leader(self, note: BecameLeader, replica: ReplicaId, membership: Membership) -> None:
-        assert self.leaders.setdefault(note.term, replica) == replica, f"two leaders in term {note.term}"
-        voters = {voter for (term, voter), candidate in self.votes.items() if (term, candidate) == (note.term, replica)}
-        assert is_quorum(membership, voters | {replica}), f"{replica} leads term {note.term} with the votes of {voters}"
+    def check_leader(self, log_event: BecameLeader, replica: ReplicaId, membership: Membership) -> None:
+        assert self.leaders.setdefault(log_event.term, replica) == replica, f"two leaders in term {log_event.term}"
+        voters = {
+            voter for (term, voter), candidate in self.votes.items() if (term, candidate) == (log_event.term, replica)
+        }
+        assert is_quorum(membership, voters | {replica}), (
+            f"{replica} leads term {log_event.term} with the votes of {voters}"
+        )
 
     def check_entry(self, entry: Entry, log: RaftLog, base: Membership) -> None:
         """``entry`` begins to be written by the replica whose ``log`` this is."""

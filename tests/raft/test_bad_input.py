@@ -65,10 +65,10 @@ def check_refused(raft: Raft, message: RaftMessage, now_us: int) -> None:
     before = state_of(raft)
     raft.step(message, now_us)
     ready = raft.take_ready()
-    (note,) = ready.notes
-    assert isinstance(note, Refused)
-    assert note.reason
-    assert ready == Ready(notes=ready.notes)
+    (log_event,) = ready.log_events
+    assert isinstance(log_event, Refused)
+    assert log_event.reason
+    assert ready == Ready(log_events=ready.log_events)
     assert state_of(raft) == before
 
 
@@ -159,7 +159,7 @@ def test_messages_in_any_order_leave_a_log_without_gaps(order: tuple[int, ...]) 
     for message in stream:
         raft.step(message, 0)
     assert (raft.log.last_index, raft.commit_index) == (8, 6)
-    assert not any(isinstance(note, Refused) for note in raft.take_ready().notes)
+    assert not any(isinstance(log_event, Refused) for log_event in raft.take_ready().log_events)
 
 
 def noise(dice: random.Random) -> RaftMessage:
@@ -215,7 +215,7 @@ def test_noise_crashes_nobody_and_what_is_refused_has_no_effect(role: Role, seed
         raft.step(message, now_us)
         ready = raft.take_ready()
         if impossible(message) is not None:
-            assert (state_of(raft), len(ready.notes), ready.write) == (before, 1, None)
+            assert (state_of(raft), len(ready.log_events), ready.write) == (before, 1, None)
         assert term <= raft.term <= TERM_MAX
         assert commit_index <= raft.commit_index <= raft.log.last_index
         assert raft.term > term or voted_for in (0, raft.voted_for)

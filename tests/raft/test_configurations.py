@@ -131,7 +131,7 @@ def test_a_configuration_on_disk_that_cannot_be_read_ends_the_start() -> None:
 def test_a_snapshot_brings_the_configuration_it_was_taken_under() -> None:
     cluster = Cluster()
     node = cluster.nodes[1]
-    assert node.raft.accept_copy(2, 1, 0)
+    assert node.raft.accept_snapshot(2, 1, 0)
     assert node.raft.begin_restore(5, 1)
     node.install(Copy(1, 2, 1, 5, 1, 0, group(1, 2, 7)))
     assert (node.raft.membership, node.raft.membership_index, node.raft.membership_settled) == (group(1, 2, 7), 5, True)

@@ -63,6 +63,6 @@ def test_an_operators_word_counts_for_a_transfer_that_is_under_way_as_well() -> 
 
 def test_a_leader_may_be_told_to_stay() -> None:
     cluster = Cluster(preferred=3)
-    cluster.elect(1).keep_office()
+    cluster.elect(1).keep_leadership()
     cluster.run(12)
     assert cluster.leaders() == [1]

@@ -17,7 +17,7 @@ from shardraft.raft.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
-from shardraft.raft.read_index import Lease
+from shardraft.raft.read_index import LeaderLease
 from shardraft.raft.ready import ReadState, Role
 from tests.raft.cluster import Cluster
 from tests.raft.law import SHARD
@@ -122,7 +122,7 @@ def test_a_late_answer_does_not_shorten_a_lease_and_an_older_round_does_not_prol
 def test_a_lease_is_shortened_by_rho_for_either_clock(rho_ppm: int) -> None:
     """The holder's clock may be the slowest there is, the voter's the fastest: in true time it still ends first."""
     config = RaftConfig(lease_ms=400, rho_ppm=rho_ppm, commit_push_ms=0)
-    lease = Lease(config)
+    lease = LeaderLease(config)
     lease.round_sent(1, 5_000)
     lease.acknowledged(1)
     held_us = max(us for us in range(1, LEASE_US + 1) if lease.holds(5_000 + us - 1))

@@ -32,7 +32,7 @@ def test_an_entry_that_the_leader_knows_to_be_held_here_and_is_not_was_lost(
     raft = cluster.raft(2)
     raft.step(message, cluster.now_us)
     ready = raft.take_ready()
-    assert ready.notes == (StateLost(SHARD, 1, 4, 3),)
+    assert ready.log_events == (StateLost(SHARD, 1, 4, 3),)
     assert not ready.messages
     assert not ready.messages_after_persist
     assert raft.commit_index == 3
@@ -45,8 +45,8 @@ def test_a_term_in_which_it_acknowledged_and_that_it_does_not_know_was_lost(clus
     raft = cluster.raft(2)
     assert (raft.term, raft.log.last_index) == (1, 3)
     raft.step(Heartbeat(SHARD, 1, 1, 2, 3, 9), cluster.now_us)
-    notes = raft.take_ready().notes
-    assert StateLost(SHARD, 1, 3, 3) in notes
+    log_events = raft.take_ready().log_events
+    assert StateLost(SHARD, 1, 3, 3) in log_events
 
 
 def test_whoever_starts_from_all_that_it_acknowledged_is_not_accused(cluster: Cluster) -> None:
@@ -54,7 +54,7 @@ def test_whoever_starts_from_all_that_it_acknowledged_is_not_accused(cluster: Cl
     raft = cluster.raft(2)
     raft.step(Heartbeat(SHARD, 1, 1, 2, 3, 9), cluster.now_us)
     ready = raft.take_ready()
-    assert not any(isinstance(note, StateLost) for note in ready.notes)
+    assert not any(isinstance(log_event, StateLost) for log_event in ready.log_events)
     assert raft.commit_index == 3
 
 
@@ -63,11 +63,11 @@ def test_a_term_that_begins_accuses_nobody_until_something_was_acknowledged_in_i
     raft.step(Heartbeat(SHARD, 2, 3, 2, 0, 1), cluster.now_us)
     raft.step(AppendEntries(SHARD, 2, 3, 2, 3, 1, 3), cluster.now_us)
     raft.step(Heartbeat(SHARD, 2, 3, 2, 3, 2), cluster.now_us)
-    assert not any(isinstance(note, StateLost) for note in raft.take_ready().notes)
+    assert not any(isinstance(log_event, StateLost) for log_event in raft.take_ready().log_events)
     assert raft.term == 2
 
 
 def test_another_leader_in_the_same_term_accuses_nobody(cluster: Cluster) -> None:
     raft = cluster.raft(2)
     raft.step(Heartbeat(SHARD, 1, 3, 2, 4, 9), cluster.now_us)
-    assert not any(isinstance(note, StateLost) for note in raft.take_ready().notes)
+    assert not any(isinstance(log_event, StateLost) for log_event in raft.take_ready().log_events)

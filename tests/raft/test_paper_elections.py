@@ -64,7 +64,7 @@ def test_a_follower_that_hears_nothing_for_an_election_timeout_asks_before_it_ca
     raft.tick(raft.deadline_us)
     ready = raft.take_ready()
     assert ready.messages == (RequestPreVote(SHARD, 1, 1, 2, 0, 0), RequestPreVote(SHARD, 1, 1, 3, 0, 0))
-    assert (ready.write, ready.notes) == (None, (Campaigned(SHARD, 0, True),))
+    assert (ready.write, ready.log_events) == (None, (Campaigned(SHARD, 0, True),))
     assert (raft.role, raft.term) == (Role.PRE_CANDIDATE, 0)
 
 

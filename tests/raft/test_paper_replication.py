@@ -128,7 +128,7 @@ def test_an_existing_entry_that_conflicts_is_deleted_with_all_that_follow_it() -
     ready = node.take()
     assert ready.write is not None
     assert (ready.write.truncate_from, ready.write.entries) == (3, (entry(3, 3),))
-    assert Truncated(SHARD, 3, 3) in ready.notes
+    assert Truncated(SHARD, 3, 3) in ready.log_events
     assert ready.messages_after_persist == (AppendEntriesReply(SHARD, 3, 2, 1, True, 3),)
     node.persist()
     assert [each.term for each in node.disk.entries] == [1, 1, 3]

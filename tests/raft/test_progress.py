@@ -113,20 +113,20 @@ def test_what_is_in_flight_is_counted_and_freed_by_acknowledgements() -> None:
 
 def test_a_commit_is_worth_a_message_only_if_the_follower_has_not_been_told() -> None:
     progress = replicating(10)
-    assert progress.untold_commit(0) == 0
-    assert progress.untold_commit(10) == 10
+    assert progress.unsent_commit(0) == 0
+    assert progress.unsent_commit(10) == 10
     progress.sent(10, 0, 10, now_us=0)
-    assert progress.untold_commit(10) == 0
-    assert progress.untold_commit(12) == 0, "it cannot commit what is not known to be held there"
+    assert progress.unsent_commit(10) == 0
+    assert progress.unsent_commit(12) == 0, "it cannot commit what is not known to be held there"
     progress.sent(14, 100, 10, now_us=0)
     progress.acknowledged(14)
-    assert progress.untold_commit(12) == 12
+    assert progress.unsent_commit(12) == 12
 
 
 def test_a_follower_that_is_probed_is_told_no_commit_alone() -> None:
     progress = replicating(10)
     progress.become_probe()
-    assert progress.untold_commit(10) == 0
+    assert progress.unsent_commit(10) == 0
 
 
 def test_a_full_window_can_still_be_asked_whether_anything_arrived() -> None:
@@ -147,7 +147,7 @@ def test_a_follower_that_has_everything_is_not_asked() -> None:
 
 def test_nothing_is_sent_while_a_snapshot_is_on_its_way() -> None:
     progress = probing(5)
-    progress.become_copy()
+    progress.become_snapshot()
     assert progress.copying
     assert not progress.wants_append(20)
     assert not progress.refused(4, 0)
@@ -155,16 +155,16 @@ def test_nothing_is_sent_while_a_snapshot_is_on_its_way() -> None:
 
 def test_a_finished_snapshot_is_probed_from_its_index() -> None:
     progress = probing(5)
-    progress.become_copy()
-    progress.copy_finished(15, 20, now_us=0)
+    progress.become_snapshot()
+    progress.snapshot_finished(15, 20, now_us=0)
     assert (progress.state, progress.next_index, progress.match_index) == (ProgressState.PROBE, 16, 0)
     assert progress.wants_append(20)
 
 
 def test_a_failed_snapshot_is_wanted_again_only_after_a_sign_of_life() -> None:
     progress = probing(5)
-    progress.become_copy()
-    progress.copy_finished(None, 20, now_us=0)
+    progress.become_snapshot()
+    progress.snapshot_finished(None, 20, now_us=0)
     assert not progress.wants_append(20)
     progress.heartbeat_answered(20, QUIET_US, now_us=QUIET_US)
     assert progress.wants_append(20)
@@ -173,7 +173,7 @@ def test_a_failed_snapshot_is_wanted_again_only_after_a_sign_of_life() -> None:
 
 def test_a_follower_that_was_not_so_far_behind_goes_on_from_the_log() -> None:
     progress = probing(5)
-    progress.become_copy()
+    progress.become_snapshot()
     progress.acknowledged(9)
     progress.resume_from_log(first_index=11)
     assert progress.copying
@@ -194,7 +194,7 @@ def test_a_closed_connection_does_not_move_a_probe_to_the_start_of_the_log() -> 
 def test_a_closed_connection_does_not_end_a_snapshot() -> None:
     """Whoever sends it says whether it failed."""
     progress = probing(5)
-    progress.become_copy()
+    progress.become_snapshot()
     progress.disconnected(now_us=0)
     assert progress.copying
 

@@ -61,10 +61,10 @@ def check_refused(cluster: Cluster, replica: int, message: ShardMessage) -> None
     raft.step(message, cluster.now_us)
     assert state() == before
     ready = raft.take_ready()
-    assert ready == Ready(notes=ready.notes)
-    (note,) = ready.notes
-    assert isinstance(note, Refused)
-    assert note.reason
+    assert ready == Ready(log_events=ready.log_events)
+    (log_event,) = ready.log_events
+    assert isinstance(log_event, Refused)
+    assert log_event.reason
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_a_follower_refuses_to_overwrite_what_is_committed() -> None:
     cluster.now_us += 1_000_000
     raft.step(AppendEntries(SHARD, 2, 3, 2, 1, 1, 0, (entry(2, 2), entry(3, 2))), cluster.now_us)
     ready = raft.take_ready()
-    assert [note.reason for note in ready.notes if isinstance(note, Refused)] == [
+    assert [log_event.reason for log_event in ready.log_events if isinstance(log_event, Refused)] == [
         "replica 3 would overwrite committed entry 2"
     ]
     assert (ready.messages, ready.messages_after_persist) == ((), ())
@@ -137,7 +137,7 @@ def test_a_follower_refuses_a_leader_that_disagrees_about_what_is_committed() ->
     raft.step(AppendEntries(SHARD, 3, 3, 2, 3, 2, 2), 0)
     raft.step(AppendEntries(SHARD, 3, 3, 2, 2, 1, 3, (entry(3, 3),)), 0)
     ready = raft.take_ready()
-    assert [note.reason for note in ready.notes if isinstance(note, Refused)] == [
+    assert [log_event.reason for log_event in ready.log_events if isinstance(log_event, Refused)] == [
         "replica 3 disagrees about committed entry 2"
     ]
     assert cluster.terms(2) == [1, 2, 2]
@@ -152,7 +152,7 @@ def test_a_follower_refuses_a_leader_that_disagrees_about_the_last_compacted_ent
     raft.compact(3)
     raft.step(AppendEntries(SHARD, 3, 3, 2, 1, 1, 3, (entry(2, 1), entry(3, 1), entry(4, 1))), 0)
     ready = raft.take_ready()
-    assert [note.reason for note in ready.notes if isinstance(note, Refused)] == [
+    assert [log_event.reason for log_event in ready.log_events if isinstance(log_event, Refused)] == [
         "replica 3 disagrees about committed entry 3"
     ]
     assert (raft.log.last_index, raft.log.last_term) == (3, 2)

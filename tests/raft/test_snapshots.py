@@ -50,10 +50,10 @@ def test_only_committed_entries_are_compacted() -> None:
 def test_a_follower_whose_next_entry_is_compacted_is_named_once() -> None:
     cluster = cluster_with_a_follower_behind()
     leader = wish(cluster)
-    assert cluster.nodes[1].copies_wanted == [3]
+    assert cluster.nodes[1].snapshots_wanted == [3]
     cluster.propose(1, "x")
     cluster.nodes[1].take()
-    assert cluster.nodes[1].copies_wanted == [3]
+    assert cluster.nodes[1].snapshots_wanted == [3]
     assert leader.role is Role.LEADER
 
 
@@ -70,10 +70,10 @@ def test_after_a_snapshot_replication_goes_on_from_its_index() -> None:
 def test_a_failed_snapshot_is_wanted_again_after_a_sign_of_life() -> None:
     cluster = cluster_with_a_follower_behind()
     leader = wish(cluster)
-    cluster.nodes[1].copies_wanted.clear()
-    leader.copy_finished(3, None)
+    cluster.nodes[1].snapshots_wanted.clear()
+    leader.snapshot_finished(3, None)
     cluster.stabilize()
-    assert cluster.nodes[1].copies_wanted == []
+    assert cluster.nodes[1].snapshots_wanted == []
     cluster.heartbeat(1)
     assert cluster.raft(3).commit_index == 5
 
@@ -93,14 +93,14 @@ def test_a_follower_that_needs_no_snapshot_and_refuses_it_is_found_out() -> None
     leader.peer_disconnected(3, cluster.now_us)
     leader.peer_connected(3, cluster.now_us)
     node.take()
-    assert node.copies_wanted == [], "a closed connection alone is no reason for a snapshot"
+    assert node.snapshots_wanted == [], "a closed connection alone is no reason for a snapshot"
     assert leader.leading is not None
     leader.leading.progress[3].become_probe()
     leader.peer_connected(3, cluster.now_us)
     node.take()
-    assert node.copies_wanted == [3]
-    node.copies_wanted.clear()
-    leader.copy_finished(3, None)
+    assert node.snapshots_wanted == [3]
+    node.snapshots_wanted.clear()
+    leader.snapshot_finished(3, None)
     cluster.heartbeat(2)
     assert leader.leading.progress[3].match_index == leader.log.last_index == 6
 
@@ -109,8 +109,8 @@ def test_the_end_of_a_snapshot_that_nobody_waits_for_changes_nothing() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     for replica in (2, 9):
-        leader.copy_finished(replica, 7)
-    cluster.raft(2).copy_finished(3, 7)
+        leader.snapshot_finished(replica, 7)
+    cluster.raft(2).snapshot_finished(3, 7)
     assert not leader.has_ready
     assert leader.leading is not None
     assert leader.leading.progress[2].next_index == 2
@@ -121,10 +121,10 @@ def test_a_snapshot_counts_as_hearing_from_the_leader() -> None:
     cluster = Cluster()
     raft = cluster.raft(3)
     cluster.campaign(3)
-    assert raft.accept_copy(1, 4, cluster.now_us)
+    assert raft.accept_snapshot(1, 4, cluster.now_us)
     assert (raft.role, raft.term, raft.leader) == (Role.FOLLOWER, 4, 1)
     deadline_us = raft.deadline_us
-    assert raft.accept_copy(1, 4, cluster.now_us + 1000)
+    assert raft.accept_snapshot(1, 4, cluster.now_us + 1000)
     assert raft.deadline_us == deadline_us + 1000
 
 
@@ -132,7 +132,7 @@ def test_a_snapshot_of_an_earlier_term_is_stale() -> None:
     cluster = Cluster()
     cluster.prepare(3, (), current_term=4)
     raft = cluster.raft(3)
-    assert not raft.accept_copy(1, 3, 0)
+    assert not raft.accept_snapshot(1, 3, 0)
     assert (raft.leader, raft.has_ready) == (0, False)
 
 
@@ -140,20 +140,20 @@ def test_a_snapshot_of_an_earlier_term_is_stale() -> None:
 def test_an_impossible_snapshot_is_refused(sender: int, term: int) -> None:
     cluster = Cluster()
     raft = cluster.raft(3)
-    assert not raft.accept_copy(sender, term, 0)
-    (note,) = raft.take_ready().notes
-    assert isinstance(note, Refused)
+    assert not raft.accept_snapshot(sender, term, 0)
+    (log_event,) = raft.take_ready().log_events
+    assert isinstance(log_event, Refused)
     assert (raft.term, raft.leader) == (0, 0)
 
 
 def test_two_leaders_snapshots_in_one_term_are_refused() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
-    assert not leader.accept_copy(2, 1, cluster.now_us)
-    assert not cluster.raft(3).accept_copy(2, 1, cluster.now_us)
+    assert not leader.accept_snapshot(2, 1, cluster.now_us)
+    assert not cluster.raft(3).accept_snapshot(2, 1, cluster.now_us)
     for raft in (leader, cluster.raft(3)):
-        (note,) = raft.take_ready().notes
-        assert isinstance(note, Refused)
+        (log_event,) = raft.take_ready().log_events
+        assert isinstance(log_event, Refused)
 
 
 def test_a_snapshot_of_what_is_held_already_is_not_installed() -> None:
@@ -204,7 +204,7 @@ def test_restoring_resets_the_log_and_tells_the_leader() -> None:
     wish(cluster)
     node = cluster.nodes[3]
     generation = node.raft.log.generation
-    assert node.raft.accept_copy(1, 1, cluster.now_us)
+    assert node.raft.accept_snapshot(1, 1, cluster.now_us)
     assert node.raft.begin_restore(5, 1)
     node.install(Copy(1, 1, 3, 5, 1, 0, cluster.membership))
     log = node.raft.log
@@ -219,7 +219,7 @@ def test_restoring_over_a_conflicting_tail_drops_it() -> None:
     cluster = Cluster()
     cluster.prepare(3, (1, 2, 2, 2), current_term=3)
     node = cluster.nodes[3]
-    assert node.raft.accept_copy(1, 3, 0)
+    assert node.raft.accept_snapshot(1, 3, 0)
     assert node.raft.begin_restore(3, 3)
     node.install(Copy(3, 1, 3, 3, 3, 0, cluster.membership))
     assert (node.raft.log.first_index, node.raft.log.last_index, node.raft.log.last_term) == (4, 3, 3)
@@ -238,7 +238,7 @@ def test_installing_against_the_advice_is_a_bug() -> None:
 def test_the_logs_time_goes_on_from_the_snapshots() -> None:
     cluster = Cluster()
     node = cluster.nodes[1]
-    assert node.raft.accept_copy(2, 1, 0)
+    assert node.raft.accept_snapshot(2, 1, 0)
     assert node.raft.begin_restore(5, 1)
     node.install(Copy(1, 2, 1, 5, 1, 123_456_789, cluster.membership))
     assert node.raft.last_time_us() == 123_456_789

@@ -17,7 +17,12 @@ def test_a_random_world_breaks_no_law_and_recovers(seed: int) -> None:
     world.recover()
     refused = [reason for replica in world.cluster.nodes for reason in world.cluster.refusals(replica)]
     assert refused == [], "correct replicas never send what must be refused"
-    lost = [note for node in world.cluster.nodes.values() for note in node.notes if isinstance(note, StateLost)]
+    lost = [
+        log_event
+        for node in world.cluster.nodes.values()
+        for log_event in node.log_events
+        if isinstance(log_event, StateLost)
+    ]
     assert lost == [], "disks that keep what they said they keep are never accused"
 
 

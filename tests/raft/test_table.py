@@ -112,9 +112,9 @@ def test_a_forbidden_message_is_refused_and_changes_nothing(role: Role, kind: ty
     cluster.raft(1).step(example(kind, 2), cluster.now_us)
     assert state_of(cluster) == before
     ready = cluster.raft(1).take_ready()
-    (note,) = ready.notes
-    assert isinstance(note, Refused)
-    assert ready == Ready(notes=ready.notes)
+    (log_event,) = ready.log_events
+    assert isinstance(log_event, Refused)
+    assert ready == Ready(log_events=ready.log_events)
 
 
 @pytest.mark.parametrize(("role", "kind"), sorted(LATE, key=str))

@@ -104,8 +104,10 @@ def test_a_dead_target_is_given_up_after_an_election_timeout() -> None:
     cluster.run(0.1)
     assert (leader.transferee, leader.role) == (0, Role.LEADER)
     cluster.propose(1, "y")
-    notes = [note for note in cluster.nodes[1].notes if isinstance(note, TransferBegan | TransferGivenUp)]
-    assert notes == [TransferBegan(SHARD, 1, 3), TransferGivenUp(SHARD, 1, 3)]
+    log_events = [
+        log_event for log_event in cluster.nodes[1].log_events if isinstance(log_event, TransferBegan | TransferGivenUp)
+    ]
+    assert log_events == [TransferBegan(SHARD, 1, 3), TransferGivenUp(SHARD, 1, 3)]
 
 
 def test_a_target_that_dies_after_the_order_is_given_up_too() -> None:

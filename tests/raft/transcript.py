@@ -41,7 +41,7 @@ from shardraft.raft.ready import (
 )
 from shardraft.types import Membership
 from tests.raft.cluster import Cluster
-from tests.raft.law import SHARD, Copy, CopyDone, Lost, Message
+from tests.raft.law import SHARD, Copy, Lost, Message, SnapshotDone
 
 
 def _votes(granted: bool) -> str:
@@ -122,7 +122,7 @@ def show(replica: int, what: object) -> str:
             return f"{replica} may answer read {context} at {index}"
         case ReadLost(context=context):
             return f"{replica} lost read {context}"
-        case CopyDone(index=index):
+        case SnapshotDone(index=index):
             return f"{what.from_replica}>{what.to_replica} CopyDone {'held' if index else 'not wanted'}"
     assert attrs.has(type(what))
     sender, receiver = getattr(what, "from_replica"), getattr(what, "to_replica")  # noqa: B009  (any message)

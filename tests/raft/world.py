@@ -13,7 +13,7 @@ from shardraft.config import RaftConfig
 from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded
 from shardraft.raft.entry import Entry
 from tests.raft.cluster import Cluster, Node
-from tests.raft.law import Copy, CopyDone
+from tests.raft.law import Copy, SnapshotDone
 
 STEPS = 3_000
 MEMBERS_MAX = 6
@@ -76,21 +76,21 @@ class World:
         if message.to_replica in self.cluster.destroyed:
             return
         if isinstance(message, Copy):
-            self.receive_copy(message)
+            self.receive_snapshot(message)
         else:
             self.cluster.deliver(message)
 
-    def receive_copy(self, copy: Copy) -> None:
+    def receive_snapshot(self, copy: Copy) -> None:
         """The install takes a while; meanwhile messages go on arriving."""
         node = self.cluster.node(copy.to_replica)
         if copy.to_replica in self.installing or (copy.from_replica, copy.to_replica) in self.cluster.cuts:
             return
-        if not node.raft.accept_copy(copy.from_replica, copy.term, node.now_us):
+        if not node.raft.accept_snapshot(copy.from_replica, copy.term, node.now_us):
             return
         if node.raft.begin_restore(copy.index, copy.index_term):
             self.installing[copy.to_replica] = copy
         else:
-            self.cluster.send(CopyDone(copy.to_replica, copy.from_replica, copy.index))
+            self.cluster.send(SnapshotDone(copy.to_replica, copy.from_replica, copy.index))
 
     def finish_install(self) -> None:
         for replica in sorted(self.installing):
@@ -99,12 +99,12 @@ class World:
             node.take()
             node.install(copy)
 
-    def copy_times_out(self) -> None:
+    def snapshot_times_out(self) -> None:
         """A leader gives up on its snapshots under way, rightly or not."""
         for node in self.cluster.nodes.values():
             if node.raft.leading is not None:
                 for progress in node.raft.leading.followers:
-                    node.raft.copy_finished(progress.replica, None)
+                    node.raft.snapshot_finished(progress.replica, None)
 
     def one_of(self, nodes: list[Node]) -> Node:
         """Any of these, where something would happen, or anybody."""
@@ -113,7 +113,7 @@ class World:
     def take(self) -> None:
         node = self.one_of([node for node in self.cluster.nodes.values() if node.raft.has_ready])
         node.take()
-        self.cluster.send_copies(node)
+        self.cluster.send_snapshots(node)
 
     def persist(self) -> None:
         node = self.one_of([node for node in self.cluster.nodes.values() if node.pending])
@@ -223,7 +223,7 @@ class World:
             (self.disconnect, 0.5),
             (self.connect, 0.5),
             (self.compact, 1),
-            (self.copy_times_out, 0.3),
+            (self.snapshot_times_out, 0.3),
         ]
         for action in self.random.choices([a for a, _ in actions], [w for _, w in actions], k=STEPS):
             action()
@@ -245,7 +245,7 @@ class World:
         self.finish_install()
         cluster.heal()
         cluster.run(4)
-        self.copy_times_out()
+        self.snapshot_times_out()
         cluster.run(4)
         self.check_reads()
         entry = self.propose_at_last()

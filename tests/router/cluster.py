@@ -36,7 +36,7 @@ from shardraft.requests import (
     ClientRequest,
     Consistency,
     ErrorReply,
-    LearnerPlace,
+    LearnerAddress,
     MapReply,
     MapRequest,
     ReadReply,
@@ -50,7 +50,7 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft.shards.keyspace import KeyRange, Partitioning
-from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
+from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.sim.codec import PlainCodec
 from shardraft.sim.store import look_up
 from shardraft.types import HostId, ShardId
@@ -107,21 +107,21 @@ class FakeCluster:
         limits: Limits | None = None,
         codec: BatchCodec | None = None,
         places: dict[HostId, str] | None = None,
-        learner_places: dict[HostId, str] | None = None,
+        learner_addresses: dict[HostId, str] | None = None,
     ) -> None:
         self.codec = codec or PlainCodec()
         self.limits = limits or Limits()
         places = places or {host: at(host) for host in range(1, hosts + 1)}
         self.shard_map = ShardMap.bootstrap(
-            CLUSTER_ID, tuple(HostPlace(host, places[host]) for host in sorted(places)), shards, partitioning, slots
+            CLUSTER_ID, tuple(HostAddress(host, places[host]) for host in sorted(places)), shards, partitioning, slots
         )
         self.leaders = {shard.shard: shard.membership.members[0].host for shard in self.shard_map.shards}
         self.machines = {shard.shard: self._machine(shard, {}) for shard in self.shard_map.shards}
         self.learners = tuple(
-            LearnerPlace(host, (learner_places or {}).get(host, learner_at(host)), tier, 1 if tier == 1 else 0)
+            LearnerAddress(host, (learner_addresses or {}).get(host, learner_at(host)), tier, 1 if tier == 1 else 0)
             for host, tier in sorted((learners or {}).items())
         )
-        self.reporters: dict[str, tuple[LearnerPlace, ...]] = {}
+        self.reporters: dict[str, tuple[LearnerAddress, ...]] = {}
         """Which learners a host tells of, where that is not all of them."""
         self.told: list[tuple[HostId, HostId, str]] = []
         self.holds: list[tuple[HostId, int]] = []

@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING
 
 from shardraft.errors import Conflict, NotLeader
 from shardraft.requests import (
+    AddressReply,
+    AddressRequest,
     ChangeMembersReply,
     ChangeMembersRequest,
     ClientReply,
+    CompactReply,
+    CompactRequest,
     HoldLevelReply,
     HoldLevelRequest,
-    PlaceReply,
-    PlaceRequest,
-    SnapshotReply,
-    SnapshotRequest,
     TransferReply,
     TransferRequest,
 )
@@ -23,25 +23,25 @@ from shardraft.types import HostId, Membership
 if TYPE_CHECKING:
     from tests.router.cluster import FakeCluster
 
-OPERATORS_REQUESTS = (TransferRequest, SnapshotRequest, ChangeMembersRequest, PlaceRequest, HoldLevelRequest)
+OPERATORS_REQUESTS = (TransferRequest, CompactRequest, ChangeMembersRequest, AddressRequest, HoldLevelRequest)
 
 
 def answer_operator(
     cluster: FakeCluster,
     host: HostId,
-    request: TransferRequest | SnapshotRequest | ChangeMembersRequest | PlaceRequest | HoldLevelRequest,
+    request: TransferRequest | CompactRequest | ChangeMembersRequest | AddressRequest | HoldLevelRequest,
 ) -> ClientReply:
     if isinstance(request, HoldLevelRequest):
         if request.level < cluster.raised:
             raise Conflict(f"host {host} is raised to feature level {cluster.raised} already")
         cluster.holds.append((host, request.level))
         return HoldLevelReply(request.request_id)
-    if isinstance(request, PlaceRequest):
+    if isinstance(request, AddressRequest):
         cluster.told.append((host, request.host, request.endpoint))
-        return PlaceReply(request.request_id)
-    if isinstance(request, SnapshotRequest):
+        return AddressReply(request.request_id)
+    if isinstance(request, CompactRequest):
         applied = cluster.machines[request.shard].last_applied
-        return SnapshotReply(request.request_id, applied, applied + 1, 100, 0, 7)
+        return CompactReply(request.request_id, applied, applied + 1, 100, 0, 7)
     leader = cluster.leaders[request.shard]
     if leader != host:
         raise NotLeader(leader=leader, shard=request.shard)

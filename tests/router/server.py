@@ -136,7 +136,7 @@ async def serving(
         learners=learners,
         codec=CapnpBatchCodec(),
         places={number: place for (kind, number), place in places.items() if kind == "host"},
-        learner_places={number: place for (kind, number), place in places.items() if kind == "learner"},
+        learner_addresses={number: place for (kind, number), place in places.items() if kind == "learner"},
     )
     server = FakeServer(cluster)
     async with AsyncExitStack() as stack:

@@ -8,12 +8,12 @@ import pytest
 
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, Overloaded, Unimplemented
 from shardraft.requests import (
+    AddressRequest,
     ChangeMembersRequest,
     ClientRequest,
+    CompactRequest,
     ErrorReply,
     HoldLevelRequest,
-    PlaceRequest,
-    SnapshotRequest,
     TransferRequest,
 )
 from shardraft.types import LEVEL_NOT_HELD
@@ -102,30 +102,30 @@ async def test_a_silent_leader_leaves_the_outcome_unknown(server: FakeServer, ro
 
 
 async def test_a_snapshot_is_asked_of_the_host_that_is_named(server: FakeServer, router: Router) -> None:
-    reply = await router.admin.snapshot(SHARD, 2)
+    reply = await router.admin.compact(SHARD, 2)
     assert (reply.log_bytes_before, reply.log_bytes) == (100, 0)
-    assert asked(server, SnapshotRequest) == [2]
+    assert asked(server, CompactRequest) == [2]
 
 
 async def test_a_host_that_is_not_done_within_its_time_is_asked_again(server: FakeServer, router: Router) -> None:
     unfinished = iter([True, True])
 
     def not_yet(endpoint: str, request: ClientRequest) -> bytes | None:
-        if isinstance(request, SnapshotRequest) and next(unfinished, False):
+        if isinstance(request, CompactRequest) and next(unfinished, False):
             return encode_reply(ErrorReply(request.request_id, DeadlineExceeded("not yet", applied="unknown")))
         return None
 
     server.instead = not_yet
-    await router.admin.snapshot(SHARD, 2)
-    assert asked(server, SnapshotRequest) == [2, 2, 2]
+    await router.admin.compact(SHARD, 2)
+    assert asked(server, CompactRequest) == [2, 2, 2]
 
 
 async def test_what_is_not_in_the_map_is_refused_unsent(server: FakeServer, router: Router) -> None:
     with pytest.raises(InvalidArgument, match="shard 99"):
         await router.admin.transfer(99, 2)
     with pytest.raises(InvalidArgument, match="host 9"):
-        await router.admin.snapshot(SHARD, 9)
-    assert asked(server, TransferRequest) == asked(server, SnapshotRequest) == []
+        await router.admin.compact(SHARD, 9)
+    assert asked(server, TransferRequest) == asked(server, CompactRequest) == []
 
 
 async def test_a_change_of_members_is_asked_of_the_leader(server: FakeServer, router: Router) -> None:
@@ -138,16 +138,16 @@ async def test_a_change_of_members_is_asked_of_the_leader(server: FakeServer, ro
 async def test_every_host_is_told_a_place_and_those_that_cannot_be_are_named(
     server: FakeServer, router: Router
 ) -> None:
-    assert await router.admin.place(4, "d:1") == ()
+    assert await router.admin.set_address(4, "d:1") == ()
     assert server.cluster.told == [(1, 4, "d:1"), (2, 4, "d:1"), (3, 4, "d:1")]
-    server.silent = lambda endpoint, request: endpoint == server.endpoints[1] and isinstance(request, PlaceRequest)
-    (untold,) = await router.admin.place(4, "e:1", timeout_seconds=3)
+    server.silent = lambda endpoint, request: endpoint == server.endpoints[1] and isinstance(request, AddressRequest)
+    (untold,) = await router.admin.set_address(4, "e:1", timeout_seconds=3)
     assert untold.endpoint == server.endpoints[1]
     assert server.cluster.told[-1] == (3, 4, "e:1")
 
 
 async def test_a_host_that_is_to_be_forgotten_is_not_told_so_itself(server: FakeServer, router: Router) -> None:
-    await router.admin.place(3, "")
+    await router.admin.set_address(3, "")
     assert server.cluster.told == [(1, 3, ""), (2, 3, "")]
 
 
@@ -174,14 +174,14 @@ async def test_a_host_that_does_not_listen_there_yet_is_waited_for(server: FakeS
     refusals = iter([True, True])
 
     def refuse(endpoint: str, request: ClientRequest) -> bytes | None:
-        if isinstance(request, PlaceRequest) and next(refusals, False):
+        if isinstance(request, AddressRequest) and next(refusals, False):
             return encode_reply(ErrorReply(request.request_id, Overloaded("nobody there", retry_after_ms=1)))
         return None
 
     server.instead = refuse
-    assert await router.admin.place(4, "d:1") == ()
-    assert asked(server, PlaceRequest) == [1, 1, 1, 2, 3]
-    assert await router.admin.places() == {server.cluster.host_of(each)[0]: each for each in server.endpoints}
+    assert await router.admin.set_address(4, "d:1") == ()
+    assert asked(server, AddressRequest) == [1, 1, 1, 2, 3]
+    assert await router.admin.addresses() == {server.cluster.host_of(each)[0]: each for each in server.endpoints}
 
 
 @pytest.mark.parametrize(

@@ -254,8 +254,8 @@ CALLS: dict[str, Callable[[Router], Awaitable[object]]] = {
     "scan in order": lambda router: anext(router.scan(ordered=True), None),
     "status": lambda router: router.status(),
     "learners": lambda router: router.learners(),
-    "snapshot": lambda router: router.admin.snapshot(1, 1),
-    "place": lambda router: router.admin.place(1, "127.0.0.1:7001"),
+    "snapshot": lambda router: router.admin.compact(1, 1),
+    "place": lambda router: router.admin.set_address(1, "127.0.0.1:7001"),
 }
 
 

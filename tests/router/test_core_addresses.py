@@ -5,8 +5,8 @@ import pytest
 
 from shardraft.admin.view import view_of
 from shardraft.cli.explaining import what_is_missing, why_unavailable
-from shardraft.requests import LearnerPlace, MapRequest, StatusRequest
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.requests import LearnerAddress, MapRequest, StatusRequest
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft_router import HostUnreachable
 from shardraft_router.runtime.cluster_view import address_problem
 from tests.router.cluster import CLUSTER_ID, FakeCluster, World, at, learner_at
@@ -26,10 +26,10 @@ class Cluster(FakeCluster):
 
     def advertise(self, addresses):
         known = {place.host: place.endpoint for place in self.shard_map.hosts} | addresses
-        self.shard_map = attrs.evolve(self.shard_map, hosts=tuple(HostPlace(*each) for each in sorted(known.items())))
+        self.shard_map = attrs.evolve(self.shard_map, hosts=tuple(HostAddress(*each) for each in sorted(known.items())))
 
     def replace_voters(self, *hosts):
-        fresh = ShardMap.bootstrap(CLUSTER_ID, tuple(HostPlace(host, at(host)) for host in hosts), 1, slots=16)
+        fresh = ShardMap.bootstrap(CLUSTER_ID, tuple(HostAddress(host, at(host)) for host in hosts), 1, slots=16)
         self.shard_map = attrs.evolve(fresh, shards=(attrs.evolve(fresh.shards[0], membership_index=9),))
         self.lead(hosts[0])
 
@@ -60,7 +60,7 @@ def test_stale_reads_continue_with_a_new_host_at_a_dead_hosts_address(already_op
 def test_a_survey_finds_a_learner_that_started_later_and_its_successor_at_the_same_address():
     world = World(Cluster()).ready()
     for learner in (101, 102):
-        world.cluster.learners = (LearnerPlace(learner, learner_at(101), 1, 1),)
+        world.cluster.learners = (LearnerAddress(learner, learner_at(101), 1, 1),)
         survey(world)
         assert world.core.learners == world.cluster.learners
         world.kill(at(3))  # Its last report still names the first one.

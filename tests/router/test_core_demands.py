@@ -11,7 +11,7 @@ from shardraft.requests import (
     ClientRequest,
     Consistency,
     ErrorReply,
-    LearnerPlace,
+    LearnerAddress,
     ReadRequest,
     ScanRequest,
     WriteReply,
@@ -31,8 +31,8 @@ class TreeCluster(FakeCluster):
 
     def __init__(self, behind: set[str], is_old: bool) -> None:
         super().__init__(shards=1)
-        leaves = [LearnerPlace(host, learner_at(host), 2, 11) for host in range(21, 26)]
-        self.learners = (LearnerPlace(11, learner_at(11), 1, 2), *leaves)
+        leaves = [LearnerAddress(host, learner_at(host), 2, 11) for host in range(21, 26)]
+        self.learners = (LearnerAddress(11, learner_at(11), 1, 2), *leaves)
         self.behind, self.is_old = behind, is_old
         self.lineage = 0
 

@@ -17,7 +17,7 @@ from shardraft.requests import (
     WriteReply,
     WriteRequest,
 )
-from shardraft.shards.shard_map import HostPlace
+from shardraft.shards.shard_map import HostAddress
 from shardraft.types import Membership
 from shardraft_router.core import RouterLimits
 from tests.router.cluster import FakeCluster, World, at, learner_at, writes
@@ -181,7 +181,7 @@ def test_a_whole_shard_that_is_gone_leaves_nothing_behind() -> None:
     cluster = FakeCluster(shards=2)
     seen = world(cluster)
     seen.holding = True
-    under_way = [seen.put(key, key) for key in KEYS]
+    in_flight = [seen.put(key, key) for key in KEYS]
     seen.settle()
     # Shard 2 becomes shard 9 with everything in it.
     old = cluster.shard_map
@@ -193,7 +193,7 @@ def test_a_whole_shard_that_is_gone_leaves_nothing_behind() -> None:
     reads = [seen.read(key) for key in KEYS]
     seen.holding = False
     seen.pass_time(2)
-    assert all(call.done and call.error is None for call in [*under_way, *waiting, *reads])
+    assert all(call.done and call.error is None for call in [*in_flight, *waiting, *reads])
     assert set(cluster.applied.values()) == {1}
 
 
@@ -247,7 +247,7 @@ def test_a_new_host_in_a_new_map_is_connected_to() -> None:
     cluster = FakeCluster(shards=1)
     seen = world(cluster)
     old = cluster.shard_map
-    cluster.shard_map = attrs.evolve(old, epoch=2, hosts=(*old.hosts, HostPlace(4, at(4))))
+    cluster.shard_map = attrs.evolve(old, epoch=2, hosts=(*old.hosts, HostAddress(4, at(4))))
     refusals = iter([WrongShard()])
     seen.refuse = lambda endpoint, request: next(refusals, None) if isinstance(request, WriteRequest) else None
     seen.put(b"key")
@@ -259,7 +259,7 @@ def test_a_host_that_joined_is_heard_of_while_all_calls_succeed() -> None:
     cluster = FakeCluster(shards=1)
     seen = world(cluster, map_refresh_ms=1_000)
     asked = count_map_requests(seen)
-    cluster.shard_map = attrs.evolve(cluster.shard_map, hosts=(*cluster.shard_map.hosts, HostPlace(4, at(4))))
+    cluster.shard_map = attrs.evolve(cluster.shard_map, hosts=(*cluster.shard_map.hosts, HostAddress(4, at(4))))
     for _ in range(30):
         seen.put(b"key")
         seen.pass_time(0.1)
@@ -283,7 +283,7 @@ def test_a_leader_that_the_map_does_not_have_is_asked_for_and_found_within_the_s
     seen = world(cluster)
     old = cluster.shard_map
     moved = attrs.evolve(old.shards[0], membership=Membership.of({2: 2, 3: 3, 4: 4}), membership_index=9)
-    cluster.shard_map = attrs.evolve(old, hosts=(*old.hosts, HostPlace(4, at(4))), shards=(moved,))
+    cluster.shard_map = attrs.evolve(old, hosts=(*old.hosts, HostAddress(4, at(4))), shards=(moved,))
     cluster.lead(4)
     call = seen.put(b"key")
     seen.pass_time(1)

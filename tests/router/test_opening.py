@@ -13,10 +13,10 @@ import trio
 
 from shardraft.errors import InvalidArgument, ShardraftError, Unavailable
 from shardraft.requests import (
+    AddressRequest,
     ClientRequest,
+    CompactRequest,
     MapRequest,
-    PlaceRequest,
-    SnapshotRequest,
     StatusRequest,
     TransferRequest,
     WriteRequest,
@@ -143,9 +143,9 @@ async def test_calls_of_other_tasks_end_when_the_router_is_closed(server: FakeSe
         (MapRequest, lambda router: router.status()),
         (StatusRequest, lambda router: router.status()),
         (MapRequest, lambda router: router.learners()),
-        (SnapshotRequest, lambda router: router.admin.snapshot(1, 1)),
+        (CompactRequest, lambda router: router.admin.compact(1, 1)),
         (TransferRequest, lambda router: router.admin.transfer(1, 1)),
-        (PlaceRequest, lambda router: router.admin.place(1, "127.0.0.1:7001")),
+        (AddressRequest, lambda router: router.admin.set_address(1, "127.0.0.1:7001")),
     ],
     ids=["status", "status of a host", "learners", "snapshot", "transfer", "place"],
 )
@@ -170,7 +170,7 @@ async def test_an_operators_calls_end_too_when_the_router_is_closed(
             else:
                 await server.seen(kind, asked + 1)
     assert len(ended) == 1
-    assert ended[0].applied == ("unknown" if kind in (SnapshotRequest, TransferRequest, PlaceRequest) else "no")
+    assert ended[0].applied == ("unknown" if kind in (CompactRequest, TransferRequest, AddressRequest) else "no")
 
 
 @pytest.mark.anyio
@@ -178,13 +178,13 @@ async def test_what_an_operator_began_before_the_router_was_closed_may_go_on(ser
     ended: list[Unavailable] = []
 
     def lose(endpoint: str, request: ClientRequest) -> bool:
-        if isinstance(request, SnapshotRequest):
+        if isinstance(request, CompactRequest):
             server.closed.add(endpoint)
-        return isinstance(request, SnapshotRequest)
+        return isinstance(request, CompactRequest)
 
     async def ask(router: Router) -> None:
         with pytest.raises(Unavailable) as closed:
-            await router.admin.snapshot(1, 1)
+            await router.admin.compact(1, 1)
         ended.append(closed.value)
 
     async with anyio.create_task_group() as tasks, open_router(server.endpoints) as router:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from shardraft.requests import LearnerPlace
-from shardraft.shards.shard_map import HostPlace
+from shardraft.requests import LearnerAddress
+from shardraft.shards.shard_map import HostAddress
 from shardraft_router import HostUnreachable, Stale, open_router
 from tests.router.server import serving
 
@@ -27,9 +27,9 @@ async def test_addresses_that_cannot_be_used_are_hosts_that_cannot_be_reached() 
             "[fe80::1%x_y]:1",
             "[::1%99999999999]:1",
         )
-        hosts = (*cluster.shard_map.hosts, *(HostPlace(host, text) for host, text in enumerate(texts, 50)))
+        hosts = (*cluster.shard_map.hosts, *(HostAddress(host, text) for host, text in enumerate(texts, 50)))
         cluster.shard_map = attrs.evolve(cluster.shard_map, hosts=hosts)
-        cluster.learners = (*cluster.learners, LearnerPlace(101, "http://b:1", 1, 1))
+        cluster.learners = (*cluster.learners, LearnerAddress(101, "http://b:1", 1, 1))
         async with open_router(server.endpoints[:1], timeout_seconds=5) as router:
             for number in range(20):
                 await router.put(b"%d" % number, b"value")

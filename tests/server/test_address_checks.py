@@ -11,8 +11,8 @@ import trio
 from shardraft.config import HostConfig
 from shardraft.errors import Conflict, Overloaded, ShardraftError
 from shardraft.host.events import Event, RequestReceived
-from shardraft.requests import PlaceRequest
-from shardraft.server.joining import CHECKS_AT_ONCE_MAX, PlaceChecks
+from shardraft.requests import AddressRequest
+from shardraft.server.joining import CHECKS_AT_ONCE_MAX, AddressChecks
 from shardraft.transport.sockets import bound_endpoint
 from shardraft.types import Identity
 from shardraft.wire.hello import HelloReply, encode_hello_reply
@@ -26,14 +26,14 @@ class Checks:
 
     def __init__(self) -> None:
         self.send, self.came = trio.open_memory_channel[Event | ShardraftError](100)
-        self.checks = PlaceChecks(HERE, HostConfig(), self.send.send_nowait)
+        self.checks = AddressChecks(HERE, HostConfig(), self.send.send_nowait)
 
-    def begin(self, request: PlaceRequest) -> None:
+    def begin(self, request: AddressRequest) -> None:
         self.checks.begin(request, 7, lambda number, error: self.send.send_nowait(error))
 
     async def outcome(self, host: int, endpoint: str) -> Event | ShardraftError:
         while True:
-            self.begin(PlaceRequest(1, host, endpoint))
+            self.begin(AddressRequest(1, host, endpoint))
             outcome = await self.came.receive()
             if "(no answer)" not in str(outcome):  # The machine was busy.
                 return outcome
@@ -68,7 +68,7 @@ async def test_only_the_host_that_is_named_is_right(checks: Checks) -> None:
 
         passed = await checks.outcome(4, fourth)
         assert isinstance(passed, RequestReceived)
-        assert (passed.connection, passed.request) == (7, PlaceRequest(1, 4, fourth))
+        assert (passed.connection, passed.request) == (7, AddressRequest(1, 4, fourth))
         for host, place, said in (
             (3, fourth, f"host 4 answers at {fourth}, not host 3: correct the address"),
             (101, learner, f"learner 101 answers at {learner}, and a learner does not vote"),
@@ -95,7 +95,7 @@ async def test_only_so_many_places_are_looked_at_at_once(checks: Checks) -> None
     async with trio.open_nursery() as nursery:
         silent = await listening(nursery, None)
         for _ in range(CHECKS_AT_ONCE_MAX):
-            checks.begin(PlaceRequest(1, 4, silent))
+            checks.begin(AddressRequest(1, 4, silent))
         refused = await checks.outcome(4, silent)
         assert isinstance(refused, Overloaded)
         assert str(refused) == f"{CHECKS_AT_ONCE_MAX} addresses are already being checked: try again"

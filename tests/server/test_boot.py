@@ -11,7 +11,7 @@ import pytest
 from shardraft.errors import StorageError
 from shardraft.server.boot import cluster_id_of, open_joining_store, open_voter_store, shard_map_of
 from shardraft.server.options import ServerOptions
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.identity import create_data_directory
 from shardraft.types import Endpoint, Member
 
@@ -51,7 +51,7 @@ def test_hosts_that_came_and_went_stay_so_whatever_the_options_name(tmp_path: Pa
     founding = founder(tmp_path)
     begun = kept_map(founding)
     store, _ = open_voter_store(founding)
-    store.save_shard_map(attrs.evolve(begun, hosts=(*begun.hosts, HostPlace(4, "d:7004"))))
+    store.save_shard_map(attrs.evolve(begun, hosts=(*begun.hosts, HostAddress(4, "d:7004"))))
     store.close()
     moved = attrs.evolve(founding, peers=(*PEERS[:2], (3, Endpoint("10.0.0.9", 9))))
     expected = {1: "10.0.0.1:7001", 2: "10.0.0.1:7002", 3: "10.0.0.9:9", 4: "d:7004"}
@@ -78,10 +78,10 @@ async def test_a_newcomer_keeps_the_map_it_heard_with_itself_and_no_shard(tmp_pa
     heard = kept_map(founder(tmp_path))
     joining = attrs.evolve(options(tmp_path, 4), join=(Endpoint("10.0.0.1", 7001),))
     first = await opened(joining, heard)
-    assert first == attrs.evolve(heard, hosts=(*heard.hosts, HostPlace(4, "10.0.0.1:7004")))
+    assert first == attrs.evolve(heard, hosts=(*heard.hosts, HostAddress(4, "10.0.0.1:7004")))
     assert await opened(joining, None) == first, "it asks once"
     moved = attrs.evolve(joining, advertise=Endpoint("10.0.0.8", 8))
-    assert (await opened(moved, None)).hosts[-1] == HostPlace(4, "10.0.0.8:8")
+    assert (await opened(moved, None)).hosts[-1] == HostAddress(4, "10.0.0.8:8")
 
 
 def places(shard_map: ShardMap) -> dict[int, str]:
@@ -93,7 +93,7 @@ def tell(founding: ServerOptions, host: int, endpoint: str) -> None:
     store, recovered = open_voter_store(founding)
     assert recovered.shard_map is not None
     others = [place for place in recovered.shard_map.hosts if place.host != host]
-    hosts = sorted([*others, HostPlace(host, endpoint)], key=lambda place: place.host)
+    hosts = sorted([*others, HostAddress(host, endpoint)], key=lambda place: place.host)
     store.save_shard_map(attrs.evolve(recovered.shard_map, hosts=tuple(hosts)))
     store.close()
 
@@ -134,7 +134,7 @@ async def test_a_host_that_was_added_before_it_ran_joins(tmp_path: Path) -> None
     membership = begun.shards[0].membership
     staging = attrs.evolve(membership, members=(*membership.members, Member(4, 4)), staging=(4,), leaving=(3,))
     added = (attrs.evolve(begun.shards[0], membership=staging, membership_index=9), begun.shards[1])
-    heard = attrs.evolve(begun, hosts=(*begun.hosts, HostPlace(4, "10.0.0.1:7004")), shards=added)
+    heard = attrs.evolve(begun, hosts=(*begun.hosts, HostAddress(4, "10.0.0.1:7004")), shards=added)
     joining = attrs.evolve(options(tmp_path, 4), join=(Endpoint("10.0.0.1", 7001),))
     assert await opened(joining, heard) == attrs.evolve(heard, shards=begun.shards)
 

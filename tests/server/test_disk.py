@@ -92,14 +92,14 @@ async def test_at_rest_a_thread_does_what_can_wait_until_none_is_left_or_a_job_c
     rested, went_on = trio.Event(), threading.Event()
     call_soon = soon()
 
-    def at_rest() -> bool:
+    def when_idle() -> bool:
         steps.append("rest")
         if steps.count("rest") == 2:
             call_soon(rested.set)
             went_on.wait()
         return len(steps) < 5
 
-    thread = DiskThread("disk", unreached, call_soon, at_rest=at_rest, rest_seconds=0.001)
+    thread = DiskThread("disk", unreached, call_soon, when_idle=when_idle, idle_seconds=0.001)
     await rested.wait()
     done = trio.Event()
     thread.submit(lambda: steps.append("job") or done.set)  # type: ignore[func-returns-value]
@@ -116,7 +116,7 @@ async def test_a_piece_of_work_at_rest_is_followed_by_a_pause_many_times_as_long
     rested = trio.Event()
     call_soon = soon()
 
-    def at_rest() -> bool:
+    def when_idle() -> bool:
         pieces.append("rest")
         call_soon(rested.set)
         return True
@@ -124,7 +124,7 @@ async def test_a_piece_of_work_at_rest_is_followed_by_a_pause_many_times_as_long
     def clock() -> float:
         return next(times)  # So a piece takes 1,000 s, and the pause after it hours.
 
-    thread = DiskThread("disk", unreached, call_soon, at_rest=at_rest, rest_seconds=0.001, clock=clock)
+    thread = DiskThread("disk", unreached, call_soon, when_idle=when_idle, idle_seconds=0.001, clock=clock)
     await rested.wait()
     done = trio.Event()
 
@@ -143,14 +143,14 @@ async def test_a_failure_at_rest_is_a_failure_of_the_disk() -> None:
     failures: list[BaseException] = []
     failed = trio.Event()
 
-    def at_rest() -> bool:
+    def when_idle() -> bool:
         raise OSError("no more")
 
     def on_failure(error: BaseException) -> None:
         failures.append(error)
         failed.set()
 
-    thread = DiskThread("disk", on_failure, soon(), at_rest=at_rest, rest_seconds=0.001)
+    thread = DiskThread("disk", on_failure, soon(), when_idle=when_idle, idle_seconds=0.001)
     await failed.wait()
     assert await thread.stop()
     assert [str(error) for error in failures] == ["no more"]

@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 from shardraft.host.host import Host
-from shardraft.host.snapshots.transfer import CopyTarget
-from shardraft.host.turn import CopyImpossible, HostNote, StageChunk
+from shardraft.host.snapshots.transfer import SnapshotTarget
+from shardraft.host.turn import HostLogEvent, SnapshotImpossible, StageChunk
 from shardraft.server.boot import open_voter_store
 from shardraft.server.driver import Driver
 from shardraft.server.inbox import Inbox
@@ -37,9 +37,9 @@ async def test_copies_without_room_and_chunks_that_are_refused_end_nothing(tmp_p
         now_us=now_us(),
     )
     failures: list[BaseException] = []
-    notes: list[HostNote] = []
+    log_events: list[HostLogEvent] = []
     inbox = Inbox(limits.inbox_events_max)
-    driver = Driver(host, store, Network(), inbox, limits, notes.extend, failures.append, lambda places: None)
+    driver = Driver(host, store, Network(), inbox, limits, log_events.extend, failures.append, lambda places: None)
     store._disk_free_bytes_min = 1 << 60
     done: list[bool] = []
 
@@ -48,8 +48,10 @@ async def test_copies_without_room_and_chunks_that_are_refused_end_nothing(tmp_p
 
     driver._copy(StageChunk(1, 0, b"of another program"))
     driver._state.submit(job)
-    host.copying._outbound.want(CopyTarget(1, connection=9), now_us())
-    await driver.run(until=lambda: bool(failures or (done and any(isinstance(n, CopyImpossible) for n in notes))))
+    host.snapshots._outbound.want(SnapshotTarget(1, connection=9), now_us())
+    await driver.run(
+        until=lambda: bool(failures or (done and any(isinstance(n, SnapshotImpossible) for n in log_events)))
+    )
     assert failures == []
     assert await driver.close()
     store.close()

@@ -118,7 +118,7 @@ async def test_readers_of_streams_wait_for_room(inbox: Inbox) -> None:
 
         @nursery.start_soon
         async def reader() -> None:
-            await inbox.room()
+            await inbox.capacity()
             had_room.set()
 
         await wait_all_tasks_blocked()

@@ -31,7 +31,7 @@ from shardraft.raft.messages import TimeoutNow
 from shardraft.server.connections import Connections
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import PeerIntake
-from shardraft.server.joining import PlaceChecks
+from shardraft.server.joining import AddressChecks
 from shardraft.server.links import ParentLink, PeerLink, Surroundings
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.telemetry import Telemetry
@@ -53,7 +53,7 @@ pytestmark = pytest.mark.trio
 PEER: HostId = 2
 MESSAGES = (TimeoutNow(7, 1, 1, 2),)
 LOOKS = HostConfig().transport.unanswered_ms_max // 1000
-NO_CHECKS = cast(PlaceChecks, None)
+NO_CHECKS = cast(AddressChecks, None)
 
 
 class NobodyIsWrong:

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import pytest
 
 from shardraft.errors import ErrorCode
-from shardraft.host.turn import CopyImpossible, ReplicaStopped, ShardForceRecovered
-from shardraft.learner.ready import WHOLE_LINK, LearnerNote
+from shardraft.host.turn import ReplicaStopped, ShardForceRecovered, SnapshotImpossible
+from shardraft.learner.ready import WHOLE_LINK, LearnerLogEvent
 from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
 from shardraft.server import telemetry as module
 from shardraft.server.telemetry import (
@@ -52,7 +52,7 @@ def said(capsys: Captured) -> list[dict[str, object]]:
 
 def test_a_line_of_json_names_its_event_and_its_fields(capsys: Captured) -> None:
     telemetry = speaker()
-    telemetry.say("started", endpoint="h:1", cluster=b"\xab\xcd", code=ErrorCode.TOO_LARGE, shards=8, parent=None)
+    telemetry.log("started", endpoint="h:1", cluster=b"\xab\xcd", code=ErrorCode.TOO_LARGE, shards=8, parent=None)
     expected = {"endpoint": "h:1", "cluster": "abcd", "code": "too_large", "shards": 8, "parent": None}
     assert said(capsys) == [{"level": "info", "event": "started", **expected}]
 
@@ -69,7 +69,7 @@ def test_a_line_of_text_can_be_split_again(capsys: Captured) -> None:
 
 def test_the_level_is_kept_to(capsys: Captured) -> None:
     telemetry = speaker("warning")
-    telemetry.say("started")
+    telemetry.log("started")
     telemetry.record((BecameLeader(1, 1),))
     telemetry.warn("disk-space")
     assert [event["event"] for event in said(capsys)] == ["disk-space"]
@@ -126,7 +126,7 @@ def test_a_forced_recovery_is_a_warning(capsys: Captured) -> None:
 
 def test_a_note_about_a_whole_link_names_no_shard(capsys: Captured) -> None:
     telemetry = speaker()
-    telemetry.record((LearnerNote(WHOLE_LINK, 2, "attached"), LearnerNote(3, 2, "diverged")))
+    telemetry.record((LearnerLogEvent(WHOLE_LINK, 2, "attached"), LearnerLogEvent(3, 2, "diverged")))
     assert said(capsys) == [
         {"level": "info", "event": "learner", "about": 2, "what": "attached"},
         {"level": "info", "event": "learner", "about": 2, "what": "diverged", "shard": 3},
@@ -142,7 +142,7 @@ def test_attempts_to_connect_are_told_ever_more_rarely(capsys: Captured) -> None
 
 
 def test_copies_that_fail_again_and_again_are_told_ever_more_rarely(capsys: Captured) -> None:
-    speaker("info").record(tuple(CopyImpossible(3, attempt, "no room") for attempt in range(1, 10)))
+    speaker("info").record(tuple(SnapshotImpossible(3, attempt, "no room") for attempt in range(1, 10)))
     assert said(capsys) == [
         {"level": "warning", "event": "copy-impossible", "shard": 3, "attempt": attempt, "reason": "no room"}
         for attempt in (1, 2, 4, 8)

@@ -10,15 +10,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range, routing_key, slot_of
-from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
+from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.types import Member, Membership
 
 CLUSTER = b"cluster-16-bytes"
 HASH, RANGE = Partitioning.HASH, Partitioning.RANGE
 
 
-def hosts(count: int) -> tuple[HostPlace, ...]:
-    return tuple(HostPlace(10 + number, f"127.0.0.1:{7000 + number}") for number in range(count))
+def hosts(count: int) -> tuple[HostAddress, ...]:
+    return tuple(HostAddress(10 + number, f"127.0.0.1:{7000 + number}") for number in range(count))
 
 
 def bootstrap(host_count: int = 3, shards: int = 8, **options: Any) -> ShardMap:
@@ -125,7 +125,7 @@ def test_shards_and_hosts_are_found_by_id() -> None:
     assert shard_map.shard_by_id(2) is shard_map.shards[1]
     assert shard_map.shard_by_id(0) is None
     assert shard_map.shard_by_id(5) is None
-    assert shard_map.host_by_id(11) == HostPlace(11, "127.0.0.1:7001")
+    assert shard_map.host_by_id(11) == HostAddress(11, "127.0.0.1:7001")
     assert shard_map.host_by_id(99) is None
     assert [shard.shard for shard in shard_map.shards_on(10)] == [1, 2, 3]
     assert shard_map.shards_on(99) == ()
@@ -211,8 +211,8 @@ def test_a_shard_with_an_impossible_id_or_membership_is_refused(changes: dict[st
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
-        ({"hosts": (*hosts(3), HostPlace(10, "elsewhere:1"))}, "host 10 is in the map twice"),
-        ({"hosts": (*hosts(3), HostPlace(0, "elsewhere:1"))}, "0 is not a valid host id"),
+        ({"hosts": (*hosts(3), HostAddress(10, "elsewhere:1"))}, "host 10 is in the map twice"),
+        ({"hosts": (*hosts(3), HostAddress(0, "elsewhere:1"))}, "0 is not a valid host id"),
         ({"hosts": hosts(2)}, "host 12, which is not in the map"),
         ({"slots": 0}, "not 0"),
         ({"slots": 65_537}, "not 65537"),
@@ -232,10 +232,10 @@ def test_with_hash_partitioning_no_slot_lies_in_two_shards() -> None:
 
 def joining_maps() -> tuple[ShardMap, ShardMap]:
     """The map of a cluster at its beginning, and one in which host 4 took the place of host 3 in shard 1."""
-    hosts = tuple(HostPlace(host, f"h{host}:1") for host in (1, 2, 3))
+    hosts = tuple(HostAddress(host, f"h{host}:1") for host in (1, 2, 3))
     first = ShardMap.bootstrap(b"c" * 16, hosts, 2)
     shards = (attrs.evolve(first.shards[0], membership=Membership.of({1: 1, 2: 2, 4: 4}), membership_index=9),)
-    moved = attrs.evolve(first, hosts=(*hosts, HostPlace(4, "h4:1")), shards=(*shards, first.shards[1]))
+    moved = attrs.evolve(first, hosts=(*hosts, HostAddress(4, "h4:1")), shards=(*shards, first.shards[1]))
     return first, moved
 
 
@@ -255,5 +255,5 @@ def test_of_maps_of_different_epochs_the_later_stands_and_no_host_is_forgotten()
 
 def test_a_host_that_both_maps_name_is_where_the_first_says() -> None:
     first, moved = joining_maps()
-    elsewhere = attrs.evolve(moved, hosts=(HostPlace(1, "x:1"), *moved.hosts[1:]))
+    elsewhere = attrs.evolve(moved, hosts=(HostAddress(1, "x:1"), *moved.hosts[1:]))
     assert first.joined_with(elsewhere).hosts == moved.hosts

@@ -6,10 +6,10 @@ import attrs
 import pytest
 
 from shardraft.shards.keyspace import KeyRange, Partitioning
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.shards.splits import BOUNDARY_BYTES_MAX, SHARDS_MAX, Split, decode_splits, encode_splits, outside_tags
 
-HOSTS = tuple(HostPlace(host, f"host{host}:1") for host in (1, 2, 3))
+HOSTS = tuple(HostAddress(host, f"host{host}:1") for host in (1, 2, 3))
 
 
 def founded(shards=2, partitioning=Partitioning.HASH):

@@ -14,8 +14,8 @@ from shardraft.admin.procedure import Send
 from shardraft.admin.recover import recover
 from shardraft.config import HostConfig, Limits, PlannerConfig
 from shardraft.requests import Consistency, ErrorReply, ReadRequest
-from shardraft.requests.placement import TellMapRequest
-from shardraft.requests.recovery import FetchRequest, Holding
+from shardraft.requests.placement import PushMapRequest
+from shardraft.requests.recovery import FetchRequest, ReplicaInfo
 from shardraft.requests.splits import RecordSplitRequest
 from shardraft.shards.lineage import SMALL_GAP
 from shardraft.shards.shard_map import ShardMap
@@ -23,7 +23,7 @@ from shardraft.shards.splits import Split, encode_splits
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.operators.procedures import SimAdmin
 from shardraft.sim.scenarios.disaster import Aftermath
-from shardraft.sim.snapshots import StagedCopy
+from shardraft.sim.snapshots import StagedSnapshot
 from tests.sim.cluster import Cluster
 
 SCENARIOS = {}
@@ -50,9 +50,13 @@ class Scene:
 
     def __init__(self, seed, log_bytes_max):
         limits = Limits(
-            log_bytes_max=log_bytes_max, log_hold_ms_max=200, flush_age_ms_max=100, copy_retry_ms=200, copy_keep_ms=50
+            log_bytes_max=log_bytes_max,
+            log_hold_ms_max=200,
+            flush_age_ms_max=100,
+            snapshot_retry_ms=200,
+            snapshot_keep_ms=50,
         )
-        config = HostConfig(limits=limits, planner=PlannerConfig(look_ms=50, rest_ms=200))
+        config = HostConfig(limits=limits, planner=PlannerConfig(poll_ms=50, idle_poll_ms=200))
         cluster = self.cluster = Cluster(spares=2, learners=(1, 1), seed=seed, config=config, splits=True)
         self.world = cluster.world
         cluster.settle()
@@ -109,7 +113,7 @@ def nothing_is_copied(scene):
     scene.cluster.write(scene.high, b"high")
     scene.expect(scene.cluster.now_ms - began_ms < 200, "the child took writes only after an election timeout")
     scene.cluster.run(seconds=4)
-    scene.expect(scene.world.copies_installed == 0, "a split made a replica take a snapshot")
+    scene.expect(scene.world.snapshots_installed == 0, "a split made a replica take a snapshot")
 
 
 @scenario(log_bytes_max=2_000)
@@ -164,7 +168,7 @@ def hear_only_the_child(scene):
     scene.cluster.run_until(lambda: scene.replica(scene.c, CHILD) is not None)
     answer = scene.cluster.answer(scene.ask_for_high(scene.c, CHILD, Consistency.STALE))
     scene.expect(isinstance(answer, ErrorReply), "an empty child answered a read")
-    scene.cluster.run_until(lambda: not scene.replica(scene.c, CHILD).is_unfilled)
+    scene.cluster.run_until(lambda: not scene.replica(scene.c, CHILD).awaits_split_state)
 
 
 @scenario()
@@ -185,7 +189,7 @@ def empty_children_vote(scene):
     scene.cluster.elect(CHILD)
     scene.world.silenced.clear()
     scene.cluster.run(seconds=2)
-    scene.expect(scene.world.copies_installed == 0, "a split made a replica take a snapshot")
+    scene.expect(scene.world.snapshots_installed == 0, "a split made a replica take a snapshot")
 
 
 @scenario()
@@ -237,14 +241,14 @@ class MemoryBackup:
         self._open.append(chunk)
 
     def commit_shard(self):
-        staged = StagedCopy()
+        staged = StagedSnapshot()
         for number, chunk in enumerate(self._open):
             staged.add(number, chunk)
         state, items, _ = staged.decode()
         if state.key_range != self.shard_map.shards[len(self.holdings)].key_range:
             raise SimulationFailure(f"a backup has shard {state.shard} with another range than its map")
         index = state.last_applied
-        held = Holding(0, state.shard, 0, state.last_applied_term, index, index, state.revision, state.last_replica)
+        held = ReplicaInfo(0, state.shard, 0, state.last_applied_term, index, index, state.revision, state.last_replica)
         self.holdings.append(attrs.evolve(held, end=state.key_range.end))
         self.items.update(items)
         self._chunks[state.shard], self._open = self._open, []
@@ -309,7 +313,7 @@ class Rescue(Scene):
 
     def tell_c_the_map(self):
         self.world.operator.tell(
-            self.cluster.process(self.c), lambda number: TellMapRequest(number, self.world.shard_map)
+            self.cluster.process(self.c), lambda number: PushMapRequest(number, self.world.shard_map)
         )
         self.cluster.run(seconds=0.1)
 

@@ -9,19 +9,19 @@ import attrs
 import pytest
 
 from shardraft.errors import StorageError
-from shardraft.host.events import CopyInstalled, CopySpooled, StateFlushed
-from shardraft.host.turn import InstallCopy, LogBatch, SpoolCopy, StageChunk, StateBatch
+from shardraft.host.events import SnapshotInstalled, SnapshotSpooled, StateFlushed
+from shardraft.host.turn import InstallSnapshot, LogBatch, SpoolSnapshot, StageChunk, StateBatch
 from shardraft.kv.commands import Stored
 from shardraft.kv.machine import MachineImage
 from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.ready import LogWrite
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.clock import Agenda
 from shardraft.sim.disk import SimDisk
 from shardraft.sim.store import SimStore
 from tests.contracts.store_world import scanned
 
-SHARD_MAP = ShardMap.bootstrap(b"c" * 16, (HostPlace(1, "h1:1"),), 1)
+SHARD_MAP = ShardMap.bootstrap(b"c" * 16, (HostAddress(1, "h1:1"),), 1)
 
 
 class DiskBench:
@@ -165,7 +165,7 @@ def test_a_value_with_a_flipped_bit_is_not_read_nor_copied() -> None:
     store.flipped = store.states[1].items[b"b"]
     assert store.get(1, b"a") == Stored(1, b"v")
     assert store.get(1, b"c") is None
-    for read in (lambda: store.get(1, b"b"), lambda: scanned(store, 1), lambda: store.spool_copy(1, 1)):
+    for read in (lambda: store.get(1, b"b"), lambda: scanned(store, 1), lambda: store.spool_snapshot(1, 1)):
         with pytest.raises(StorageError, match="damaged"):
             read()
     store.heal()
@@ -188,16 +188,16 @@ def test_a_copy_is_installed_state_first_and_then_the_log_behind_what_was_submit
         source.append(number)
     source.flush(2)
     source.agenda.run_until(20_000)
-    source.disk.submit_state(SpoolCopy(1, 7))
+    source.disk.submit_state(SpoolSnapshot(1, 7))
     source.agenda.run_until(40_000)
     (_, _, _, index, term, chunks) = source.events[-1]
-    assert source.events[-1][0] is CopySpooled
+    assert source.events[-1][0] is SnapshotSpooled
     bench.append(1)
     for number in range(chunks):
         bench.disk.submit_state(StageChunk(1, number, source.store.read_chunk(7, number)))
-    bench.disk.submit_state(InstallCopy(1, 5, index, term))
+    bench.disk.submit_state(InstallSnapshot(1, 5, index, term))
     bench.agenda.run_until(100_000)
-    assert bench.events == [(CopyInstalled, 1, 5, source.store.states[1].state)]
+    assert bench.events == [(SnapshotInstalled, 1, 5, source.store.states[1].state)]
     assert bench.store.logs[1].first_index == index + 1
 
 
@@ -209,11 +209,11 @@ def test_a_crash_may_fall_between_the_halves_of_an_install() -> None:
         source.append(1)
         source.flush(1)
         source.agenda.run_until(20_000)
-        source.store.spool_copy(1, 7)
+        source.store.spool_snapshot(1, 7)
         bench.store.stage_chunk(1, 0, source.store.read_chunk(7, 0))
         for number in range(1, len(source.store._spooled[7])):
             bench.store.stage_chunk(1, number, source.store.read_chunk(7, number))
-        bench.disk.submit_state(InstallCopy(1, 5, 1, 1))
+        bench.disk.submit_state(InstallSnapshot(1, 5, 1, 1))
         bench.agenda.run_until(Random(seed).randrange(9_000))
         bench.disk.crash()
         seen.add((bench.store.states[1].state.last_applied, bench.store.logs[1].first_index))

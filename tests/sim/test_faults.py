@@ -9,11 +9,11 @@ import pytest
 
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import StorageError
-from shardraft.host.identity.incarnations import MetStarts, Start
+from shardraft.host.identity.incarnations import KnownIncarnations, Start
 from shardraft.raft.entry import EntryKind, decode_entry, encode_entry
 from shardraft.raft.group import Group
 from shardraft.sim.failure import SimulationFailure
-from shardraft.sim.faults.crash_points import OF_A_COPY, CrashPoint, Point
+from shardraft.sim.faults.crash_points import SNAPSHOT_POINTS, CrashPoint, Point
 from shardraft.sim.report import REFUSED, STOPPED
 from shardraft.sim.store import COPY_NONCES, SimStore
 from shardraft.types import HostId, ShardId
@@ -38,7 +38,7 @@ def crashes(cluster: Cluster, point: Point) -> int:
 # Crashes.
 
 
-@pytest.mark.parametrize("point", [point for point in Point if point not in OF_A_COPY])
+@pytest.mark.parametrize("point", [point for point in Point if point not in SNAPSHOT_POINTS])
 @pytest.mark.parametrize("times", [1, 3])
 def test_a_process_crashes_between_any_two_steps_and_comes_back(point: Point, times: int) -> None:
     cluster = Cluster(config=SMALL_LOG)
@@ -54,7 +54,7 @@ def test_a_process_crashes_between_any_two_steps_and_comes_back(point: Point, ti
     assert cluster.get_everywhere(b"filler-29") == b"." * 100
 
 
-@pytest.mark.parametrize("point", OF_A_COPY)
+@pytest.mark.parametrize("point", SNAPSHOT_POINTS)
 def test_a_process_crashes_in_the_middle_of_a_copy(point: Point) -> None:
     cluster = Cluster(config=SMALL_LOG)
     cluster.elect()
@@ -103,7 +103,7 @@ def test_a_hanging_disk_ends_the_office_of_idle_groups_too() -> None:
     cluster.run(seconds=2)
     leading = cluster.host(leader).voters[idle].raft.leading
     assert leading is not None
-    assert leading.rest.resting
+    assert leading.quiescence.is_quiescent
     hang(cluster, leader)
     cluster.put(key_in(cluster, busy), b"v")
     cluster.run(seconds=1.2)
@@ -263,7 +263,7 @@ def test_a_host_on_another_disk_than_its_newest_is_refused_and_stays_out(make: M
 @pytest.mark.replaces_code
 @pytest.mark.parametrize("make", [an_old_copy, an_empty_disk])
 def test_a_host_that_is_let_in_on_another_disk_is_noticed(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MetStarts, "meet", lambda met, host, start: False)
+    monkeypatch.setattr(KnownIncarnations, "meet", lambda met, host, start: False)
     cluster = Cluster()
     follower = cluster.followers()[0]
     cluster.settle()

@@ -28,9 +28,9 @@ def leave(cluster: Cluster, host: HostId, room_bytes: int) -> None:
     process = cluster.process(host)
     store = process.disk.store
     store.size_bytes = 0
-    room = store.room()
+    room = store.disk_usage()
     store.size_bytes = room.log_bytes + room.state_bytes + room_bytes
-    process.take(DiskSpace, store.room())
+    process.take(DiskSpace, store.disk_usage())
 
 
 def leaders(cluster: Cluster) -> set[HostId | None]:
@@ -60,13 +60,13 @@ def test_idle_groups_rest_while_their_preferred_leader_has_no_room() -> None:
     for host in (1, 2, 3):
         leave(cluster, host, 15_000)
         cluster.run(seconds=2)
-        resting = [
-            voter.raft.leading.rest.resting
+        is_quiescent = [
+            voter.raft.leading.quiescence.is_quiescent
             for each in (1, 2, 3)
             for voter in cluster.host(each).voters.values()
             if voter.raft.leading is not None
         ]
-        assert resting == [True, True, True]
+        assert is_quiescent == [True, True, True]
 
 
 def test_the_log_alone_never_fills_a_disk() -> None:

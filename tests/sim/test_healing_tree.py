@@ -56,8 +56,8 @@ class Story(Cluster):
         """From now on, the connections on which ``host`` sent a whole copy."""
         sent: list[int] = []
         feed = self.host(host).tree.feed
-        finished = feed.copy_finished
-        feed.copy_finished = lambda connection, *rest: (sent.append(connection), finished(connection, *rest))
+        finished = feed.snapshot_finished
+        feed.snapshot_finished = lambda connection, *rest: (sent.append(connection), finished(connection, *rest))
         return sent
 
 
@@ -204,17 +204,17 @@ def test_learners_of_a_follower_do_not_wait_for_a_piggyback() -> None:
 def test_a_full_parent_passes_learners_on_to_its_children() -> None:
     story = Story(dict.fromkeys(range(101, 111), (1,)), children_max=2, guests_max=2).begin()
     assert max(Counter(story.parents().values()).values()) == 2
-    assert len(story.host(1).tree.learner_places()) == 10
+    assert len(story.host(1).tree.learner_addresses()) == 10
 
 
 @pytest.mark.replaces_code
 @pytest.mark.parametrize(("learners", "referrals", "copies"), [(100, 2, 1), (5, 0, 5)])
 def test_cold_learners_copy_from_each_other(learners: int, referrals: int, copies: int) -> None:
-    story = Story(dict.fromkeys(range(101, 101 + learners), (1,)), copy_referrals_max=referrals, **SHORT_LOGS)
+    story = Story(dict.fromkeys(range(101, 101 + learners), (1,)), snapshot_referrals_max=referrals, **SHORT_LOGS)
     sent = story.copies_of(1)
     story.begin()
     assert len(sent) == copies
-    assert story.world.copies_installed == learners
+    assert story.world.snapshots_installed == learners
     assert story.get_everywhere(b"k0") == b"v" * 500
 
 
@@ -225,7 +225,7 @@ def test_siblings_that_cannot_reach_each_other_are_served_by_their_parent() -> N
 
 
 def test_a_slow_sibling_holds_the_others_up_for_a_limited_time() -> None:
-    story = Story({101: (1,), 102: (1,)}, copy_queue_ms_max=1_000, **SHORT_LOGS)
+    story = Story({101: (1,), 102: (1,)}, snapshot_queue_ms_max=1_000, **SHORT_LOGS)
     story.world.network.special[1, 101] = LinkQuality(bytes_per_second=1_000)
     story.restart(101)
     story.run(seconds=2)

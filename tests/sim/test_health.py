@@ -9,7 +9,7 @@ from shardraft.admin.health import health_of
 from shardraft.admin.view import view_of
 from shardraft.config import HostConfig, Limits, RaftConfig
 from shardraft.host.watches.history import PIN_US
-from shardraft.requests import Readiness, SnapshotRequest, StatusRequest
+from shardraft.requests import CompactRequest, Readiness, StatusRequest
 from shardraft.sim.operators.probes import Probes
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
@@ -17,7 +17,7 @@ from shardraft.sim.world import World
 from tests.sim.cluster import Cluster
 from tests.sim.test_watch_stories import take, watch
 
-SLOW_SNAPSHOTS = HostConfig(limits=Limits(copy_bytes_per_second_max=10_000, ready_grace_ms=2_000))
+SLOW_SNAPSHOTS = HostConfig(limits=Limits(snapshot_bytes_per_second_max=10_000, ready_grace_ms=2_000))
 
 
 def ask(cluster, node, request):
@@ -36,7 +36,7 @@ def await_ready(cluster, node, seconds_max=30):
 
 
 def compact(cluster):
-    return [ask(cluster, node, SnapshotRequest(0, 1, 5_000)) for node in cluster.holders()]
+    return [ask(cluster, node, CompactRequest(0, 1, 5_000)) for node in cluster.holders()]
 
 
 def health(cluster, can_stop=None):

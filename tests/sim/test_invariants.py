@@ -13,7 +13,7 @@ from shardraft.host.tree import Tree
 from shardraft.host.turn import LogBatch, StateBatch, Turn
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import BatchResult, Stored
-from shardraft.kv.machine import Machine, MachineImage
+from shardraft.kv.machine import MachineImage, ShardStateMachine
 from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.group import Group
 from shardraft.raft.log import RaftLog
@@ -218,15 +218,15 @@ def test_a_late_leader_may_lack_the_entries_of_later_terms(cluster: Cluster, mon
     cluster.answer(cluster.transfer(successor))
     cluster.write(b"k", b"v")
     monkeypatch.setattr(invariants, "_note_leader", lambda *arguments: None)
-    invariants.check_turn(cluster.process(late), Turn(1, notes=(BecameLeader(1, term),)))
+    invariants.check_turn(cluster.process(late), Turn(1, log_events=(BecameLeader(1, term),)))
     with pytest.raises(SimulationFailure, match="leader completeness"):
-        invariants.check_turn(cluster.process(late), Turn(1, notes=(BecameLeader(1, term + 2),)))
+        invariants.check_turn(cluster.process(late), Turn(1, log_events=(BecameLeader(1, term + 2),)))
 
 
 def test_two_leaders_of_one_term_are_noticed(cluster: Cluster) -> None:
     follower = cluster.followers()[0]
     with pytest.raises(SimulationFailure, match="election safety"):
-        cluster.world.invariants.check_turn(cluster.process(follower), Turn(1, notes=(BecameLeader(1, 1),)))
+        cluster.world.invariants.check_turn(cluster.process(follower), Turn(1, log_events=(BecameLeader(1, 1),)))
 
 
 def test_a_leader_without_a_committed_entry_is_noticed(cluster: Cluster) -> None:
@@ -234,7 +234,7 @@ def test_a_leader_without_a_committed_entry_is_noticed(cluster: Cluster) -> None
     cluster.isolate(behind)
     cluster.write(b"k", b"v")
     with pytest.raises(SimulationFailure, match="leader completeness"):
-        cluster.world.invariants.check_turn(cluster.process(behind), Turn(1, notes=(BecameLeader(1, 2),)))
+        cluster.world.invariants.check_turn(cluster.process(behind), Turn(1, log_events=(BecameLeader(1, 2),)))
 
 
 @pytest.mark.replaces_code
@@ -300,10 +300,10 @@ def test_a_learner_that_holds_what_is_not_committed_is_noticed(monkeypatch: pyte
 
 @pytest.mark.replaces_code
 def test_an_operation_that_applies_twice_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    def again(self: Machine, session: Any, batch: Any) -> BatchResult:
+    def again(self: ShardStateMachine, session: Any, batch: Any) -> BatchResult:
         return self._apply_fresh(session, batch)
 
-    monkeypatch.setattr(Machine, "_apply_again", again)
+    monkeypatch.setattr(ShardStateMachine, "_apply_again", again)
     cluster = Cluster()
     leader = cluster.elect()
     cluster.write(b"first", b"1")

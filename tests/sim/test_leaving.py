@@ -7,7 +7,7 @@ from shardraft.host.events import StopAsked
 from tests.sim.cluster import Cluster
 
 LEASES = HostConfig(raft=RaftConfig(lease_ms=400))
-HAND_OVER_MS_MAX = 50
+TRANSFER_MS_MAX = 50
 """A handover is a round to the target and an election: far below an election timeout, which no story here waits for."""
 
 
@@ -20,7 +20,7 @@ def test_a_write_after_a_leader_was_asked_to_stop_waits_for_no_election_timeout(
     cluster.run_until(lambda: cluster.host(leader).departure.is_done)
     cluster.crash(leader)
     assert cluster.elect_other_than(leader)
-    assert cluster.now_ms - began_ms <= HAND_OVER_MS_MAX
+    assert cluster.now_ms - began_ms <= TRANSFER_MS_MAX
     assert cluster.write(b"k", b"after") == 2
 
 

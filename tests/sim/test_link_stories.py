@@ -41,7 +41,7 @@ def test_a_learner_catches_up_over_a_slow_link_while_its_shard_takes_other_write
         cluster.run(seconds=0.5)
     cluster.run_until(lambda: cluster.world.is_caught_up(learner), seconds_max=60)
     assert cluster.get_everywhere(b"k7") == LARGE
-    assert (cluster.world.copies_installed > 0) is (log_bytes_max == 80_000)
+    assert (cluster.world.snapshots_installed > 0) is (log_bytes_max == 80_000)
 
 
 def test_a_large_value_is_committed_where_it_takes_longer_than_an_election() -> None:

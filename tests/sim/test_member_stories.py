@@ -56,7 +56,7 @@ def test_a_new_server_catches_up_before_it_counts() -> None:
     cluster.heal()
     cluster.run_until(lambda: not cluster.world.invariants.members.committed(1).staging, seconds_max=30)
     cluster.settle()
-    assert cluster.world.copies_installed > 0
+    assert cluster.world.snapshots_installed > 0
     assert cluster.get_everywhere(b"k") == b"v"
 
 

@@ -16,7 +16,7 @@ from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, Batch
 from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.messages import AppendEntries, Heartbeat
 from shardraft.raft.ready import HardState
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.clock import Agenda, DriftingClock, drawing
 from shardraft.sim.codec import PlainCodec
@@ -24,7 +24,7 @@ from shardraft.sim.network import LinkQuality, Network, StreamEnd
 from shardraft.sim.trace import Trace, flatten
 
 SESSION = b"s" * 16
-SHARD_MAP = ShardMap.bootstrap(b"c" * 16, (HostPlace(1, "h1:1"),), 1)
+SHARD_MAP = ShardMap.bootstrap(b"c" * 16, (HostAddress(1, "h1:1"),), 1)
 
 # Time.
 

@@ -7,7 +7,7 @@ import pytest
 
 from shardraft.config import HostConfig, PlannerConfig
 from shardraft.requests import ClientReply, ErrorReply
-from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_to_tell
+from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_to_tell
 from shardraft.shards.marks import MarkKind
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
@@ -18,17 +18,19 @@ from tests.sim.cluster import Cluster
 
 
 def grown(spares: int, shards: int, dead_ms: int = 4_000) -> World:
-    config = HostConfig(planner=PlannerConfig(dead_after_ms=dead_ms, calm_ms=dead_ms // 4, settle_ms=0, manual_ms=0))
+    config = HostConfig(
+        planner=PlannerConfig(dead_after_ms=dead_ms, suspect_after_ms=dead_ms // 4, settle_ms=0, manual_ms=0)
+    )
     options = SimulationOptions(
         seed=0, spares=spares, shards=shards, learners=(), planner=True, config=config,
         workload=WorkloadOptions(clients=0),
     )  # fmt: skip
     world = World(options)
-    assert world.stewards is not None
+    assert world.placement is not None
     world.start()
     for _ in range(spares):
-        world.stewards.join(world.processes[1])
-    world.stewards.await_silence()
+        world.placement.join(world.processes[1])
+    world.placement.await_silence()
     return world
 
 
@@ -44,9 +46,9 @@ def ask(world: World, host: int, request: object) -> ClientReply:
     return replies[0]
 
 
-def survey(world: World, host: int) -> SurveyReply:
-    reply = ask(world, host, SurveyRequest(0))
-    assert isinstance(reply, SurveyReply)
+def survey(world: World, host: int) -> HostReport:
+    reply = ask(world, host, HostReportRequest(0))
+    assert isinstance(reply, HostReport)
     return reply
 
 
@@ -76,7 +78,7 @@ def test_an_absence_that_one_host_heard_of_outlasts_restarts_and_then_ends() -> 
     world = grown(spares=1, shards=1)
     before = holders(world)
     away, told = sorted(before[0])[:2]
-    ask(world, told, TellMapRequest(0, map_to_tell([survey(world, told)], (MarkKind.AWAY, away, 12_000))))
+    ask(world, told, PushMapRequest(0, map_to_tell([survey(world, told)], (MarkKind.AWAY, away, 12_000))))
     for host in range(1, 5):
         world.crash(host)
         if host != away:
@@ -90,9 +92,9 @@ def test_an_absence_that_one_host_heard_of_outlasts_restarts_and_then_ends() -> 
 def test_a_map_that_is_told_makes_no_voter_and_a_foreign_one_is_refused() -> None:
     world = Cluster(spares=1).world
     shard = attrs.evolve(world.shard_map.shards[0], membership=Membership.of({1: 1, 2: 2, 4: 4}), membership_index=9)
-    assert not isinstance(ask(world, 4, TellMapRequest(0, attrs.evolve(world.shard_map, shards=(shard,)))), ErrorReply)
+    assert not isinstance(ask(world, 4, PushMapRequest(0, attrs.evolve(world.shard_map, shards=(shard,)))), ErrorReply)
     assert world.processes[4].disk.store.states == {}
-    assert isinstance(ask(world, 4, TellMapRequest(0, attrs.evolve(world.shard_map, cluster_id=bytes(16)))), ErrorReply)
+    assert isinstance(ask(world, 4, PushMapRequest(0, attrs.evolve(world.shard_map, cluster_id=bytes(16)))), ErrorReply)
 
 
 def test_a_cluster_at_rest_is_surveyed_twice_a_minute() -> None:
@@ -103,7 +105,7 @@ def test_a_cluster_at_rest_is_surveyed_twice_a_minute() -> None:
     world.run(25)
     lines.clear()
     world.run(120)
-    assert sum("SurveyRequest" in line for line in lines) == 4 * options.hosts
+    assert sum("HostReportRequest" in line for line in lines) == 4 * options.hosts
 
 
 def test_a_host_whose_disk_hangs_is_seldom_asked_to_lead() -> None:

@@ -19,7 +19,9 @@ def everybody_rests(cluster: Cluster) -> bool:
         if process.host
         for voter in process.host.voters.values()
     ]
-    return all(raft.leading.rest.resting if raft.leading else raft.resting_on is not None for raft in rafts)
+    return all(
+        raft.leading.quiescence.is_quiescent if raft.leading else raft.quiescent_contact is not None for raft in rafts
+    )
 
 
 def settled_cluster() -> Cluster:

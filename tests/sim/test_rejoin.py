@@ -6,12 +6,12 @@ import attrs
 import pytest
 
 from shardraft.requests.placement import MoveRequest
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.scenarios.enrollment import EnrollingHosts
 
 
 def hosts_of(count, shards):
-    places = tuple(HostPlace(host, f"node{host}:7000") for host in range(1, count + 1))
+    places = tuple(HostAddress(host, f"node{host}:7000") for host in range(1, count + 1))
     return EnrollingHosts(ShardMap.bootstrap(bytes(16), places, shards, voters_max=3), Random(0), print)
 
 

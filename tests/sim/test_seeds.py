@@ -16,9 +16,9 @@ from shardraft.sim.world import World
 SEEDS = 200
 SEEDS_PER_TEST = 5
 ELECTION_TIMEOUT_MS = 1_000
-AROUND_COPIES = ("crash in copy", "wipe disk", "isolate", "crash learner")
+AROUND_SNAPSHOTS = ("crash in copy", "wipe disk", "isolate", "crash learner")
 """Little else happens where these are the only kinds of faults, so that crashes often meet a copy half way."""
-COPY_SEEDS = range(6, 20)
+SNAPSHOT_SEEDS = range(6, 20)
 
 REQUIRED_CHECKS = ("elections", "entries_matched", "commits", "applied", "hard_states", "operations_linearized")
 
@@ -61,8 +61,8 @@ def test_seeds_keep_every_promise_and_together_meet_every_kind_of_fault(first: i
         report = run_seed(seed, seconds=14.0)
         must_have_been_tested(report)
         kinds |= kinds_in(report)
-    if (seed := first // SEEDS_PER_TEST) in COPY_SEEDS:
-        kinds |= kinds_in(simulate(SimulationOptions(seed=seed, seconds=14.0, kinds=AROUND_COPIES)))
+    if (seed := first // SEEDS_PER_TEST) in SNAPSHOT_SEEDS:
+        kinds |= kinds_in(simulate(SimulationOptions(seed=seed, seconds=14.0, kinds=AROUND_SNAPSHOTS)))
     unfinished = kinds_seen / f"{first}.unfinished"
     unfinished.write_text(json.dumps(sorted(kinds)))
     unfinished.rename(kinds_seen / f"from-{first}.json")

@@ -14,12 +14,12 @@ MANY_COPIES = HostConfig(
         log_held_bytes_max=3_000,
         log_hold_ms_max=200,
         flush_age_ms_max=50,
-        copy_keep_ms=200,
-        copy_order_ms_max=200,
-        copy_retry_ms=50,
-        copy_silence_ms_max=500,
-        copy_again_ms_min=2_000,
-        copy_again_ms_max=3_000,
+        snapshot_keep_ms=200,
+        snapshot_order_ms_max=200,
+        snapshot_retry_ms=50,
+        snapshot_silence_ms_max=500,
+        snapshot_again_ms_min=2_000,
+        snapshot_again_ms_max=3_000,
     )
 )
 KINDS = ("small disk", "crash any", "crash learner", "cut learner", "isolate")
@@ -29,9 +29,11 @@ def test_copies_without_room_break_no_promise() -> None:
     heard: Counter[str] = Counter()
 
     def hear(line: str) -> None:
-        heard.update(name for name in ("CopyNotSpooled", "CopyNotStaged", "CopyInstalled") if f" {name} " in line)
+        heard.update(
+            name for name in ("SnapshotNotSpooled", "SnapshotNotStaged", "SnapshotInstalled") if f" {name} " in line
+        )
 
     for seed in (3, 14):
         world = SimulationOptions(seed=seed, shards=1, learners=(2,), seconds=8.0, kinds=KINDS, config=MANY_COPIES)
         assert simulate(world, listener=hear).faults_by_kind["small disk"] > 0
-    assert all(heard[name] for name in ("CopyNotSpooled", "CopyNotStaged", "CopyInstalled")), heard
+    assert all(heard[name] for name in ("SnapshotNotSpooled", "SnapshotNotStaged", "SnapshotInstalled")), heard

@@ -17,7 +17,7 @@ WRITES_WHILE_AWAY = 500
 
 def config_of(**limits: int) -> HostConfig:
     """Logs of 3 KB, held up to 30 KB, and two seconds for the copy of 300 keys."""
-    chosen = {"log_bytes_max": 3_000, "log_held_bytes_max": 30_000, "copy_bytes_per_second_max": 20_000, **limits}
+    chosen = {"log_bytes_max": 3_000, "log_held_bytes_max": 30_000, "snapshot_bytes_per_second_max": 20_000, **limits}
     return HostConfig(limits=Limits(flush_age_ms_max=100, **chosen))
 
 
@@ -61,8 +61,8 @@ class Story:
         return self.cluster.world.happened.get(SENT_BY_FOLLOWER, 0)
 
     @property
-    def copies_installed(self) -> int:
-        return self.cluster.world.copies_installed
+    def snapshots_installed(self) -> int:
+        return self.cluster.world.snapshots_installed
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -74,7 +74,7 @@ def test_a_follower_under_a_fast_writer_needs_one_copy_and_then_lives_on_the_log
     story.write_until(lambda: story.has_caught_up(behind))
     story.write(1000)
     assert story.has_caught_up(behind)
-    assert (story.copies_installed, story.sent_by_followers) == (1, 1)
+    assert (story.snapshots_installed, story.sent_by_followers) == (1, 1)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -85,7 +85,7 @@ def test_a_learner_under_a_fast_writer_needs_one_copy_and_then_lives_on_the_log(
     story.write_until(lambda: story.has_caught_up(learner))
     story.write(1000)
     assert story.has_caught_up(learner)
-    assert story.copies_installed == 1
+    assert story.snapshots_installed == 1
 
 
 def test_a_follower_that_is_away_for_a_moment_needs_no_copy() -> None:
@@ -96,7 +96,7 @@ def test_a_follower_that_is_away_for_a_moment_needs_no_copy() -> None:
     story.write(130)
     story.cluster.restart(behind)
     story.cluster.settle()
-    assert story.copies_installed == 0
+    assert story.snapshots_installed == 0
 
 
 def test_a_dead_follower_does_not_pin_the_log() -> None:
@@ -111,13 +111,13 @@ def test_a_dead_follower_does_not_pin_the_log() -> None:
 
 
 def test_the_leader_takes_over_when_the_follower_that_sends_a_copy_dies() -> None:
-    story = Story(copy_bytes_per_second_max=5_000, copy_order_ms_max=1_000)
+    story = Story(snapshot_bytes_per_second_max=5_000, snapshot_order_ms_max=1_000)
     behind, source = story.cluster.followers()
     story.fall_behind(behind)
-    outbound = story.cluster.host(source).copying
+    outbound = story.cluster.host(source).snapshots
     story.write_until(lambda: outbound.index_on_its_way_to(1, behind) > 0)
     story.cluster.crash(source)
-    story.cluster.run_until(lambda: story.copies_installed > 0, seconds_max=60)
+    story.cluster.run_until(lambda: story.snapshots_installed > 0, seconds_max=60)
     assert story.sent_by_followers == 0
     story.cluster.restart(source)
     story.cluster.run_until(lambda: story.has_caught_up(behind) and story.has_caught_up(source), seconds_max=60)

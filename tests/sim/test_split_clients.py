@@ -25,7 +25,7 @@ class Scene(Cluster):
     """One shard with learners at two tiers. A split at ``MIDDLE`` moves ``high`` and ``top``, and leaves ``low``."""
 
     def __init__(self):
-        super().__init__(learners=(1, 1), splits=True, config=HostConfig(planner=PlannerConfig(look_ms=50)))
+        super().__init__(learners=(1, 1), splits=True, config=HostConfig(planner=PlannerConfig(poll_ms=50)))
         self.settle()
         self.low, self.high = self.key(QUARTER, MIDDLE), self.key(MIDDLE, THREE_QUARTERS)
         self.top = self.key(THREE_QUARTERS, b"")

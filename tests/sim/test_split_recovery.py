@@ -18,7 +18,7 @@ from shardraft.kv.transactions.steps import (
 )
 from shardraft.placement.splits import starting_request
 from shardraft.raft.entry import EntryKind
-from shardraft.requests.placement import TellMapRequest
+from shardraft.requests.placement import PushMapRequest
 from shardraft.requests.recovery import HoldSplitsRequest
 from shardraft.shards.marks import MarkKind
 from shardraft.sim.operators.procedures import SimAdmin
@@ -83,7 +83,7 @@ def test_a_healthy_shard_does_not_split_behind_the_recovery_when_its_hosts_forge
         if isinstance(request, HoldSplitsRequest) and not phases:
             phases.append("recorded")
             other.run(ask_leader(1, starting_request(other.run(host_reports()), 1, b"\x00\x10", 1_000)))
-        elif isinstance(request, TellMapRequest) and phases == ["recorded"]:
+        elif isinstance(request, PushMapRequest) and phases == ["recorded"]:
             phases.append("forgotten")  # As after a restart, or while the operator's machine is suspended.
             for host in (1, 2, 3):
                 cluster.host(host).backups._split_holds_us.clear()

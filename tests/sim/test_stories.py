@@ -41,8 +41,8 @@ def test_a_shard_full_of_sessions_makes_room_and_a_client_that_slept_goes_on_in_
     assert cluster.get_everywhere(b"sleeper") == b"after"
 
 
-def wait_for_a_copy(cluster: Cluster) -> None:
-    cluster.run_until(lambda: cluster.world.copies_installed > 0, seconds_max=30)
+def wait_for_a_snapshot(cluster: Cluster) -> None:
+    cluster.run_until(lambda: cluster.world.snapshots_installed > 0, seconds_max=30)
 
 
 def flushed(cluster: Cluster, host: HostId) -> Index:
@@ -220,11 +220,11 @@ def test_a_write_in_flight_when_its_leader_dies_is_retried_and_applies_once() ->
 
 def test_a_retry_is_recognised_by_a_leader_that_got_its_state_as_a_copy() -> None:
     """Sessions are part of the copy. Who succeeds the leader is left to chance, so several seeds tell it."""
-    successors = [retry_after_a_copy(seed) for seed in range(10)]
+    successors = [retry_after_a_snapshot(seed) for seed in range(10)]
     assert any(behind == successor for behind, successor in successors)
 
 
-def retry_after_a_copy(seed: int) -> tuple[HostId, HostId]:
+def retry_after_a_snapshot(seed: int) -> tuple[HostId, HostId]:
     cluster = Cluster(config=SMALL_LOG, router=RouterLimits(silence_ms_max=3_000), seed=seed)
     leader = cluster.elect()
     cluster.write(b"first", b"v")
@@ -236,7 +236,7 @@ def retry_after_a_copy(seed: int) -> tuple[HostId, HostId]:
     fill(cluster, 60, via=leader)
     assert not write.done
     cluster.restart(behind)
-    cluster.run_until(lambda: cluster.world.copies_installed > 0 and cluster.world.has_settled())
+    cluster.run_until(lambda: cluster.world.snapshots_installed > 0 and cluster.world.has_settled())
     cluster.crash(leader)
     successor = cluster.elect()
     cluster.wait(write)
@@ -254,7 +254,7 @@ def test_a_learner_resumes_from_its_own_index_after_its_restart() -> None:
     fill(cluster, 20, first=20)
     cluster.restart(learner)
     cluster.settle()
-    assert cluster.world.copies_installed == 0
+    assert cluster.world.snapshots_installed == 0
     assert cluster.get_everywhere(b"filler-39") == b"." * 100
 
 
@@ -294,7 +294,7 @@ def test_a_learner_gets_a_copy_when_the_entries_it_needs_are_compacted() -> None
     fill(cluster, 80)
     cluster.restart(learner)
     cluster.settle()
-    assert cluster.world.copies_installed == 1
+    assert cluster.world.snapshots_installed == 1
     assert cluster.get_everywhere(b"k") == b"v"
     assert cluster.get_everywhere(b"filler-79") == b"." * 100
 
@@ -307,7 +307,7 @@ def test_a_follower_gets_a_copy_when_the_entries_it_needs_are_compacted() -> Non
     fill(cluster, 80)
     cluster.restart(behind)
     cluster.settle()
-    assert cluster.world.copies_installed == 1
+    assert cluster.world.snapshots_installed == 1
     assert cluster.get_everywhere(b"filler-79") == b"." * 100
 
 
@@ -353,7 +353,7 @@ def test_a_copy_is_installed_behind_log_writes_that_wait_for_a_slow_disk() -> No
         for number in range(6):
             fill(cluster, 30, first=30 * number)
             cluster.run(seconds=0.3)
-        wait_for_a_copy(cluster)
+        wait_for_a_snapshot(cluster)
         cluster.process(slow).disk.log_slowness = 1
         cluster.settle()
         cluster.crash(slow)

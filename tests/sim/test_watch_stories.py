@@ -166,7 +166,7 @@ def test_a_watch_that_waits_below_an_installed_copy_raises() -> None:
     assert cluster.host(LEARNER).polls.count == 1
     cluster.heal()
     cluster.run_until(lambda: isinstance(watcher.error, Compacted), seconds_max=20)
-    assert cluster.world.copies_installed
+    assert cluster.world.snapshots_installed
 
 
 def test_a_token_of_another_cluster_is_refused() -> None:

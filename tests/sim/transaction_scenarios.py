@@ -14,7 +14,7 @@ from shardraft.host.events import PeerFrameReceived
 from shardraft.host.transactions.messages import Vote, decode_items, encode_item
 from shardraft.kv.commands import ABSENT, ANY_REVISION, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
-from shardraft.requests import Consistency, SnapshotRequest
+from shardraft.requests import CompactRequest, Consistency
 from shardraft.sim.checks.transactions import TransactionHistory
 from shardraft.sim.faults.transactions import carries
 from shardraft.sim.network import LinkQuality
@@ -87,7 +87,7 @@ class Scene:
         """Flush shard 2 and truncate its log."""
         self.world.run(0.1)
         self.cluster.answer(
-            self.world.operator.tell(self.cluster.process(host), lambda number: SnapshotRequest(number, 2, 5_000))
+            self.world.operator.tell(self.cluster.process(host), lambda number: CompactRequest(number, 2, 5_000))
         )
 
     def isolate_at_first_apply(self):
@@ -371,9 +371,9 @@ def follower_receives_a_hold_in_a_snapshot(scene):
     scene.write(scene.a, scene.b)
     scene.world.run(3.0)
     scene.compact(PARTICIPANT_HOST)
-    installed = scene.world.copies_installed
+    installed = scene.world.snapshots_installed
     scene.cluster.restart(follower)
-    scene.cluster.run_until(lambda: scene.world.copies_installed > installed)
+    scene.cluster.run_until(lambda: scene.world.snapshots_installed > installed)
     scene.check()
     scene.cluster.settle()
 

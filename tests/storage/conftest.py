@@ -26,7 +26,7 @@ from tests.contracts.store_world import (
     state_at,
 )
 
-LIMITS = Limits(copy_chunk_bytes=CHUNK_BYTES)
+LIMITS = Limits(snapshot_chunk_bytes=CHUNK_BYTES)
 
 
 class DiskWorld:

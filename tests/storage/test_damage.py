@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shardraft.errors import CopyRefused, StorageError
+from shardraft.errors import SnapshotRefused, StorageError
 from shardraft.kv.commands import Stored
 from shardraft.storage.layout import FORMAT_BYTES, encode_base, encode_format, shard_key
 from shardraft.storage.log.blocks import BLOCK_HEADER_BYTES, ItemKind
@@ -78,7 +78,7 @@ def test_a_flipped_bit_in_a_value_is_noticed_by_every_reader(used: Path, disk_wo
     with pytest.raises(StorageError, match="is damaged"):
         scanned(store, 1)
     with pytest.raises(StorageError, match="is damaged"):
-        store.spool_copy(1, 1)
+        store.spool_snapshot(1, 1)
     assert list((used / "copies").iterdir()) == [], "a copy that failed leaves no file"
 
 
@@ -92,7 +92,7 @@ def test_a_flipped_bit_in_a_key_is_noticed(used: Path, disk_world: DiskWorld) ->
 
 def test_a_flipped_bit_in_a_spooled_copy_is_noticed(used: Path, disk_world: DiskWorld) -> None:
     store = recover(disk_world, used)
-    store.spool_copy(1, 1)
+    store.spool_snapshot(1, 1)
     flip_everywhere(used / "copies" / "outgoing-1", b"value-needle")
     with pytest.raises(StorageError, match="the disk changed it"):
         store.read_chunk(1, 1)
@@ -236,10 +236,10 @@ def test_a_copy_of_a_newer_format_is_refused_and_the_host_goes_on(
     used: Path, disk_world: DiskWorld, number: int
 ) -> None:
     store = recover(disk_world, used)
-    store.spool_copy(1, 1)
+    store.spool_snapshot(1, 1)
     for before in range(number):
         store.stage_chunk(1, before, store.read_chunk(1, before))
-    with pytest.raises(CopyRefused, match="a snapshot has format 2, this program understands 1: update this host"):
+    with pytest.raises(SnapshotRefused, match="a snapshot has format 2, this program understands 1: update this host"):
         store.stage_chunk(1, number, newer(store.read_chunk(1, number)))
     assert store.get(1, b"007") is not None
 

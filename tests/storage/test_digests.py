@@ -35,7 +35,7 @@ def write_all(store, index):
 def put_behind_its_back(store, key, stored):
     state = store._state
     with state.writing() as transaction:
-        transaction.put(state.homes[1].prefix + key, encode_record(key, stored), db=state._keys)
+        transaction.put(state.namespaces[1].prefix + key, encode_record(key, stored), db=state._keys)
 
 
 @pytest.mark.parametrize("in_runs", [False, True])
@@ -73,8 +73,8 @@ def test_an_older_record_is_neither_copied_nor_started_from(disk_world, level, i
     put_behind_its_back(store, KEYS[3], Stored(1, b"older"))
     if is_overwritten:
         write_all(store, 3)
-    store.spool_copy(2, 1)
-    for check in (lambda: store.spool_copy(1, 2), lambda: rest(store), lambda: disk_world.crash(store)):
+    store.spool_snapshot(2, 1)
+    for check in (lambda: store.spool_snapshot(1, 2), lambda: rest(store), lambda: disk_world.crash(store)):
         with pytest.raises(StorageError, match="has 40 keys and not those that were written: the disk changed it"):
             check()
 
@@ -116,12 +116,12 @@ def test_a_run_that_lost_its_rows_is_not_copied(disk_world, monkeypatch, was_cop
     monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 10)
     write_all(store, 2)
     if was_copied:
-        store.spool_copy(1, 1)
+        store.spool_snapshot(1, 1)
         monkeypatch.setattr("shardraft.storage.state.reading.CACHED_SECONDS", -1)
     with store._state.writing() as transaction:
         transaction.drop(store._state._run_databases[0], delete=False)
     with pytest.raises(StorageError, match="a run of flushed keys is damaged"):
-        store.spool_copy(1, 2)
+        store.spool_snapshot(1, 2)
 
 
 def test_a_key_that_would_never_expire_is_noticed(disk_world):
@@ -129,7 +129,7 @@ def test_a_key_that_would_never_expire_is_noticed(disk_world):
     store.commit_state(StateBatch(1, (attrs.evolve(image_of(state_at(1, 1), {}), expiries={(5, b"a"): True}),)))
     with store._state.writing() as transaction:
         transaction.drop(store._state._expiries, delete=False)
-    for check in (lambda: store.spool_copy(1, 2), lambda: rest(store), lambda: disk_world.crash(store)):
+    for check in (lambda: store.spool_snapshot(1, 2), lambda: rest(store), lambda: disk_world.crash(store)):
         with pytest.raises(StorageError, match="has 0 expiries and should have 1"):
             check()
 
@@ -183,13 +183,13 @@ def test_digests_follow_whatever_is_written_also_during_an_audit(disk_world, mon
         image = attrs.evolve(image_of(state_at(shard, index), changes), expiries=expiries)
         store.commit_state(StateBatch(index, (image,)))
         for _ in range(draw.randrange(6)):
-            store._state.merge_at_rest()
+            store._state.merge_when_idle()
         audits += not store._state.scrub()
         if draw.random() < 0.1:
-            at, term, chunks = store.spool_copy(shard, index, level)
+            at, term, chunks = store.spool_snapshot(shard, index, level)
             for number in range(chunks):
                 store.stage_chunk(shard, number, store.read_chunk(index, number))
-            store.install_copy(shard, at, term)
+            store.install_snapshot(shard, at, term)
         if draw.random() < 0.05:
             store = disk_world.crash(store)
         kept = {b"keys": store._state._digests.keys, b"expiries": store._state._digests.expiries}

@@ -6,7 +6,7 @@ import pytest
 
 from shardraft.types import FEATURE_LEVEL
 from tests.contracts.store_replicas import StoreReplicasContract
-from tests.contracts.store_snapshots import StoreCopiesContract
+from tests.contracts.store_snapshots import StoreSnapshotsContract
 from tests.contracts.store_suite import StoreContract, StoreWorld
 from tests.storage.conftest import DiskWorld
 
@@ -17,7 +17,7 @@ class TestDiskStore(StoreContract):
         return disk_world
 
 
-class TestRaisedDiskStore(StoreCopiesContract, StoreReplicasContract):
+class TestRaisedDiskStore(StoreSnapshotsContract, StoreReplicasContract):
     """What a feature level changes on the disk, nobody sees through the port."""
 
     @pytest.fixture

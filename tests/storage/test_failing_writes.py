@@ -113,22 +113,22 @@ def test_a_full_state_has_room_for_deletes_and_what_is_deleted_makes_room(used: 
     store.recover()
     keys = [b"%03d" % number for number in range(200)]
     flush(store, state_at(1, 50, 2), {key: Stored(1, b"x" * 50_000) for key in keys})
-    full = store.room()
+    full = store.disk_usage()
     assert 4 * MIB < 10 * MIB < full.state_bytes < 12 * MIB
     assert full.unused_bytes < MIB
     flush(store, state_at(1, 50, 2), dict.fromkeys(keys))
-    emptied = store.room()
+    emptied = store.disk_usage()
     assert emptied.state_bytes < MIB
     assert emptied.unused_bytes > 10 * MIB
     flush(store, state_at(1, 50, 2), {key: Stored(1, b"x" * 50_000) for key in keys})
-    assert store.room().state_bytes + store.room().unused_bytes < 2 * full.state_bytes
+    assert store.disk_usage().state_bytes + store.disk_usage().unused_bytes < 2 * full.state_bytes
     store.close()
 
 
 def test_the_room_that_the_log_takes_is_that_of_its_files(used: Path) -> None:
     store = open_store(used, cluster_id=CLUSTER, host=HOST)
-    assert store.room().log_bytes == 0
+    assert store.disk_usage().log_bytes == 0
     store.recover()
-    assert store.room().log_bytes == sum(path.stat().st_size for path in (used / "log").glob("segment-*"))
-    assert store.room().disk_bytes == pytest.approx(shutil.disk_usage(used).free, rel=0.01)
+    assert store.disk_usage().log_bytes == sum(path.stat().st_size for path in (used / "log").glob("segment-*"))
+    assert store.disk_usage().disk_bytes == pytest.approx(shutil.disk_usage(used).free, rel=0.01)
     store.close()

@@ -27,7 +27,7 @@ KEYS = {b"j/%05d" % number: Stored(number, b"value %d" % number) for number in r
 
 
 def rest(store: DiskStore) -> None:
-    while store.merge_at_rest():
+    while store.merge_when_idle():
         pass
 
 
@@ -115,13 +115,13 @@ def test_keys_are_looked_at_once_a_day(directory: Path, disk_world: DiskWorld) -
     now = [1e6]
     scrubbing = store._state._scrubbing
     scrubbing._clock = lambda: now[0]
-    steps = [store.merge_at_rest() for _ in range(8)]
+    steps = [store.merge_when_idle() for _ in range(8)]
     assert steps.count(True) >= 3
     assert steps[-1] is False
     now[0] += 80_000
-    assert not store.merge_at_rest()
+    assert not store.merge_when_idle()
     now[0] += 10_000
-    assert store.merge_at_rest()
+    assert store.merge_when_idle()
     flush(store, state_at(1, 0, 0), {b"j": Stored(1, b"comes while others are counted")})
     rest(store)
 

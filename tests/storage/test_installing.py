@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from shardraft.errors import CopyFailed
+from shardraft.errors import SnapshotFailed
 from shardraft.kv.commands import BatchResult, Stored
 from shardraft.kv.machine import SessionRecord
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.state import writing as state_module
 from shardraft.storage.state.writing import TRANSACTION_BYTES_MAX, StateEnvironment
 from shardraft.storage.store import DiskStore
-from tests.contracts.store_world import SHARD_MAP, flush, scanned, send_copy, state_at
+from tests.contracts.store_world import SHARD_MAP, flush, scanned, send_snapshot, state_at
 from tests.storage.conftest import DiskWorld
 
 OLD = {b"%03d" % number: Stored(1, b"old") for number in range(0, 60, 2)}
@@ -60,7 +60,7 @@ def test_no_transaction_of_a_copy_is_large(disk_world: DiskWorld, level: int, mo
             written.append((transaction.stat(self.database(b"keys"))["overflow_pages"] - before) * PAGE_BYTES)
 
     monkeypatch.setattr(StateEnvironment, "writing", measured)
-    target.install_copy(1, *send_copy(source, 1, target))
+    target.install_snapshot(1, *send_snapshot(source, 1, target))
     assert dict(scanned(target, 1)) == table
     assert len(written) > 8
     assert max(written) < 2 * TRANSACTION_BYTES_MAX
@@ -92,7 +92,7 @@ def test_a_crash_before_the_last_transaction_leaves_the_old_state(
         with monkeypatch.context() as crashes:
             crashes.setattr(StateEnvironment, "writing", crashing)
             try:
-                store.install_copy(1, *send_copy(source, 1, store, transactions))
+                store.install_snapshot(1, *send_snapshot(source, 1, store, transactions))
             except Crash:
                 pass
             else:
@@ -100,7 +100,7 @@ def test_a_crash_before_the_last_transaction_leaves_the_old_state(
         again = disk_world.crash(store)
         found.append(next(shard for shard in again.recover().shards if shard.shard == 1).state.last_applied)
         assert dict(scanned(again, 1)) == {3: OLD, 9: NEW}[found[-1]]
-        while again.merge_at_rest():
+        while again.merge_when_idle():
             pass
         assert dict(scanned(again, 1)) == {3: OLD, 9: NEW}[found[-1]]
         disk_world.close(store)
@@ -134,7 +134,7 @@ def test_a_copy_is_taken_in_where_there_is_room_for_one_more(disk_world: DiskWor
     disks[target.directory] = used_bytes(target.directory) + target._disk_free_bytes_min + 5_000_000
     for index in (9, 10, 11):
         flush(source, state_at(1, index), {b"000": Stored(index, b"")}, number=index)
-        assert target.install_copy(1, *send_copy(source, 1, target, index, level=1)).last_applied == index
+        assert target.install_snapshot(1, *send_snapshot(source, 1, target, index, level=1)).last_applied == index
         assert target.get(1, b"000") == Stored(index, b"")
         assert target._places.free_bytes() >= target._disk_free_bytes_min // 2
 
@@ -145,9 +145,9 @@ def test_a_copy_without_room_is_refused_at_its_first_chunks(
     table = {b"%03d" % number: Stored(1, os.urandom(20_000)) for number in range(200)}
     source, target = store_with(disk_world, table, 9), store_with(disk_world, OLD, 3, level)
     disks[target.directory] = used_bytes(target.directory) + target._disk_free_bytes_min + 1_000_000
-    source.spool_copy(1, 1, level)
+    source.spool_snapshot(1, 1, level)
     staged = 0
-    with pytest.raises(CopyFailed, match=r"a snapshot of shard 1 takes .* MiB more, and the disk has"):  # noqa: PT012
+    with pytest.raises(SnapshotFailed, match=r"a snapshot of shard 1 takes .* MiB more, and the disk has"):  # noqa: PT012
         for staged in range(100):
             target.stage_chunk(1, staged, source.read_chunk(1, staged))
     assert staged <= (0 if level else 12), "a manifest of level 0 does not say how large the copy is"
@@ -161,8 +161,8 @@ def test_remembered_results_above_a_frame_can_be_copied_from_level_1_on(disk_wor
     sessions = tuple(SessionRecord(b"%016d" % number, 5, 0, results) for number in range(180))
     source = store_with(disk_world, {}, 0)
     flush(source, state_at(1, 9, sessions=sessions), dict(NEW), number=2)
-    with pytest.raises(CopyFailed, match="more than one message holds"):
-        source.spool_copy(1, 1)
+    with pytest.raises(SnapshotFailed, match="more than one message holds"):
+        source.spool_snapshot(1, 1)
     target = store_with(disk_world, OLD, 3, level=1)
-    assert target.install_copy(1, *send_copy(source, 1, target, 2, level=1)).sessions == sessions
+    assert target.install_snapshot(1, *send_snapshot(source, 1, target, 2, level=1)).sessions == sessions
     assert dict(scanned(target, 1)) == NEW

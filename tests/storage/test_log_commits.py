@@ -31,7 +31,7 @@ class Disk:
         self.did: list[str] = []
         self.finished: list[int] = []
         self.jobs: list[Job] = []
-        self.under_way = 0
+        self.in_flight = 0
         self.committed: list[int] = []
         self.failures: list[str] = []
         self.now_us = 1_000_000
@@ -78,8 +78,8 @@ class Disk:
         raise AssertionError("the loop polls it, not the commits")
 
     def write(self, fd: int, parts: tuple[bytes, ...], at: int, /) -> None:
-        assert self.under_way < WRITES_MAX
-        self.under_way += 1
+        assert self.in_flight < WRITES_MAX
+        self.in_flight += 1
 
     def take_finished(self) -> list[int]:
         finished, self.finished = self.finished, []
@@ -90,7 +90,7 @@ class Disk:
 
     def finish(self, *errors: int) -> None:
         """So many of the oldest writes are finished, and the loop hears it."""
-        self.under_way -= len(errors)
+        self.in_flight -= len(errors)
         self.finished += errors
         self.commits.hear()
 

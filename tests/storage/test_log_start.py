@@ -12,7 +12,7 @@ from shardraft.errors import StorageError
 from shardraft.host.turn import LogBatch
 from shardraft.raft.ready import HardState, LogWrite
 from shardraft.storage.log.blocks import Block
-from shardraft.storage.log.segment import BLOCKS_UNDER_WAY_MAX, PlacedBlock
+from shardraft.storage.log.segment import BLOCKS_IN_FLIGHT_MAX, PlacedBlock
 from shardraft.storage.log.start import SECTOR_BYTES, read_log
 from shardraft.storage.store import DiskStore, open_store
 from tests.contracts.store_world import CLUSTER, HOST, append, entry, read, recovered
@@ -65,7 +65,7 @@ def test_a_block_of_which_sectors_are_missing_was_never_acknowledged(
 
 
 @pytest.fixture
-def three_under_way(disk_world: DiskWorld) -> tuple[DiskStore, bytes, list[PlacedBlock]]:
+def three_in_flight(disk_world: DiskWorld) -> tuple[DiskStore, bytes, list[PlacedBlock]]:
     """A store, its segment, and three blocks that have their places in it, of which none is written."""
     store = used_store(disk_world)
     (segment,) = segments_of(store)
@@ -80,10 +80,10 @@ def three_under_way(disk_world: DiskWorld) -> tuple[DiskStore, bytes, list[Place
 
 
 def test_blocks_that_were_under_way_count_as_far_as_all_before_them_are_whole(
-    three_under_way: tuple[DiskStore, bytes, list[PlacedBlock]], disk_world: DiskWorld
+    three_in_flight: tuple[DiskStore, bytes, list[PlacedBlock]], disk_world: DiskWorld
 ) -> None:
     """Every combination of sectors of all three, each of which a crash may leave."""
-    store, before, placed = three_under_way
+    store, before, placed = three_in_flight
     after = bytearray(before)
     for block in placed:
         content = b"".join(block.parts)
@@ -138,10 +138,10 @@ def test_a_new_segment_and_its_first_block_count_only_together(disk_world: DiskW
 
 
 def test_a_torn_block_that_a_later_one_calls_durable_is_damage(
-    three_under_way: tuple[DiskStore, bytes, list[PlacedBlock]], disk_world: DiskWorld
+    three_in_flight: tuple[DiskStore, bytes, list[PlacedBlock]], disk_world: DiskWorld
 ) -> None:
     """The fourth was made after the first landed, so whatever it misses, the first was whole."""
-    store, before, placed = three_under_way
+    store, before, placed = three_in_flight
     store.end_commit(placed[0])
     write = LogWrite(1, 0, None, (entry(1, 54, 3, b"x"),), None)
     fourth = store.begin_commit([LogBatch((write,))])
@@ -162,15 +162,15 @@ def test_a_torn_block_that_a_later_one_calls_durable_is_damage(
 
 
 def test_blocks_that_are_under_way_together_are_written_through_files_of_their_own(
-    three_under_way: tuple[DiskStore, bytes, list[PlacedBlock]],
+    three_in_flight: tuple[DiskStore, bytes, list[PlacedBlock]],
 ) -> None:
     """The kernel tells an open file once that a page could not be written, whichever write through it was at fault."""
-    store, _, placed = three_under_way
-    for index in range(54, 51 + BLOCKS_UNDER_WAY_MAX):
+    store, _, placed = three_in_flight
+    for index in range(54, 51 + BLOCKS_IN_FLIGHT_MAX):
         block = store.begin_commit([LogBatch((LogWrite(1, 0, None, (entry(1, index, 3, b"x"),), None),))])
         assert block is not None
         placed.append(block)
-    assert len({block.fd for block in placed}) == BLOCKS_UNDER_WAY_MAX
+    assert len({block.fd for block in placed}) == BLOCKS_IN_FLIGHT_MAX
     assert len({os.fstat(block.fd).st_ino for block in placed}) == 1
     for number, block in enumerate(placed):
         os.lseek(block.fd, number, os.SEEK_SET)
@@ -199,10 +199,10 @@ def test_what_a_value_holds_is_not_taken_for_a_block(disk_world: DiskWorld) -> N
 
 
 def test_a_start_writes_again_whatever_is_not_known_to_have_been_durable(
-    three_under_way: tuple[DiskStore, bytes, list[PlacedBlock]], monkeypatch: pytest.MonkeyPatch
+    three_in_flight: tuple[DiskStore, bytes, list[PlacedBlock]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a sync that failed the kernel shows all three and calls them clean."""
-    store, _, placed = three_under_way
+    store, _, placed = three_in_flight
     for block in placed:
         block.segment.write(block)
     written: list[tuple[int, int]] = []

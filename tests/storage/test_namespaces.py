@@ -11,10 +11,10 @@ from shardraft.kv.machine import MachineState
 from shardraft.shards.keyspace import KeyRange
 from shardraft.storage.layout import SHARD_KEY, shard_key
 from shardraft.storage.state import writing as state_module
-from shardraft.storage.state.namespaces import BEHIND_ALL, FIRST_HOME, Home, gaps
+from shardraft.storage.state.namespaces import BEHIND_ALL, FIRST_NAMESPACE, KeyNamespace, gaps
 from shardraft.storage.store import DiskStore
 from shardraft.wire.stored import encode_machine_state
-from tests.contracts.store_world import LOWER, SHARD_MAP, UPPER, flush, image_of, scanned, send_copy, state_at
+from tests.contracts.store_world import LOWER, SHARD_MAP, UPPER, flush, image_of, scanned, send_snapshot, state_at
 from tests.storage.conftest import DiskWorld
 
 KEYS = {b"%03d" % number: Stored(1, b"value %d" % number) for number in range(50)}
@@ -33,7 +33,7 @@ def store(disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch) -> DiskStore:
     return store
 
 
-def homes_with_rows(store: DiskStore) -> set[int]:
+def namespaces_with_rows(store: DiskStore) -> set[int]:
     with store._state.reading(b"keys") as transaction:
         return {SHARD_KEY.unpack_from(key)[0] for key, _ in transaction.cursor()}
 
@@ -41,7 +41,7 @@ def homes_with_rows(store: DiskStore) -> set[int]:
 def rest(store: DiskStore) -> int:
     """Let it do all that it does at rest; how many pieces that were."""
     pieces = 0
-    while store.merge_at_rest():
+    while store.merge_when_idle():
         pieces += 1
     return pieces
 
@@ -52,7 +52,7 @@ def test_keys_stay_where_they_were_when_the_directory_is_raised(store: DiskStore
     again = disk_world.crash(store)
     again.recover()
     assert dict(scanned(again, 1)) == KEYS | {b"001": Stored(2, b"later")}
-    assert homes_with_rows(again) == {1, 2}
+    assert namespaces_with_rows(again) == {1, 2}
 
 
 @pytest.mark.parametrize("crashes", [True, False])
@@ -63,11 +63,11 @@ def test_what_a_removed_replica_leaves_is_swept_at_rest(store: DiskStore, disk_w
         store = disk_world.crash(store)
         store.recover()
     store.create_replica(2, MachineState(1, LOWER, 1))
-    assert homes_with_rows(store) == {1, 2}
+    assert namespaces_with_rows(store) == {1, 2}
     flush(store, state_at(1, 0, 0), {b"001": Stored(1, b"of the new one")}, number=3)
     assert scanned(store, 1) == [(b"001", Stored(1, b"of the new one"))]
     assert rest(store) >= len(KEYS) // 7
-    assert homes_with_rows(store) == {2, FIRST_HOME}
+    assert namespaces_with_rows(store) == {2, FIRST_NAMESPACE}
     assert scanned(store, 1) == [(b"001", Stored(1, b"of the new one"))]
     assert store.get(2, b"z") == Stored(1, b"of another shard")
 
@@ -76,7 +76,7 @@ def test_a_busy_host_sweeps_with_its_flushes(store: DiskStore) -> None:
     store.remove_replica(1, 1)
     for number in range(3, 14):
         flush(store, state_at(2, 0, 0), {b"y": Stored(number, b"")}, number=number)
-    assert homes_with_rows(store) == {2}
+    assert namespaces_with_rows(store) == {2}
 
 
 def test_a_home_is_never_used_again(store: DiskStore, disk_world: DiskWorld) -> None:
@@ -87,16 +87,16 @@ def test_a_home_is_never_used_again(store: DiskStore, disk_world: DiskWorld) -> 
         store = disk_world.crash(store)
         store.recover()
         store.create_replica(replica + 1, MachineState(1, LOWER, 1))
-        found.append(store._state.homes[1].number)
-    assert found == [FIRST_HOME, FIRST_HOME + 1, FIRST_HOME + 2]
+        found.append(store._state.namespaces[1].number)
+    assert found == [FIRST_NAMESPACE, FIRST_NAMESPACE + 1, FIRST_NAMESPACE + 2]
 
 
 def test_a_copy_gets_a_home_of_its_own(store: DiskStore) -> None:
-    index, term = send_copy(store, 1, store)
-    store.install_copy(1, index, term)
+    index, term = send_snapshot(store, 1, store)
+    store.install_snapshot(1, index, term)
     assert dict(scanned(store, 1)) == KEYS
     rest(store)
-    assert homes_with_rows(store) == {2, FIRST_HOME}
+    assert namespaces_with_rows(store) == {2, FIRST_NAMESPACE}
     assert dict(scanned(store, 1)) == KEYS
 
 
@@ -112,28 +112,28 @@ def test_rows_of_keys_that_expire_are_swept_with_their_home(store: DiskStore) ->
     assert store.due(2, 5, 3) == [(0, b"z"), (1, b"z"), (2, b"z")]
 
 
-def share_home(store: DiskStore) -> None:
+def share_namespace(store: DiskStore) -> None:
     """Leave shard 1 the keys below 020, and give those from 030 on to a shard 3 in the same home."""
     with store._state.writing() as transaction:
         for state in (MachineState(1, KeyRange(b"", b"020"), 1), MachineState(3, KeyRange(b"030", b"m"), 1)):
             transaction.put(shard_key(state.shard), encode_machine_state(state, 1), db=store._state._machines)
-    store._state.homes.clear()
+    store._state.namespaces.clear()
 
 
 def test_of_a_shared_home_each_shard_has_its_range(store: DiskStore, disk_world: DiskWorld) -> None:
-    share_home(store)
+    share_namespace(store)
     assert [key for key, _ in scanned(store, 1)] == sorted(KEYS)[:20]
     assert [key for key, _ in scanned(store, 3)] == sorted(KEYS)[30:]
     target = disk_world.make_store()
     target.save_shard_map(SHARD_MAP)
     target.recover()
-    send_copy(store, 1, target)
-    assert target.install_copy(1, 0, 0).key_range == KeyRange(b"", b"020")
+    send_snapshot(store, 1, target)
+    assert target.install_snapshot(1, 0, 0).key_range == KeyRange(b"", b"020")
     assert [key for key, _ in scanned(target, 1)] == sorted(KEYS)[:20]
 
 
 def test_removing_one_shard_of_a_home_leaves_the_other_its_keys(store: DiskStore) -> None:
-    share_home(store)
+    share_namespace(store)
     store.remove_replica(1, 1)
     rest(store)
     with store._state.reading(b"keys") as transaction:
@@ -142,7 +142,7 @@ def test_removing_one_shard_of_a_home_leaves_the_other_its_keys(store: DiskStore
 
 
 def test_gaps_are_what_no_home_has() -> None:
-    one, two, all_of_three = Home.of(1, LOWER), Home.of(1, UPPER), Home.of(3, KeyRange())
+    one, two, all_of_three = KeyNamespace.of(1, LOWER), KeyNamespace.of(1, UPPER), KeyNamespace.of(3, KeyRange())
     assert list(gaps([])) == [(b"", BEHIND_ALL)]
     assert list(gaps([all_of_three, two, one])) == [
         (b"", shard_key(1)),
@@ -150,4 +150,4 @@ def test_gaps_are_what_no_home_has() -> None:
         (shard_key(4), BEHIND_ALL),
     ]
     assert list(gaps([two])) == [(b"", shard_key(1) + b"m"), (shard_key(2), BEHIND_ALL)]
-    assert list(gaps([Home.of(0xFFFF_FFFF, KeyRange())])) == [(b"", b"\xff" * 4)]
+    assert list(gaps([KeyNamespace.of(0xFFFF_FFFF, KeyRange())])) == [(b"", b"\xff" * 4)]

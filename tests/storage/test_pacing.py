@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardraft.storage.pacing import COPY_PAUSE_SECONDS_MAX, PAUSE_SECONDS_MAX, LoopPace, Pace
+from shardraft.storage.pacing import PAUSE_SECONDS_MAX, SNAPSHOT_PAUSE_SECONDS_MAX, LoopPace, Pace
 
 
 class Time:
@@ -76,7 +76,7 @@ def test_it_is_pressed_while_flushes_leave_less_rest_than_they_take(pace: Pace, 
 
 @pytest.mark.parametrize(
     ("work", "loop", "pauses"),
-    [(0.002, 0.0, []), (0.002, 0.001, [0.006]), (0.002, 1.0, [0.012]), (1.0, 1.0, [COPY_PAUSE_SECONDS_MAX])],
+    [(0.002, 0.0, []), (0.002, 0.001, [0.006]), (0.002, 1.0, [0.012]), (1.0, 1.0, [SNAPSHOT_PAUSE_SECONDS_MAX])],
 )
 def test_a_copy_gives_way_as_far_as_the_loop_is_busy(work: float, loop: float, pauses: list[float]) -> None:
     slept: list[float] = []

@@ -9,10 +9,10 @@ import pytest
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiring
 from shardraft.kv.expiries import EXPIRY_BUDGET
-from shardraft.kv.machine import Machine
+from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX
 from shardraft.storage.state.reading import EXPIRIES
-from tests.contracts.store_world import SHARD_MAP, recovered, scanned, send_copy, started
+from tests.contracts.store_world import SHARD_MAP, recovered, scanned, send_snapshot, started
 from tests.kv.replica import LIMITS, batch_of, delete, put
 from tests.kv.test_expiry import expiring, keep
 
@@ -26,7 +26,7 @@ class Shard:
         self.prefetches = True
         self.store = disk_world.make_store()
         self.store.save_shard_map(SHARD_MAP)
-        self.machine = Machine(recovered(self.store, 1).state, self.store, LIMITS)
+        self.machine = ShardStateMachine(recovered(self.store, 1).state, self.store, LIMITS)
         self.store.raise_level(level)
 
     def write(self, *operations, atomic=False):
@@ -81,7 +81,7 @@ def test_renewals_survive_a_restart_and_a_snapshot_transfer(disk_world, level):
     shard.write(put(b"a", LARGE), keep(b"a", 50), put(b"b" * 502, LARGE))
     shard.flush()
     store = started(disk_world.crash(shard.store))
-    target.install_copy(1, *send_copy(store, 1, target, level=1))
+    target.install_snapshot(1, *send_snapshot(store, 1, target, level=1))
     for each in (store, target):
         assert each.get(1, b"a") == dict(scanned(each, 1))[b"a"] == Expiring(1, LARGE, 51)
         assert each.due(1, 2**64, 10) == [(51, b"a")]

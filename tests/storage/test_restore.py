@@ -17,7 +17,7 @@ from shardraft.kv.records import encode_record
 from shardraft.kv.transactions.table import Hold, TransactionTable
 from shardraft.server.boot import is_first_start
 from shardraft.shards.marks import DRAIN_LOST, Mark, MarkKind
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.shards.splits import Split
 from shardraft.storage.backup_file import Backup, BackupFile, read_backup
 from shardraft.storage.identity import create_data_directory
@@ -25,7 +25,7 @@ from shardraft.storage.restore import TICKET_SECONDS_MAX, Restore, finish
 from shardraft.storage.state.writing import SMALL_FLUSH_RECORDS_MAX
 from shardraft.storage.store import DiskStore, open_store, shrink_state
 
-HOSTS = (HostPlace(1, "127.0.0.1:1"),)
+HOSTS = (HostAddress(1, "127.0.0.1:1"),)
 MAP = ShardMap.bootstrap(b"c" * 16, HOSTS, 1)
 ITEMS = {b"\0\0key": Stored(1, b"value"), b"\0\0lease": Expiring(2, b"held", 9000)}
 NOW_US = 1_800_000_000_000_000
@@ -52,7 +52,7 @@ def backup(tmp_path: Path) -> Backup:
         state = attrs.evolve(state, transactions=table.encode())
         records = {key: encode_record(key, stored) for key, stored in ITEMS.items()}
         store.commit_state(StateBatch(1, (MachineImage(state, records, {(9000, b"\0\0lease"): True}),)))
-        chunks = store.spool_copy(1, 1, 1)[2]
+        chunks = store.spool_snapshot(1, 1, 1)[2]
         writer.begin(MAP, NOW_US)
         writer.write(b"of an abandoned attempt")
         writer.commit_shard()
@@ -116,7 +116,7 @@ def test_a_ticket_fits_one_backup_and_its_hosts_for_a_day(backup: Backup) -> Non
     for arguments in [
         (backup, HOSTS, drawn.ticket, last_us + 1),
         (backup, HOSTS, drawn.ticket[1:], NOW_US),
-        (backup, (HostPlace(2, "127.0.0.1:1"),), drawn.ticket, NOW_US),
+        (backup, (HostAddress(2, "127.0.0.1:1"),), drawn.ticket, NOW_US),
         (attrs.evolve(backup, digest=b"another"), HOSTS, drawn.ticket, NOW_US),
     ]:
         with pytest.raises(InvalidArgument, match="ticket"):
@@ -149,12 +149,12 @@ def test_deletes_make_room_in_a_full_state_without_waiting_for_rest(tmp_path: Pa
         state, held = store.recover().shards[0].state, []
         for changes in ({key: encode_record(key, Stored(3, bytes(1000))) for key in keys}, dict.fromkeys(keys)):
             store.commit_state(StateBatch(1, (MachineImage(state, changes),)))
-            held.append(store.room().state_bytes)
+            held.append(store.disk_usage().state_bytes)
     assert held[0] > limits.state_bytes_max > 10 * held[1]
 
 
 def test_hosts_that_held_nothing_or_were_lost_get_no_replicas(backup):
-    hosts = tuple(HostPlace(host, f"127.0.0.1:{host}") for host in range(1, 8))
+    hosts = tuple(HostAddress(host, f"127.0.0.1:{host}") for host in range(1, 8))
     old = ShardMap.bootstrap(MAP.cluster_id, hosts[1:5], 8, voters_max=3)
     old = attrs.evolve(old, hosts=hosts[:6], marks=(Mark(MarkKind.DRAIN, 5, 1, DRAIN_LOST),))
 

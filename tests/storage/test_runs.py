@@ -104,13 +104,13 @@ def test_at_rest_all_runs_are_merged_piece_by_piece(store: DiskStore) -> None:
         flush_at_random(store, table, random, index, 30)
     assert len(store._state._runs) == MERGED_RUNS - 3
     pieces = 1
-    while store.merge_at_rest():
+    while store.merge_when_idle():
         pieces += 1
         assert_holds(store, table)
     assert pieces > 3
     assert store._state._runs == ()
     assert_holds(store, table)
-    assert not store.merge_at_rest(), "nothing is left to merge"
+    assert not store.merge_when_idle(), "nothing is left to merge"
     with store._state.reading(b"keys") as transaction:
         assert all(record for _, record in transaction.cursor(store._state._keys)), "deletions are gone for good"
 
@@ -123,11 +123,11 @@ def test_a_flush_or_a_crash_in_the_middle_of_a_merge_at_rest_loses_nothing(
     flush(store, state_at(2, 0, 0), {b"z": Stored(1, b"of another shard")})
     for index in range(1, 20):
         flush_at_random(store, table, random, index, 30)
-        if store.merge_at_rest() and crashes:
+        if store.merge_when_idle() and crashes:
             store = disk_world.crash(store)
             store.recover()
         assert_holds(store, table)
-    assert store.merge_at_rest()
+    assert store.merge_when_idle()
 
 
 def test_a_merge_of_a_full_flush_goes_on_at_rest(store: DiskStore) -> None:
@@ -139,7 +139,7 @@ def test_a_merge_of_a_full_flush_goes_on_at_rest(store: DiskStore) -> None:
     assert merging, "the last flushes paid for a part only"
     assert len(store._state._runs) == len(merging) + 1
     while store._state._merging:
-        assert store.merge_at_rest()
+        assert store.merge_when_idle()
     assert len(store._state._runs) == 1
     assert_holds(store, table)
 
@@ -215,13 +215,13 @@ def test_a_copy_is_of_runs_and_keys_and_replaces_both(store: DiskStore, disk_wor
     for index in range(1, MERGED_RUNS + 1):
         flush_at_random(store, table, random, index, 6 if index == MERGED_RUNS else 50)
     assert store._state._merging
-    _, term, chunks = store.spool_copy(1, 1)
+    _, term, chunks = store.spool_snapshot(1, 1)
     copied, before = dict(table), MERGED_RUNS
     for index in range(before + 1, before + 3):
         flush_at_random(store, table, random, index, 50)
     for number in range(chunks):
         store.stage_chunk(1, number, store.read_chunk(1, number))
-    assert store.install_copy(1, before, term) == state_at(1, before)
+    assert store.install_snapshot(1, before, term) == state_at(1, before)
     assert_holds(store, copied)
     for index in range(before + 3, before + 12):
         flush_at_random(store, copied, random, index, 50)
@@ -276,10 +276,10 @@ def test_nothing_is_merged_at_rest_into_the_last_of_a_disk(store: DiskStore, mon
     enough = store._disk_free_bytes_min + 2 * store._state.runs_bytes()
     assert store._state.runs_bytes() >= 3 * 4096
     monkeypatch.setattr(store, "free_bytes", lambda: enough - 1)
-    assert not store.merge_at_rest()
+    assert not store.merge_when_idle()
     assert len(store._state._runs) == 3
     monkeypatch.setattr(store, "free_bytes", lambda: enough)
-    assert store.merge_at_rest()
+    assert store.merge_when_idle()
 
 
 def test_a_rest_is_no_work_that_the_next_flush_pays_for(store: DiskStore) -> None:
@@ -296,7 +296,7 @@ def test_a_rest_is_no_work_that_the_next_flush_pays_for(store: DiskStore) -> Non
         flush_at_random(store, table, random, index, 30)
     work(60.0)
     pauses.clear()
-    while store.merge_at_rest():
+    while store.merge_when_idle():
         work(1.0)
     assert not pauses, "who calls it waits between the pieces, and is free for other jobs"
     work(60.0)
@@ -364,7 +364,7 @@ def test_under_pressure_more_is_merged_in_a_transaction(store: DiskStore, monkey
             flush_at_random(store, table, random, index, 50)
         transactions.append(store._state.lmdb.info()["last_txnid"] - before)
         assert scanned(store, 1) == sorted(table.items(), key=lambda item: item[0])
-        while store.merge_at_rest():
+        while store.merge_when_idle():
             pass
         flush(store, state_at(1, 30), dict.fromkeys(table), number=30)
     assert transactions[1] < transactions[0]
@@ -410,4 +410,4 @@ def test_a_damaged_leaf_is_told_from_one_without_the_key(store: DiskStore) -> No
     with pytest.raises(StorageError, match="is damaged"):
         scanned(store, 1)
     with pytest.raises(StorageError, match="is damaged"):
-        store.merge_at_rest()
+        store.merge_when_idle()

@@ -225,16 +225,16 @@ def test_a_segment_is_called_gone_once_however_many_blocks_are_under_way(log: Se
         placed.segment.write(placed)
         return placed
 
-    under_way = [begin(10), begin(11)]
-    assert log.end_commit(under_way.pop(0)) is None
-    under_way.append(begin(12))
-    assert first in under_way[-1].gone
-    under_way.append(begin(13))
-    assert log.end_commit(under_way.pop(0)) is None
-    under_way.append(begin(14))
-    assert first not in under_way[-1].gone
+    in_flight = [begin(10), begin(11)]
+    assert log.end_commit(in_flight.pop(0)) is None
+    in_flight.append(begin(12))
+    assert first in in_flight[-1].gone
+    in_flight.append(begin(13))
+    assert log.end_commit(in_flight.pop(0)) is None
+    in_flight.append(begin(14))
+    assert first not in in_flight[-1].gone
     assert first in numbers(log)
-    removals = [log.end_commit(block) for block in under_way]
+    removals = [log.end_commit(block) for block in in_flight]
     for remove in removals:
         if remove is not None:
             remove()

@@ -7,12 +7,12 @@ from shardraft.config import Limits
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiring
 from shardraft.kv.expiries import EXPIRY_BUDGET, SKIPPED_ROWS_MAX
-from shardraft.kv.machine import Machine
+from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.renewals import Renewal
 from shardraft.storage.layout import EXPIRY_KEY, SHARD_KEY
 from shardraft.storage.state import reading
 from tests.contracts.store_splits import CHILD, HIGH, LOW, PARENT, assert_holds, prepare_split, split
-from tests.contracts.store_world import SHARD_MAP, flush, image_of, send_copy, started
+from tests.contracts.store_world import SHARD_MAP, flush, image_of, send_snapshot, started
 
 LARGE = Expiring(5, bytes(5000), 50)
 MANY = 3 * SKIPPED_ROWS_MAX
@@ -33,7 +33,7 @@ def add_expiring(store, state, items, renewals=None):
 
 def keys_left(store):
     """After all sweeping: the key of every record, and of every expiry and renewal row."""
-    while store.merge_at_rest():
+    while store.merge_when_idle():
         pass
     found = []
     for name, prefix in ((reading.KEYS, SHARD_KEY), (reading.EXPIRIES, EXPIRY_KEY)):
@@ -59,7 +59,7 @@ def test_all_rows_of_a_departed_sibling_are_swept(whole, disk_world, crashes):
 
 def test_a_snapshot_over_one_half_frees_its_former_rows(whole):
     store = split(whole)
-    store.install_copy(1, *send_copy(store, 1, store, level=2))
+    store.install_snapshot(1, *send_snapshot(store, 1, store, level=2))
     assert keys_left(store) == [sorted(LOW | HIGH)] * 2
     assert_holds(store, PARENT, LOW)
     assert_holds(store, CHILD, HIGH)
@@ -72,10 +72,10 @@ def test_a_flush_that_narrows_a_range_frees_the_other_rows(whole):
 
 def test_the_halves_share_one_check_of_their_digests(whole, monkeypatch):
     store, checked = split(whole), []
-    monkeypatch.setattr(reading, "check_home", lambda cursor, name, *others: checked.append(name))
+    monkeypatch.setattr(reading, "check_namespace", lambda cursor, name, *others: checked.append(name))
     counts = []
-    for copy_id, shard in enumerate((1, 3, 3)):
-        store.spool_copy(shard, copy_id, 2)
+    for snapshot_id, shard in enumerate((1, 3, 3)):
+        store.spool_snapshot(shard, snapshot_id, 2)
         counts.append(checked.count(reading.KEYS))
     assert counts == [1, 1, 2]
 
@@ -95,7 +95,7 @@ def crowded(whole):
     """The child's machine, whose expiry rows at 20 and 40 ms have many of the parent's between them."""
     add_expiring(split(whole), PARENT, {b"b%05d" % number: Expiring(1, b"", 21 + number % 9) for number in range(MANY)})
     reader = CountingReader(whole)
-    return Machine(CHILD, reader, Limits()), reader
+    return ShardStateMachine(CHILD, reader, Limits()), reader
 
 
 def expire(machine, time_ms):

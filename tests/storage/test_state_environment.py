@@ -11,7 +11,7 @@ import pytest
 from shardraft.errors import StorageError
 from shardraft.host.ports import shards_kept_on
 from shardraft.kv.commands import Stored
-from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
+from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.storage.store import DiskStore
 from shardraft.types import Membership
 from tests.contracts.store_world import SHARD_MAP, flush, scanned, state_at
@@ -19,7 +19,7 @@ from tests.storage.conftest import DiskWorld
 
 MAP_OF_FOUR = attrs.evolve(
     SHARD_MAP,
-    hosts=(*SHARD_MAP.hosts, HostPlace(4, "h4:1")),
+    hosts=(*SHARD_MAP.hosts, HostAddress(4, "h4:1")),
     shards=(
         attrs.evolve(SHARD_MAP.shards[0], membership=Membership.of({1: 1, 2: 2, 3: 3})),
         Shard(2, SHARD_MAP.shards[1].key_range, Membership.of({1: 2, 2: 3, 3: 4})),
@@ -88,19 +88,19 @@ def test_reads_go_on_while_another_thread_flushes(store: DiskStore) -> None:
 def test_a_copy_and_a_flush_may_run_at_once(store: DiskStore) -> None:
     flush(store, state_at(1, 5), {b"%05d" % key: Stored(1, b"old" * 30) for key in range(5000)})
     spooled: list[tuple[int, int, int]] = []
-    copier = threading.Thread(target=lambda: spooled.append(store.spool_copy(1, 1)))
+    copier = threading.Thread(target=lambda: spooled.append(store.spool_snapshot(1, 1)))
     copier.start()
     flush(store, state_at(1, 6), {b"%05d" % key: Stored(2, b"new" * 30) for key in range(5000)}, number=2)
     copier.join()
     index, term, chunks = spooled[0]
     for number in range(chunks):
         store.stage_chunk(1, number, store.read_chunk(1, number))
-    assert store.install_copy(1, index, term) == state_at(1, index)
+    assert store.install_snapshot(1, index, term) == state_at(1, index)
     assert {stored.revision for _, stored in scanned(store, 1)} == {index - 4}
 
 
 def test_copies_of_a_process_that_is_gone_are_removed(store: DiskStore, disk_world: DiskWorld) -> None:
-    store.spool_copy(1, 1)
+    store.spool_snapshot(1, 1)
     store.stage_chunk(1, 0, store.read_chunk(1, 0))
     again = disk_world.crash(store)
     assert len(list((store.directory / "copies").iterdir())) == 2
@@ -108,9 +108,9 @@ def test_copies_of_a_process_that_is_gone_are_removed(store: DiskStore, disk_wor
 
 
 def test_a_dropped_copy_leaves_no_file(store: DiskStore) -> None:
-    store.spool_copy(1, 1)
-    store.drop_copy(1)
-    store.drop_copy(1)
+    store.spool_snapshot(1, 1)
+    store.drop_snapshot(1)
+    store.drop_snapshot(1)
     assert list((store.directory / "copies").iterdir()) == []
     with pytest.raises(StorageError, match="holds no copy 1"):
         store.read_chunk(1, 0)

@@ -35,18 +35,18 @@ TABLE: list[tuple[Any, str]] = [
     (r.ReserveRequest(1, NOWHERE, 1, (b"..k",)), "write admin"),
     (r.LockRequest(1, NOWHERE, 0, b"..k", b"", 0, False), READERS),
     (r.WriteRequest(1, NOWHERE, 1, 100, samples.CODEC.encode_batch(samples.BATCH)), "write admin"),
-    (placement.SurveyRequest(1), "host admin"),
-    (placement.TellMapRequest(1, samples.SHARD_MAP), "host admin"),
+    (placement.HostReportRequest(1), "host admin"),
+    (placement.PushMapRequest(1, samples.SHARD_MAP), "host admin"),
     (placement.MoveRequest(1, NOWHERE, 100, 1, lead=1), "host admin"),
     (splits.MeasureRequest(1, NOWHERE, 100), "host admin"),
     (splits.RecordSplitRequest(1, NOWHERE, 100, 0, b""), "host admin"),
     (splits.SplitRequest(1, NOWHERE, 100, b""), "host admin"),
     (r.TransferRequest(1, NOWHERE, 100, 1), "admin"),
-    (r.SnapshotRequest(1, NOWHERE, 100), "admin"),
+    (r.CompactRequest(1, NOWHERE, 100), "admin"),
     (r.ChangeMembersRequest(1, NOWHERE, 100, 2, 0), "admin"),
-    (r.PlaceRequest(1, 7, "no address"), "host admin"),
-    (r.PlaceRequest(1, 8, "no address"), "admin"),
-    (r.PlaceRequest(1, 7, ""), "admin"),
+    (r.AddressRequest(1, 7, "no address"), "host admin"),
+    (r.AddressRequest(1, 8, "no address"), "admin"),
+    (r.AddressRequest(1, 7, ""), "admin"),
     (r.HoldLevelRequest(1, LEVEL_NOT_HELD), "admin"),
     (recovery.InventoryRequest(1), "admin"),
     (recovery.PinRequest(1), "admin"),
@@ -71,7 +71,7 @@ def passes(check: Callable[..., object], *arguments: object) -> bool:
 
 def test_no_request_is_missing_and_an_unknown_one_is_refused() -> None:
     assert {kind.__name__ for kind in NEEDED} == {type(request).__name__ for request, _ in TABLE}
-    assert not passes(Principal("c", "admin").check_request, recovery.RescueRequest(1), 2)
+    assert not passes(Principal("c", "admin").check_request, recovery.RecoveryRequest(1), 2)
 
 
 def test_a_host_answers_each_request_of_each_role_as_the_table_says(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,7 +81,7 @@ def test_a_host_answers_each_request_of_each_role_as_the_table_says(monkeypatch:
         for role, host in ROLES.items():
             monkeypatch.setenv("SHARDRAFT_CERTIFICATES", str(authority.issue("guest", role, host=host)))
             with open_router(cluster.endpoint, timeout_seconds=30) as router:
-                own_map = own_map or placement.TellMapRequest(
+                own_map = own_map or placement.PushMapRequest(
                     1, run_procedure(router, ask(cluster.endpoint, r.MapRequest(1), r.MapReply)).shard_map
                 )
                 for request, allowed in TABLE:
@@ -90,7 +90,7 @@ def test_a_host_answers_each_request_of_each_role_as_the_table_says(monkeypatch:
                             router,
                             ask(
                                 cluster.endpoint,
-                                own_map if isinstance(request, placement.TellMapRequest) else request,
+                                own_map if isinstance(request, placement.PushMapRequest) else request,
                                 object,
                             ),
                         )
@@ -115,7 +115,7 @@ def test_who_may_connect_answer_and_speak_as_a_host_or_learner(role: str) -> Non
     given = (*samples.LINK_MESSAGES, *samples.HEALING, *samples.PROOFS, *samples.LEVEL_NOTICES, ChildHello(7, "", ()))
     messages = {type(each): each for each in given}
     assert set(messages) == set(get_args(LinkMessage))
-    upwards = {"ChildHello", "Attach", "Detach", "FeedAck", "CopyReply", "Ask"} if role == "learner" else set()
+    upwards = {"ChildHello", "Attach", "Detach", "FeedAck", "SnapshotChunkReply", "Ask"} if role == "learner" else set()
     permitted = [each for each in messages.values() if passes(principal.check_message, each, MESSAGES_TO_PARENT)]
     assert {type(each).__name__ for each in permitted} == upwards
     assert not passes(principal.check_message, ChildHello(8, "", ()), MESSAGES_TO_PARENT)

@@ -12,7 +12,7 @@ from shardraft.config import Limits, TransportConfig
 from shardraft.requests import StatusRequest
 from shardraft.transport.connection import Connection
 from shardraft.transport.listener import Handler, Listener
-from shardraft.transport.log_events import TransportNote
+from shardraft.transport.log_events import TransportLogEvent
 from shardraft.wire.client import encode_request
 from shardraft.wire.hello import Hello, HelloReply, Role, decode_hello_reply, encode_hello
 
@@ -28,7 +28,7 @@ def connection_over(
     return Connection(stream, frame_bytes_max=frame_bytes_max, outbox_bytes_max=outbox_bytes_max, timing=TIMING)
 
 
-class RoomForAll:
+class SpaceForAll:
     """Readers of streams that read themselves, and may go on at once. ``rooms`` counts how often they asked."""
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class RoomForAll:
     def remove(self, fd: int) -> None:
         raise AssertionError(f"a stream in memory has no file descriptor, and not {fd}")
 
-    async def room(self) -> None:
+    async def capacity(self) -> None:
         self.rooms += 1
         await trio.lowlevel.checkpoint()
 
@@ -79,7 +79,7 @@ class Server:
 
     nursery: trio.Nursery
     listener: Listener
-    notes: list[TransportNote]
+    log_events: list[TransportLogEvent]
 
     def dial(self) -> trio.StapledStream[trio.testing.MemorySendStream, trio.testing.MemoryReceiveStream]:
         """The client's side of one more connection."""
@@ -102,6 +102,6 @@ class Server:
 def server_in(
     nursery: trio.Nursery, handle: Handler = echo, limits: Limits | None = None, timing: TransportConfig = TIMING
 ) -> Server:
-    notes: list[TransportNote] = []
-    listener = Listener(admit_everybody, handle, limits=limits or Limits(), timing=timing, record=notes.append)
-    return Server(nursery, listener, notes)
+    log_events: list[TransportLogEvent] = []
+    listener = Listener(admit_everybody, handle, limits=limits or Limits(), timing=timing, record=log_events.append)
+    return Server(nursery, listener, log_events)

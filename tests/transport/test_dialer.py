@@ -15,10 +15,10 @@ from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.transport.connection import Connection
 from shardraft.transport.dialer import Dialer
 from shardraft.transport.handshake import shake_hands_as_server
-from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed, TransportNote
+from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed, TransportLogEvent
 from shardraft.types import Endpoint
 from shardraft.wire.hello import Hello, HelloReply, Role
-from tests.transport.streams import CLUSTER, FRAMES, TIMING, RoomForAll, admit_everybody, connection_over
+from tests.transport.streams import CLUSTER, FRAMES, TIMING, SpaceForAll, admit_everybody, connection_over
 
 pytestmark = pytest.mark.trio
 
@@ -92,11 +92,11 @@ class Line:
     dialer: Dialer
     network: Network
     told: Told
-    notes: list[TransportNote]
+    log_events: list[TransportLogEvent]
 
 
 def line(network: Network | None = None, limits: Limits | None = None) -> Line:
-    network, told, notes = network or Network(), Told(), []
+    network, told, log_events = network or Network(), Told(), []
     dialer = Dialer(
         ENDPOINT,
         lambda: Hello(role=Role.PEER, cluster_id=CLUSTER, host=2),
@@ -104,11 +104,11 @@ def line(network: Network | None = None, limits: Limits | None = None) -> Line:
         random=Random(7),
         limits=limits or Limits(),
         timing=TIMING,
-        record=notes.append,
-        readers=RoomForAll(),
+        record=log_events.append,
+        readers=SpaceForAll(),
         connect=network.connect,
     )
-    return Line(dialer, network, told, notes)
+    return Line(dialer, network, told, log_events)
 
 
 async def test_it_says_hello_and_passes_frames_both_ways(autojump_clock: MockClock) -> None:
@@ -148,7 +148,7 @@ async def test_a_lost_connection_is_made_again(autojump_clock: MockClock) -> Non
             await wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
     assert it.told.events == [("connected", "b.example:4002", 1), "disconnected"] * 3
-    assert it.notes == []
+    assert it.log_events == []
 
 
 async def test_waits_grow_to_their_limit_and_are_jittered(autojump_clock: MockClock) -> None:
@@ -162,7 +162,7 @@ async def test_waits_grow_to_their_limit_and_are_jittered(autojump_clock: MockCl
     longest = [min(0.05 * 2**number, 1.0) for number in range(1, len(attempts))]
     assert all(limit / 2 <= wait <= limit for wait, limit in zip(waits, longest, strict=True))
     assert len({round(wait, 6) for wait in waits[-5:]}) == 5
-    assert it.notes == [ConnectFailed("b.example:4002", number, "nobody listens there") for number in range(1, 13)]
+    assert it.log_events == [ConnectFailed("b.example:4002", number, "nobody listens there") for number in range(1, 13)]
 
 
 async def test_a_connection_that_lasts_makes_the_next_wait_short_again(autojump_clock: MockClock) -> None:
@@ -200,14 +200,14 @@ async def test_an_attempt_that_hangs_is_given_up(autojump_clock: MockClock) -> N
     it.dialer._connect = hang
     with trio.move_on_after(TIMING.connect_timeout_ms / 1000 + 0.001):
         await it.dialer.run()
-    assert it.notes == [ConnectFailed("b.example:4002", 1, "no answer")]
+    assert it.log_events == [ConnectFailed("b.example:4002", 1, "no answer")]
 
 
 async def test_a_host_that_does_not_answer_the_hello_is_given_up(autojump_clock: MockClock) -> None:
     it = line()
     with trio.move_on_after((TIMING.handshake_timeout_ms + TIMING.linger_ms) / 1000 + 0.001):
         await it.dialer.run()
-    assert it.notes == [
+    assert it.log_events == [
         ConnectionRefused("b.example:4002", ErrorCode.DEADLINE_EXCEEDED, "did not answer the hello within 5 s")
     ]
     assert it.told.events == []
@@ -232,7 +232,7 @@ async def test_frames_that_break_the_protocol_end_the_connection_and_it_is_made_
         await wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
     assert it.told.events[-2] == [FRAMES[0]]
-    assert [type(note) for note in it.notes] == [ConnectionRefused, HandlerFailed]
+    assert [type(log_event) for log_event in it.log_events] == [ConnectionRefused, HandlerFailed]
 
 
 async def test_close_drops_the_connection_and_run_connects_again(autojump_clock: MockClock) -> None:
@@ -249,7 +249,7 @@ async def test_close_drops_the_connection_and_run_connects_again(autojump_clock:
 
 
 async def test_an_impossible_host_name_is_a_failed_attempt(autojump_clock: MockClock) -> None:
-    notes: list[TransportNote] = []
+    log_events: list[TransportLogEvent] = []
     dialer = Dialer(
         Endpoint("a..b", 1),
         lambda: Hello(role=Role.PEER),
@@ -257,15 +257,15 @@ async def test_an_impossible_host_name_is_a_failed_attempt(autojump_clock: MockC
         random=Random(7),
         limits=Limits(),
         timing=TIMING,
-        record=notes.append,
-        readers=RoomForAll(),
+        record=log_events.append,
+        readers=SpaceForAll(),
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(dialer.run)
-        while not notes:
+        while not log_events:
             await trio.lowlevel.checkpoint()
         nursery.cancel_scope.cancel()
-    assert isinstance(notes[0], ConnectFailed)
+    assert isinstance(log_events[0], ConnectFailed)
 
 
 async def test_it_is_hurried_where_nobody_listened_and_not_where_it_was_turned_away(mock_clock: MockClock) -> None:

@@ -37,7 +37,7 @@ async def test_a_greeted_connection_is_served() -> None:
         await connection.aclose()
         await wait_all_tasks_blocked()
         assert server.listener.connections == 0
-        assert server.notes == []
+        assert server.log_events == []
 
 
 async def test_a_side_that_says_nothing_is_closed_at_the_handshake_timeout(autojump_clock: MockClock) -> None:
@@ -49,9 +49,9 @@ async def test_a_side_that_says_nothing_is_closed_at_the_handshake_timeout(autoj
         assert reply.error is not None
         assert reply.error.code is ErrorCode.DEADLINE_EXCEEDED
         await wait_all_tasks_blocked()
-        [note] = server.notes
-        assert isinstance(note, ConnectionRefused)
-        assert note.text == "said no hello within 5 s"
+        [log_event] = server.log_events
+        assert isinstance(log_event, ConnectionRefused)
+        assert log_event.text == "said no hello within 5 s"
 
 
 async def test_a_hello_byte_by_byte_does_not_stretch_the_handshake(autojump_clock: MockClock) -> None:
@@ -99,7 +99,7 @@ async def test_a_client_is_told_when_its_frame_is_too_slow_and_others_are_not_cl
         assert seconds <= trio.current_time() - started <= 1.25 * seconds
         await slow.aclose()
         await wait_all_tasks_blocked()
-        assert server.notes == [
+        assert server.log_events == [
             ConnectionRefused("", ErrorCode.DEADLINE_EXCEEDED, "a frame was not complete within 30 s")
         ]
         idle.send(FRAMES[1])
@@ -137,7 +137,7 @@ async def test_bad_frames_of_a_client_are_answered_and_end_its_connection_only(
         assert await good.receive_frames() == [FRAMES[1]]
         await guilty.aclose()
         await wait_all_tasks_blocked()
-        assert [type(note) for note in server.notes] == [ConnectionRefused]
+        assert [type(log_event) for log_event in server.log_events] == [ConnectionRefused]
         nursery.cancel_scope.cancel()
 
 
@@ -149,7 +149,7 @@ async def test_a_frame_cut_off_by_the_end_is_dropped_quietly() -> None:
         await wait_all_tasks_blocked()
         await connection.aclose()
         await wait_all_tasks_blocked()
-        assert (server.listener.connections, server.notes) == (0, [])
+        assert (server.listener.connections, server.log_events) == (0, [])
 
 
 async def test_a_peer_that_breaks_the_protocol_is_closed_without_a_reply_of_the_client_protocol() -> None:
@@ -173,9 +173,9 @@ async def test_a_fault_of_the_handler_ends_one_connection() -> None:
         assert await guilty.receive_frames() == []
         await guilty.aclose()
         await wait_all_tasks_blocked()
-        [note] = server.notes
-        assert isinstance(note, HandlerFailed)
-        assert isinstance(note.error, ZeroDivisionError)
+        [log_event] = server.log_events
+        assert isinstance(log_event, HandlerFailed)
+        assert isinstance(log_event.error, ZeroDivisionError)
         good.send(FRAMES[1])
         assert await good.receive_frames() == [FRAMES[1]]
         nursery.cancel_scope.cancel()

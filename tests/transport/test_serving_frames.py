@@ -16,7 +16,7 @@ from trio.testing import memory_stream_pair, wait_all_tasks_blocked
 from shardraft.errors import ProtocolError
 from shardraft.server.poller import Poller
 from shardraft.transport.connection import Connection
-from tests.transport.streams import FRAMES, RoomForAll, connection_over
+from tests.transport.streams import FRAMES, SpaceForAll, connection_over
 
 pytestmark = pytest.mark.trio
 
@@ -28,7 +28,7 @@ class Loop:
         self.poller = Poller()
         self.add, self.remove = self.poller.add, self.poller.remove
 
-    async def room(self) -> None:
+    async def capacity(self) -> None:
         raise AssertionError("a socket is read when there is room")
 
     async def turn(self) -> None:
@@ -211,7 +211,7 @@ async def test_frames_that_came_with_the_hello_are_taken_first() -> None:
     connection.unread(FRAMES[:2])
     await theirs.send_all(FRAMES[2])
     await theirs.send_eof()
-    await connection.serve_frames(taken.extend, RoomForAll())
+    await connection.serve_frames(taken.extend, SpaceForAll())
     assert taken == FRAMES[:3]
 
 
@@ -237,13 +237,13 @@ async def test_they_are_heard_on_a_stream_that_is_no_socket_too() -> None:
     heard: list[int] = []
     await theirs.send_all(FRAMES[0][:9])
     await theirs.send_eof()
-    await connection_over(ours).serve_frames(lambda _: None, RoomForAll(), lambda: heard.append(1))
+    await connection_over(ours).serve_frames(lambda _: None, SpaceForAll(), lambda: heard.append(1))
     assert heard == [1]
 
 
 async def test_a_stream_that_is_no_socket_reads_on_when_there_is_room() -> None:
     ours, theirs = memory_stream_pair()
-    readers, taken = RoomForAll(), list[bytes]()
+    readers, taken = SpaceForAll(), list[bytes]()
     await theirs.send_all(FRAMES[0])
     await theirs.send_eof()
     await connection_over(ours).serve_frames(taken.extend, readers)

@@ -29,20 +29,20 @@ from shardraft.errors import (
 )
 from shardraft.host.messages import (
     Ask,
-    CopyChunk,
-    CopyOrder,
-    CopyOrderOutcome,
-    CopyOrderReply,
-    CopyReply,
+    DelegatedChunk,
     HashCheck,
     LevelNotice,
     LinkMessage,
-    OrderedChunk,
     PeerMessage,
     Proof,
     RemovalNotice,
     Round,
     RoundReply,
+    SnapshotChunk,
+    SnapshotChunkReply,
+    SnapshotDelegation,
+    SnapshotDelegationOutcome,
+    SnapshotDelegationReply,
     TransactionMessage,
 )
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, Batch, BatchResult
@@ -52,7 +52,7 @@ from shardraft.learner.messages import (
     AttachOutcome,
     AttachReply,
     ChildHello,
-    DescendantPlace,
+    DescendantAddress,
     Detach,
     FeedAck,
     FeedEntries,
@@ -61,7 +61,7 @@ from shardraft.learner.messages import (
     Referral,
     ReferralReason,
 )
-from shardraft.raft.contact import Place
+from shardraft.raft.contact import QuiescentGroup
 from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.messages import (
@@ -78,6 +78,8 @@ from shardraft.raft.messages import (
 )
 from shardraft.raft.ready import HardState
 from shardraft.requests import (
+    AddressReply,
+    AddressRequest,
     ChangeMembersReply,
     ChangeMembersRequest,
     ChangesReply,
@@ -86,28 +88,26 @@ from shardraft.requests import (
     ChildStatus,
     ClientReply,
     ClientRequest,
+    CompactReply,
+    CompactRequest,
     Consistency,
+    DiskStatus,
     ErrorReply,
     FollowerStatus,
     HoldLevelReply,
     HoldLevelRequest,
-    LearnerPlace,
+    LearnerAddress,
     LevelStatus,
     MapReply,
     MapRequest,
-    PlaceReply,
-    PlaceRequest,
     ReadReply,
     ReadRequest,
     Refused,
-    RoomStatus,
     ScanReply,
     ScanRequest,
     ShardChanges,
     ShardCursor,
     ShardStatus,
-    SnapshotReply,
-    SnapshotRequest,
     StatusReply,
     StatusRequest,
     TransferReply,
@@ -117,18 +117,18 @@ from shardraft.requests import (
 )
 from shardraft.requests.locks import LockReply, LockRequest
 from shardraft.requests.placement import (
-    Hearing,
+    FailedMove,
+    HostReport,
+    HostReportRequest,
+    LastContact,
     MoveRequest,
+    PushMapRequest,
     ReplicaReport,
-    Setback,
-    SurveyReply,
-    SurveyRequest,
-    TellMapRequest,
 )
 from shardraft.requests.reservations import ReserveReply, ReserveRequest
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.marks import Mark, MarkKind
-from shardraft.shards.shard_map import HostPlace, Partitioning, Shard, ShardMap
+from shardraft.shards.shard_map import HostAddress, Partitioning, Shard, ShardMap
 from shardraft.types import Identity, Member, Membership
 from shardraft.wire.client import (
     CapnpBatchCodec,
@@ -181,7 +181,7 @@ SHARD_MAP: Final = ShardMap(
     epoch=5,
     partitioning=Partitioning.HASH,
     slots=1024,
-    hosts=(HostPlace(1, "127.0.0.1:4001"), HostPlace(2, "[::1]:4002"), HostPlace(3, "c.example:4003")),
+    hosts=(HostAddress(1, "127.0.0.1:4001"), HostAddress(2, "[::1]:4002"), HostAddress(3, "c.example:4003")),
     shards=(
         Shard(1, KeyRange(b"", b"\x02\x00"), Membership.of({1: 1, 2: 2, 3: 3})),
         Shard(
@@ -208,26 +208,32 @@ PEER_MESSAGES: Final[tuple[PeerMessage, ...]] = (
     Heartbeat(7, 4, 1, 2, commit_index=9, round=77),
     HeartbeatReply(7, 4, 2, 1, round=77),
     TimeoutNow(7, 4, 1, 2),
-    CopyChunk(
-        7, 4, 1, 2, copy_id=6, index=9, index_term=3, number=0, chunks=2, checksum=0xFFFFFFFF, data=b"chunk" * 20
+    SnapshotChunk(
+        7, 4, 1, 2, snapshot_id=6, index=9, index_term=3, number=0, chunks=2, checksum=0xFFFFFFFF, data=b"chunk" * 20
     ),
-    CopyReply(7, 4, 2, 1, copy_id=6, next_number=1, refused=True),
+    SnapshotChunkReply(7, 4, 2, 1, snapshot_id=6, next_number=1, refused=True),
     HashCheck(7, 4, 1, 2, index=256, applied_hash=2**64 - 1),
     RemovalNotice(7, 4, 1, 3),
-    Round(90, version=12, since=10, places=(Place(7, 4, 1, 2), Place(8, 2**62, 3, 2**32 - 1)), removed=(9,)),
+    Round(
+        90,
+        version=12,
+        since=10,
+        groups=(QuiescentGroup(7, 4, 1, 2), QuiescentGroup(8, 2**62, 3, 2**32 - 1)),
+        removed=(9,),
+    ),
     Round(91, version=12, since=12),
     RoundReply(90, version=12, excepted=(7, 9)),
     RoundReply(91, version=12),
 )
 ORDERED_MESSAGES: Final[tuple[PeerMessage, ...]] = (
-    CopyOrder(7, 4, 1, 2, order=5 << 32, index_min=8, source=2, target=3),
-    CopyOrderReply(7, 4, 2, 1, order=5 << 32, index=9, outcome=CopyOrderOutcome.SENDING),
-    OrderedChunk(7, 4, 2, 3, 6, 9, 3, number=1, chunks=2, checksum=1, data=b"chunk" * 20, order=5 << 32),
-    CopyChunk(7, 4, 1, 3, copy_id=6, index=9, index_term=3, number=0, chunks=2, checksum=2, data=b"leader's"),
-    OrderedChunk(7, 4, 2, 3, 6, 9, 3, number=0, chunks=2, checksum=0xFFFFFFFF, data=b"", order=2**64 - 1),
-    CopyOrder(7, 4, 1, 3, order=2**64 - 1, index_min=8, source=1, target=3),
-    CopyOrderReply(7, 4, 2, 1, order=5 << 32, index=9, outcome=CopyOrderOutcome.INSTALLED),
-    CopyOrderReply(7, 4, 2, 1, order=5 << 32, index=0, outcome=CopyOrderOutcome.FAILED),
+    SnapshotDelegation(7, 4, 1, 2, order=5 << 32, index_min=8, source=2, target=3),
+    SnapshotDelegationReply(7, 4, 2, 1, order=5 << 32, index=9, outcome=SnapshotDelegationOutcome.SENDING),
+    DelegatedChunk(7, 4, 2, 3, 6, 9, 3, number=1, chunks=2, checksum=1, data=b"chunk" * 20, order=5 << 32),
+    SnapshotChunk(7, 4, 1, 3, snapshot_id=6, index=9, index_term=3, number=0, chunks=2, checksum=2, data=b"leader's"),
+    DelegatedChunk(7, 4, 2, 3, 6, 9, 3, number=0, chunks=2, checksum=0xFFFFFFFF, data=b"", order=2**64 - 1),
+    SnapshotDelegation(7, 4, 1, 3, order=2**64 - 1, index_min=8, source=1, target=3),
+    SnapshotDelegationReply(7, 4, 2, 1, order=5 << 32, index=9, outcome=SnapshotDelegationOutcome.INSTALLED),
+    SnapshotDelegationReply(7, 4, 2, 1, order=5 << 32, index=0, outcome=SnapshotDelegationOutcome.FAILED),
 )
 PROOFS: Final = (Ask(7, 3 << 32, 250_000), Proof(7, 3 << 32, 1 << 51, 1_200))
 TRANSACTION_MESSAGES: Final = (TransactionMessage(7, 2, 3, 1, b"steps"), TransactionMessage(2, 7, 1, 0, b"votes"))
@@ -239,7 +245,7 @@ HEALING: Final[tuple[LinkMessage, ...]] = (
     Detach(7),
 )
 LINK_MESSAGES: Final[tuple[LinkMessage, ...]] = (
-    ChildHello(9, "127.0.0.1:5009", (DescendantPlace(10, "127.0.0.1:5010", 2, 9),)),
+    ChildHello(9, "127.0.0.1:5009", (DescendantAddress(10, "127.0.0.1:5010", 2, 9),)),
     ParentHello(1, 0, (1,), SHARD_MAP),
     ParentHello(10, 2, (1, 9, 10)),
     Attach(7, applied_index=10, applied_term=2, applied_hash=2**64 - 1, epoch=5),
@@ -249,8 +255,8 @@ LINK_MESSAGES: Final[tuple[LinkMessage, ...]] = (
     FeedEntries(8, commit_index=1, entries=()),
     FeedHeartbeat(((7, 13), (8, 1))),
     FeedHeartbeat(()),
-    CopyChunk(7, 0, 0, 0, copy_id=6, index=9, index_term=3, number=1, chunks=2, checksum=1, data=b""),
-    CopyReply(7, 0, 0, 0, copy_id=6, next_number=2),
+    SnapshotChunk(7, 0, 0, 0, snapshot_id=6, index=9, index_term=3, number=1, chunks=2, checksum=1, data=b""),
+    SnapshotChunkReply(7, 0, 0, 0, snapshot_id=6, next_number=2),
     *LEVEL_NOTICES,
 )
 REQUESTS: Final[dict[str, ClientRequest]] = {
@@ -266,12 +272,12 @@ REQUESTS: Final[dict[str, ClientRequest]] = {
     "map": MapRequest(4),
     "status": StatusRequest(2**64 - 1),
     "transfer": TransferRequest(5, 7, 9_000, host=3),
-    "snapshot": SnapshotRequest(6, 7, 9_000),
+    "snapshot": CompactRequest(6, 7, 9_000),
     "change_members": ChangeMembersRequest(8, 7, 9_000, add=4, remove=3),
-    "place": PlaceRequest(9, 4, "d.example:4004"),
+    "place": AddressRequest(9, 4, "d.example:4004"),
     "hold_level": HoldLevelRequest(10, 3),
-    "survey": SurveyRequest(11, 2),
-    "tell_map": TellMapRequest(12, attrs.evolve(SHARD_MAP, marks=(Mark(MarkKind.AWAY, 3, 7, 60_000),))),
+    "survey": HostReportRequest(11, 2),
+    "tell_map": PushMapRequest(12, attrs.evolve(SHARD_MAP, marks=(Mark(MarkKind.AWAY, 3, 7, 60_000),))),
     "move": MoveRequest(13, 2, 900, 41, (4, 5), (1,), 3),
 }
 REPLIES: Final[dict[str, ClientReply]] = {
@@ -289,7 +295,7 @@ REPLIES: Final[dict[str, ClientReply]] = {
     ),
     "scan_expiring": ScanReply(3, 13, None, 0, [b"a"], [b"1"], (40,), more=False, revision=44, ttls_ms=(900,)),
     "scan": ScanReply(3, 13, None, 0, [b"a", b"b"], [b"1", b""], (40, 41), more=True, next_start=b"bc"),
-    "map": MapReply(4, SHARD_MAP, (LearnerPlace(9, "127.0.0.1:5009", 1, 2),)),
+    "map": MapReply(4, SHARD_MAP, (LearnerAddress(9, "127.0.0.1:5009", 1, 2),)),
     "status": StatusReply(
         5,
         host=1,
@@ -320,16 +326,16 @@ REPLIES: Final[dict[str, ClientReply]] = {
         ),
         children=(ChildStatus(9, "127.0.0.1:5009", 1, 8, connected=True),),
         level=LevelStatus(known=4, raised=3, in_use=2, hold=1, awaited=(2, 3)),
-        room=RoomStatus(5 << 20, Refused.PUTS, "its disk has 5 MiB left"),
+        room=DiskStatus(5 << 20, Refused.PUTS, "its disk has 5 MiB left"),
     ),
     "transfer": TransferReply(7, leader=3, term=9),
-    "snapshot": SnapshotReply(8, index=12, first_index=10, log_bytes_before=9000, log_bytes=800, took_us=70),
+    "snapshot": CompactReply(8, index=12, first_index=10, log_bytes_before=9000, log_bytes=800, took_us=70),
     "change_members": ChangeMembersReply(
         9, index=12, membership=Membership((Member(1, 1), Member(4, 2)), (1,), staging=(4,), leaving=(1,))
     ),
-    "place": PlaceReply(10),
+    "place": AddressReply(10),
     "hold_level": HoldLevelReply(11),
-    "survey": SurveyReply(
+    "survey": HostReport(
         12,
         2,
         3,
@@ -338,10 +344,10 @@ REPLIES: Final[dict[str, ClientReply]] = {
         6,
         7,
         SHARD_MAP,
-        PlannerConfig(avoid_ms=8),
-        (ReplicaReport(1, 2, 3, True, False, Membership.of({1: 4}), 5, 6, 7, 8, 9, True, 10, (Hearing(1, 2, 3),)),),
-        (Hearing(4, 5),),
-        (Setback(6, 7, 8),),
+        PlannerConfig(target_backoff_ms=8),
+        (ReplicaReport(1, 2, 3, True, False, Membership.of({1: 4}), 5, 6, 7, 8, 9, True, 10, (LastContact(1, 2, 3),)),),
+        (LastContact(4, 5),),
+        (FailedMove(6, 7, 8),),
     ),
     "error": ErrorReply(6, NotLeader("ask another", leader=2, applied="unknown", shard=7)),
 }

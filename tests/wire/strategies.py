@@ -8,18 +8,18 @@ from hypothesis import strategies as st
 
 from shardraft.host.messages import (
     Ask,
-    CopyChunk,
-    CopyOrder,
-    CopyOrderOutcome,
-    CopyOrderReply,
-    CopyReply,
+    DelegatedChunk,
     HashCheck,
     LevelNotice,
-    OrderedChunk,
     Proof,
     RemovalNotice,
     Round,
     RoundReply,
+    SnapshotChunk,
+    SnapshotChunkReply,
+    SnapshotDelegation,
+    SnapshotDelegationOutcome,
+    SnapshotDelegationReply,
     TransactionMessage,
 )
 from shardraft.kv.commands import DELETE, PUT, Batch, BatchResult
@@ -29,7 +29,7 @@ from shardraft.learner.messages import (
     AttachOutcome,
     AttachReply,
     ChildHello,
-    DescendantPlace,
+    DescendantAddress,
     Detach,
     FeedAck,
     FeedEntries,
@@ -38,7 +38,7 @@ from shardraft.learner.messages import (
     Referral,
     ReferralReason,
 )
-from shardraft.raft.contact import Place
+from shardraft.raft.contact import QuiescentGroup
 from shardraft.raft.entry import Entry, EntryKind, encode_entry
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.messages import (
@@ -54,29 +54,29 @@ from shardraft.raft.messages import (
     TimeoutNow,
 )
 from shardraft.requests import (
+    AddressReply,
+    AddressRequest,
     ChangeMembersReply,
     ChangeMembersRequest,
     ChildStatus,
+    CompactReply,
+    CompactRequest,
     Consistency,
+    DiskStatus,
     FollowerStatus,
     HoldLevelReply,
     HoldLevelRequest,
-    LearnerPlace,
+    LearnerAddress,
     LevelStatus,
     MapReply,
     MapRequest,
-    PlaceReply,
-    PlaceRequest,
     Readiness,
     ReadReply,
     ReadRequest,
     Refused,
-    RoomStatus,
     ScanReply,
     ScanRequest,
     ShardStatus,
-    SnapshotReply,
-    SnapshotRequest,
     StatusReply,
     StatusRequest,
     TransferReply,
@@ -85,7 +85,7 @@ from shardraft.requests import (
     WriteRequest,
 )
 from shardraft.shards.keyspace import KeyRange
-from shardraft.shards.shard_map import HostPlace, Partitioning, ShardMap
+from shardraft.shards.shard_map import HostAddress, Partitioning, ShardMap
 from shardraft.types import TERM_MAX, Member, Membership
 from shardraft.wire.hello import Hello, Role
 
@@ -146,16 +146,16 @@ requests = st.one_of(
     st.builds(MapRequest, u64),
     st.builds(StatusRequest, u64),
     st.builds(TransferRequest, u64, u32, u32, u32),
-    st.builds(SnapshotRequest, u64, u32, u32),
+    st.builds(CompactRequest, u64, u32, u32),
     st.builds(ChangeMembersRequest, u64, u32, u32, u32, u32),
-    st.builds(PlaceRequest, u64, u32, texts),
+    st.builds(AddressRequest, u64, u32, texts),
     st.builds(HoldLevelRequest, u64, u16),
 )
 shard_maps = st.builds(
     ShardMap.bootstrap,
     sessions,
     st.lists(st.tuples(st.integers(1, 2**32 - 1), texts), min_size=1, max_size=5, unique_by=lambda place: place[0]).map(
-        lambda places: tuple(HostPlace(host, endpoint) for host, endpoint in places)
+        lambda places: tuple(HostAddress(host, endpoint) for host, endpoint in places)
     ),
     st.integers(1, 9),
     st.sampled_from(Partitioning),
@@ -200,7 +200,7 @@ replies = st.one_of(
     write_replies,
     read_replies(),
     scan_replies(),
-    st.builds(MapReply, u64, shard_maps, tuples_of(st.builds(LearnerPlace, u32, texts, u16, u32))),
+    st.builds(MapReply, u64, shard_maps, tuples_of(st.builds(LearnerAddress, u32, texts, u16, u32))),
     st.builds(
         StatusReply,
         u64,
@@ -212,16 +212,16 @@ replies = st.one_of(
         tuples_of(shard_statuses, 3),
         tuples_of(child_statuses, 3),
         st.builds(LevelStatus, u16, u16, u16, u16, tuples_of(u32)),
-        room=st.builds(RoomStatus, st.none() | st.integers(0, 2**64 - 2), st.sampled_from(Refused), texts),
+        room=st.builds(DiskStatus, st.none() | st.integers(0, 2**64 - 2), st.sampled_from(Refused), texts),
         counters=st.lists(st.tuples(texts, st.integers(0, 2**64 - 1)), max_size=3).map(tuple),
         build=texts,
         readiness=st.builds(Readiness, st.none() | st.booleans(), texts, texts),
         domain=texts,
     ),
     st.builds(TransferReply, u64, u32, u64),
-    st.builds(SnapshotReply, u64, u64, u64, u64, u64, u64),
+    st.builds(CompactReply, u64, u64, u64, u64, u64, u64),
     st.builds(ChangeMembersReply, u64, u64, memberships),
-    st.builds(PlaceReply, u64),
+    st.builds(AddressReply, u64),
     st.builds(HoldLevelReply, u64),
 )
 
@@ -248,8 +248,8 @@ def feeds(draw: st.DrawFn) -> FeedEntries:
 
 _between = (u32, u64, u32, u32)
 _copies = (
-    st.builds(CopyChunk, *_between, u64, u64, u64, u32, u32, u32, data),
-    st.builds(CopyReply, *_between, u64, u64, st.booleans()),
+    st.builds(SnapshotChunk, *_between, u64, u64, u64, u32, u32, u32, data),
+    st.builds(SnapshotChunkReply, *_between, u64, u64, st.booleans()),
 )
 proofs = st.builds(Ask, u32, u64, u64) | st.builds(Proof, u32, u64, u64, u64)
 level_notices = st.builds(LevelNotice, u32, u32, u32, u32)
@@ -267,10 +267,10 @@ peer_messages = tuples_of(
         st.builds(TimeoutNow, *_between, st.booleans()),
         st.builds(HashCheck, *_between, u64, u64),
         st.builds(RemovalNotice, *_between),
-        st.builds(CopyOrder, *_between, u64, u64, u32, u32),
-        st.builds(CopyOrderReply, *_between, u64, u64, st.sampled_from(CopyOrderOutcome)),
-        st.builds(OrderedChunk, *_between, u64, u64, u64, u32, u32, u32, data, u64),
-        st.builds(Round, u64, u64, u64, tuples_of(st.builds(Place, *_between)), tuples_of(u32)),
+        st.builds(SnapshotDelegation, *_between, u64, u64, u32, u32),
+        st.builds(SnapshotDelegationReply, *_between, u64, u64, st.sampled_from(SnapshotDelegationOutcome)),
+        st.builds(DelegatedChunk, *_between, u64, u64, u64, u32, u32, u32, data, u64),
+        st.builds(Round, u64, u64, u64, tuples_of(st.builds(QuiescentGroup, *_between)), tuples_of(u32)),
         st.builds(RoundReply, u64, u64, tuples_of(u32)),
         st.builds(TransactionMessage, u32, u32, u32, u32, st.binary(max_size=40)),
         level_notices,
@@ -281,7 +281,7 @@ peer_messages = tuples_of(
 ).filter(bool)
 link_messages = tuples_of(
     st.one_of(
-        st.builds(ChildHello, u32, texts, tuples_of(st.builds(DescendantPlace, u32, texts, u16, u32))),
+        st.builds(ChildHello, u32, texts, tuples_of(st.builds(DescendantAddress, u32, texts, u16, u32))),
         st.builds(ParentHello, u32, u16, tuples_of(u32), st.none() | shard_maps),
         st.builds(Attach, u32, u64, u64, u64, u64),
         st.builds(AttachReply, u32, st.sampled_from(AttachOutcome), u64),

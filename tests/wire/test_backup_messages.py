@@ -6,12 +6,12 @@ from shardraft.requests.admin import StuckTransactions
 from shardraft.requests.recovery import (
     FetchRequest,
     ForceRecoverRequest,
-    Holding,
     HoldSplitsRequest,
     PauseRequest,
     PinRequest,
+    RecoveryReply,
     ReplayRequest,
-    RescueReply,
+    ReplicaInfo,
 )
 from shardraft.wire.client import decode_reply, decode_request, encode_reply, encode_request
 from tests.wire.samples import REPLIES
@@ -28,12 +28,14 @@ def test_split_fields():
     for request in (HoldSplitsRequest(1), HoldSplitsRequest(1, is_held=True), ReplayRequest(1, 2, 3), recover):
         assert decode_request(encode_request(request)) == request
     for end in (None, b"", b"m" * 500):
-        reply = RescueReply(1, (Holding(*range(1, 9), end=end, is_unfilled=True, split_index=9),) * 1024, end=end)
+        reply = RecoveryReply(
+            1, (ReplicaInfo(*range(1, 9), end=end, awaits_split_state=True, split_index=9),) * 1024, end=end
+        )
         assert decode_reply(encode_reply(reply)) == reply
 
 
 def test_replies():
-    holding = Holding(*range(1, 9), applied_index=9, transaction_index=10, open_transactions=11)
+    holding = ReplicaInfo(*range(1, 9), applied_index=9, transaction_index=10, open_transactions=11)
     shard = attrs.evolve(REPLIES["status"].shards[0], stuck_transactions=(StuckTransactions(1, 2, 3),) * 500)
-    for reply in (RescueReply(1, (holding,), transaction_index=12), attrs.evolve(REPLIES["status"], shards=(shard,))):
+    for reply in (RecoveryReply(1, (holding,), transaction_index=12), attrs.evolve(REPLIES["status"], shards=(shard,))):
         assert decode_reply(encode_reply(reply)) == reply

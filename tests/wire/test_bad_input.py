@@ -13,7 +13,7 @@ import capnp
 import pytest
 
 from shardraft.errors import ErrorCode, InvalidArgument, ProtocolError, StorageError, UnknownRequest
-from shardraft.host.messages import CopyOrderOutcome, CopyOrderReply
+from shardraft.host.messages import SnapshotDelegationOutcome, SnapshotDelegationReply
 from shardraft.kv.commands import DELETE, PUT, Batch, BatchResult
 from shardraft.octets.plain import ITEMS_MAX
 from shardraft.requests import Consistency, ScanRequest, WriteReply
@@ -159,7 +159,7 @@ def test_a_message_that_says_nothing_is_refused(decode: Callable[[bytes], Any], 
 
 
 def test_an_unknown_outcome_of_an_order_is_refused() -> None:
-    reply = CopyOrderReply(7, 4, 2, 1, order=5, index=9, outcome=CopyOrderOutcome.SENDING)
+    reply = SnapshotDelegationReply(7, 4, 2, 1, order=5, index=9, outcome=SnapshotDelegationOutcome.SENDING)
     encoded = encode_peer_frame((reply,))
     place = encoded.index(struct.pack("<IIIIQ", 7, 2, 1, 1, 4)) + 12
     damaged = encoded[:place] + struct.pack("<I", 4) + encoded[place + 4 :]

@@ -11,12 +11,12 @@ import pytest
 from shardraft.errors import ShardraftError
 from shardraft.host.messages import LinkMessage, PeerMessage
 from shardraft.raft.messages import ShardMessage
-from shardraft.requests import ErrorReply, LevelStatus, RoomStatus, StatusReply
+from shardraft.requests import DiskStatus, ErrorReply, LevelStatus, StatusReply
 from shardraft.wire.client import decode_reply, encode_reply
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.links import LINK_KINDS
 from shardraft.wire.records import PEER_KINDS
-from shardraft.wire.stored import decode_home, decode_machine_state, encode_machine_state
+from shardraft.wire.stored import decode_machine_state, decode_namespace, encode_machine_state
 from tests.wire import samples
 from tests.wire.samples import FORMATS
 
@@ -49,7 +49,7 @@ def test_a_status_from_before_memberships_were_told_is_understood() -> None:
     decoded = decode_reply((GOLDEN / "older" / "reply_status.bin").read_bytes())
     sample = samples.REPLIES["status"]
     assert isinstance(sample, StatusReply)
-    assert decoded == attrs.evolve(sample, shards=sample.shards[:1], level=LevelStatus(), room=RoomStatus())
+    assert decoded == attrs.evolve(sample, shards=sample.shards[:1], level=LevelStatus(), room=DiskStatus())
 
 
 def test_build_and_readiness_of_version_0_1_0_are_unknown() -> None:
@@ -106,8 +106,8 @@ def test_a_frame_from_before_feature_levels_is_understood() -> None:
 def test_a_machine_state_from_before_homes_lies_under_its_shards_number() -> None:
     older = (GOLDEN / "older" / "machine_state.bin").read_bytes()
     assert decode_machine_state(older) == attrs.evolve(samples.MACHINE_STATE, lineage=b"", splits=b"")
-    assert decode_home(older) == (7, samples.MACHINE_STATE.key_range)
-    assert decode_home(encode_machine_state(samples.MACHINE_STATE, 1 << 31))[0] == 1 << 31
+    assert decode_namespace(older) == (7, samples.MACHINE_STATE.key_range)
+    assert decode_namespace(encode_machine_state(samples.MACHINE_STATE, 1 << 31))[0] == 1 << 31
 
 
 @pytest.mark.parametrize("name", ["hello", "hello_reply", "hello_reply_refused"])

@@ -15,7 +15,7 @@ from shardraft.wire.peer import decode_link_frame, decode_peer_frame
 from tests.wire.refusal import TYPED, assert_ours, refused
 
 BLOB_WORDS = 1 << 14
-COPY_CHUNK_BYTES = 56
+SNAPSHOT_CHUNK_BYTES = 56
 
 
 @contextmanager
@@ -47,10 +47,10 @@ def struct_pointer(offset_words: int, data_words: int, pointers: int) -> int:
 def copies_of_one_blob(count: int) -> bytes:
     """A PeerFrame with ``count`` CopyChunks whose data is all the same 128 KiB of the message."""
     kinds_words = (count + 7) // 8
-    records_words = count * COPY_CHUNK_BYTES // 8
+    records_words = count * SNAPSHOT_CHUNK_BYTES // 8
     pointers = [0] * 14
     pointers[0] = list_pointer(13, 2, count)
-    pointers[10] = list_pointer(3 + kinds_words, 2, count * COPY_CHUNK_BYTES)
+    pointers[10] = list_pointer(3 + kinds_words, 2, count * SNAPSHOT_CHUNK_BYTES)
     pointers[13] = list_pointer(kinds_words + records_words, 6, count)
     return framed(
         words(struct_pointer(0, 0, 14), *pointers)

@@ -7,7 +7,7 @@ import struct
 import pytest
 
 from shardraft.errors import ErrorCode, ProtocolError
-from shardraft.host.messages import CopyChunk
+from shardraft.host.messages import SnapshotChunk
 from shardraft.raft.entry import Entry, EntryKind, encode_entry
 from shardraft.raft.messages import AppendEntries, Heartbeat, TimeoutNow
 from shardraft.wire.columns import MESSAGES_MAX
@@ -33,7 +33,7 @@ def frame_of(entries: list[bytes], count: int) -> bytes:
 
 
 def test_a_turn_of_many_megabytes_becomes_several_frames_in_order() -> None:
-    chunk = CopyChunk(7, 1, 1, 2, 3, 4, 5, 6, 7, 8, bytes(1 << 20))
+    chunk = SnapshotChunk(7, 1, 1, 2, 3, 4, 5, 6, 7, 8, bytes(1 << 20))
     messages = (chunk,) * 12
     frames = FrameDecoder(16 << 20).feed(encode_peer_frame(messages))
     assert [len(frame) <= FRAME_BYTES_WANTED for frame in frames] == [True, True]

@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from shardraft.config import PlannerConfig
-from shardraft.requests.placement import TellMapRequest
+from shardraft.requests.placement import PushMapRequest
 from shardraft.requests.splits import MeasureReply, MeasureRequest, RecordSplitRequest, SplitReply, SplitRequest
 from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.shard_map import ShardMap
@@ -20,7 +20,7 @@ def test_a_report_with_the_longest_boundaries(load):
         survey.replicas[0], end=key + b"3", measured_bytes=1, middle=key + b"1", is_measuring=True,
         operations_per_second=load, load_boundary=key + b"2", together_ms=2, retry_ms=3,
     )  # fmt: skip
-    config = PlannerConfig(split_bytes=4, together_ms=0, load_window_ms=6, busy_operations_per_second=7)
+    config = PlannerConfig(split_bytes=4, split_cooldown_ms=0, load_window_ms=6, busy_operations_per_second=7)
     reply = attrs.evolve(survey, replicas=(report,) * 100, config=config, level=2)
     assert decode_reply(encode_reply(reply)) == reply
 
@@ -45,5 +45,5 @@ def test_the_requests_of_a_split_and_their_replies():
 def test_a_map_with_splits():
     founded = ShardMap.bootstrap(b"c" * 16, samples.SHARD_MAP.hosts[:3], 1)
     marks = (Mark(MarkKind.PLANNER_OFF, 0, 1, 1), Mark(MarkKind.RESHAPE, 0, 2, 1))
-    request = TellMapRequest(1, attrs.evolve(founded.with_splits((Split(3, 1, 2, b"\x01\x00"),)), marks=marks))
+    request = PushMapRequest(1, attrs.evolve(founded.with_splits((Split(3, 1, 2, b"\x01\x00"),)), marks=marks))
     assert decode_request(encode_request(request)) == request

@@ -11,7 +11,7 @@ from shardraft.wire.schema import load
 def test_every_request_class_is_declared():
     modules = (admin, data, locks, placement, recovery, reservations, splits)
     classes = {each for module in modules for name, each in vars(module).items() if name.endswith("Request")}
-    assert classes - {admin.AdminRequest, recovery.RescueRequest} == set(REQUEST_KINDS)
+    assert classes - {admin.AdminRequest, recovery.RecoveryRequest} == set(REQUEST_KINDS)
 
 
 def test_the_table_matches_the_schema():

@@ -114,14 +114,27 @@ class FrozenBatch:
     ``calls`` are coalesced puts and deletes, or ``AtomicCall``s; ``operations`` is how many operations they are.
     ``regrouped``: it is a piece of a batch that met a change of the map; ``positions`` then names its operations,
     unless it is the whole. ``has_moved``: a split has given its keys to another shard than the session's.
-    ``under_way``: an attempt is sent and not answered; ``lost_attempts``: so many were never answered.
+    ``in_flight``: an attempt is sent and not answered; ``lost_attempts``: so many were never answered.
     ``maybe_applied``: some attempt ended with an unknown outcome, so that only a result from the session table can
     make any operation of it certain. ``cause`` is the last refusal.
     """
 
     __slots__ = (
-        "calls", "cause", "has_moved", "lane", "left_us", "lost_attempts", "maybe_applied", "operations", "payload",
-        "positions", "regrouped", "sent_us", "sequence", "session", "under_way",
+        "calls",
+        "cause",
+        "has_moved",
+        "in_flight",
+        "lane",
+        "left_us",
+        "lost_attempts",
+        "maybe_applied",
+        "operations",
+        "payload",
+        "positions",
+        "regrouped",
+        "sent_us",
+        "sequence",
+        "session",
     )  # fmt: skip
 
     def __init__(
@@ -141,7 +154,7 @@ class FrozenBatch:
         self.lane = lane
         self.payload = b""
         self.operations = 0
-        self.under_way = False
+        self.in_flight = False
         self.lost_attempts = 0
         self.maybe_applied = False
         self.cause: ShardraftError | None = None

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from typing import Any
 
 
-class Turn:
+class SlotWaiter:
     """A call that waits for a place. Once ``granted``, the place is kept for it until it comes."""
 
     __slots__ = ("granted", "waiter")
@@ -16,7 +16,7 @@ class Turn:
         self.waiter: Any = None
 
 
-class Places:
+class CallSlots:
     """``free`` places, none as long as anybody waits for one.
 
     Who finds a free place takes it: ``free -= 1``; who leaves calls ``leave``. Who finds none joins the line, and has
@@ -29,17 +29,17 @@ class Places:
     def __init__(self, size: int) -> None:
         self.size = size
         self.free = size
-        self.line: OrderedDict[Turn, None] = OrderedDict()
+        self.line: OrderedDict[SlotWaiter, None] = OrderedDict()
 
-    def join(self) -> Turn:
+    def join(self) -> SlotWaiter:
         """Wait in line."""
-        turn = Turn()
+        turn = SlotWaiter()
         self.line[turn] = None
         return turn
 
-    def grant(self) -> list[Turn]:
+    def grant(self) -> list[SlotWaiter]:
         """The first in line, as many as there are free places: theirs from here on."""
-        granted: list[Turn] = []
+        granted: list[SlotWaiter] = []
         while self.line and self.free > 0:
             turn, _ = self.line.popitem(last=False)
             turn.granted = True
@@ -47,7 +47,7 @@ class Places:
             granted.append(turn)
         return granted
 
-    def come(self, turn: Turn) -> None:
+    def come(self, turn: SlotWaiter) -> None:
         """Whoever was granted a place is there, and takes it as if it had been free; or does not want it any more."""
         if turn.granted:
             self.free += 1

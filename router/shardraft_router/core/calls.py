@@ -164,7 +164,7 @@ class ReadCall(Call):
         """With ``wants_ttl``, that of the only key, as in ``Reading``."""
 
 
-class SnapshotCall(ReadCall):
+class SnapshotReadCall(ReadCall):
     """A read of keys in any shards as of one moment. Its next attempt gets ``extra_us`` more time for the reply."""
 
     __slots__ = ("extra_us",)
@@ -222,14 +222,14 @@ class HostCall(Call):
     ``changes``: it asks for something to be done, so that without an answer its outcome is unknown.
     """
 
-    __slots__ = ("changes", "endpoint", "patience_us", "question", "reply")
+    __slots__ = ("changes", "endpoint", "question", "reply", "timeout_us")
 
     def __init__(self, endpoint: str, question: Question, deadline_us: int, changes: bool) -> None:
         super().__init__(deadline_us)
         self.endpoint = endpoint
         self.question = question
         self.changes = changes
-        self.patience_us = 0
+        self.timeout_us = 0
         """If not 0, the reply may take any time, provided that the host answers each probe within this time."""
         self.reply: ClientReply | None = None
 

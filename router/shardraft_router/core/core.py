@@ -8,7 +8,7 @@ from typing import Final
 
 from shardraft.errors import InvalidArgument, ProtocolError, TooLarge, Unavailable
 from shardraft.kv.commands import BatchCodec
-from shardraft.requests import ClientReply, Consistency, LearnerPlace, MapReply
+from shardraft.requests import ClientReply, Consistency, LearnerAddress, MapReply
 from shardraft.requests.error_texts import ANOTHER_CLUSTER
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId
@@ -23,7 +23,7 @@ from shardraft_router.core.calls import (
     Question,
     ReadCall,
     ReadGroup,
-    SnapshotCall,
+    SnapshotReadCall,
     WriteCall,
     WriteGroup,
 )
@@ -112,7 +112,7 @@ class RouterCore:
         return tuple(link.endpoint for link in links if link is not None)
 
     @property
-    def learners(self) -> tuple[LearnerPlace, ...]:
+    def learners(self) -> tuple[LearnerAddress, ...]:
         """The learners that hosts have told of so far."""
         return self._replicas.known()
 
@@ -206,7 +206,7 @@ class RouterCore:
 
     def read_snapshot(self, keys: Sequence[bytes], deadline_us: int) -> ReadCall:
         """Read keys of any shards, at least one, as of one moment. Writers of those keys wait meanwhile."""
-        call = SnapshotCall(keys, Consistency.SNAPSHOT, deadline_us)
+        call = SnapshotReadCall(keys, Consistency.SNAPSHOT, deadline_us)
         self._start(call)
         return call
 
@@ -452,8 +452,8 @@ class RouterCore:
         wanted = None
         if self._links.changed:
             wanted = self._links.wanted([*self._replicas.chosen, *self._replicas.preferred, *self._host_calls.links()])
-        stale_reads = self._stale_pace.under_way
-        reads = stale_reads + self._read_pace.under_way
+        stale_reads = self._stale_pace.in_flight
+        reads = stale_reads + self._read_pace.in_flight
         output = Output(exchange.requests, exchange.completed, exchange.drops, wanted, stale_reads, reads)
         exchange.requests, exchange.completed, exchange.drops = [], [], []
         return output

@@ -33,7 +33,7 @@ from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.pacing import Pace, Pacing
 from shardraft_router.core.routing.links import Attempt, Link
 
-Stray: TypeAlias = Call | FrozenBatch
+UnroutedCall: TypeAlias = Call | FrozenBatch
 """What belongs to no shard until the shard map is known (again)."""
 FINAL_ERRORS: Final = (InvalidArgument, TooLarge, PermissionDenied, Unimplemented)
 """Refusals that another attempt, or another host, would only repeat."""
@@ -67,15 +67,15 @@ class Output:
     ``requests``: (endpoint, request), in order. ``completed``: the calls that are done. ``drops``: endpoints whose
     connection must be closed, because the host is silent or not of this cluster; the core already counts
     them as disconnected. ``wanted``: all the endpoints to be connected to; connections to others may be closed.
-    ``reads_under_way``: how many were sent and are not answered, ``stale_reads_under_way`` of them stale.
+    ``reads_in_flight``: how many were sent and are not answered, ``stale_reads_in_flight`` of them stale.
     """
 
     requests: list[tuple[str, ClientRequest]]
     completed: list[Call]
     drops: list[str]
     wanted: tuple[str, ...] | None
-    stale_reads_under_way: int
-    reads_under_way: int
+    stale_reads_in_flight: int
+    reads_in_flight: int
 
 
 class Exchange:
@@ -114,7 +114,7 @@ class Exchange:
         self.drops: list[str] = []
         self.lanes_to_flush: list[Lane] = []
         self.paces = {pacing: Pace(pacing, limits) for pacing in Pacing}
-        self.strays: list[Stray] = []
+        self.strays: list[UnroutedCall] = []
         self.frontier = Frontier()
         self.subscriptions = 0
         """The last subscription number used. All pollers share the connections, and so the numbers."""
@@ -177,7 +177,7 @@ class Exchange:
         lanes, self.lanes_to_flush = self.lanes_to_flush, []
         for pace in self.paces.values():
             # How much waits matters only while something is under way.
-            waiting = sum([len(lane.pending) for lane in lanes if lane.pace is pace]) if pace.under_way else 0
+            waiting = sum([len(lane.pending) for lane in lanes if lane.pace is pace]) if pace.in_flight else 0
             pace.look(waiting, now_us)
         for lane in lanes:
             if lane.pace.open:
@@ -281,7 +281,7 @@ def expire_batch(batch: FrozenBatch, now_us: int, shard: int | None, exchange: E
     """
     live = [call for call in batch.calls if not call.done]
     late = [call for call in live if call.deadline_us <= now_us]
-    dies = len(late) == len(live) and not batch.under_way
+    dies = len(late) == len(live) and not batch.in_flight
     for call in late:
         certainty: Certainty = "no" if dies and not batch.maybe_applied else "unknown"
         exchange.fail(call, deadline_exceeded(certainty, shard, batch.cause))

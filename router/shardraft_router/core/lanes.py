@@ -19,14 +19,14 @@ from shardraft_router.core.calls import (
     WriteCall,
     WriteGroup,
 )
-from shardraft_router.core.exchange import Exchange, Stray
+from shardraft_router.core.exchange import Exchange, UnroutedCall
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.reads import DemandLane, ReadLane, ReplicaLane, ReplicaTarget
 from shardraft_router.core.routing.links import Links
 from shardraft_router.core.routing.replicas import Replicas
 from shardraft_router.core.routing.route import LeaderTarget, ShardRoute
-from shardraft_router.core.transactions.cross_shard import SnapshotLane, TransactionLane
+from shardraft_router.core.transactions.cross_shard import SnapshotReadLane, TransactionLane
 from shardraft_router.core.writes import WriteLane
 
 
@@ -44,7 +44,7 @@ class Lanes:
         self.reads: dict[ShardId, ReadLane] = {}
         self.stale_reads: dict[ShardId, ReadLane] = {}
         self.transactions: dict[ShardId, TransactionLane] = {}
-        self._snapshots: dict[ShardId, SnapshotLane] = {}
+        self._snapshots: dict[ShardId, SnapshotReadLane] = {}
         self._demanding: dict[tuple[ShardId, int | None, Index, Index, bytes, int, bool], ReadLane] = {}
         self._kept = 0
         self.shard_map = shard_map
@@ -62,7 +62,7 @@ class Lanes:
         """Make lanes for new shards, close those of gone ones, and route anew whatever is not under way."""
         self.shard_map = shard_map
         former = dict(self.writes)
-        moving: list[Stray] = []
+        moving: list[UnroutedCall] = []
         for lane in self.all():
             moving += lane.drain()
         for shard in [shard for shard in self.writes if shard_map.shard_by_id(shard) is None]:
@@ -95,7 +95,7 @@ class Lanes:
         for stray in moving:
             self.route(stray)
 
-    def route(self, stray: Stray) -> None:
+    def route(self, stray: UnroutedCall) -> None:
         """Give a routed call, or a batch that left its shard, to the lane that owns it."""
         if isinstance(stray, FrozenBatch):
             self._route_batch(stray)
@@ -184,10 +184,10 @@ class Lanes:
             self.transactions[shard], route.lanes = lane, (*route.lanes, lane)
         return self.transactions[shard]
 
-    def _snapshot_lane(self, shard: ShardId) -> SnapshotLane:
+    def _snapshot_read_lane(self, shard: ShardId) -> SnapshotReadLane:
         if shard not in self._snapshots:
             route = self.writes[shard].route
-            lane = SnapshotLane(route, self._exchange, self._note_seen)
+            lane = SnapshotReadLane(route, self._exchange, self._note_seen)
             self._snapshots[shard], route.lanes = lane, (*route.lanes, lane)
         return self._snapshots[shard]
 
@@ -199,7 +199,7 @@ class Lanes:
 
     def _route_read(self, call: ReadCall) -> None:
         if call.consistency is Consistency.SNAPSHOT:
-            self._snapshot_lane(self.shard_map.shard_of(min(call.keys)).shard).submit(call)
+            self._snapshot_read_lane(self.shard_map.shard_of(min(call.keys)).shard).submit(call)
             return
         answered = len(call.values)
         by_owner: dict[ShardId, list[int]] = {}

@@ -79,7 +79,7 @@ class Pace:
     ``paced_ms_max``. ``open`` is decided once per flush, for all lanes alike.
     """
 
-    __slots__ = ("_awaited", "_delay", "_limits", "_pacing", "_sent_us", "_usual_us", "open", "under_way")
+    __slots__ = ("_awaited", "_delay", "_limits", "_pacing", "_sent_us", "_usual_us", "in_flight", "open")
 
     def __init__(self, pacing: Pacing, limits: RouterLimits) -> None:
         self._pacing = pacing
@@ -89,7 +89,7 @@ class Pace:
         self._usual_us = 0
         """How long after the last request the answers came that let more leave; smoothed."""
         self._awaited = False
-        self.under_way = 0
+        self.in_flight = 0
         """Operations that were sent and not answered."""
         self.open = True
 
@@ -105,9 +105,9 @@ class Pace:
         if self._pacing is Pacing.FREE or not self._delay.is_work:
             self.open, self._awaited = True, False
             return
-        under_way = self.under_way
-        answered = under_way < self._limits.paced_operations_min or (
-            self._pacing is Pacing.HALVES and waiting >= under_way
+        in_flight = self.in_flight
+        answered = in_flight < self._limits.paced_operations_min or (
+            self._pacing is Pacing.HALVES and waiting >= in_flight
         )
         self.open = answered or now_us >= self.opens_us
         if self.open and self._awaited:
@@ -122,16 +122,16 @@ class Pace:
 
     def sent(self, operations: int, now_us: int) -> None:
         """A request with so many operations left."""
-        self.under_way += operations
+        self.in_flight += operations
         self._sent_us = now_us
-        self._awaited |= self.under_way >= self._limits.paced_operations_min
+        self._awaited |= self.in_flight >= self._limits.paced_operations_min
 
     def answered(self, took_us: int, now_us: int) -> None:
         """A request that has not ended yet got its answer; beside little else its time tells nothing."""
-        if self.under_way >= self._limits.paced_operations_min:
+        if self.in_flight >= self._limits.paced_operations_min:
             self._delay.answered(took_us, now_us)
 
     def ended(self, operations: int) -> None:
         """It was answered, or is lost."""
-        self.under_way -= operations
-        assert self.under_way >= 0, "more was answered than sent"
+        self.in_flight -= operations
+        assert self.in_flight >= 0, "more was answered than sent"

@@ -139,16 +139,16 @@ class ReadLane:
         "_blocked",
         "_cause",
         "_exchange",
-        "_pages_under_way",
+        "_pages_in_flight",
         "_target",
         "closed",
         "consistency",
+        "in_flight",
         "pace",
         "pages",
         "pending",
         "queued",
         "route",
-        "under_way",
     )  # fmt: skip
 
     def __init__(
@@ -159,8 +159,8 @@ class ReadLane:
         self.consistency = consistency
         self.pending: list[ReadCall] = []
         self.pages: list[PageCall] = []
-        self.under_way: dict[ReadWave | PageAttempt, None] = {}
-        self._pages_under_way = 0
+        self.in_flight: dict[ReadWave | PageAttempt, None] = {}
+        self._pages_in_flight = 0
         self.queued = False
         self.closed = False
         self._target = target
@@ -189,14 +189,14 @@ class ReadLane:
 
     @property
     def is_idle(self) -> bool:
-        return not (self.has_unsent or self.under_way or self._blocked.waiting)
+        return not (self.has_unsent or self.in_flight or self._blocked.waiting)
 
     def flush(self, now_us: int) -> None:
         if self._blocked.waiting:
             self._retry_blocked(now_us)
         while self._may_send_wave() or self._may_send_page():
             # While the leader is being searched one request is the probe.
-            if self.under_way and self._target.searching:
+            if self.in_flight and self._target.searching:
                 return
             link = self._target.link(now_us)
             if link is None:
@@ -227,11 +227,11 @@ class ReadLane:
     def _may_send_wave(self) -> bool:
         return (
             bool(self.pending)
-            and len(self.under_way) - self._pages_under_way < self._exchange.limits.reads_in_flight_max
+            and len(self.in_flight) - self._pages_in_flight < self._exchange.limits.reads_in_flight_max
         )
 
     def _may_send_page(self) -> bool:
-        return bool(self.pages) and self._pages_under_way < self._exchange.limits.pages_in_flight_max
+        return bool(self.pages) and self._pages_in_flight < self._exchange.limits.pages_in_flight_max
 
     def _send_wave(self, calls: list[ReadCall], link: Link, now_us: int) -> None:
         if not calls:
@@ -246,7 +246,7 @@ class ReadLane:
         wave = ReadWave(self, calls)
         exchange = self._exchange
         timeout_ms = exchange.remaining_ms(max(call.deadline_us for call in calls), now_us)
-        self.under_way[wave] = None
+        self.in_flight[wave] = None
         self.pace.sent(len(calls), now_us)
         consistency, age_us_max, index_min = self._terms(link, len(calls))
         shard, epoch = self.route.shard.shard, self.route.epoch
@@ -286,8 +286,8 @@ class ReadLane:
         call.shard_end = shard_range.end
         ends_inside = bool(call.end) and (not shard_range.end or call.end <= shard_range.end)
         attempt = PageAttempt(self, call)
-        self.under_way[attempt] = None
-        self._pages_under_way += 1
+        self.in_flight[attempt] = None
+        self._pages_in_flight += 1
         self.pace.sent(1, now_us)
         consistency, age_us_max, index_min = self._terms(link, 1)
         request = ScanRequest(
@@ -431,9 +431,9 @@ class ReadLane:
         return halves
 
     def _ended(self, attempt: ReadWave | PageAttempt) -> None:
-        del self.under_way[attempt]
+        del self.in_flight[attempt]
         if isinstance(attempt, PageAttempt):
-            self._pages_under_way -= 1
+            self._pages_in_flight -= 1
             self.pace.ended(1)
         else:
             self.pace.ended(len(attempt.calls))
@@ -468,7 +468,7 @@ class ReadLane:
         ``why`` is what keeps anything from being sent, if something does.
         """
         earliest = self._blocked.expire(now_us, self.route.shard.shard)
-        for call in [*self.pending, *self.pages, *self._calls_under_way()]:
+        for call in [*self.pending, *self.pages, *self._calls_in_flight()]:
             if call.done:
                 continue
             if call.deadline_us <= now_us:
@@ -481,8 +481,8 @@ class ReadLane:
     def _late_error(self, why: ShardraftError | None) -> ShardraftError:
         return deadline_exceeded("no", self.route.shard.shard, why or self._cause)
 
-    def _calls_under_way(self) -> Iterable[ReadCall | PageCall]:
-        for attempt in self.under_way:
+    def _calls_in_flight(self) -> Iterable[ReadCall | PageCall]:
+        for attempt in self.in_flight:
             if isinstance(attempt, ReadWave):
                 yield from attempt.calls
             else:

@@ -322,7 +322,7 @@ class MergedScan(Scan):
         self._page_keys = min(core.limits.page_keys_max, limit or core.limits.page_keys_max)
         self._hungry: deque[int] = deque(range(len(self._streams)))
         """Streams that should ask for a page as soon as one may."""
-        self._under_way: dict[int, PageCall] = {}
+        self._in_flight: dict[int, PageCall] = {}
         self._lacking: dict[int, None] = dict.fromkeys(self._hungry)
         """Streams whose next key is not known: nothing can be given out while there is one."""
         self._heap: list[tuple[bytes, int, Row]] = []
@@ -342,7 +342,7 @@ class MergedScan(Scan):
                 self._absorb_chunk()
             elif self._lacking and not self._enough():
                 # What is under way is asked for in order, so the oldest is the next to come.
-                return next(iter(self._under_way.values()))
+                return next(iter(self._in_flight.values()))
             else:
                 self.close()
         return None
@@ -352,19 +352,19 @@ class MergedScan(Scan):
 
     def _ask(self, deadline_us: int) -> None:
         pages_max = self._core.limits.pages_in_flight_max
-        while self._hungry and len(self._under_way) < pages_max and not self._enough():
+        while self._hungry and len(self._in_flight) < pages_max and not self._enough():
             number = self._hungry.popleft()
             stream = self._streams[number]
             assert stream.next_start is not None, "a stream that has ended is not hungry"
             stream.page_keys = self._page_keys if stream.page_keys else min(self._page_keys, self._first_keys)
             page = PageCall(stream.next_start, stream.end, stream.page_keys, True, self._consistency, deadline_us)
             stream.next_start = None
-            self._under_way[number] = page
+            self._in_flight[number] = page
             self._core.submit_page(page)
 
     def _absorb_pages(self) -> None:
-        for number in [number for number, page in self._under_way.items() if page.done]:
-            page = self._under_way.pop(number)
+        for number in [number for number, page in self._in_flight.items() if page.done]:
+            page = self._in_flight.pop(number)
             stream = self._streams[number]
             if self._needs_retry(page):
                 stream.next_start = page.start
@@ -383,7 +383,7 @@ class MergedScan(Scan):
         if stream.keys:
             row = stream.keys.popleft()
             heappush(self._heap, (row[0][SLOT_BYTES:], number, row))
-        elif stream.next_start is not None or number in self._under_way:
+        elif stream.next_start is not None or number in self._in_flight:
             self._lacking[number] = None
         if stream.next_start is not None and len(stream.keys) <= stream.page_keys // 4 and number not in self._hungry:
             self._hungry.append(number)
@@ -434,11 +434,11 @@ class MergedScan(Scan):
 
     def close(self) -> None:
         self.finished = True
-        for page in [*self._under_way.values(), *self._rereads.values()]:
+        for page in [*self._in_flight.values(), *self._rereads.values()]:
             self._core.cancel(page)
         for _, group in self._chunks:
             self._core.cancel(group)
-        self._under_way.clear()
+        self._in_flight.clear()
         self._chunks.clear()
         self._lacking.clear()
 

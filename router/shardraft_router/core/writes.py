@@ -37,7 +37,7 @@ from shardraft_router.core.counters import SumWrite
 from shardraft_router.core.exchange import (
     FINAL_ERRORS,
     Exchange,
-    Stray,
+    UnroutedCall,
     check_result,
     complete_all,
     expire_batch,
@@ -70,13 +70,13 @@ class WriteLane:
         "_slot_bytes",
         "_target",
         "closed",
+        "in_flight",
         "inherited",
         "pace",
         "pending",
         "queued",
         "route",
         "session",
-        "under_way",
         "unsettled",
         "urgent",
         "waiting",
@@ -103,7 +103,7 @@ class WriteLane:
         self.waiting: list[FrozenBatch] = []
         self.unsettled: dict[int, FrozenBatch] = {}
         """Frozen batches by object id, in order of freezing; the waiting ones included."""
-        self.under_way = 0
+        self.in_flight = 0
         self.queued = False
         self.closed = False
 
@@ -193,7 +193,7 @@ class WriteLane:
 
     def _may_send(self) -> bool:
         # While the leader is being searched one batch is the probe, lest all of them travel from host to host.
-        return not (self._target.searching and self.under_way)
+        return not (self._target.searching and self.in_flight)
 
     def _next_batch(self) -> FrozenBatch | None:
         if self.urgent and (urgent := self._freeze(self.urgent)) is not None:
@@ -256,8 +256,8 @@ class WriteLane:
 
     def _send(self, batch: FrozenBatch, link: Link, now_us: int) -> None:
         exchange = self._exchange
-        self.under_way += 1
-        batch.under_way = True
+        self.in_flight += 1
+        batch.in_flight = True
         self.pace.sent(batch.paced, now_us)
         if batch.cause is not None:
             exchange.writes_retried += batch.operations
@@ -303,9 +303,9 @@ class WriteLane:
         self._again(batch)
 
     def _attempt_ended(self, batch: FrozenBatch) -> None:
-        assert batch.under_way, "an attempt ended twice"
-        batch.under_way = False
-        self.under_way -= 1
+        assert batch.in_flight, "an attempt ended twice"
+        batch.in_flight = False
+        self.in_flight -= 1
         self.pace.ended(batch.paced)
 
     def _refused(self, batch: FrozenBatch, link: Link, error: ShardraftError, now_us: int) -> None:
@@ -507,9 +507,9 @@ class WriteLane:
             self.waiting.remove(batch)
             self._settle(batch)
 
-    def drain(self) -> list[Stray]:
+    def drain(self) -> list[UnroutedCall]:
         """The map changed: everything that is not under way, to be routed anew."""
-        left: list[Stray] = [*self.waiting, *self._blocked.take_all(), *self.urgent, *self.pending]
+        left: list[UnroutedCall] = [*self.waiting, *self._blocked.take_all(), *self.urgent, *self.pending]
         for item in left:
             if isinstance(item, FrozenBatch):
                 del self.unsettled[id(item)]

@@ -12,7 +12,7 @@ from shardraft.admin.view import ClusterView, Unreachable, is_mid_split, view_of
 from shardraft.errors import Unavailable
 from shardraft.placement.state import ClusterState, state_of
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
-from shardraft.requests.placement import SurveyReply, SurveyRequest
+from shardraft.requests.placement import HostReport, HostReportRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST
 from shardraft_router.core import Question
@@ -73,8 +73,8 @@ async def collect_state(driver: Driver, view: ClusterView, deadline_us: int) -> 
     """The planner's state, from the hosts that are reachable in ``view``. None if no host gives its report."""
     reachable = {reply.host for reply in view.hosts}
     endpoints = [each.endpoint for each in (view.shard_map.hosts if view.shard_map else ()) if each.host in reachable]
-    calls = await ask_hosts(driver, endpoints, SurveyRequest, deadline_us)
-    replies = [call.reply for call in calls if isinstance(call.reply, SurveyReply)]
+    calls = await ask_hosts(driver, endpoints, HostReportRequest, deadline_us)
+    replies = [call.reply for call in calls if isinstance(call.reply, HostReport)]
     return state_of(replies) if replies else None
 
 

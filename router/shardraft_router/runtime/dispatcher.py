@@ -14,7 +14,7 @@ from shardraft.errors import InvalidArgument
 from shardraft.platform.clock import now_ns
 from shardraft.platform.processes import after_fork_in_child
 from shardraft.requests import Consistency
-from shardraft_router.core.call_slots import Places
+from shardraft_router.core.call_slots import CallSlots
 from shardraft_router.core.calls import Call, ReadCall, ReadGroup
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.exchange import Output
@@ -57,7 +57,7 @@ def calls_started() -> int:
 class Dispatcher:
     """Counts the calls that tasks wait for, and wakes these. ``begin`` and ``wait`` are what every call goes through.
 
-    Above ``in_flight_max`` further calls wait for one of the ``places``. ``flush`` asks for what was submitted to be
+    Above ``in_flight_max`` further calls wait for one of the ``call_slots``. ``flush`` asks for what was submitted to be
     sent soon; ``flush_scheduled`` says that it was asked and has not happened yet, and ``answers_first`` that tasks
     were woken whose next calls are to join it.
     """
@@ -72,7 +72,7 @@ class Dispatcher:
         flush: Callable[[], object],
     ) -> None:
         self.core = core
-        self.places = Places(in_flight_max)
+        self.call_slots = CallSlots(in_flight_max)
         self.flush_scheduled = False
         self.answers_first = False
         self.closed = False
@@ -96,7 +96,7 @@ class Dispatcher:
     def begin(self, timeout_seconds: Given) -> int:
         """The deadline of a call that starts, 0 when it has to wait for a place first. Raises as ``deadline_us``."""
         deadline_us = self.deadline_us(timeout_seconds)
-        return deadline_us if self.places.free > 0 else 0
+        return deadline_us if self.call_slots.free > 0 else 0
 
     def deadline_us(self, timeout_seconds: Given) -> int:
         """The deadline of a call that starts now; RuntimeError where the router cannot be used."""
@@ -126,7 +126,7 @@ class Dispatcher:
 
     def wait(self, call: Call) -> Awaitable[None]:
         """Wait until ``call``, just submitted to the core, is done."""
-        self.places.free -= 1
+        self.call_slots.free -= 1
         if not self.flush_scheduled:
             self.flush_soon()
         return self._wait(call, self._abandon)
@@ -162,9 +162,9 @@ class Dispatcher:
     def _are_many_reads(self, count: int, first: Call, output: Output) -> bool:
         """Whether so many calls, all of them like the first, would have the hosts wait for their tasks."""
         if isinstance(first, ReadGroup):
-            return output.reads_under_way == 0 and count * len(first.keys) >= self._halves_min
+            return output.reads_in_flight == 0 and count * len(first.keys) >= self._halves_min
         is_stale = isinstance(first, ReadCall) and first.consistency is not Consistency.LINEARIZABLE
-        return is_stale and output.stale_reads_under_way == 0 and count >= self._halves_min
+        return is_stale and output.stale_reads_in_flight == 0 and count >= self._halves_min
 
     def wake_held(self) -> None:
         if self.held:
@@ -185,19 +185,19 @@ class Dispatcher:
     @property
     def in_flight(self) -> int:
         """How many calls are under way."""
-        return self.places.size - self.places.free
+        return self.call_slots.size - self.call_slots.free
 
     def _leave(self, calls: int) -> None:
-        self.places.free += calls
-        if self.places.line:
-            self.grant_places()
+        self.call_slots.free += calls
+        if self.call_slots.line:
+            self.grant_slots()
 
-    def grant_places(self) -> None:
+    def grant_slots(self) -> None:
         """Let the first in line go on, as far as there is room."""
-        for turn in self.places.grant():
+        for turn in self.call_slots.grant():
             self._wake(turn)
 
     def end_turns(self) -> None:
         """Let all go on: the router is closed."""
-        for turn in self.places.line:
+        for turn in self.call_slots.line:
             self._wake(turn)

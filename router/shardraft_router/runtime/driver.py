@@ -127,7 +127,7 @@ class Driver(ABC):
         )
         self._waiting = waiting
         self._endpoints = settings.endpoints
-        self._stale_reads_under_way = 0
+        self._stale_reads_in_flight = 0
         self._tick_us = NEVER_US
         self._look_us = self.limits.silence_ms_max * 1000 // _LOOKS
         self._connections: dict[str, Connection] = {}
@@ -176,17 +176,17 @@ class Driver(ABC):
         """Wait for a place; the deadline of the call, which must begin at once. Raises DeadlineExceeded."""
         dispatcher = self.dispatcher
         deadline_us = dispatcher.deadline_us(timeout_seconds)
-        turn = dispatcher.places.join()
-        has_place = False
+        turn = dispatcher.call_slots.join()
+        has_slot = False
         try:
-            has_place = await self._wait_in_line(turn, deadline_us) and turn.granted
+            has_slot = await self._wait_in_line(turn, deadline_us) and turn.granted
         finally:
-            dispatcher.places.come(turn)
-            if not has_place:
-                dispatcher.grant_places()
+            dispatcher.call_slots.come(turn)
+            if not has_slot:
+                dispatcher.grant_slots()
         if dispatcher.closed:
             raise dispatcher.closed_error()
-        if not has_place:
+        if not has_slot:
             raise DeadlineExceeded(
                 f"timed out waiting for a call slot (in_flight_max={dispatcher.in_flight})", applied="no"
             )
@@ -331,7 +331,7 @@ class Driver(ABC):
 
     def _carry_out(self, output: Output, now: int) -> None:
         core = self.core
-        self._stale_reads_under_way = output.stale_reads_under_way
+        self._stale_reads_in_flight = output.stale_reads_in_flight
         for endpoint, frames in encode_requests(output.requests):
             self._connections[endpoint].send(frames, now)
         self.dispatcher.wake_done(output)
@@ -341,8 +341,8 @@ class Driver(ABC):
                 self._log_outage(endpoint, "it gave no usable answer in time")
         if output.wanted is not None:
             self._connect_to(output.wanted)
-        if self.dispatcher.places.line:
-            self.dispatcher.grant_places()
+        if self.dispatcher.call_slots.line:
+            self.dispatcher.grant_slots()
         if core.next_deadline_us < self._tick_us:
             self._tick_sooner()
 
@@ -410,7 +410,7 @@ class Driver(ABC):
         """Replies arrived. Raises ``ProtocolError`` for one that answers nothing that was asked."""
         now = now_us()
         dispatcher = self.dispatcher
-        if dispatcher.flush_scheduled and self._stale_reads_under_way >= self.limits.paced_operations_min:
+        if dispatcher.flush_scheduled and self._stale_reads_in_flight >= self.limits.paced_operations_min:
             self.pump()  # Reads that wait to leave need not wait for those that these answers bring.
         for reply in replies:
             self.core.received(connection.endpoint, reply, now)

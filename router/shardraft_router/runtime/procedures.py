@@ -76,7 +76,7 @@ class ProcedureRunner:
         core = self._driver.core
         call = self._calls[send] = core.ask_host(send.endpoint, send.with_id, send.deadline_us, send.changes)
         if send.deadline_us == NEVER_US:
-            call.patience_us = self._timeout_us
+            call.timeout_us = self._timeout_us
             if send.endpoint not in self._pinned:
                 self._pinned.add(send.endpoint)
                 core.pin(send.endpoint)

@@ -13,17 +13,17 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError, Unavailable
-from shardraft.host.events import HostMet, ShardMapKept
+from shardraft.host.events import HostDiscovered, ShardMapPersisted
 from shardraft.host.outbox import Outbox
 from shardraft.host.voter import Voter
-from shardraft.requests import ErrorReply, PlaceReply, PlaceRequest
-from shardraft.requests.placement import TellMapRequest
+from shardraft.requests import AddressReply, AddressRequest, ErrorReply
+from shardraft.requests.placement import PushMapRequest
 from shardraft.shards.marks import Mark, MarkKind, gist, newest
-from shardraft.shards.shard_map import HostPlace, Partitioning, Shard, ShardMap
+from shardraft.shards.shard_map import HostAddress, Partitioning, Shard, ShardMap
 from shardraft.types import NO_HOST, Endpoint, HostId, Index, Membership, ShardId, is_endpoint
 
 
-class Places:
+class AddressBook:
     """The book of places of one voter host; a learner's never changes and is what its parent said.
 
     ``on_change`` is called with the map that clients are told from then on, whenever its hosts changed.
@@ -89,12 +89,12 @@ class Places:
         """Every voter host of the cluster but this one."""
         return () if self._map is None else tuple(place.host for place in self._map.hosts if place.host != self._host)
 
-    def met(self, event: HostMet) -> None:
+    def met(self, event: HostDiscovered) -> None:
         """A host that ``lacks`` a place said hello. A place that is known stays: an operator said it."""
         if self.lacks(event.host) and self.welcomes(event.host, event.endpoint) and is_endpoint(event.endpoint):
-            self._put(HostPlace(event.host, str(Endpoint.of(event.endpoint))))
+            self._put(HostAddress(event.host, str(Endpoint.of(event.endpoint))))
 
-    def asked(self, connection: int, request: PlaceRequest, now_us: int) -> None:
+    def asked(self, connection: int, request: AddressRequest, now_us: int) -> None:
         """An operator says where a host listens, or that it is gone. Answered once that is durable."""
         try:
             self._change(request)
@@ -109,9 +109,9 @@ class Places:
         elif self._keeping:
             self._keeping[-1].append((connection, request_id))
         else:
-            self._outbox.reply(connection, PlaceReply(request_id))
+            self._outbox.reply(connection, AddressReply(request_id))
 
-    def told(self, connection: int, request: TellMapRequest, now_us: int) -> bool:
+    def told(self, connection: int, request: PushMapRequest, now_us: int) -> bool:
         """The steward or an operator tells a map: keep what is news. False when it is refused."""
         kept, told = self._map, request.shard_map
         assert kept is not None, "only voter hosts are told"
@@ -159,7 +159,7 @@ class Places:
             self.marked_us = now_us
             self._adopt(attrs.evolve(shard_map, marks=marks))
 
-    def _change(self, request: PlaceRequest) -> None:
+    def _change(self, request: AddressRequest) -> None:
         if self._map is None:
             raise Unavailable("this host does not know the map yet")
         host = request.host
@@ -177,7 +177,7 @@ class Places:
         if known is None and len(self._map.hosts) >= self._hosts_max:
             raise Overloaded(f"a cluster has at most {self._hosts_max} hosts")
         if known is None or known.endpoint != endpoint:
-            self._put(HostPlace(host, endpoint))
+            self._put(HostAddress(host, endpoint))
 
     def _forget(self, host: HostId) -> None:
         assert self._map is not None, "checked before"
@@ -202,7 +202,7 @@ class Places:
         told = {shard.shard: shard.without(host) for shard in self.told_shards()}
         return tuple(told[each.shard] if each.membership.replica_on(host) else each for each in self._map.shards)
 
-    def _put(self, place: HostPlace) -> None:
+    def _put(self, place: HostAddress) -> None:
         assert self._map is not None, "nobody is met before the map is known"
         others = [other for other in self._map.hosts if other.host != place.host]
         hosts = tuple(sorted([*others, place], key=lambda each: each.host))
@@ -232,12 +232,12 @@ class Places:
             self._asked = []
         return taken
 
-    def kept(self, event: ShardMapKept) -> None:
+    def kept(self, event: ShardMapPersisted) -> None:
         """The oldest map that was taken is durable."""
         for connection, request_id in self._keeping.pop(0):
-            self._outbox.reply(connection, PlaceReply(request_id))
+            self._outbox.reply(connection, AddressReply(request_id))
 
-    def take_places(self) -> tuple[HostPlace, ...] | None:
+    def take_addresses(self) -> tuple[HostAddress, ...] | None:
         """The other hosts to be connected to, all of them, when that has changed."""
         if not self.has_changed or self._map is None:
             return None
@@ -287,7 +287,7 @@ class Places:
         if self._map is not None:
             self._keep_news(self._map, (), now_us)
 
-    def whom_to_ask(self, shard: ShardId, former_leader: HostId) -> HostId:
+    def redirect_target(self, shard: ShardId, former_leader: HostId) -> HostId:
         """Where to send a client for a shard that lies elsewhere: its map may name none of today's voters."""
         known = None if self._map is None else self._map.shard_by_id(shard)
         if known is None or not known.membership_index:

@@ -12,10 +12,10 @@ from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded, S
 from shardraft.host.commits import Commits
 from shardraft.host.compaction import compaction_at
 from shardraft.host.events import StopAsked
-from shardraft.host.flushing import Flushing
+from shardraft.host.flushing import Flusher
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.replica import Replica
-from shardraft.host.snapshots.service import Copying
+from shardraft.host.snapshots.service import SnapshotService
 from shardraft.host.splits.guards import is_splitting
 from shardraft.host.voter import Voter, held_by_live_followers, live_followers
 from shardraft.learner.feed import Feed
@@ -25,8 +25,8 @@ from shardraft.raft.ready import Role
 from shardraft.requests import (
     ChangeMembersReply,
     ChangeMembersRequest,
-    SnapshotReply,
-    SnapshotRequest,
+    CompactReply,
+    CompactRequest,
     TransferReply,
     TransferRequest,
 )
@@ -40,15 +40,15 @@ _RETRY_MS: Final = 50
 class CompactionOnRequest:
     """Compacts a log up to the flushed state, except for what live followers, learners and open watches need."""
 
-    def __init__(self, voters: dict[ShardId, Voter], feed: Feed, copying: Copying, commits: Commits) -> None:
+    def __init__(self, voters: dict[ShardId, Voter], feed: Feed, copying: SnapshotService, commits: Commits) -> None:
         self._voters = voters
         self._feed = feed
-        self._copying = copying
+        self._snapshots = copying
         self._commits = commits
 
     def cut(self, replica: Replica, now_us: int) -> None:
         """Drop every entry that is flushed here and held by all live followers, and by all children."""
-        self._copying.drop_kept(replica.shard, now_us)
+        self._snapshots.drop_kept(replica.shard, now_us)
         compaction = compaction_at(replica, min([replica.machine.flushed_index, *self._held(replica, now_us)]))
         if compaction is not None:
             replica.compact(compaction[1])
@@ -65,7 +65,7 @@ class CompactionOnRequest:
         voter = self._voters.get(shard)
         if voter is not None:
             held += held_by_live_followers(voter, now_us)
-        others = (self._copying.needed_above(shard), replica.history.pinned_above(now_us))
+        others = (self._snapshots.needed_above(shard), replica.history.pinned_above(now_us))
         return held + [index for index in others if index is not None]
 
 
@@ -88,7 +88,7 @@ class _Change:
 
 
 @attrs.frozen(slots=True)
-class _Snapshot:
+class _Compaction:
     """A flush under way: it is over when the state at ``index`` is on disk."""
 
     pending: Pending
@@ -111,7 +111,7 @@ class Administration:
         voters: dict[ShardId, Voter],
         replicas: dict[ShardId, Replica],
         pending: PendingRequests,
-        flushing: Flushing,
+        flushing: Flusher,
         on_request: CompactionOnRequest,
         config: RaftConfig,
         touch: Callable[[Voter], None],
@@ -125,7 +125,7 @@ class Administration:
         self._election_timeout_ms_max = 2 * config.election_timeout_ms
         self._touch = touch
         self._transfers: list[_Transfer] = []
-        self._snapshots: list[_Snapshot] = []
+        self._compactions: list[_Compaction] = []
         self._changes: list[_Change] = []
         self.manual_us: int | None = None
         """When an operator last moved a leader or a replica here."""
@@ -136,8 +136,8 @@ class Administration:
             self._transfers = [each for each in self._transfers if not self._transfer_is_over(each)]
         if self._changes:
             self._changes = [each for each in self._changes if not self._change_has_begun(each)]
-        if self._snapshots:
-            self._snapshots = [each for each in self._snapshots if not self._snapshot_is_over(each, now_us)]
+        if self._compactions:
+            self._compactions = [each for each in self._compactions if not self._compaction_is_over(each, now_us)]
 
     # Transfers.
 
@@ -149,7 +149,7 @@ class Administration:
         try:
             voter = self._leader_of(request.shard)
             if request.host == self._host:
-                voter.raft.keep_office()
+                voter.raft.keep_leadership()
             else:
                 voter.raft.transfer(_voter_on(voter, request.host), now_us, keep=True)
         except ShardraftError as error:
@@ -231,7 +231,7 @@ class Administration:
 
     # Snapshots.
 
-    def snapshot(self, connection: int, request: SnapshotRequest, now_us: int) -> None:
+    def compact(self, connection: int, request: CompactRequest, now_us: int) -> None:
         """Begin a flush of what is applied of the shard."""
         pending = self._pending.admit(connection, request, now_us)
         if pending is None:
@@ -245,9 +245,9 @@ class Administration:
             return
         self._flushing.want()
         index = replica.machine.last_applied
-        self._snapshots.append(_Snapshot(pending, replica, index, replica.log.log_bytes, now_us))
+        self._compactions.append(_Compaction(pending, replica, index, replica.log.log_bytes, now_us))
 
-    def _snapshot_is_over(self, snapshot: _Snapshot, now_us: int) -> bool:
+    def _compaction_is_over(self, snapshot: _Compaction, now_us: int) -> bool:
         pending, replica = snapshot.pending, snapshot.replica
         if pending.answered:
             return True
@@ -259,7 +259,7 @@ class Administration:
         if not replica.installing:
             self._on_request.cut(replica, now_us)
         log = replica.log
-        reply = SnapshotReply(
+        reply = CompactReply(
             pending.request.request_id,
             index,
             log.first_index,
@@ -311,10 +311,10 @@ class Departure:
     @property
     def is_done(self) -> bool:
         """Whether every successor is known here, so that clients are sent to it, or was given up on."""
-        return self._asked and all(_has_left_office(voter) for voter in self._leaving)
+        return self._asked and all(_has_lost_leadership(voter) for voter in self._leaving)
 
 
-def _has_left_office(voter: Voter) -> bool:
+def _has_lost_leadership(voter: Voter) -> bool:
     raft = voter.raft
     if raft.role is Role.LEADER:
         return raft.transferee == NO_REPLICA
@@ -331,7 +331,7 @@ def change_members(voter: Voter, request: ChangeMembersRequest, now_us: int) -> 
     raft = voter.raft
     if request.add == request.remove:
         raise InvalidArgument("a change needs a host to add, a host to remove, or both with different ids")
-    if _is_under_way(raft.membership, request.add, request.remove):
+    if _is_in_flight(raft.membership, request.add, request.remove):
         return
     _propose(voter, (request.add,) if request.add else (), (request.remove,) if request.remove else (), now_us)
 
@@ -361,7 +361,7 @@ def _propose(voter: Voter, add: tuple[HostId, ...], remove: tuple[HostId, ...], 
     voter.raft.has_ready = True
 
 
-def _is_under_way(membership: Membership, add: HostId, remove: HostId) -> bool:
+def _is_in_flight(membership: Membership, add: HostId, remove: HostId) -> bool:
     """Whether the configuration is the one that is asked for, or a step toward it."""
     added, removed = membership.replica_on(add), membership.replica_on(remove)
     if added in membership.staging and added != NO_REPLICA:

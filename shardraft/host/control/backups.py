@@ -12,14 +12,14 @@ from typing import Final
 
 import attrs
 
-from shardraft.errors import Conflict, CopyFailed, InvalidArgument, Overloaded, ShardraftError, Unavailable
-from shardraft.host.disk_space import RoomWatch
-from shardraft.host.events import CopyNotSpooled, CopySpooled
-from shardraft.host.flushing import Flushing
+from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError, SnapshotFailed, Unavailable
+from shardraft.host.disk_space import DiskSpaceMonitor
+from shardraft.host.events import SnapshotNotSpooled, SnapshotSpooled
+from shardraft.host.flushing import Flusher
 from shardraft.host.outbox import Outbox
 from shardraft.host.ports import Store
 from shardraft.host.replica import Replica
-from shardraft.host.turn import DropCopy, OutdatedBackup, SpoolCopy
+from shardraft.host.turn import DropSnapshot, OutdatedBackup, SpoolSnapshot
 from shardraft.requests import ErrorReply
 from shardraft.requests.recovery import (
     PAUSE_MS_MAX,
@@ -27,7 +27,7 @@ from shardraft.requests.recovery import (
     HoldSplitsRequest,
     PauseRequest,
     PinRequest,
-    RescueReply,
+    RecoveryReply,
 )
 from shardraft.types import FEATURE_LEVEL, Index, ShardId
 
@@ -47,10 +47,10 @@ SPOOLED_AHEAD_MAX: Final = 64
 @attrs.define(slots=True)
 class _Snapshot:
     index_min: Index
-    copy_id: int = 0
+    snapshot_id: int = 0
     transaction_index: Index = 0
     end: bytes = b""
-    spooled: CopySpooled | None = None
+    spooled: SnapshotSpooled | None = None
 
 
 @attrs.define(slots=True)
@@ -66,19 +66,19 @@ class _Fetch:
 
 
 class Backups:
-    """Answers fetch, pin, pause and hold requests. Only its copy ids are above ``first_copy_id``."""
+    """Answers fetch, pin, pause and hold requests. Only its copy ids are above ``first_snapshot_id``."""
 
     def __init__(
         self,
-        first_copy_id: int,
+        first_snapshot_id: int,
         replicas: dict[ShardId, Replica],
-        flushing: Flushing,
+        flushing: Flusher,
         outbox: Outbox,
         store: Store,
-        disk: RoomWatch,
+        disk: DiskSpaceMonitor,
         pause_shard: Callable[[ShardId, int], None],
     ) -> None:
-        self._first_copy_id = self._last_copy_id = first_copy_id
+        self._first_snapshot_id = self._last_snapshot_id = first_snapshot_id
         self._replicas = replicas
         self._flushing = flushing
         self._outbox = outbox
@@ -101,7 +101,7 @@ class Backups:
         self._apply_pauses()
         if connection in self.fetches:
             self.fetches[connection].active_us = now_us
-        self._outbox.reply(connection, RescueReply(request.request_id))
+        self._outbox.reply(connection, RecoveryReply(request.request_id))
 
     def _apply_pauses(self) -> None:
         """Followers are paused too, so that the pause survives an election."""
@@ -111,7 +111,7 @@ class Backups:
 
     def hold_splits(self, connection: int, request: HoldSplitsRequest, now_us: int) -> None:
         self._split_holds_us[connection] = now_us + FETCH_IDLE_US_MAX if request.is_held else 0
-        self._outbox.reply(connection, RescueReply(request.request_id))
+        self._outbox.reply(connection, RecoveryReply(request.request_id))
 
     def are_splits_held(self, now_us: int) -> bool:
         return now_us < max(self._split_holds_us.values(), default=0)
@@ -185,19 +185,19 @@ class Backups:
 
     def _pin(self, connection: int, fetch: _Fetch) -> None:
         for shard, snapshot in fetch.snapshots.items():
-            self._last_copy_id += 1
-            snapshot.copy_id = self._last_copy_id
+            self._last_snapshot_id += 1
+            snapshot.snapshot_id = self._last_snapshot_id
             machine = self._replicas[shard].machine
             snapshot.transaction_index, snapshot.end = machine.transactions.last_step_index, machine.key_range.end
-        self._store.pin_copies({snapshot.copy_id: shard for shard, snapshot in fetch.snapshots.items()})
+        self._store.pin_snapshots({snapshot.snapshot_id: shard for shard, snapshot in fetch.snapshots.items()})
         fetch.is_pinned, fetch.queued = True, list(fetch.snapshots)
         if isinstance(fetch.waiting, PinRequest):
-            self._outbox.reply(connection, RescueReply(fetch.waiting.request_id))
+            self._outbox.reply(connection, RecoveryReply(fetch.waiting.request_id))
             fetch.waiting = None
 
     def _spool_next(self, fetch: _Fetch) -> None:
         """One at a time, so that snapshots for lagging replicas get their turn on the same thread."""
-        request, space = fetch.waiting, self._disk.room
+        request, space = fetch.waiting, self._disk.usage
         has_space = space is None or self._disk.spare_bytes() > 2 * space.state_bytes
         if isinstance(request, FetchRequest) and request.shard in fetch.queued:
             shard = request.shard
@@ -206,20 +206,20 @@ class Backups:
         else:
             return
         fetch.queued.remove(shard)
-        fetch.spooling_id = fetch.snapshots[shard].copy_id
-        self._outbox.copies.append(SpoolCopy(shard, fetch.spooling_id, FEATURE_LEVEL))
+        fetch.spooling_id = fetch.snapshots[shard].snapshot_id
+        self._outbox.snapshots.append(SpoolSnapshot(shard, fetch.spooling_id, FEATURE_LEVEL))
 
-    def takes(self, event: CopySpooled | CopyNotSpooled) -> bool:
+    def takes(self, event: SnapshotSpooled | SnapshotNotSpooled) -> bool:
         """Handle the result of spooling. False if the event is about a snapshot for another replica."""
         for connection, fetch in list(self.fetches.items()):
-            if fetch.spooling_id != event.copy_id or not fetch.spooling_id:
+            if fetch.spooling_id != event.snapshot_id or not fetch.spooling_id:
                 continue
-            if isinstance(event, CopySpooled):
+            if isinstance(event, SnapshotSpooled):
                 fetch.snapshots[event.shard].spooled = event
                 fetch.spooling_id, fetch.active_us = 0, event.now_us
             else:
                 self._drop(connection, Overloaded(event.reason))
-        return event.copy_id > self._first_copy_id
+        return event.snapshot_id > self._first_snapshot_id
 
     def _send(self, connection: int, request: FetchRequest, now_us: int) -> None:
         fetch = self.fetches.get(connection)
@@ -229,21 +229,21 @@ class Backups:
             self._refuse(connection, request, Conflict(f"this connection has no snapshot with chunk {request.number}"))
             return
         try:
-            data = self._store.read_chunk(copy.copy_id, request.number)
-        except CopyFailed as failed:
+            data = self._store.read_chunk(copy.snapshot_id, request.number)
+        except SnapshotFailed as failed:
             self._refuse(connection, request, Unavailable(str(failed)))
             return
         fetch.active_us = now_us
         if not request.number and snapshot.transaction_index and not request.knows_transactions:
-            self._outbox.notes.append(OutdatedBackup(request.shard))
+            self._outbox.log_events.append(OutdatedBackup(request.shard))
             self._outbox.counters.outdated_backup_us = now_us
-        reply = RescueReply(
+        reply = RecoveryReply(
             request.request_id, (), copy.index, copy.term, copy.chunks, data, snapshot.transaction_index, snapshot.end
         )
         self._outbox.reply(connection, reply)
         if request.number == copy.chunks - 1:
             del fetch.snapshots[request.shard]
-            self._outbox.copies.append(DropCopy(copy.copy_id))
+            self._outbox.snapshots.append(DropSnapshot(copy.snapshot_id))
             if not fetch.snapshots:
                 self._drop(connection)
 
@@ -259,4 +259,4 @@ class Backups:
         if error is not None and fetch.waiting is not None:
             self._outbox.reply(connection, ErrorReply(fetch.waiting.request_id, error))
         if fetch.is_pinned:
-            self._outbox.copies.extend([DropCopy(snapshot.copy_id) for snapshot in fetch.snapshots.values()])
+            self._outbox.snapshots.extend([DropSnapshot(snapshot.snapshot_id) for snapshot in fetch.snapshots.values()])

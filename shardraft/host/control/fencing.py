@@ -9,7 +9,7 @@ from shardraft.host.events import HostsFenced
 from shardraft.host.outbox import Outbox
 from shardraft.host.turn import FenceHosts
 from shardraft.requests import ErrorReply
-from shardraft.requests.recovery import FenceRequest, RescueReply
+from shardraft.requests.recovery import FenceRequest, RecoveryReply
 from shardraft.types import HostId
 
 
@@ -33,12 +33,12 @@ class Fencing:
                 self._outbox.reply(connection, ErrorReply(request.request_id, Conflict(text)))
                 return
         if request.is_trial:
-            self._outbox.reply(connection, RescueReply(request.request_id))
+            self._outbox.reply(connection, RecoveryReply(request.request_id))
         else:
             self._commands = (*self._commands, FenceHosts(request.hosts, connection, request.request_id))
 
     def fenced(self, event: HostsFenced) -> None:
-        self._outbox.reply(event.command.connection, RescueReply(event.command.request_id))
+        self._outbox.reply(event.command.connection, RecoveryReply(event.command.request_id))
 
     def take_commands(self) -> tuple[FenceHosts, ...]:
         commands, self._commands = self._commands, ()

@@ -45,7 +45,7 @@ from shardraft.host.voter import Voter
 from shardraft.requests import ErrorReply, HoldLevelReply, HoldLevelRequest, LevelStatus
 from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId
 
-LOOK_US: Final = 250_000
+POLL_US: Final = 250_000
 """While a level may still rise, a host that takes turns looks this often whether the voters are others than before."""
 
 _SILENT: Final = LevelNotice(0, 0, 0, 0)
@@ -74,7 +74,7 @@ class Levels:
         """What the store has said, durably."""
         self.in_use = raised
         """The level that may be used here (see the module); it changes at the beginning of a turn only."""
-        self.deaf_to: dict[HostId, int] = {}
+        self.blocked_until_level: dict[HostId, int] = {}
         """Voter hosts from which nothing is taken in before this host is raised to that level."""
         self._host = host
         self._hold = hold
@@ -109,7 +109,7 @@ class Levels:
         if host in self._heard:
             self._heard[host] = notice
         if notice.in_use > self.raised:
-            self.deaf_to[host] = notice.in_use
+            self.blocked_until_level[host] = notice.in_use
         self._hear_in_use(notice)
 
     def heard_from_parent(self, connection: int, notice: LevelNotice) -> None:
@@ -144,7 +144,9 @@ class Levels:
     def raised_to(self, event: LevelRaised) -> list[LinkFrameReceived]:
         """The directory is raised, durably; returns the frames that waited for it."""
         self.raised = event.level
-        self.deaf_to = {host: level for host, level in self.deaf_to.items() if level > self.raised}
+        self.blocked_until_level = {
+            host: level for host, level in self.blocked_until_level.items() if level > self.raised
+        }
         self._look_us = 0
         if self._heard_in_use > self.raised:
             return []
@@ -173,14 +175,14 @@ class Levels:
             return None
         aim, common = self._agreement()
         self.in_use = max(self.in_use, common, min(self.raised, self._heard_in_use))
-        self._look_us = NEVER_US if self.in_use == self.known else now_us + LOOK_US
+        self._look_us = NEVER_US if self.in_use == self.known else now_us + POLL_US
         aim = max(aim, self._heard_in_use)
         if aim > self._ordered:
             self._ordered = aim
             self._commands.append(RaiseLevel(aim))
         before, self.notice = self.notice, self._notice()
         if (before.raised, before.in_use) != (self.raised, self.in_use):
-            self._outbox.notes.append(LevelChanged(self.raised, self.in_use))
+            self._outbox.log_events.append(LevelChanged(self.raised, self.in_use))
         commands, self._commands = tuple(self._commands), []
         if self.notice == before and not commands:
             return None

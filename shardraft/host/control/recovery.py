@@ -15,13 +15,13 @@ from typing import Final
 import attrs
 
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError
-from shardraft.host.control.addresses import Places
-from shardraft.host.events import ChunkStaged, CopyInstalled, CopyNotStaged, CopyRejected
+from shardraft.host.control.addresses import AddressBook
+from shardraft.host.events import ChunkStaged, SnapshotInstalled, SnapshotNotStaged, SnapshotRejected
 from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
 from shardraft.host.ports import RecoveredShard
 from shardraft.host.replica import Replica
-from shardraft.host.turn import InstallCopy, NewLife, ShardForceRecovered, StageChunk
+from shardraft.host.turn import ForcedRecovery, InstallSnapshot, ShardForceRecovered, StageChunk
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import MachineImage
 from shardraft.kv.splits import DIVIDE, decode_split_step
@@ -31,11 +31,11 @@ from shardraft.raft.ready import HardState, LogSummary
 from shardraft.requests import ErrorReply
 from shardraft.requests.recovery import (
     ForceRecoverRequest,
-    Holding,
     InventoryRequest,
+    RecoveryReply,
+    RecoveryRequest,
     ReplayRequest,
-    RescueReply,
-    RescueRequest,
+    ReplicaInfo,
     StageRequest,
 )
 from shardraft.shards.keyspace import KeyRange
@@ -74,7 +74,7 @@ class Recovery:
         host: HostId,
         replicas: dict[ShardId, Replica],
         lifecycle: ReplicaLifecycle,
-        places: Places,
+        places: AddressBook,
         outbox: Outbox,
         touch: Callable[[Voter], None],
     ) -> None:
@@ -96,13 +96,15 @@ class Recovery:
         """Say what is held here."""
         sound = [each for each in self._replicas.values() if not _is_damaged(each)]
         sound += [each.voter for each in self.withdrawn.values() if each.voter is not None]
-        self._outbox.reply(connection, RescueReply(request.request_id, tuple([self._holding(each) for each in sound])))
+        self._outbox.reply(
+            connection, RecoveryReply(request.request_id, tuple([self._holding(each) for each in sound]))
+        )
 
-    def _holding(self, replica: Replica) -> Holding:
+    def _holding(self, replica: Replica) -> ReplicaInfo:
         machine, log, former = replica.machine, replica.log, self.withdrawn.get(replica.shard)
         shard_map = self._places.shard_map
         division = _next_division(replica) if shard_map is not None and shard_map.may_split else None
-        held = Holding(
+        held = ReplicaInfo(
             self._host,
             replica.shard,
             int.from_bytes(machine.lineage, "big"),
@@ -115,7 +117,7 @@ class Recovery:
             transaction_index=machine.transactions.last_step_index,
             open_transactions=machine.transactions.open_writes,
             end=(machine.key_range if former is None else former.key_range).end,
-            is_unfilled=replica.is_unfilled,
+            awaits_split_state=replica.awaits_split_state,
             split_index=0 if division is None else division.index,
         )
         if not isinstance(replica, Voter):
@@ -140,7 +142,7 @@ class Recovery:
             voter.raft.force_commit(_replayable_index(voter, shard_map, child.key_range))
             self._touch(voter)
         index = applied if applied == voter.commit_index else 0
-        self._outbox.reply(connection, RescueReply(request.request_id, index=index))
+        self._outbox.reply(connection, RecoveryReply(request.request_id, index=index))
 
     def stage(self, connection: int, request: StageRequest, now_us: int) -> None:
         """Give a chunk to the store; answered once it has it."""
@@ -149,7 +151,7 @@ class Recovery:
             self._answer(connection, request, error)
             return
         self._staging[request.shard] = (connection, request)
-        self._outbox.copies.append(StageChunk(request.shard, request.number, request.data, _OURS, is_awaited=True))
+        self._outbox.snapshots.append(StageChunk(request.shard, request.number, request.data, _OURS, is_awaited=True))
 
     def force_recover(self, connection: int, request: ForceRecoverRequest, now_us: int) -> None:
         """Withdraw the replica; answered once the recovered state is durable."""
@@ -195,9 +197,9 @@ class Recovery:
             return InvalidArgument("recovery must start above the shard's previous counters, and within their range")
         return None
 
-    def _answer(self, connection: int, request: RescueRequest, error: ShardraftError | None = None) -> None:
+    def _answer(self, connection: int, request: RecoveryRequest, error: ShardraftError | None = None) -> None:
         number = request.request_id
-        self._outbox.reply(connection, RescueReply(number) if error is None else ErrorReply(number, error))
+        self._outbox.reply(connection, RecoveryReply(number) if error is None else ErrorReply(number, error))
 
     # What comes of it.
 
@@ -231,7 +233,7 @@ class Recovery:
             former.replica = created = max(request.last_replica, self._lifecycle.tombstone_of(shard)) + 1
         members = sorted([Member(former.replica, self._host), *request.others], key=lambda member: member.replica)
         staging = tuple([member.replica for member in members if member.host != self._host])
-        life = NewLife(
+        life = ForcedRecovery(
             former.image,
             encode_membership(Membership(tuple(members), (former.replica,), (), staging)),
             max(request.last_replica, former.replica),
@@ -243,25 +245,25 @@ class Recovery:
             empty.epoch,
         )
         term = request.term if voter is None else max(request.term, voter.raft.term + 1)
-        self._outbox.copies.append(InstallCopy(shard, _OURS, request.start, term, life))
+        self._outbox.snapshots.append(InstallSnapshot(shard, _OURS, request.start, term, life))
         former.is_written = True
 
-    def takes_staged(self, event: ChunkStaged | CopyNotStaged) -> bool:
+    def takes_staged(self, event: ChunkStaged | SnapshotNotStaged) -> bool:
         """Whether the store speaks of a chunk that it was given here."""
         if event.receipt != _OURS:
             return False
         connection, request = self._staging.pop(event.shard)
-        self._answer(connection, request, Conflict(event.reason) if isinstance(event, CopyNotStaged) else None)
+        self._answer(connection, request, Conflict(event.reason) if isinstance(event, SnapshotNotStaged) else None)
         return True
 
-    def takes_installed(self, event: CopyInstalled | CopyRejected) -> bool:
+    def takes_installed(self, event: SnapshotInstalled | SnapshotRejected) -> bool:
         """Handle the result of installing a recovered state. False if the event is about another snapshot."""
         if event.number != _OURS:
             return False
         former = self.withdrawn[event.shard]
         request, former.request = former.request, None
         assert request is not None, "the store does what it was asked"
-        if isinstance(event, CopyRejected):
+        if isinstance(event, SnapshotRejected):
             self._answer(former.connection, request, Conflict(event.reason))
             return True
         del self.withdrawn[event.shard]
@@ -270,13 +272,13 @@ class Recovery:
             event.shard, HardState(commit_index=index), LogSummary(index + 1, term), event.state, former.replica
         )
         self._lifecycle.resume(stored, event.now_us)
-        self._outbox.notes.append(ShardForceRecovered(event.shard, index))
+        self._outbox.log_events.append(ShardForceRecovered(event.shard, index))
         self._answer(former.connection, request)
         return True
 
 
 def _is_damaged(replica: Replica) -> bool:
-    return not (replica.serving or replica.installing or replica.is_unfilled)
+    return not (replica.serving or replica.installing or replica.awaits_split_state)
 
 
 def _apply_in_recovery(voter: Voter, entry: Entry) -> None:

@@ -10,14 +10,14 @@ from typing import Final
 
 from shardraft.config import HostConfig
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError
-from shardraft.host.control.addresses import Places
+from shardraft.host.control.addresses import AddressBook
 from shardraft.host.control.administration import Administration, next_replica
 from shardraft.host.control.levels import Levels
-from shardraft.host.disk_space import RoomWatch
+from shardraft.host.disk_space import DiskSpaceMonitor
 from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.outbox import Outbox
 from shardraft.host.ports import Store
-from shardraft.host.snapshots.service import Copying
+from shardraft.host.snapshots.service import SnapshotService
 from shardraft.host.splits.guards import is_splitting
 from shardraft.host.splits.measuring import Measuring
 from shardraft.host.splits.sizes import ShardSizes
@@ -26,12 +26,12 @@ from shardraft.host.voter import Voter, followers_of, live_followers
 from shardraft.placement.coordinator import Coordinator
 from shardraft.requests import ErrorReply
 from shardraft.requests.placement import (
-    REJOIN_SURVEY,
-    Hearing,
+    REJOIN_REPORT_REQUEST,
+    HostReport,
+    HostReportRequest,
+    LastContact,
+    PushMapRequest,
     ReplicaReport,
-    SurveyReply,
-    SurveyRequest,
-    TellMapRequest,
 )
 from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import REGISTER_SHARD, decode_splits
@@ -40,7 +40,7 @@ from shardraft.types import NO_HOST, HostId, ShardId
 PLANNER_LEVEL: Final = 1
 
 
-class Surveys:
+class HostReporter:
     """The driver sets ``domain``, this host's failure domain, and ``disk_bytes``, the size of its disk."""
 
     def __init__(
@@ -50,18 +50,18 @@ class Surveys:
         store: Store,
         voters: dict[ShardId, Voter],
         outbox: Outbox,
-        places: Places,
+        places: AddressBook,
         lifecycle: ReplicaLifecycle,
         levels: Levels,
-        room: RoomWatch,
-        copying: Copying,
+        room: DiskSpaceMonitor,
+        copying: SnapshotService,
         administration: Administration,
         measuring: Measuring,
         now_us: int,
     ) -> None:
         self.domain = ""
         self.disk_bytes = config.limits.state_bytes_max
-        self.steward = Coordinator(host, config.planner)
+        self.coordinator = Coordinator(host, config.planner)
         self.heard_us: dict[HostId, int] = {}
         """When each other host was heard last, whatever it said."""
         self._host = host
@@ -75,7 +75,7 @@ class Surveys:
         self._lifecycle = lifecycle
         self._levels = levels
         self._room = room
-        self._copying = copying
+        self._snapshots = copying
         self._administration = administration
         self._started_us = places.marked_us = now_us
         self._visited_us = now_us
@@ -110,14 +110,14 @@ class Surveys:
         led = self._lowest_led()
         if not led or self._levels.in_use < PLANNER_LEVEL:
             return False
-        if led > 1 and now_us - self._visited_us < 3_000 * self.steward.rest_ms:
+        if led > 1 and now_us - self._visited_us < 3_000 * self.coordinator.idle_poll_ms:
             return False
         return now_us >= self._due_us or self._news() != self._seen
 
-    def begin(self) -> SurveyRequest:
+    def begin(self) -> HostReportRequest:
         """What to ask every host, this one included."""
         self._seen = self._news()
-        return SurveyRequest(1, self._lowest_led())
+        return HostReportRequest(1, self._lowest_led())
 
     def end(self, pause_ms: int, now_us: int) -> None:
         self._due_us = now_us + pause_ms * 1000
@@ -137,19 +137,19 @@ class Surveys:
         self._outbox.reply(connection, ErrorReply(request_id, error))
         return True
 
-    def told(self, connection: int, request: TellMapRequest, now_us: int) -> None:
+    def told(self, connection: int, request: PushMapRequest, now_us: int) -> None:
         if not self._refuses(connection, request.request_id) and self._places.told(connection, request, now_us):
             self._lifecycle.drop_leftovers(request.shard_map, now_us)
 
-    def asked(self, connection: int, request: SurveyRequest, now_us: int) -> None:
-        is_rejoin = request.shard == REJOIN_SURVEY.shard
+    def asked(self, connection: int, request: HostReportRequest, now_us: int) -> None:
+        is_rejoin = request.shard == REJOIN_REPORT_REQUEST.shard
         if self._refuses(connection, request.request_id, 0 if is_rejoin else PLANNER_LEVEL):
             return
         led = self._lowest_led()
         if request.shard and not is_rejoin and (not led or request.shard < led):
             self._visited_us = now_us
         self._places.expire_marks(now_us)
-        shard_map, room = self._places.as_of(now_us), self._room.room
+        shard_map, room = self._places.as_of(now_us), self._room.usage
         sizes = self._sizes.estimate(room.state_bytes if room else 0, shard_map, now_us)
         self._review(shard_map, now_us)
         disk_bytes = min(self.disk_bytes, self._config.limits.state_bytes_max)
@@ -157,7 +157,7 @@ class Surveys:
         manual_us = self._administration.manual_us
         manual_ms = 0 if manual_us is None else self._config.planner.manual_ms - (now_us - manual_us) // 1000
         register = self._voters.get(REGISTER_SHARD)
-        reply = SurveyReply(
+        reply = HostReport(
             request.request_id,
             self._host,
             max(0, now_us - self._started_us) // 1000,
@@ -168,8 +168,8 @@ class Surveys:
             shard_map,
             self._config.planner,
             tuple([self._report(self._voters[shard], sizes[shard], now_us) for shard in sorted(self._voters)]),
-            tuple([Hearing(host, max(0, now_us - at_us) // 1000) for host, at_us in sorted(self.heard_us.items())]),
-            self.steward.setbacks(now_us),
+            tuple([LastContact(host, max(0, now_us - at_us) // 1000) for host, at_us in sorted(self.heard_us.items())]),
+            self.coordinator.setbacks(now_us),
             () if register is None else decode_splits(register.machine.splits.intent),
             self._levels.in_use,
         )
@@ -206,10 +206,10 @@ class Surveys:
             raft.commit_index,
             voter.machine.revision,
             size_bytes,
-            self._copying.chunks_received(voter.shard),
-            self._copying.sends_to_follower(voter.shard),
+            self._snapshots.chunks_received(voter.shard),
+            self._snapshots.sends_to_follower(voter.shard),
             _heir(voter, now_us),
-            tuple([Hearing(voter.host_of(each.replica), each.silent_ms, each.match_index) for each in followers]),
+            tuple([LastContact(voter.host_of(each.replica), each.silent_ms, each.match_index) for each in followers]),
             next_replica(voter) - 1 if _leads(voter) else 0,
             voter.machine.epoch,
             voter.machine.key_range.end,
@@ -232,6 +232,6 @@ def _heir(voter: Voter, now_us: int) -> HostId:
     """To whom a leader hands over without being asked again: the planner must not make up for what is about to end."""
     raft = voter.raft
     for progress in live_followers(voter, now_us):
-        if progress.replica == (raft.transferee or raft.awaited) and not progress.lacks_room:
+        if progress.replica == (raft.transferee or raft.awaited) and not progress.lacks_space:
             return raft.membership.host_of(progress.replica)
     return NO_HOST

@@ -11,7 +11,7 @@ import attrs
 
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.host.identity.founding import next_vote, supporters, with_new_ballot
-from shardraft.host.identity.incarnations import BARRED, MetStarts, Start
+from shardraft.host.identity.incarnations import FENCED, KnownIncarnations, Start
 from shardraft.host.identity.record import IdentityRecord
 from shardraft.requests.error_texts import DIFFERENT_CLUSTER
 from shardraft.shards.founding import (
@@ -65,7 +65,7 @@ class IdentityGuard:
         host: HostId,
         record: IdentityRecord,
         policy: JoinPolicy,
-        met: MetStarts,
+        met: KnownIncarnations,
         meet: Callable[[HostId, Start], object],
         save: Callable[[IdentityRecord], None],
         random: Random,
@@ -144,7 +144,7 @@ class IdentityGuard:
         if theirs is not None:
             self._check_history(peer, theirs)
             self._check_directory(peer, theirs.directory)
-            MetStarts(dict(self._met.in_order())).meet(peer, start)  # A trial: learn nothing from a stale disk.
+            KnownIncarnations(dict(self._met.in_order())).meet(peer, start)  # A trial: learn nothing from a stale disk.
             self.store(
                 attrs.evolve(
                     self.record,
@@ -165,11 +165,11 @@ class IdentityGuard:
         """Whether ``peer`` comes with a directory that replaces the one known here."""
         return theirs is not None and theirs.directory.generation > self._met.incarnation_of(peer)
 
-    def check_barred(self, peer: HostId, theirs: PeerIdentity | None) -> None:
+    def check_fenced(self, peer: HostId, theirs: PeerIdentity | None) -> None:
         """Raises ``ProtocolError`` (STALE_DISK) for a host of this very cluster that ``recover`` gave up."""
         if theirs is not None:
             self._check_history(peer, theirs)
-        self._met.check_not_barred(peer)
+        self._met.check_not_fenced(peer)
 
     def _check_joined(self, peer: HostId, theirs: PeerIdentity | None) -> None:
         if self.is_pending or (theirs is not None and not theirs.founding_id):
@@ -315,7 +315,7 @@ class IdentityGuard:
         # Stored, so that a restart while the witnesses are down neither founds a cluster nor joins as a new host.
         self.store(attrs.evolve(self.record, emptied_from=founding_id))
         through = [peer for peer, answer in witnesses.items() if may_match(answer.founding_id, founding_id)]
-        if any(witnesses[peer].met_incarnation == BARRED.incarnation for peer in through):
+        if any(witnesses[peer].met_incarnation == FENCED.incarnation for peer in through):
             self.failure = f"host {self.host} was given up as lost by shardraft recover and cannot return: {_NEW_ID}"
         elif self._policy.may_rejoin:
             self.rejoin_through = through
@@ -408,7 +408,7 @@ class IdentityGuard:
 
     def blocking_conflict(self, peers: Collection[HostId], linked: Collection[HostId]) -> str:
         """The conflict that makes this voter host unready. A stray host must not make a working majority unready."""
-        counted = [peer for peer in peers if self._met.incarnation_of(peer) != BARRED.incarnation]
+        counted = [peer for peer in peers if self._met.incarnation_of(peer) != FENCED.incarnation]
         self.conflicts = {peer: text for peer, text in self.conflicts.items() if peer in counted}
         has_majority = 2 * (1 + len([peer for peer in counted if peer in linked])) > 1 + len(counted)
         return "" if has_majority or not self.conflicts else self.conflicts[min(self.conflicts)]
@@ -418,7 +418,7 @@ def _vouches(member: PeerIdentity, host: HostId, other: PeerIdentity) -> bool:
     """Whether ``host`` has no id only because it ran, or followed, an older program in the cluster of ``member``."""
     if other.founding_id != UPGRADED:
         return False
-    was_met = 0 < member.met_incarnation < BARRED.incarnation and member.met_directory.id in (0, other.directory.id)
+    was_met = 0 < member.met_incarnation < FENCED.incarnation and member.met_directory.id in (0, other.directory.id)
     return was_met or (host, other.directory.id) in member.founders
 
 

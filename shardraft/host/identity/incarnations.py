@@ -25,11 +25,11 @@ class Start:
     boot_nonce: int
 
 
-BARRED: Final = Start(TERM_MAX, 0)
+FENCED: Final = Start(TERM_MAX, 0)
 """Later than any start: so also programs that know nothing of recovery take every disk of such a host for stale."""
 
 
-class MetStarts:
+class KnownIncarnations:
     """The highest start of each host that was met. It must outlive the process: its world keeps it on the disk."""
 
     def __init__(self, starts: Mapping[HostId, Start]) -> None:
@@ -40,7 +40,7 @@ class MetStarts:
 
         Raises ``ProtocolError`` (STALE_DISK) when it runs from another disk than it did before.
         """
-        self.check_not_barred(host)
+        self.check_not_fenced(host)
         known = self._starts.get(host)
         if known == start:
             return False
@@ -55,13 +55,13 @@ class MetStarts:
         self._starts[host] = start
         return True
 
-    def bar(self, host: HostId) -> None:
+    def fence(self, host: HostId) -> None:
         """An operator gave ``host`` up: what it voted for and acknowledged does not count any more."""
-        self._starts[host] = BARRED
+        self._starts[host] = FENCED
 
-    def check_not_barred(self, host: HostId) -> None:
+    def check_not_fenced(self, host: HostId) -> None:
         """Raises ``ProtocolError`` (STALE_DISK) for a host that was given up."""
-        if self._starts.get(host) == BARRED:
+        if self._starts.get(host) == FENCED:
             raise ProtocolError(
                 ErrorCode.STALE_DISK,
                 f"host {host} was given up as lost by shardraft recover, and the cluster has gone on without it: "

@@ -15,9 +15,9 @@ from shardraft.errors import Unavailable
 from shardraft.host.identity.guard import IdentityGuard
 from shardraft.host.identity.record import IdentityRecord, LostReplica
 from shardraft.host.ports import Store, empty_state
-from shardraft.requests.placement import MoveRequest, ReplicaReport, SurveyReply, map_of
+from shardraft.requests.placement import HostReport, MoveRequest, ReplicaReport, map_of
 from shardraft.shards.founding import Directory
-from shardraft.shards.shard_map import HostPlace, Shard, ShardMap
+from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, ReplicaId, ShardId
 
 STARTS_SKIPPED: Final = 10_000
@@ -36,7 +36,7 @@ class RejoinPlan:
     tombstones: dict[ShardId, ReplicaId]
 
 
-def plan_rejoin(guard: IdentityGuard, place: HostPlace, replies: Sequence[SurveyReply]) -> RejoinPlan:
+def plan_rejoin(guard: IdentityGuard, place: HostAddress, replies: Sequence[HostReport]) -> RejoinPlan:
     """Raises ``Unavailable`` with what it waits for. ``replies`` come from the cluster of ``guard.rejoin_through``."""
     witnesses = [answer for peer, answer in guard.answers.items() if answer and peer in guard.rejoin_through]
     if any(answer.is_connected for answer in witnesses):
@@ -72,7 +72,7 @@ def plan_rejoin(guard: IdentityGuard, place: HostPlace, replies: Sequence[Survey
     return RejoinPlan(record, attrs.evolve(known.with_hosts([place]), shards=tuple(shards)), tombstones)
 
 
-def _by_shard(replies: Sequence[SurveyReply]) -> dict[ShardId, dict[HostId, ReplicaReport]]:
+def _by_shard(replies: Sequence[HostReport]) -> dict[ShardId, dict[HostId, ReplicaReport]]:
     reports: dict[ShardId, dict[HostId, ReplicaReport]] = {}
     for reply in replies:
         for report in reply.replicas:
@@ -132,7 +132,7 @@ def _confirm_deferred(guard: IdentityGuard, reports: dict[ShardId, dict[HostId, 
     guard.store(attrs.evolve(guard.record, deferred=deferred, lost=tuple(lost)))
 
 
-def replacement_steps(guard: IdentityGuard, replies: Sequence[SurveyReply]) -> list[tuple[HostId, MoveRequest]]:
+def replacement_steps(guard: IdentityGuard, replies: Sequence[HostReport]) -> list[tuple[HostId, MoveRequest]]:
     """The next requests to leaders: remove a lost replica, then add a new one. Records which shards are done."""
     reports, host = _by_shard(replies), guard.host
     if any(reply.host == host for reply in replies):

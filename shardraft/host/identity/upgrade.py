@@ -15,7 +15,7 @@ from shardraft.shards.founding import FOUNDING_ID_BYTES, UPGRADED
 
 def acquire_founding_id(host: Host, guard: IdentityGuard, random: Random, now_us: int) -> bool:
     """Adopt the committed id, or propose one. Called periodically between turns; True if a turn is needed."""
-    shard_map = host.places.shard_map
+    shard_map = host.addresses.shard_map
     if guard.record.founding_id != UPGRADED or host.levels.in_use < FOUNDING_LEVEL or shard_map is None:
         return False
     shard = min([each.shard for each in shard_map.shards])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.kv.commands import Stored
-from shardraft.kv.machine import Machine
+from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.scan import Page
 from shardraft.requests import NO_KEYS, ScanRequest
 from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange, slot_range
@@ -18,7 +18,7 @@ _SEEK_BYTES: Final = 16 << 10
 """Looking into a slot, in every run and every part of the buffer, takes about as long as copying so many bytes."""
 
 
-def scan_page(machine: Machine, request: ScanRequest, entries_max: int, bytes_max: int) -> Page | None:
+def scan_page(machine: ShardStateMachine, request: ScanRequest, entries_max: int, bytes_max: int) -> Page | None:
     """The first page of what ``request`` asks for; None when the shard holds nothing of its range."""
     held = machine.key_range.overlap(KeyRange(request.start, request.end))
     if held.is_empty():
@@ -40,7 +40,7 @@ def scan_page(machine: Machine, request: ScanRequest, entries_max: int, bytes_ma
 
 
 def _scan_slots(
-    machine: Machine, held: KeyRange, within: KeyRange, entries_max: int, bytes_max: int, *, lowest: bool
+    machine: ShardStateMachine, held: KeyRange, within: KeyRange, entries_max: int, bytes_max: int, *, lowest: bool
 ) -> Page:
     first = _slot_at(held.start)
     slots = min(PAGE_SLOTS_MAX, (_slot_at(held.end) if held.end else SLOTS_MAX) - first)
@@ -55,7 +55,7 @@ def _scan_slots(
     return Page(page.rows, next_start, page.spent_bytes + _SEEK_BYTES * slots)
 
 
-def _scan_lowest(machine: Machine, held: KeyRange, within: KeyRange, count: int, bytes_max: int) -> Page:
+def _scan_lowest(machine: ShardStateMachine, held: KeyRange, within: KeyRange, count: int, bytes_max: int) -> Page:
     """The ``count`` lowest user keys between the start of ``held`` and the page's ``next_start``.
 
     Once there are enough candidates, only keys below the highest of them are read, so most slots cost a single seek.

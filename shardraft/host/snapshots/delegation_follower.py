@@ -9,11 +9,16 @@ from __future__ import annotations
 import attrs
 
 from shardraft.config import Limits
-from shardraft.host.flushing import Flushing
-from shardraft.host.messages import CopyOrder, CopyOrderOutcome, CopyOrderReply, OrderedChunk
+from shardraft.host.flushing import Flusher
+from shardraft.host.messages import (
+    DelegatedChunk,
+    SnapshotDelegation,
+    SnapshotDelegationOutcome,
+    SnapshotDelegationReply,
+)
 from shardraft.host.outbox import Outbox
-from shardraft.host.snapshots.outbound import OutboundCopies
-from shardraft.host.snapshots.transfer import CopyTarget
+from shardraft.host.snapshots.outbound import OutboundSnapshots
+from shardraft.host.snapshots.transfer import SnapshotTarget
 from shardraft.host.voter import Voter
 from shardraft.raft.ready import Role
 from shardraft.types import NO_HOST, HostId, Index, ReplicaId, ShardId
@@ -28,49 +33,49 @@ class _Taken:
     ``index`` is what the leader was last told. The order is kept with its outcome, since it may be sent again.
     """
 
-    order: CopyOrder
+    order: SnapshotDelegation
     leader: HostId
     host: HostId
     taken_us: int
-    outcome: CopyOrderOutcome = CopyOrderOutcome.SENDING
+    outcome: SnapshotDelegationOutcome = SnapshotDelegationOutcome.SENDING
     is_begun: bool = False
     index: Index = 0
 
 
-class OrderedCopies:
+class DelegatedSnapshots:
     """The one owner of the orders that this host's followers took: at most one for each target."""
 
     def __init__(
         self,
         limits: Limits,
-        outbound: OutboundCopies,
+        outbound: OutboundSnapshots,
         outbox: Outbox,
-        flushing: Flushing,
+        flushing: Flusher,
         voters: dict[ShardId, Voter],
     ) -> None:
         self._outbound = outbound
         self._outbox = outbox
         self._flushing = flushing
         self._voters = voters
-        self._wait_us = limits.copy_order_ms_max * 1000
+        self._wait_us = limits.snapshot_order_ms_max * 1000
         self._taken: dict[_Key, _Taken] = {}
 
-    def take(self, voter: Voter, leader: HostId, order: CopyOrder, now_us: int) -> None:
+    def take(self, voter: Voter, leader: HostId, order: SnapshotDelegation, now_us: int) -> None:
         """The leader on host ``leader`` lets this follower send a copy, or asks how that goes."""
         key = voter.shard, order.target
         taken = self._taken.get(key)
         if taken is None or _supersedes(order, taken.order):
             self._end(key, now_us)
             taken = self._taken[key] = _Taken(order, leader, voter.host_of(order.target), now_us)
-            is_able = self._outbound.can_copy(voter.shard) and not self._outbound.is_full
+            is_able = self._outbound.can_make_snapshot(voter.shard) and not self._outbound.is_full
             if voter.installing or taken.host in (NO_HOST, leader) or not is_able:
-                taken.outcome = CopyOrderOutcome.FAILED
+                taken.outcome = SnapshotDelegationOutcome.FAILED
             else:
                 self._begin(voter, taken, now_us)
         if taken.order.order == order.order:
             self._answer(voter, taken)
 
-    def withdraw(self, order: CopyOrder, now_us: int) -> None:
+    def withdraw(self, order: SnapshotDelegation, now_us: int) -> None:
         """Another replica sends the copy: what was ordered here before that is not sent any more."""
         key = order.shard, order.target
         taken = self._taken.get(key)
@@ -82,7 +87,7 @@ class OrderedCopies:
         order, machine = taken.order, voter.machine
         if machine.flushed_index >= order.index_min:
             taken.is_begun = True
-            target = CopyTarget(
+            target = SnapshotTarget(
                 voter.shard,
                 taken.host,
                 term=order.term,
@@ -93,17 +98,17 @@ class OrderedCopies:
             )
             self._outbound.want(target, now_us)
         elif now_us - taken.taken_us >= self._wait_us:
-            taken.outcome = CopyOrderOutcome.FAILED
+            taken.outcome = SnapshotDelegationOutcome.FAILED
         elif machine.last_applied >= order.index_min:
             self._flushing.want()
 
-    def ended(self, target: CopyTarget, index: Index | None) -> None:
+    def ended(self, target: SnapshotTarget, index: Index | None) -> None:
         """The copy is installed at ``index``, or has failed (None): the leader hears it."""
         taken = self._taken.get((target.shard, target.to_replica))
         voter = self._voters.get(target.shard)
         if taken is None or voter is None or taken.order.order != target.order:
             return
-        taken.outcome = CopyOrderOutcome.FAILED if index is None else CopyOrderOutcome.INSTALLED
+        taken.outcome = SnapshotDelegationOutcome.FAILED if index is None else SnapshotDelegationOutcome.INSTALLED
         taken.index = index or 0
         self._answer(voter, taken)
 
@@ -113,14 +118,14 @@ class OrderedCopies:
             voter = self._voters.get(key[0])
             if voter is None or voter.raft.term != taken.order.term or voter.stopped:
                 self._end(key, now_us)
-            elif taken.outcome is CopyOrderOutcome.SENDING:
+            elif taken.outcome is SnapshotDelegationOutcome.SENDING:
                 self._go_on(voter, taken, now_us)
 
     def _go_on(self, voter: Voter, taken: _Taken, now_us: int) -> None:
         if not taken.is_begun:
             self._begin(voter, taken, now_us)
         index = self._outbound.index_on_its_way_to(voter.shard, taken.host) if taken.is_begun else 0
-        if index != taken.index or taken.outcome is not CopyOrderOutcome.SENDING:
+        if index != taken.index or taken.outcome is not SnapshotDelegationOutcome.SENDING:
             taken.index = index
             self._answer(voter, taken)
 
@@ -131,7 +136,7 @@ class OrderedCopies:
 
     def _end(self, key: _Key, now_us: int) -> None:
         taken = self._taken.pop(key, None)
-        if taken is not None and taken.is_begun and taken.outcome is CopyOrderOutcome.SENDING:
+        if taken is not None and taken.is_begun and taken.outcome is SnapshotDelegationOutcome.SENDING:
             self._outbound.forget_follower(key[0], taken.host, now_us)
 
     @property
@@ -145,22 +150,22 @@ class OrderedCopies:
         waiting = [
             taken.taken_us + self._wait_us
             for taken in self._taken.values()
-            if not taken.is_begun and taken.outcome is CopyOrderOutcome.SENDING
+            if not taken.is_begun and taken.outcome is SnapshotDelegationOutcome.SENDING
         ]
         return min(waiting, default=None)
 
     def _answer(self, voter: Voter, taken: _Taken) -> None:
         order = taken.order
         between = (voter.shard, order.term, voter.raft.replica, order.from_replica)
-        self._outbox.to_host(taken.leader, CopyOrderReply(*between, order.order, taken.index, taken.outcome))
+        self._outbox.to_host(taken.leader, SnapshotDelegationReply(*between, order.order, taken.index, taken.outcome))
 
 
-def _supersedes(order: CopyOrder, former: CopyOrder) -> bool:
+def _supersedes(order: SnapshotDelegation, former: SnapshotDelegation) -> bool:
     """Whether ``order`` counts instead of ``former``, which is for the same target."""
     return (order.term, order.order) > (former.term, former.order)
 
 
-class CopyAdmission:
+class SnapshotAdmission:
     """The target's side of copies that a leader ordered from another follower: whose chunks are taken.
 
     It keeps the last order for each replica. Nothing that is refused here changes a term, and nothing that is taken:
@@ -168,9 +173,9 @@ class CopyAdmission:
     """
 
     def __init__(self) -> None:
-        self._orders: dict[ShardId, CopyOrder] = {}
+        self._orders: dict[ShardId, SnapshotDelegation] = {}
 
-    def admit(self, voter: Voter, order: CopyOrder) -> bool:
+    def admit(self, voter: Voter, order: SnapshotDelegation) -> bool:
         """From now on chunks of ``order`` are taken; True when that makes those of another source strangers."""
         former = self._orders.get(voter.shard)
         if former is not None and (order.term, order.order) < (former.term, former.order):
@@ -190,7 +195,7 @@ class CopyAdmission:
         """The replica of ``shard`` leaves this host."""
         self._orders.pop(shard, None)
 
-    def admits(self, voter: Voter, chunk: OrderedChunk) -> bool:
+    def admits(self, voter: Voter, chunk: DelegatedChunk) -> bool:
         """Whether the leader that is followed here ordered this chunk; refused and counted when it never did.
 
         A chunk of an earlier order, or of a term that is over, is merely late.

@@ -12,10 +12,10 @@ from typing import Final
 import attrs
 
 from shardraft.config import Limits
-from shardraft.host.messages import CopyOrder, CopyOrderOutcome, CopyOrderReply
+from shardraft.host.messages import SnapshotDelegation, SnapshotDelegationOutcome, SnapshotDelegationReply
 from shardraft.host.outbox import Outbox
-from shardraft.host.turn import CopyNote
-from shardraft.host.voter import Voter, sources_of_copies
+from shardraft.host.turn import SnapshotLogEvent
+from shardraft.host.voter import Voter, snapshot_sources
 from shardraft.types import Index, ReplicaId, ShardId, Term
 
 _Key = tuple[ShardId, ReplicaId]
@@ -28,13 +28,13 @@ _QUESTIONS: Final = 4
 class _Given:
     """An order that was given; ``index`` is that of the copy, 0 while it is not known."""
 
-    order: CopyOrder
+    order: SnapshotDelegation
     answered_us: int
     asked_us: int
     index: Index = 0
 
 
-class CopyOrders:
+class SnapshotDelegations:
     """The one owner of the orders that this host's leaders gave. At most one stands for each follower.
 
     ``send_ourselves`` is called for a follower to whom nobody else sends. ``first_order`` must be above
@@ -53,7 +53,7 @@ class CopyOrders:
         self._voters = voters
         self._outbox = outbox
         self._send_ourselves = send_ourselves
-        self._silence_us = limits.copy_order_ms_max * 1000
+        self._silence_us = limits.snapshot_order_ms_max * 1000
         self._ask_us = max(1, self._silence_us // _QUESTIONS)
         self._given: dict[_Key, _Given] = {}
         self._failed_us: dict[_Key, int] = {}
@@ -62,7 +62,7 @@ class CopyOrders:
     def give(self, voter: Voter, target: ReplicaId, now_us: int) -> bool:
         """Order the best source to send ``target`` a copy; False when there is none."""
         index_min = voter.log.first_index - 1
-        sources = sources_of_copies(voter, target, index_min, now_us)
+        sources = snapshot_sources(voter, target, index_min, now_us)
         if not sources:
             return False
         source = min(
@@ -86,33 +86,33 @@ class CopyOrders:
         hosts = [self._voters[shard].host_of(given.order.source) for (shard, _), given in self._given.items()]
         return hosts.count(host)
 
-    def _order(self, voter: Voter, source: ReplicaId, target: ReplicaId, index_min: Index) -> CopyOrder:
+    def _order(self, voter: Voter, source: ReplicaId, target: ReplicaId, index_min: Index) -> SnapshotDelegation:
         raft = voter.raft
         number, self._next_order = self._next_order, self._next_order + 1
-        return CopyOrder(voter.shard, raft.term, raft.replica, source, number, index_min, source, target)
+        return SnapshotDelegation(voter.shard, raft.term, raft.replica, source, number, index_min, source, target)
 
-    def _send(self, voter: Voter, order: CopyOrder, *others: ReplicaId) -> None:
+    def _send(self, voter: Voter, order: SnapshotDelegation, *others: ReplicaId) -> None:
         for replica in {order.source: None, order.target: None, **dict.fromkeys(others)}:
             if replica != voter.raft.replica:
                 self._outbox.to_host(voter.host_of(replica), attrs.evolve(order, to_replica=replica))
 
-    def answered(self, voter: Voter, reply: CopyOrderReply, now_us: int) -> None:
+    def answered(self, voter: Voter, reply: SnapshotDelegationReply, now_us: int) -> None:
         """A source says what has come of its order; one that was withdrawn or has ended is nobody's any more."""
         key, given = self._find(voter, reply)
         if given is None:
             return
         given.answered_us = now_us
-        if reply.outcome is CopyOrderOutcome.SENDING:
+        if reply.outcome is SnapshotDelegationOutcome.SENDING:
             given.index = max(given.index, reply.index)
-        elif reply.outcome is CopyOrderOutcome.INSTALLED:
+        elif reply.outcome is SnapshotDelegationOutcome.INSTALLED:
             del self._given[key]
             self._failed_us.pop((voter.shard, given.order.source), None)
             self._note(voter, given.order, f"copy at index {reply.index} installed")
-            voter.raft.copy_finished(given.order.target, reply.index)
+            voter.raft.snapshot_finished(given.order.target, reply.index)
         else:
             self._relieve(voter, given, "the order failed", now_us)
 
-    def _find(self, voter: Voter, reply: CopyOrderReply) -> tuple[_Key, _Given | None]:
+    def _find(self, voter: Voter, reply: SnapshotDelegationReply) -> tuple[_Key, _Given | None]:
         raft = voter.raft
         for key, given in self._given.items():
             if key[0] != voter.shard or given.order.order != reply.order:
@@ -178,10 +178,10 @@ class CopyOrders:
         due = [min(each.asked_us + self._ask_us, each.answered_us + self._silence_us) for each in self._given.values()]
         return min(due, default=None)
 
-    def _note(self, voter: Voter, order: CopyOrder, what: str) -> None:
+    def _note(self, voter: Voter, order: SnapshotDelegation, what: str) -> None:
         host = voter.host_of(order.target)
         text = f"{what}, from host {voter.host_of(order.source)} to host {host}"
-        self._outbox.notes.append(CopyNote(voter.shard, host, text))
+        self._outbox.log_events.append(SnapshotLogEvent(voter.shard, host, text))
 
 
 @attrs.define(slots=True, eq=False)
@@ -195,7 +195,7 @@ class _Failed:
     """When Raft hears of the last one; None once it has."""
 
 
-class CopyRetries:
+class SnapshotRetries:
     """Tells Raft that a copy failed. Until it hears so it sends the follower nothing, and wants no other copy.
 
     ``touch`` lets a voter take part in the next turn.
@@ -229,7 +229,7 @@ class CopyRetries:
             self._tell(voter, replica)
             return
         failed.failures += 1
-        failed.due_us = now_us + self._limits.copy_again_us(failed.failures)
+        failed.due_us = now_us + self._limits.snapshot_backoff_us(failed.failures)
         self._find_deadline()
 
     def turn(self, now_us: int) -> None:
@@ -256,7 +256,7 @@ class CopyRetries:
         self._find_deadline()
 
     def _tell(self, voter: Voter, replica: ReplicaId) -> None:
-        voter.raft.copy_finished(replica, None)
+        voter.raft.snapshot_finished(replica, None)
         self._touch(voter)
 
     def _find_deadline(self) -> None:

@@ -1,12 +1,12 @@
 """All copies that a host sends: which are under way, which wait, and the snapshots they share.
 
-At most ``copies_max`` are sent at once, in the order in which they were wanted. Receivers of one
+At most ``snapshots_max`` are sent at once, in the order in which they were wanted. Receivers of one
 shard share one spooled snapshot as long as the log still follows it; one that nobody receives is
-kept for ``copy_keep_ms``, so that a broken link resumes, and then dropped. All copies together keep to
-``copy_bytes_per_second_max``, and share it evenly: receivers are served chunk by chunk, in turn.
+kept for ``snapshot_keep_ms``, so that a broken link resumes, and then dropped. All copies together keep to
+``snapshot_bytes_per_second_max``, and share it evenly: receivers are served chunk by chunk, in turn.
 
 Where the disk has no room for a snapshot, or does not give it back, none of that shard is tried for a while
-(``copy_again_ms_min``), and whoever wants one hears at once that it failed.
+(``snapshot_again_ms_min``), and whoever wants one hears at once that it failed.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from typing import Final
 import attrs
 
 from shardraft.config import Limits
-from shardraft.errors import CopyFailed
-from shardraft.host.events import CopyNotSpooled, CopySpooled
-from shardraft.host.messages import CopyChunk, CopyReply
-from shardraft.host.snapshots.transfer import CopyPace, CopySender, CopyTarget, ReadChunk, SenderState
-from shardraft.host.turn import CopyImpossible, CopyNote, DropCopy, SpoolCopy
+from shardraft.errors import SnapshotFailed
+from shardraft.host.events import SnapshotNotSpooled, SnapshotSpooled
+from shardraft.host.messages import SnapshotChunk, SnapshotChunkReply
+from shardraft.host.snapshots.transfer import ReadChunk, SenderState, SnapshotPace, SnapshotSender, SnapshotTarget
+from shardraft.host.turn import DropSnapshot, SnapshotImpossible, SnapshotLogEvent, SpoolSnapshot
 from shardraft.types import NO_HOST, HostId, Index, ShardId
 
 _Key = tuple[ShardId, HostId, int]
@@ -31,11 +31,11 @@ _Key = tuple[ShardId, HostId, int]
 class _Snapshot:
     """One spooled snapshot, or one that is being spooled (``copy`` is None)."""
 
-    copy_id: int
+    snapshot_id: int
     shard: ShardId
     index_min: Index
     """It will be at this index or later: so much was flushed when it was asked for."""
-    copy: CopySpooled | None = None
+    copy: SnapshotSpooled | None = None
     senders: int = 0
     unused_since_us: int = 0
     is_current: bool = True
@@ -44,57 +44,57 @@ class _Snapshot:
 
 @attrs.define(slots=True, eq=False)
 class _Transfer:
-    sender: CopySender
+    sender: SnapshotSender
     snapshot: _Snapshot
 
 
 @attrs.frozen(slots=True)
-class CopiesReady:
+class SnapshotsReady:
     """What comes of the copies being sent.
 
     ``finished``: the receiver has installed the copy of that index; the caller says so to Raft or to the
     feed. ``failed``: it has not and will not; the caller lets Raft probe, or lets the learner turn elsewhere.
-    ``possible``: shards of which none could be made for a while (``can_copy``), and may be again.
+    ``possible``: shards of which none could be made for a while (``can_make_snapshot``), and may be again.
     """
 
-    chunks: tuple[tuple[CopyTarget, CopyChunk], ...] = ()
-    commands: tuple[SpoolCopy | DropCopy, ...] = ()
-    finished: tuple[tuple[CopyTarget, Index], ...] = ()
-    failed: tuple[CopyTarget, ...] = ()
+    chunks: tuple[tuple[SnapshotTarget, SnapshotChunk], ...] = ()
+    commands: tuple[SpoolSnapshot | DropSnapshot, ...] = ()
+    finished: tuple[tuple[SnapshotTarget, Index], ...] = ()
+    failed: tuple[SnapshotTarget, ...] = ()
     possible: tuple[ShardId, ...] = ()
-    notes: tuple[CopyNote | CopyImpossible, ...] = ()
+    log_events: tuple[SnapshotLogEvent | SnapshotImpossible, ...] = ()
 
 
-_NOTHING: Final = CopiesReady()
+_NOTHING: Final = SnapshotsReady()
 
 
-class OutboundCopies:
+class OutboundSnapshots:
     """The one owner of all senders of a host and of the snapshots they read.
 
-    ``first_copy_id`` must be above every one this host used in earlier starts:
+    ``first_snapshot_id`` must be above every one this host used in earlier starts:
     ``incarnation << 32`` is. ``log_first_index`` tells a shard's first kept index at that moment.
     """
 
     def __init__(
         self,
         limits: Limits,
-        first_copy_id: int,
+        first_snapshot_id: int,
         read_chunk: ReadChunk,
         log_first_index: Callable[[ShardId], Index],
     ) -> None:
         self.level = 0
         """The feature level in use: all who may be sent a copy know it."""
         self._limits = limits
-        self._next_copy_id = first_copy_id
+        self._next_snapshot_id = first_snapshot_id
         self._read_chunk = read_chunk
         self._log_first_index = log_first_index
-        self._keep_us = limits.copy_keep_ms * 1000
-        self._pace = CopyPace(limits.copy_bytes_per_second_max)
-        self._waiting: dict[_Key, CopyTarget] = {}
+        self._keep_us = limits.snapshot_keep_ms * 1000
+        self._pace = SnapshotPace(limits.snapshot_bytes_per_second_max)
+        self._waiting: dict[_Key, SnapshotTarget] = {}
         self._transfers: dict[_Key, _Transfer] = {}
         self._snapshots: dict[int, _Snapshot] = {}
-        self._commands: list[SpoolCopy | DropCopy] = []
-        self._notes: list[CopyNote | CopyImpossible] = []
+        self._commands: list[SpoolSnapshot | DropSnapshot] = []
+        self._log_events: list[SnapshotLogEvent | SnapshotImpossible] = []
         self._failures: dict[ShardId, int] = {}
         """How often in a row no snapshot could be made, or read back."""
         self._not_before_us: dict[ShardId, int] = {}
@@ -103,7 +103,7 @@ class OutboundCopies:
 
     # Inputs.
 
-    def want(self, target: CopyTarget, now_us: int) -> None:
+    def want(self, target: SnapshotTarget, now_us: int) -> None:
         """``target`` needs a full copy. Said again while it is waiting or under way, nothing changes."""
         key = _key(target)
         transfer = self._transfers.get(key)
@@ -113,9 +113,9 @@ class OutboundCopies:
         if transfer is None:
             self._waiting[key] = target
 
-    def spooled(self, copy: CopySpooled) -> None:
-        """The store made the snapshot that a ``SpoolCopy`` asked for."""
-        snapshot = self._snapshots.get(copy.copy_id)
+    def spooled(self, copy: SnapshotSpooled) -> None:
+        """The store made the snapshot that a ``SpoolSnapshot`` asked for."""
+        snapshot = self._snapshots.get(copy.snapshot_id)
         if snapshot is None:
             return
         assert snapshot.copy is None, "a snapshot is spooled once"
@@ -125,33 +125,33 @@ class OutboundCopies:
                 transfer.sender.begin(copy)
         self._drop_if_unused(snapshot, copy.now_us)
 
-    def not_spooled(self, event: CopyNotSpooled) -> None:
+    def not_spooled(self, event: SnapshotNotSpooled) -> None:
         """The store could not make it: nobody gets it, and the next is not tried at once."""
-        snapshot = self._snapshots.pop(event.copy_id, None)
+        snapshot = self._snapshots.pop(event.snapshot_id, None)
         if snapshot is None:
             return
         for transfer in self._transfers.values():
             if transfer.snapshot is snapshot:
                 transfer.sender.fail(event.reason)
         if snapshot.is_current:
-            self._cannot_copy(event.shard, event.reason, event.now_us)
+            self._snapshot_unavailable(event.shard, event.reason, event.now_us)
 
-    def _cannot_copy(self, shard: ShardId, reason: str, now_us: int) -> None:
+    def _snapshot_unavailable(self, shard: ShardId, reason: str, now_us: int) -> None:
         failures = self._failures[shard] = self._failures.get(shard, 0) + 1
-        self._not_before_us[shard] = now_us + self._limits.copy_again_us(failures)
-        self._notes.append(CopyImpossible(shard, failures, reason))
+        self._not_before_us[shard] = now_us + self._limits.snapshot_backoff_us(failures)
+        self._log_events.append(SnapshotImpossible(shard, failures, reason))
 
-    def can_copy(self, shard: ShardId) -> bool:
+    def can_make_snapshot(self, shard: ShardId) -> bool:
         """Whether a snapshot of ``shard`` may be made now."""
         return shard not in self._not_before_us
 
-    def reply_of_follower(self, host: HostId, reply: CopyReply, now_us: int) -> None:
+    def reply_of_follower(self, host: HostId, reply: SnapshotChunkReply, now_us: int) -> None:
         self._received((reply.shard, host, 0), reply, now_us)
 
-    def reply_of_child(self, connection: int, reply: CopyReply, now_us: int) -> None:
+    def reply_of_child(self, connection: int, reply: SnapshotChunkReply, now_us: int) -> None:
         self._received((reply.shard, NO_HOST, connection), reply, now_us)
 
-    def _received(self, key: _Key, reply: CopyReply, now_us: int) -> None:
+    def _received(self, key: _Key, reply: SnapshotChunkReply, now_us: int) -> None:
         transfer = self._transfers.get(key)
         if transfer is not None:
             transfer.sender.received(reply, now_us)
@@ -179,7 +179,7 @@ class OutboundCopies:
         self._forget(lambda key: key[0] == shard, now_us)
         self.drop_kept(shard, now_us)
         self._failures.pop(shard, None)
-        self._let_copy(shard)
+        self._snapshot_available(shard)
         return not self.is_spooling(shard)
 
     def drop_kept(self, shard: ShardId, now_us: int) -> None:
@@ -189,7 +189,7 @@ class OutboundCopies:
                 snapshot.is_current = False
                 self._drop_if_unused(snapshot, now_us)
 
-    def _let_copy(self, shard: ShardId) -> None:
+    def _snapshot_available(self, shard: ShardId) -> None:
         if self._not_before_us.pop(shard, None) is not None:
             self._possible.append(shard)
 
@@ -200,7 +200,7 @@ class OutboundCopies:
         for snapshot in tuple(self._snapshots.values()):
             self._drop_if_unused(snapshot, now_us)
         for shard in [shard for shard, due_us in self._not_before_us.items() if due_us <= now_us]:
-            self._let_copy(shard)
+            self._snapshot_available(shard)
 
     # What leaves.
 
@@ -232,19 +232,19 @@ class OutboundCopies:
             or self._commands
             or self._not_before_us
             or self._possible
-            or self._notes
+            or self._log_events
         )
 
     @property
     def is_full(self) -> bool:
         """One more copy would have to wait."""
-        return len(self._transfers) + len(self._waiting) >= self._limits.copies_max
+        return len(self._transfers) + len(self._waiting) >= self._limits.snapshots_max
 
     def needed_above(self, shard: ShardId) -> Index | None:
         """The lowest index of a snapshot of ``shard`` that is sent, or kept for more: entries above it are needed.
 
         0 while one is being spooled, since its index is not known; None when there is none. A snapshot is kept
-        for ``copy_keep_ms`` after it was last sent, so its receivers have that time to find what follows it.
+        for ``snapshot_keep_ms`` after it was last sent, so its receivers have that time to find what follows it.
         """
         needed = None
         for snapshot in self._snapshots.values():
@@ -266,12 +266,12 @@ class OutboundCopies:
         """A snapshot of ``shard`` was asked for and is not there yet."""
         return any(snapshot.shard == shard and snapshot.copy is None for snapshot in self._snapshots.values())
 
-    def take_ready(self, now_us: int) -> CopiesReady:
+    def take_ready(self, now_us: int) -> SnapshotsReady:
         """Everything to send and to say, once."""
-        if not (self._transfers or self._waiting or self._commands or self._possible or self._notes):
+        if not (self._transfers or self._waiting or self._commands or self._possible or self._log_events):
             return _NOTHING
-        finished: list[tuple[CopyTarget, Index]] = []
-        failed: list[CopyTarget] = []
+        finished: list[tuple[SnapshotTarget, Index]] = []
+        failed: list[SnapshotTarget] = []
         for key, transfer in tuple(self._transfers.items()):
             sender = transfer.sender
             if sender.state is SenderState.FINISHED:
@@ -289,22 +289,22 @@ class OutboundCopies:
                 self._end(key, now_us)
         failed += self._begin_waiting(now_us)
         chunks = self._take_chunks(now_us)
-        ready = CopiesReady(
+        ready = SnapshotsReady(
             chunks,
             tuple(self._commands),
             tuple(finished),
             tuple(failed),
             tuple(self._possible),
-            tuple(self._notes),
+            tuple(self._log_events),
         )
         self._commands.clear()
         self._possible.clear()
-        self._notes.clear()
+        self._log_events.clear()
         return ready
 
-    def _take_chunks(self, now_us: int) -> tuple[tuple[CopyTarget, CopyChunk], ...]:
+    def _take_chunks(self, now_us: int) -> tuple[tuple[SnapshotTarget, SnapshotChunk], ...]:
         """What may leave: one chunk of each in turn, while the pace allows; the next turn goes on with the next."""
-        taken: list[tuple[CopyTarget, CopyChunk]] = []
+        taken: list[tuple[SnapshotTarget, SnapshotChunk]] = []
         waiting = [key for key, transfer in self._transfers.items() if transfer.sender.has_chunk]
         while waiting and self._pace.is_free(now_us):
             key = waiting.pop(0)
@@ -312,7 +312,7 @@ class OutboundCopies:
             self._transfers[key] = transfer  # Last from now on.
             try:
                 chunk = transfer.sender.take_chunk(now_us)
-            except CopyFailed as failed:
+            except SnapshotFailed as failed:
                 self._unreadable(transfer, str(failed), now_us)
                 continue
             taken.append((transfer.sender.target, chunk))
@@ -326,14 +326,14 @@ class OutboundCopies:
         transfer.sender.fail("it cannot be read back")
         if transfer.snapshot.is_current:
             transfer.snapshot.is_current = False
-            self._cannot_copy(transfer.snapshot.shard, reason, now_us)
+            self._snapshot_unavailable(transfer.snapshot.shard, reason, now_us)
 
     # Snapshots and who shares them.
 
-    def _begin_waiting(self, now_us: int) -> list[CopyTarget]:
+    def _begin_waiting(self, now_us: int) -> list[SnapshotTarget]:
         """Begin what there is a place for; those of which no snapshot can be made now."""
         failed = []
-        while self._waiting and len(self._transfers) < self._limits.copies_max:
+        while self._waiting and len(self._transfers) < self._limits.snapshots_max:
             key = next(iter(self._waiting))
             target = self._waiting.pop(key)
             snapshot = self._snapshot_for(target, now_us)
@@ -341,7 +341,7 @@ class OutboundCopies:
                 failed.append(target)
                 continue
             snapshot.senders += 1
-            sender = CopySender(target, self._limits, self._read_chunk)
+            sender = SnapshotSender(target, self._limits, self._read_chunk)
             self._transfers[key] = _Transfer(sender, snapshot)
             if snapshot.copy is not None:
                 sender.begin(snapshot.copy)
@@ -349,10 +349,10 @@ class OutboundCopies:
                 self._note(target, "copy begun")
         return failed
 
-    def _snapshot_for(self, target: CopyTarget, now_us: int) -> _Snapshot | None:
+    def _snapshot_for(self, target: SnapshotTarget, now_us: int) -> _Snapshot | None:
         """The current snapshot of the shard if the log that follows it is still there, else one to be spooled.
 
-        None while that has to wait (``can_copy``).
+        None while that has to wait (``can_make_snapshot``).
         What follows is in our log, or in that of the leader who ordered the copy.
         """
         shard = target.shard
@@ -364,12 +364,12 @@ class OutboundCopies:
                 return snapshot
             snapshot.is_current = False
             self._drop_if_unused(snapshot, now_us)
-        if not self.can_copy(shard):
+        if not self.can_make_snapshot(shard):
             return None
-        snapshot = _Snapshot(self._next_copy_id, shard, index_min)
-        self._next_copy_id += 1
-        self._snapshots[snapshot.copy_id] = snapshot
-        self._commands.append(SpoolCopy(shard, snapshot.copy_id, self.level))
+        snapshot = _Snapshot(self._next_snapshot_id, shard, index_min)
+        self._next_snapshot_id += 1
+        self._snapshots[snapshot.snapshot_id] = snapshot
+        self._commands.append(SpoolSnapshot(shard, snapshot.snapshot_id, self.level))
         return snapshot
 
     def _forget(self, matches: Callable[[_Key], bool], now_us: int) -> None:
@@ -389,13 +389,13 @@ class OutboundCopies:
         if snapshot.senders or snapshot.copy is None:
             return
         if not snapshot.is_current or now_us - snapshot.unused_since_us >= self._keep_us:
-            del self._snapshots[snapshot.copy_id]
-            self._commands.append(DropCopy(snapshot.copy_id))
+            del self._snapshots[snapshot.snapshot_id]
+            self._commands.append(DropSnapshot(snapshot.snapshot_id))
 
-    def _note(self, target: CopyTarget, what: str) -> None:
+    def _note(self, target: SnapshotTarget, what: str) -> None:
         to = f"to host {target.host}" if target.host else f"to the learner on connection {target.connection}"
-        self._notes.append(CopyNote(target.shard, target.host, f"{what}, {to}"))
+        self._log_events.append(SnapshotLogEvent(target.shard, target.host, f"{what}, {to}"))
 
 
-def _key(target: CopyTarget) -> _Key:
+def _key(target: SnapshotTarget) -> _Key:
     return target.shard, target.host, target.connection

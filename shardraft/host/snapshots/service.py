@@ -2,7 +2,7 @@
 
 ``outbound`` and ``transfer`` hold the transfers. For one that a leader delegates, ``orders``, ``ordered`` and
 ``admission`` are the leader's, the source's and the target's side (docs/protocol.md, "Snapshot transfers").
-``CopyRetries`` decides when a failed transfer is repeated.
+``SnapshotRetries`` decides when a failed transfer is repeated.
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ from collections.abc import Callable
 from shardraft.config import Limits
 from shardraft.host.events import (
     ChunkStaged,
-    CopyInstalled,
-    CopyNotSpooled,
-    CopyNotStaged,
-    CopyRejected,
-    CopySpooled,
+    SnapshotInstalled,
+    SnapshotNotSpooled,
+    SnapshotNotStaged,
+    SnapshotRejected,
+    SnapshotSpooled,
 )
-from shardraft.host.flushing import Flushing
-from shardraft.host.messages import CopyChunk, CopyOrder, CopyReply, OrderedChunk
+from shardraft.host.flushing import Flusher
+from shardraft.host.messages import DelegatedChunk, SnapshotChunk, SnapshotChunkReply, SnapshotDelegation
 from shardraft.host.outbox import Outbox
 from shardraft.host.replica import LearnerReplica, Replica
-from shardraft.host.snapshots.delegation_follower import CopyAdmission, OrderedCopies
-from shardraft.host.snapshots.delegation_leader import CopyOrders, CopyRetries
-from shardraft.host.snapshots.outbound import OutboundCopies
-from shardraft.host.snapshots.transfer import CopyReceiver, CopyTarget, Received
+from shardraft.host.snapshots.delegation_follower import DelegatedSnapshots, SnapshotAdmission
+from shardraft.host.snapshots.delegation_leader import SnapshotDelegations, SnapshotRetries
+from shardraft.host.snapshots.outbound import OutboundSnapshots
+from shardraft.host.snapshots.transfer import Received, SnapshotReceiver, SnapshotTarget
 from shardraft.host.splits.guards import awaits_child
 from shardraft.host.tree import Tree
-from shardraft.host.turn import CopyImpossible, CopyNote, InstallCopy
+from shardraft.host.turn import InstallSnapshot, SnapshotImpossible, SnapshotLogEvent
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import MachineState
 from shardraft.raft.core import Raft
@@ -36,7 +36,7 @@ from shardraft.raft.membership import decode_membership
 from shardraft.types import NO_HOST, HostId, Index, Membership, ReplicaId, ShardId
 
 
-class Copying:
+class SnapshotService:
     """Sends copies to followers and learners, and takes them in for the replicas of this host.
 
     ``touch`` lets a voter take part in the next turn.
@@ -46,9 +46,9 @@ class Copying:
         self,
         limits: Limits,
         first_order: int,
-        outbound: OutboundCopies,
+        outbound: OutboundSnapshots,
         outbox: Outbox,
-        flushing: Flushing,
+        flushing: Flusher,
         tree: Tree,
         voters: dict[ShardId, Voter],
         touch: Callable[[Voter], None],
@@ -60,15 +60,15 @@ class Copying:
         self._tree = tree
         self._voters = voters
         self._touch = touch
-        self.orders = CopyOrders(limits, first_order, voters, outbox, self._send_ourselves)
-        self._ordered = OrderedCopies(limits, outbound, outbox, flushing, voters)
-        self._retries = CopyRetries(limits, voters, touch)
-        self._admission = CopyAdmission()
-        self._receivers: dict[ShardId, CopyReceiver] = {}
+        self.orders = SnapshotDelegations(limits, first_order, voters, outbox, self._send_ourselves)
+        self._ordered = DelegatedSnapshots(limits, outbound, outbox, flushing, voters)
+        self._retries = SnapshotRetries(limits, voters, touch)
+        self._admission = SnapshotAdmission()
+        self._receivers: dict[ShardId, SnapshotReceiver] = {}
         self._sources: dict[ShardId, int] = {}
         self._not_kept: dict[ShardId, int] = {}
         """How often in a row a copy came and could not be kept."""
-        self._held: list[tuple[Replica, InstallCopy]] = []
+        self._held: list[tuple[Replica, InstallSnapshot]] = []
         self.deadline_us: int | None = None
         """When the next ``turn`` is due, as the last one saw it; None while there is nothing to copy."""
 
@@ -86,7 +86,7 @@ class Copying:
 
     def _send_ourselves(self, voter: Voter, replica: ReplicaId, now_us: int) -> None:
         raft = voter.raft
-        target = CopyTarget(voter.shard, voter.host_of(replica), 0, raft.term, raft.replica, replica)
+        target = SnapshotTarget(voter.shard, voter.host_of(replica), 0, raft.term, raft.replica, replica)
         self._outbound.want(target, now_us)
 
     def leadership_lost(self, shard: ShardId, now_us: int) -> None:
@@ -110,10 +110,10 @@ class Copying:
     def connection_closed(self, connection: int, now_us: int) -> None:
         self._outbound.forget_connection(connection, now_us)
 
-    def reply_of_follower(self, host: HostId, message: CopyReply, now_us: int) -> None:
+    def reply_of_follower(self, host: HostId, message: SnapshotChunkReply, now_us: int) -> None:
         self._outbound.reply_of_follower(host, message, now_us)
 
-    def reply_of_child(self, connection: int, message: CopyReply, now_us: int) -> None:
+    def reply_of_child(self, connection: int, message: SnapshotChunkReply, now_us: int) -> None:
         self._outbound.reply_of_child(connection, message, now_us)
 
     def follower_is_receiving(self, host: HostId, now_us: int) -> None:
@@ -124,10 +124,10 @@ class Copying:
         """The same of a learner."""
         self._outbound.is_receiving(NO_HOST, connection, now_us)
 
-    def spooled(self, event: CopySpooled) -> None:
+    def spooled(self, event: SnapshotSpooled) -> None:
         self._outbound.spooled(event)
 
-    def not_spooled(self, event: CopyNotSpooled) -> None:
+    def not_spooled(self, event: SnapshotNotSpooled) -> None:
         self._outbound.not_spooled(event)
 
     def is_on_its_way_to(self, shard: ShardId, replica: ReplicaId) -> bool:
@@ -154,8 +154,8 @@ class Copying:
 
     def turn(self, now_us: int) -> None:
         """Send what may be sent, and tell Raft and the feed what was finished or failed."""
-        for connection, shard in self._tree.take_copies_wanted():
-            self._outbound.want(CopyTarget(shard, connection=connection), now_us)
+        for connection, shard in self._tree.take_snapshots_wanted():
+            self._outbound.want(SnapshotTarget(shard, connection=connection), now_us)
         self._retries.turn(now_us)
         self.deadline_us = self._retries.deadline_us
         if self.orders.idle and self._ordered.idle and self._outbound.idle:
@@ -184,39 +184,39 @@ class Copying:
             elif not awaits_child(self._voters[target.shard], self._voters):
                 # Otherwise the snapshot would delete the child's keys there. The chunk is sent again, like a lost one.
                 self._outbox.to_host(target.host, chunk)
-        self._outbox.copies.extend(ready.commands)
-        self._outbox.notes.extend(ready.notes)
+        self._outbox.snapshots.extend(ready.commands)
+        self._outbox.log_events.extend(ready.log_events)
         for shard in ready.possible:
-            self._tree.feed.let_copy(shard)
+            self._tree.feed.snapshot_available(shard)
         for target, index in ready.finished:
             self._sent(target, index)
         for target in ready.failed:
             self._failed(target, now_us)
 
-    def _sent(self, target: CopyTarget, index: Index) -> None:
+    def _sent(self, target: SnapshotTarget, index: Index) -> None:
         if target.order:
             self._ordered.ended(target, index)
         elif target.host:
             voter = self._voters[target.shard]
-            voter.raft.copy_finished(target.to_replica, index)
+            voter.raft.snapshot_finished(target.to_replica, index)
             self._touch(voter)
         else:
-            self._tree.feed.copy_finished(target.connection, target.shard, index)
+            self._tree.feed.snapshot_finished(target.connection, target.shard, index)
 
-    def _failed(self, target: CopyTarget, now_us: int) -> None:
+    def _failed(self, target: SnapshotTarget, now_us: int) -> None:
         """A learner turns elsewhere where no copy can be made, and else attaches anew; a follower gets another."""
         if target.order:
             self._ordered.ended(target, None)
         elif target.host:
             self._retries.failed(self._voters[target.shard], target.to_replica, now_us)
-        elif self._outbound.can_copy(target.shard):
+        elif self._outbound.can_make_snapshot(target.shard):
             self._outbox.closes.append(target.connection)
         else:
-            self._tree.feed.cannot_copy(target.connection, target.shard)
+            self._tree.feed.snapshot_unavailable(target.connection, target.shard)
 
     # Receiving.
 
-    def ordered(self, voter: Voter, host: HostId, order: CopyOrder, now_us: int) -> None:
+    def ordered(self, voter: Voter, host: HostId, order: SnapshotDelegation, now_us: int) -> None:
         """The leader that is followed says who sends a copy to whom: this replica, to this replica, or neither."""
         raft = voter.raft
         if order.term < raft.term:
@@ -241,13 +241,13 @@ class Copying:
         receiver = self._receivers.get(shard)
         return receiver is not None and receiver.installs_ordered
 
-    def chunk_for_follower(self, voter: Voter, host: HostId, chunk: CopyChunk, now_us: int) -> None:
+    def chunk_for_follower(self, voter: Voter, host: HostId, chunk: SnapshotChunk, now_us: int) -> None:
         """A follower takes what its leader sends, or ordered another to send, unless it needs no copy (section 7)."""
         raft = voter.raft
-        if isinstance(chunk, OrderedChunk):
+        if isinstance(chunk, DelegatedChunk):
             if not self._admission.admits(voter, chunk):
                 return
-        elif not raft.accept_copy(chunk.from_replica, chunk.term, now_us):
+        elif not raft.accept_snapshot(chunk.from_replica, chunk.term, now_us):
             return
         elif self._admission.withdraw(voter.shard):
             self._receiver(voter.shard).abandon()
@@ -261,13 +261,13 @@ class Copying:
             self._outbox.to_host(host, received.reply)
         self._take(voter, host, received)
 
-    def chunk_from_parent(self, connection: int, chunk: CopyChunk, now_us: int) -> None:
+    def chunk_from_parent(self, connection: int, chunk: SnapshotChunk, now_us: int) -> None:
         """A learner takes a chunk that its parent announced; others are not for its log."""
         learner = self._tree.learner
         replica = self._tree.replicas.get(chunk.shard)
         if learner is None or replica is None or replica.is_being_filled:
             return
-        source = learner.copy_source(connection, chunk.shard)
+        source = learner.snapshot_source(connection, chunk.shard)
         if source == NO_HOST:
             return
         receiver = self._receiver(chunk.shard)
@@ -277,21 +277,21 @@ class Copying:
             self._outbox.to_link(connection, received.reply)
         self._take(replica, connection, received)
 
-    def _receiver(self, shard: ShardId) -> CopyReceiver:
+    def _receiver(self, shard: ShardId) -> SnapshotReceiver:
         receiver = self._receivers.get(shard)
         if receiver is None:
-            receiver = self._receivers[shard] = CopyReceiver(shard, self._limits)
+            receiver = self._receivers[shard] = SnapshotReceiver(shard, self._limits)
         return receiver
 
     def _take(self, replica: Replica, source: int, received: Received) -> None:
         for command in received.commands:
             self._sources[replica.shard] = source
-            if isinstance(command, InstallCopy):
+            if isinstance(command, InstallSnapshot):
                 self._begin_install(replica, command)
             else:
-                self._outbox.copies.append(command)
+                self._outbox.snapshots.append(command)
 
-    def _begin_install(self, replica: Replica, command: InstallCopy) -> None:
+    def _begin_install(self, replica: Replica, command: InstallSnapshot) -> None:
         """From here on the replica takes no entries, applies nothing and serves nothing, until it is installed."""
         if isinstance(replica, Voter):
             allowed = replica.raft.begin_restore(command.index, command.term)
@@ -317,9 +317,9 @@ class Copying:
             if self._flushing.is_flushing(replica) or has_unsubmitted(command.shard):
                 self._held.append((replica, command))
             else:
-                self._outbox.copies.append(command)
+                self._outbox.snapshots.append(command)
 
-    def installed(self, event: CopyInstalled) -> None:
+    def installed(self, event: SnapshotInstalled) -> None:
         """State and log on disk are the copy's: go on from there, and say so to its source."""
         state = event.state
         replica = self._end_install(event.shard, self._receivers[event.shard].installed(event.number))
@@ -346,13 +346,13 @@ class Copying:
         else:
             self._outbox.to_link(self._sources[event.shard], reply)
 
-    def not_staged(self, event: CopyNotStaged) -> None:
+    def not_staged(self, event: SnapshotNotStaged) -> None:
         """There is no room for what comes, or the disk does not take it: its source need not send the rest."""
         receiver = self._receivers.get(event.shard)
         if receiver is None or not receiver.not_staged(event.receipt):
             return
         failures = self._not_kept[event.shard] = self._not_kept.get(event.shard, 0) + 1
-        self._outbox.notes.append(CopyImpossible(event.shard, failures, event.reason))
+        self._outbox.log_events.append(SnapshotImpossible(event.shard, failures, event.reason))
         reply = receiver.take_refusal()
         if reply is None:
             return
@@ -361,22 +361,22 @@ class Copying:
             self._outbox.to_host(source, reply)
         else:
             self._outbox.to_link(source, reply)
-            self._tree.copy_failed(event.shard, event.now_us)
+            self._tree.snapshot_failed(event.shard, event.now_us)
 
-    def rejected(self, event: CopyRejected) -> None:
+    def rejected(self, event: SnapshotRejected) -> None:
         """The chunks were no such snapshot: state and log are as they were, and the source makes another."""
         replica = self._end_install(event.shard, self._receivers[event.shard].rejected(event.number))
         self._flushing.take_back(replica, event.now_us)
-        replica.serving &= not replica.is_unfilled
+        replica.serving &= not replica.awaits_split_state
         if isinstance(replica, Voter):
             replica.raft.abandon_restore()
         else:
             assert isinstance(replica, LearnerReplica)
-            self._tree.copy_failed(event.shard, event.now_us)
+            self._tree.snapshot_failed(event.shard, event.now_us)
             self._tree.restored(replica)
         self._note(event.shard, f"a copy was rejected: {event.reason}")
 
-    def _end_install(self, shard: ShardId, reply: CopyReply | None) -> Replica:
+    def _end_install(self, shard: ShardId, reply: SnapshotChunkReply | None) -> Replica:
         """The replica may take entries, apply and serve again, unless it stopped; its source hears how it went."""
         source = self._sources.pop(shard)
         voter = self._voters.get(shard)
@@ -392,7 +392,7 @@ class Copying:
         return replica
 
     def _note(self, shard: ShardId, what: str) -> None:
-        self._outbox.notes.append(CopyNote(shard, self._tree.feed.host, what))
+        self._outbox.log_events.append(SnapshotLogEvent(shard, self._tree.feed.host, what))
 
 
 def _membership_of(state: MachineState, raft: Raft) -> Membership:

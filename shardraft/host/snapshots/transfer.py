@@ -5,8 +5,8 @@ whose next entry is compacted (Raft section 7) and a learner that its parent has
 The receiver says which chunk it needs next and so steers: what is lost, doubled, reordered or
 damaged on the way costs time and nothing else, and a broken link resumes.
 
-A copy is known by its sender's host, ``copy_id``, index, term and number of chunks; chunks of two
-copies never mix. A host never uses a ``copy_id`` twice, restarts included, and later ones are higher.
+A copy is known by its sender's host, ``snapshot_id``, index, term and number of chunks; chunks of two
+copies never mix. A host never uses a ``snapshot_id`` twice, restarts included, and later ones are higher.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from typing import Final
 import attrs
 
 from shardraft.config import Limits
-from shardraft.host.events import CopySpooled
-from shardraft.host.messages import CopyChunk, CopyReply, OrderedChunk
-from shardraft.host.turn import InstallCopy, StageChunk
+from shardraft.host.events import SnapshotSpooled
+from shardraft.host.messages import DelegatedChunk, SnapshotChunk, SnapshotChunkReply
+from shardraft.host.turn import InstallSnapshot, StageChunk
 from shardraft.octets.functions import crc32
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Index, ReplicaId, ShardId, Term
 
 ReadChunk = Callable[[int, int], bytes]
-"""``Store.read_chunk``: the bytes of chunk ``number`` of ``copy_id``."""
+"""``Store.read_chunk``: the bytes of chunk ``number`` of ``snapshot_id``."""
 
 _BAD_CHECKSUMS_MAX: Final = 2
 """The same chunk damaged this often is damaged at its source: the copy is refused."""
@@ -36,7 +36,7 @@ _BURST_US: Final = 50_000
 _SECOND_US: Final = 1_000_000
 
 
-class Patience:
+class ResendTimeout:
     """When a chunk that was not answered is sent again: after ``retry_us``, or once the link had time for it.
 
     While the receiver says that it receives part of a long message, what was sent after that is still on its way: the
@@ -76,7 +76,7 @@ class Patience:
         self.due_us = max(self.due_us, min(now_us + self._retry_us, self._began_us + self._longest_us))
 
 
-class CopyPace:
+class SnapshotPace:
     """At most ``bytes_per_second_max``, of all copies together; 0 means no limit.
 
     What leaves within any time is at most what the limit allows for that time and 50 ms more, and one
@@ -104,7 +104,7 @@ class CopyPace:
 
 
 @attrs.frozen(slots=True)
-class CopyTarget:
+class SnapshotTarget:
     """Who receives a copy: a follower by its ``host``, or a learner by its ``connection`` (the other is 0).
 
     ``term`` is the leader's, ``from_replica`` the sender's, ``to_replica`` the follower's; 0 for a learner.
@@ -130,24 +130,24 @@ class SenderState(Enum):
     FAILED = "failed"
 
 
-class CopySender:
-    """Sends one spooled copy to one receiver, at most ``copy_chunks_in_flight_max`` chunks ahead of its replies.
+class SnapshotSender:
+    """Sends one spooled copy to one receiver, at most ``snapshot_chunks_in_flight_max`` chunks ahead of its replies.
 
     Once the state is FAILED, ``failure`` says why in a few words, and ``was_refused`` whether the
     receiver said so (else it fell silent).
     """
 
-    def __init__(self, target: CopyTarget, limits: Limits, read_chunk: ReadChunk) -> None:
+    def __init__(self, target: SnapshotTarget, limits: Limits, read_chunk: ReadChunk) -> None:
         self.target = target
         self.state = SenderState.WAITING
         self.failure = ""
         self.was_refused = False
         self.chunks_sent = 0
         self._read_chunk = read_chunk
-        self._window = limits.copy_chunks_in_flight_max
-        self._silence_us = limits.copy_silence_ms_max * 1000
-        self._patience = Patience(limits.copy_retry_ms * 1000, 3 * self._silence_us)
-        self._copy: CopySpooled | None = None
+        self._window = limits.snapshot_chunks_in_flight_max
+        self._silence_us = limits.snapshot_silence_ms_max * 1000
+        self._resend_timeout = ResendTimeout(limits.snapshot_retry_ms * 1000, 3 * self._silence_us)
+        self._copy: SnapshotSpooled | None = None
         self._next_number = 0
         self._sent_number = 0
         self._told_number = 0
@@ -163,21 +163,21 @@ class CopySender:
         assert self._copy is not None
         return self._copy.index
 
-    def begin(self, copy: CopySpooled) -> None:
+    def begin(self, copy: SnapshotSpooled) -> None:
         """The snapshot is ready."""
         assert self.state is SenderState.WAITING, "a sender sends one copy"
         assert copy.chunks > 0, "a snapshot has at least one chunk"
         self._copy = copy
         self.state = SenderState.SENDING
 
-    def received(self, reply: CopyReply, now_us: int) -> None:
+    def received(self, reply: SnapshotChunkReply, now_us: int) -> None:
         """The receiver holds all chunks below ``reply.next_number``.
 
         A reply that repeats what was known says that a chunk did not arrive whole: from there on
         everything is sent again, once; if that fails too, the retry timer sends it.
         """
         copy = self._copy
-        if self.state is not SenderState.SENDING or copy is None or reply.copy_id != copy.copy_id:
+        if self.state is not SenderState.SENDING or copy is None or reply.snapshot_id != copy.snapshot_id:
             return
         number = reply.next_number
         if reply.refused:
@@ -191,7 +191,7 @@ class CopySender:
                 self._next_number = number
                 self._sent_number = max(self._sent_number, number)
                 self._going_back_to = None
-                self._patience.answered(number, now_us)
+                self._resend_timeout.answered(number, now_us)
             elif number == self._next_number and self._going_back_to != number and number > self._doubled_below:
                 self._go_back_to(number)
             self._waits_since_us = now_us if self._sent_number > number else None
@@ -201,7 +201,7 @@ class CopySender:
         if self._waits_since_us is not None:
             self._link_is_slow = True
             self._waits_since_us = now_us
-            self._patience.extend(now_us)
+            self._resend_timeout.extend(now_us)
 
     def tick(self, now_us: int) -> None:
         """Give up a silent receiver; send again, from where it last said it is, what was not answered."""
@@ -209,20 +209,20 @@ class CopySender:
             return
         if now_us - self._waits_since_us >= self._silence_us:
             self.fail("the receiver is silent")
-        elif now_us >= self._patience.due_us:
+        elif now_us >= self._resend_timeout.due_us:
             if self._link_is_slow:
                 self._doubled_below = self._sent_number
             # The receiver may have been restarted, so what it said last counts even if it is less than before.
             self._next_number = self._told_number
             self._go_back_to(self._told_number)
-            self._patience.begin(now_us)
+            self._resend_timeout.begin(now_us)
 
     @property
     def next_deadline_us(self) -> int | None:
         """When ``tick`` is due; None while no answer is awaited."""
         if self.state is not SenderState.SENDING or self._waits_since_us is None:
             return None
-        return min(self._patience.due_us, self._waits_since_us + self._silence_us)
+        return min(self._resend_timeout.due_us, self._waits_since_us + self._silence_us)
 
     @property
     def has_chunk(self) -> bool:
@@ -232,12 +232,12 @@ class CopySender:
             return False
         return self._sent_number < min(copy.chunks, self._next_number + self._window)
 
-    def take_chunk(self, now_us: int) -> CopyChunk:
+    def take_chunk(self, now_us: int) -> SnapshotChunk:
         """The next chunk, once; there must be one (``has_chunk``). From now on an answer is awaited."""
         assert self._copy is not None
         assert self.has_chunk, "no chunk may leave"
         chunk = self._chunk(self._copy, self._sent_number)
-        self._patience.sent(self._sent_number, now_us)
+        self._resend_timeout.sent(self._sent_number, now_us)
         self._sent_number += 1
         self.chunks_sent += 1
         if self._waits_since_us is None:
@@ -245,15 +245,15 @@ class CopySender:
             self._waits_since_us = now_us
         return chunk
 
-    def _chunk(self, copy: CopySpooled, number: int) -> CopyChunk:
+    def _chunk(self, copy: SnapshotSpooled, number: int) -> SnapshotChunk:
         target = self.target
-        data = self._read_chunk(copy.copy_id, number)
-        chunk = CopyChunk(
+        data = self._read_chunk(copy.snapshot_id, number)
+        chunk = SnapshotChunk(
             shard=target.shard,
             term=target.term,
             from_replica=target.from_replica,
             to_replica=target.to_replica,
-            copy_id=copy.copy_id,
+            snapshot_id=copy.snapshot_id,
             index=copy.index,
             index_term=copy.term,
             number=number,
@@ -261,7 +261,7 @@ class CopySender:
             checksum=crc32(data),
             data=data,
         )
-        return OrderedChunk(**attrs.asdict(chunk), order=target.order) if target.order else chunk
+        return DelegatedChunk(**attrs.asdict(chunk), order=target.order) if target.order else chunk
 
     def _go_back_to(self, number: int) -> None:
         self._going_back_to = self._sent_number = number
@@ -273,11 +273,11 @@ class CopySender:
 
 
 @attrs.frozen(slots=True)
-class _CopyName:
+class _SnapshotKey:
     """What makes two chunks parts of one copy."""
 
     source: HostId
-    copy_id: int
+    snapshot_id: int
     index: Index
     index_term: Term
     chunks: int
@@ -287,35 +287,35 @@ class _CopyName:
 class Received:
     """What comes of one chunk: the answer, if there is one, and commands for the store, in order."""
 
-    reply: CopyReply | None = None
-    commands: tuple[StageChunk | InstallCopy, ...] = ()
+    reply: SnapshotChunkReply | None = None
+    commands: tuple[StageChunk | InstallSnapshot, ...] = ()
 
 
 _SILENCE: Final = Received()
 
 
-class CopyReceiver:
+class SnapshotReceiver:
     """Takes the chunks of one copy of one shard in order, has them staged, and has the copy installed.
 
-    Between ``InstallCopy`` and ``installed`` the shard must take no entries (``installing``).
+    Between ``InstallSnapshot`` and ``installed`` the shard must take no entries (``installing``).
     ``bad_checksums`` counts damaged chunks for an operator.
     """
 
     def __init__(self, shard: ShardId, limits: Limits) -> None:
         self.shard = shard
         self.bad_checksums = 0
-        self._silence_us = limits.copy_silence_ms_max * 1000
-        self._receiving: _CopyName | None = None
-        self._installed: _CopyName | None = None
-        self._installing: CopyChunk | None = None
+        self._silence_us = limits.snapshot_silence_ms_max * 1000
+        self._receiving: _SnapshotKey | None = None
+        self._installed: _SnapshotKey | None = None
+        self._installing: SnapshotChunk | None = None
         self._install_number = 0
         self._receipt = 0
         """How many copies were begun here."""
-        self._refusal: CopyReply | None = None
+        self._refusal: SnapshotChunkReply | None = None
         """What the sender of the copy being received hears when it cannot be kept."""
         self._next_number = 0
-        self._unstaged_max = limits.copy_chunks_unstaged_max
-        self._awaited: CopyChunk | None = None
+        self._unstaged_max = limits.snapshot_chunks_unstaged_max
+        self._awaited: SnapshotChunk | None = None
         """The chunk that the store is to be done with before any further one is answered."""
         self._bad_in_a_row = 0
         self._heard_us = 0
@@ -332,20 +332,20 @@ class CopyReceiver:
     @property
     def installs_ordered(self) -> bool:
         """The copy that the store is installing was sent by another than the leader."""
-        return isinstance(self._installing, OrderedChunk)
+        return isinstance(self._installing, DelegatedChunk)
 
     @property
     def index_on_its_way(self) -> Index | None:
         """The index of the copy being received."""
         return self._receiving.index if self._receiving is not None else None
 
-    def receive(self, source: HostId, chunk: CopyChunk, own_index: Index, now_us: int) -> Received:
+    def receive(self, source: HostId, chunk: SnapshotChunk, own_index: Index, now_us: int) -> Received:
         """One chunk from host ``source``. A copy that is not newer than ``own_index`` is refused.
 
         ``own_index`` is up to where this replica needs no copy: a follower's commit index, a learner's
         last index. The same chunk again is answered again.
         """
-        name = _CopyName(source, chunk.copy_id, chunk.index, chunk.index_term, chunk.chunks)
+        name = _SnapshotKey(source, chunk.snapshot_id, chunk.index, chunk.index_term, chunk.chunks)
         if name == self._installed:
             return Received(_reply(chunk, chunk.chunks))
         if self._installing is not None:
@@ -354,13 +354,13 @@ class CopyReceiver:
         if chunk.index <= own_index or not 0 <= chunk.number < chunk.chunks:
             return Received(_reply(chunk, 0, refused=True))
         if name != self._receiving:
-            return self._of_another_copy(name, chunk, now_us)
+            return self._start_other_snapshot(name, chunk, now_us)
         self._heard_us = now_us
         if chunk.number != self._next_number:
             return _SILENCE if self._awaited is not None else Received(_reply(chunk, self._next_number))
         return self._in_order(chunk) if _is_whole(chunk) else self._damaged(chunk)
 
-    def installed(self, number: int) -> CopyReply | None:
+    def installed(self, number: int) -> SnapshotChunkReply | None:
         """The store installed the copy durably: the sender may hear that it is complete."""
         chunk = self._installing
         if chunk is None or number != self._install_number:
@@ -368,7 +368,7 @@ class CopyReceiver:
         self._installed, self._receiving, self._installing = self._receiving, None, None
         return _reply(chunk, chunk.chunks)
 
-    def rejected(self, number: int) -> CopyReply | None:
+    def rejected(self, number: int) -> SnapshotChunkReply | None:
         """The store would not install the copy: the sender may hear that it is refused, and make another."""
         chunk = self._installing
         if chunk is None or number != self._install_number:
@@ -376,7 +376,7 @@ class CopyReceiver:
         self._receiving = self._installing = None
         return _reply(chunk, 0, refused=True)
 
-    def staged(self, receipt: int) -> CopyReply | None:
+    def staged(self, receipt: int) -> SnapshotChunkReply | None:
         """The store is done with the chunk that was awaited: what its sender may hear by now."""
         awaited = self._awaited
         if awaited is None or receipt != self._receipt or self._receiving is None or self._installing is not None:
@@ -392,7 +392,7 @@ class CopyReceiver:
             self._receiving = None
         return True
 
-    def take_refusal(self) -> CopyReply | None:
+    def take_refusal(self) -> SnapshotChunkReply | None:
         """What the sender of a copy that was not staged may hear, once; a copy that is installed will be rejected."""
         refusal, self._refusal = self._refusal, None
         return refusal if self._installing is None else None
@@ -407,7 +407,7 @@ class CopyReceiver:
         if self._receiving is not None and self._receiving.source != source:
             self.abandon()
 
-    def _of_another_copy(self, name: _CopyName, chunk: CopyChunk, now_us: int) -> Received:
+    def _start_other_snapshot(self, name: _SnapshotKey, chunk: SnapshotChunk, now_us: int) -> Received:
         """Begin another copy at its first chunk, if it is the better one (see ``_gives_way``)."""
         if not self._gives_way(name, now_us):
             return _SILENCE
@@ -424,7 +424,7 @@ class CopyReceiver:
         self._heard_us = now_us
         return self._in_order(chunk)
 
-    def _gives_way(self, name: _CopyName, now_us: int) -> bool:
+    def _gives_way(self, name: _SnapshotKey, now_us: int) -> bool:
         """Whether the copy being received, if any, gives way to ``name``.
 
         To a later one of the same sender, which has dropped the former; to a newer index; to any when
@@ -434,10 +434,10 @@ class CopyReceiver:
         if current is None:
             return True
         if name.source == current.source:
-            return name.copy_id > current.copy_id
+            return name.snapshot_id > current.snapshot_id
         return name.index > current.index or now_us - self._heard_us >= self._silence_us
 
-    def _in_order(self, chunk: CopyChunk) -> Received:
+    def _in_order(self, chunk: SnapshotChunk) -> Received:
         self._bad_in_a_row = 0
         self._next_number += 1
         is_last = self._next_number == chunk.chunks
@@ -449,10 +449,10 @@ class CopyReceiver:
             return Received(None if self._awaited is not None else _reply(chunk, self._next_number), (stage,))
         self._installing = chunk
         self._install_number += 1
-        install = InstallCopy(self.shard, self._install_number, chunk.index, chunk.index_term)
+        install = InstallSnapshot(self.shard, self._install_number, chunk.index, chunk.index_term)
         return Received(None, (stage, install))
 
-    def _damaged(self, chunk: CopyChunk) -> Received:
+    def _damaged(self, chunk: SnapshotChunk) -> Received:
         self.bad_checksums += 1
         self._bad_in_a_row += 1
         if self._bad_in_a_row < _BAD_CHECKSUMS_MAX:
@@ -462,17 +462,17 @@ class CopyReceiver:
         return Received(_reply(chunk, 0, refused=True))
 
 
-def _is_whole(chunk: CopyChunk) -> bool:
+def _is_whole(chunk: SnapshotChunk) -> bool:
     return crc32(chunk.data) == chunk.checksum
 
 
-def _reply(chunk: CopyChunk, next_number: int, *, refused: bool = False) -> CopyReply:
-    return CopyReply(
+def _reply(chunk: SnapshotChunk, next_number: int, *, refused: bool = False) -> SnapshotChunkReply:
+    return SnapshotChunkReply(
         shard=chunk.shard,
         term=chunk.term,
         from_replica=chunk.to_replica,
         to_replica=chunk.from_replica,
-        copy_id=chunk.copy_id,
+        snapshot_id=chunk.snapshot_id,
         next_number=next_number,
         refused=refused,
     )

@@ -21,7 +21,7 @@ def awaits_child(parent: Voter, voters: dict[ShardId, Voter]) -> bool:
     child = voters.get(splits.child)
     if child is None:
         return False
-    return child.is_being_filled or (not child.is_unfilled and child.commit_index <= splits.split_index)
+    return child.is_being_filled or (not child.awaits_split_state and child.commit_index <= splits.split_index)
 
 
 def is_splitting(leader: Voter, voters: dict[ShardId, Voter]) -> bool:

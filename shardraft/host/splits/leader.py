@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded, ShardraftError
-from shardraft.host.control.addresses import Places
+from shardraft.host.control.addresses import AddressBook
 from shardraft.host.control.administration import next_replica
 from shardraft.host.control.levels import Levels
 from shardraft.host.pending import Pending, PendingRequests
@@ -23,7 +23,7 @@ FLUSH_US_MAX: Final = 5_000_000
 """A split waits this long for the flush before it, and for the child of the previous split to start."""
 DRAIN_US_MAX: Final = 250_000
 """A split holds new transactions back for this long while open ones finish. If some remain, it is cancelled."""
-_LOOK_US: Final = 10_000
+_POLL_US: Final = 10_000
 _HELD: Final = "a backup or recovery is running: try again when it has finished"
 
 
@@ -51,7 +51,7 @@ class SplitLeader:
         self,
         voters: dict[ShardId, Voter],
         pending: PendingRequests,
-        places: Places,
+        places: AddressBook,
         levels: Levels,
         touch: Callable[[Voter], None],
     ) -> None:
@@ -140,7 +140,7 @@ class SplitLeader:
                     self._advance(attempt, now_us)
                 except Overloaded:
                     continue  # The log is full or leadership is being transferred; the next look tries again.
-        self.deadline_us = now_us + _LOOK_US if self._recording or self._attempts else NEVER_US
+        self.deadline_us = now_us + _POLL_US if self._recording or self._attempts else NEVER_US
 
     def _is_recorded(self, pending: Pending, voter: Voter, index: Index, intent: bytes) -> bool:
         if voter.machine.splits.intent == intent:

@@ -11,15 +11,15 @@ from typing import Final
 
 import attrs
 
-from shardraft.host.control.addresses import Places
-from shardraft.host.events import CopyInstalled
-from shardraft.host.flushing import Flushing
+from shardraft.host.control.addresses import AddressBook
+from shardraft.host.events import SnapshotInstalled
+from shardraft.host.flushing import Flusher
 from shardraft.host.lifecycle import ReplicaLifecycle
-from shardraft.host.messages import CopyChunk
+from shardraft.host.messages import SnapshotChunk
 from shardraft.host.outbox import Outbox
 from shardraft.host.replica import LearnerReplica, Replica
 from shardraft.host.tree import Tree
-from shardraft.host.turn import InstallCopy, ShardSplit, SplitStates
+from shardraft.host.turn import InstallSnapshot, ShardSplit, SplitStates
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import MachineState
 from shardraft.kv.splits import SplitStep, decode_split_step
@@ -49,9 +49,9 @@ class LocalSplits:
         noticed: dict[ShardId, Replica],
         replicas: dict[ShardId, Replica],
         lifecycle: ReplicaLifecycle,
-        places: Places,
+        places: AddressBook,
         tree: Tree,
-        flushing: Flushing,
+        flushing: Flusher,
         outbox: Outbox,
         touch: Callable[[Voter], None],
     ) -> None:
@@ -121,18 +121,18 @@ class LocalSplits:
     def _divide(self, parent: Replica, entry: Entry, step: SplitStep, now_us: int) -> None:
         state = parent.machine.divide(entry.index, entry.term, entry.time_us, entry.checksum, step)
         self._flushing.mark_dirty(parent, now_us)
-        self._outbox.notes.append(ShardSplit(parent.shard, state.shard, state.epoch, entry.index))
+        self._outbox.log_events.append(ShardSplit(parent.shard, state.shard, state.epoch, entry.index))
         self._resume(parent)
         child = self._replicas.get(state.shard)
-        if child is None or not child.is_unfilled:
+        if child is None or not child.awaits_split_state:
             return
         if isinstance(child, Voter):
             is_allowed = child.raft.begin_restore(entry.index, entry.term)
             assert is_allowed, "an empty replica holds no entry"
         child.installing = child.is_being_filled = True
         narrowed = attrs.evolve(parent.machine.state(), history=parent.history.save())
-        self._outbox.copies.append(
-            InstallCopy(state.shard, _FILL, entry.index, entry.term, None, SplitStates(narrowed, state))
+        self._outbox.snapshots.append(
+            InstallSnapshot(state.shard, _FILL, entry.index, entry.term, None, SplitStates(narrowed, state))
         )
 
     def _resume(self, parent: Replica) -> None:
@@ -160,15 +160,15 @@ class LocalSplits:
 
     def intercepts(self, child: Voter, message: ShardMessage, now_us: int) -> bool:
         """Whether an empty child only notes who leads. If it rejected entries, the leader would make a snapshot."""
-        if not isinstance(message, (AppendEntries, CopyChunk)):
+        if not isinstance(message, (AppendEntries, SnapshotChunk)):
             return False
         if not child.is_being_filled and now_us >= self.wait_until_us(child, now_us):
             return False
         if isinstance(message, AppendEntries):
-            child.raft.accept_copy(message.from_replica, message.term, now_us)
+            child.raft.accept_snapshot(message.from_replica, message.term, now_us)
         return True
 
-    def takes_installed(self, event: CopyInstalled) -> bool:
+    def takes_installed(self, event: SnapshotInstalled) -> bool:
         """Start a child that has been filled. False if the event is about a snapshot."""
         if event.number != _FILL:
             return False

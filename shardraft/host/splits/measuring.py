@@ -7,7 +7,7 @@ from typing import Final
 import attrs
 
 from shardraft.errors import InvalidArgument, NotLeader
-from shardraft.host.control.addresses import Places
+from shardraft.host.control.addresses import AddressBook
 from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.voter import Voter
 from shardraft.kv.records import HEADER_BYTES
@@ -61,7 +61,7 @@ class Measuring:
     """Answers ``MeasureRequest``, and measures for the planner. ``turn`` is needed from ``deadline_us`` on."""
 
     def __init__(
-        self, voters: dict[ShardId, Voter], pending: PendingRequests, places: Places, split_bytes: int
+        self, voters: dict[ShardId, Voter], pending: PendingRequests, places: AddressBook, split_bytes: int
     ) -> None:
         self.deadline_us = NEVER_US
         self.grown_bytes = 0

@@ -12,8 +12,8 @@ from shardraft.host.counters import Counters
 from shardraft.host.voter import Voter
 from shardraft.types import ShardId
 
-_FIRST_RETRY_LOOKS: Final = 4
-"""The wait after a first cancellation, in ``look_ms``. It doubles with each further one, up to ``avoid_ms``."""
+_FIRST_RETRY_POLLS: Final = 4
+"""The wait after a first cancellation, in ``poll_ms``. It doubles with each further one, up to ``target_backoff_ms``."""
 
 
 class SplitTimers:
@@ -35,7 +35,7 @@ class SplitTimers:
         has_split = False
         for shard, voter in self._voters.items():
             machine = voter.machine
-            if voter.is_unfilled:
+            if voter.awaits_split_state:
                 continue
             self._seen[shard] = machine.epoch, machine.key_range.end
             epoch, end = before.get(shard, self._seen[shard])
@@ -43,11 +43,11 @@ class SplitTimers:
                 has_split = True
                 self._retries.pop(shard, None)
                 for half in (shard, machine.splits.child):
-                    self._together_until_us[half] = now_us + 1000 * self._config.together_ms
+                    self._together_until_us[half] = now_us + 1000 * self._config.split_cooldown_ms
             elif epoch != machine.epoch:
                 self._counters.splits_cancelled += 1
                 doubled_ms = 2 * self._retries.get(shard, (0, 0))[0]
-                wait_ms = min(doubled_ms or _FIRST_RETRY_LOOKS * self._config.look_ms, self._config.avoid_ms)
+                wait_ms = min(doubled_ms or _FIRST_RETRY_POLLS * self._config.poll_ms, self._config.target_backoff_ms)
                 self._retries[shard] = wait_ms, now_us + 1000 * wait_ms
         return has_split
 

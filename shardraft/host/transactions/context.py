@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from shardraft.config import HostConfig
-from shardraft.host.control.addresses import Places
-from shardraft.host.disk_space import RoomWatch
+from shardraft.host.control.addresses import AddressBook
+from shardraft.host.disk_space import DiskSpaceMonitor
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.transactions.messenger import Messenger
@@ -19,14 +19,14 @@ class Context:
         config: HostConfig,
         pending: PendingRequests,
         outbox: Outbox,
-        places: Places,
-        disk: RoomWatch,
+        places: AddressBook,
+        disk: DiskSpaceMonitor,
         messenger: Messenger,
     ) -> None:
         self.config = config
         self.pending = pending
         self.outbox = outbox
-        self.places = places
+        self.addresses = places
         self.disk = disk
         self.messenger = messenger
         self.silent_since_us: dict[ShardId, int] = {}

@@ -159,7 +159,7 @@ class Coordinator:
         for client in progress.clients:
             self._answer_finished(progress, step, client)
         if step.result is not None and not step.result.outcomes:
-            context.outbox.notes.append(TransactionOutcomeLost(self._shard, step.number, tuple(progress.shards)))
+            context.outbox.log_events.append(TransactionOutcomeLost(self._shard, step.number, tuple(progress.shards)))
         if progress.record.is_committed:
             self._to_notify.update(dict.fromkeys(progress.shards[1:]))
             return

@@ -87,7 +87,7 @@ class TransactionLeader:
             self._begin(client, batch, now_us, is_read=False)
 
     def _begin(self, client: Pending, batch: Batch, now_us: int, *, is_read: bool) -> None:
-        shard_map, shard = self._context.places.shard_map, self.voter.shard
+        shard_map, shard = self._context.addresses.shard_map, self.voter.shard
         assert shard_map is not None, "a voter host has a map"
         if shard_map.shard_of(min(batch.keys)).shard != shard:
             self._fail(client, Status.WRONG_SHARD)

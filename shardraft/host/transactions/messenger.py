@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.host.control.addresses import Places
+from shardraft.host.control.addresses import AddressBook
 from shardraft.host.messages import TransactionMessage
 from shardraft.host.outbox import Outbox
 from shardraft.host.transactions.messages import Item, OpenListRequest, Receipt, decode_items, encode_item
@@ -22,7 +22,7 @@ _ABOVE_ALL_INDEXES: Final = 1 << 54
 class Messenger:
     """Combines a turn's items for the same pair of shards. Items for a local leader go straight to ``inbox``."""
 
-    def __init__(self, host: HostId, voters: dict[ShardId, Voter], places: Places, outbox: Outbox) -> None:
+    def __init__(self, host: HostId, voters: dict[ShardId, Voter], places: AddressBook, outbox: Outbox) -> None:
         self.inbox: list[tuple[ShardId, ShardId, Item]] = []
         """Sender, receiver and item."""
         self._host = host

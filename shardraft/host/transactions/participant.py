@@ -10,7 +10,7 @@ from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import PUT, PUT_EXPIRING, Batch
-from shardraft.kv.machine import Machine
+from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.transactions.steps import LOST_RESULT, Apply, OpenList, Prepare, Status, StepResult, TransactionId
 from shardraft.requests import Refused
 
@@ -18,7 +18,7 @@ INQUIRY_US: Final = 250_000
 """How often a participant asks the coordinators about holds and receipts that are at least this old."""
 
 
-def read_part(machine: Machine, number: int, part: Batch, bytes_max: int) -> Vote:
+def read_part(machine: ShardStateMachine, number: int, part: Batch, bytes_max: int) -> Vote:
     """The values of a snapshot read's held keys. Stops after the value that exceeds ``bytes_max``."""
     found = machine.get_many(part.keys, bytes_max)
     values = [b"" if stored is None else stored.value for stored in found]
@@ -28,7 +28,7 @@ def read_part(machine: Machine, number: int, part: Batch, bytes_max: int) -> Vot
 def lacks_disk_space(context: Context, voter: Voter, part: Batch) -> bool:
     """The rule for plain writes, applied before a hold is taken. Later steps are never refused."""
     leading = voter.raft.leading
-    if not context.disk.is_low or leading is None or leading.handover.makes_way:
+    if not context.disk.is_low or leading is None or leading.transfer.will_transfer:
         return False
     return context.disk.status().refused is Refused.WRITES or PUT in part.kinds or PUT_EXPIRING in part.kinds
 

@@ -10,7 +10,7 @@ from typing import Final
 from shardraft.host.pending import Pending
 from shardraft.host.transactions.held_keys import HOLD_WAIT_US_MAX
 from shardraft.kv.commands import Batch
-from shardraft.kv.machine import Machine
+from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN
 from shardraft.kv.transactions.apply import find_conflict
 from shardraft.kv.transactions.steps import Begin, Prepare
@@ -44,7 +44,7 @@ class Waiter:
 class _Claims:
     """The keys and records that earlier waiters are about to take, during one pass over the queue."""
 
-    def __init__(self, machine: Machine, keys: KeyModes) -> None:
+    def __init__(self, machine: ShardStateMachine, keys: KeyModes) -> None:
         table = machine.transactions
         self._keys = keys
         self._records = len(table.records)
@@ -76,7 +76,7 @@ class _Claims:
 class WaitQueue:
     """A step stays here until it is applied, so it keeps its place if it finds a key held after all."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: ShardStateMachine) -> None:
         self.waiters: dict[Waiter, None] = {}
         self._machine = machine
         self._keys = 0

@@ -22,7 +22,7 @@ from shardraft.kv.commands import (
     written_value,
 )
 from shardraft.kv.counters import decode_total
-from shardraft.kv.machine import Machine
+from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.transactions.steps import Apply, Commit, Status, StepResult, decode_steps
 from shardraft.octets.functions import is_all
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
@@ -88,7 +88,7 @@ class EntryChanges:
 class ChangeHistory:
     """The entries that took revisions, as far back as the log has them and their notes fit in ``bytes_max``."""
 
-    def __init__(self, log: RaftLog, machine: Machine, codec: BatchCodec, bytes_max: int) -> None:
+    def __init__(self, log: RaftLog, machine: ShardStateMachine, codec: BatchCodec, bytes_max: int) -> None:
         self._log = log
         self._machine = machine
         self._codec = codec

@@ -70,14 +70,14 @@ class HeldPoll:
         self.subscription = subscription
         self.request = request
         self.searches = [ShardSearch(cursor) for cursor in request.cursors]
-        self.room_changes = min(request.limit, limits.scan_entries_max)
+        self.changes_left = min(request.limit, limits.scan_entries_max)
         self.room_bytes = limits.page_bytes_max
         self.has_news = False
         self.is_over = False
 
     @property
     def is_full(self) -> bool:
-        return self.room_changes <= 0 or self.room_bytes <= 0
+        return self.changes_left <= 0 or self.room_bytes <= 0
 
 
 class WatchedShard:
@@ -243,7 +243,7 @@ class Polls:
 
     def _search(self, poll: HeldPoll, search: ShardSearch, now_us: int) -> ChangesStatus:
         replica = self._replicas.get(search.shard)
-        if replica is not None and replica.is_unfilled and not poll.is_over:
+        if replica is not None and replica.awaits_split_state and not poll.is_over:
             search.awaits_fill = True  # It is about to serve, and a refusal would send watchers to a lower tier.
             return ChangesStatus.CURRENT
         if replica is None or not replica.serving or replica.installing:
@@ -261,9 +261,9 @@ class Polls:
         chain = self._history_chain(replica, search.revision)
         first = chain[-1].history.first_revision()
         if search.revision < first:
-            is_former_life = search.revision < int.from_bytes(machine.lineage, "big")
+            is_before_recovery = search.revision < int.from_bytes(machine.lineage, "big")
             search.revision = first
-            return ChangesStatus.RECOVERED if is_former_life else ChangesStatus.TOO_OLD
+            return ChangesStatus.RECOVERED if is_before_recovery else ChangesStatus.TOO_OLD
         wanted = KeyRange(machine.key_range.start, search.end)
         while search.revision < machine.revision:
             if poll.is_full or self._turn_bytes <= 0:
@@ -309,7 +309,7 @@ class Polls:
             search.revision = revision
             size_bytes = len(key) + len(value or b"")
             poll.has_news = True
-            poll.room_changes -= 1
+            poll.changes_left -= 1
             poll.room_bytes -= size_bytes
             self._turn_bytes -= size_bytes + 4 * _KEY_BYTES
         search.revision = changes.reached

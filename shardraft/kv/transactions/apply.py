@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, Batch, BatchResult, Outcome, Refusal
-from shardraft.kv.machine import Machine
+from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.transactions.encoding import POSITION_BITS
 from shardraft.kv.transactions.steps import (
     Abort,
@@ -30,8 +30,8 @@ _OK: Final = StepResult(Status.OK)
 _FINISHED: Final = StepResult(Status.FINISHED)
 
 
-def prefetch_steps(machine: Machine, steps: Sequence[Step]) -> bool:
-    """Like ``Machine.prefetch``, for the keys that ``steps`` will read."""
+def prefetch_steps(machine: ShardStateMachine, steps: Sequence[Step]) -> bool:
+    """Like ``ShardStateMachine.prefetch``, for the keys that ``steps`` will read."""
     keys: list[bytes] = []
     for step in steps:
         if isinstance(step, (End, Abort, OpenList)) or (isinstance(step, (Begin, Prepare)) and step.is_read):
@@ -44,7 +44,7 @@ def prefetch_steps(machine: Machine, steps: Sequence[Step]) -> bool:
 
 
 def apply_steps(
-    machine: Machine, index: Index, term: Term, time_us: int, checksum: int, steps: Sequence[Step]
+    machine: ShardStateMachine, index: Index, term: Term, time_us: int, checksum: int, steps: Sequence[Step]
 ) -> list[StepResult]:
     """Apply one entry. Returns the result of each step."""
     machine.apply_noop(index, term, time_us, checksum)
@@ -67,7 +67,7 @@ def apply_steps(
     return results
 
 
-def _begin(machine: Machine, step: Begin, number: int) -> StepResult:
+def _begin(machine: ShardStateMachine, step: Begin, number: int) -> StepResult:
     table, batch = machine.transactions, step.batch
     if not step.is_read:
         session = machine.sessions.admit(batch, machine.time_us)
@@ -95,7 +95,7 @@ def _begin(machine: Machine, step: Begin, number: int) -> StepResult:
     return StepResult(Status.OK, number)
 
 
-def _prepare(machine: Machine, step: Prepare) -> StepResult:
+def _prepare(machine: ShardStateMachine, step: Prepare) -> StepResult:
     table, transaction = machine.transactions, (step.coordinator, step.number)
     if table.is_finished(transaction):
         return _FINISHED
@@ -104,7 +104,7 @@ def _prepare(machine: Machine, step: Prepare) -> StepResult:
     return _hold(machine, transaction, step.batch)
 
 
-def _hold(machine: Machine, transaction: TransactionId, part: Batch) -> StepResult:
+def _hold(machine: ShardStateMachine, transaction: TransactionId, part: Batch) -> StepResult:
     table, keys = machine.transactions, key_modes(part)
     if not machine.key_range.holds_all(part.keys):
         return StepResult(Status.WRONG_SHARD)
@@ -121,7 +121,7 @@ def _hold(machine: Machine, transaction: TransactionId, part: Batch) -> StepResu
     return _OK
 
 
-def _commit(machine: Machine, step: Commit) -> StepResult:
+def _commit(machine: ShardStateMachine, step: Commit) -> StepResult:
     record = machine.transactions.records.get(step.number)
     if record is None:
         return _FINISHED
@@ -129,7 +129,7 @@ def _commit(machine: Machine, step: Commit) -> StepResult:
     return _write(machine, (machine.shard, step.number), step.batch)
 
 
-def _write(machine: Machine, transaction: TransactionId, part: Batch) -> StepResult:
+def _write(machine: ShardStateMachine, transaction: TransactionId, part: Batch) -> StepResult:
     table = machine.transactions
     if transaction in table.receipts:
         return StepResult(Status.DUPLICATE, 0, table.receipts[transaction])
@@ -142,7 +142,7 @@ def _write(machine: Machine, transaction: TransactionId, part: Batch) -> StepRes
     return StepResult(Status.APPLIED, 0, result)
 
 
-def _finish(machine: Machine, step: End | Abort) -> StepResult:
+def _finish(machine: ShardStateMachine, step: End | Abort) -> StepResult:
     table, result = machine.transactions, step.result
     record = table.records.get(step.number)
     if record is None or (isinstance(step, Abort) and record.is_committed):
@@ -160,7 +160,7 @@ def _is_conditional(batch: Batch, position: int) -> bool:
     return batch.kinds[position] == KEEP and bool(batch.values[position])
 
 
-def find_conflict(machine: Machine, part: Batch) -> BatchResult | None:
+def find_conflict(machine: ShardStateMachine, part: Batch) -> BatchResult | None:
     """The result of ``part`` if one of its conditions fails now. Each operation sees the earlier ones."""
     written: dict[bytes, Revision] = {}
     for position, key in enumerate(part.keys):

@@ -146,7 +146,7 @@ class Invariants:
         election_timeout_us = 2_000 * config.raft.election_timeout_ms
         self._hang_us_max = election_timeout_us * 1_010_000 // (1_000_000 - config.raft.rho_ppm)
         """A write that takes longer hangs, whatever a clock that drifts shows."""
-        self._office_us_max = self._hang_us_max + 2_500 * config.raft.heartbeat_ms
+        self._leadership_us_max = self._hang_us_max + 2_500 * config.raft.heartbeat_ms
         self._shards = {
             each.shard: _Shard(ShardOracle(codec, config.limits, each.shard, each.key_range))
             for each in shard_map.shards
@@ -296,7 +296,7 @@ class Invariants:
 
     def check_turn(self, process: Process, turn: Turn) -> None:
         """What the host says in a turn: who leads, and how far each replica is."""
-        for note in turn.notes:
+        for note in turn.log_events:
             if type(note) is BecameLeader:
                 self._check_election(process, note)
             elif type(note) is Campaigned and not note.pre_vote:
@@ -322,9 +322,9 @@ class Invariants:
         if process.host is None or since_us is None or now_us - since_us <= self._hang_us_max:
             return
         self.counts.hangs += 1
-        campaigned = {note.shard for note in turn.notes if type(note) is Campaigned}
+        campaigned = {note.shard for note in turn.log_events if type(note) is Campaigned}
         for shard, voter in sorted(process.host.voters.items()):
-            leads = voter.raft.role is Role.LEADER and now_us - since_us > self._office_us_max
+            leads = voter.raft.role is Role.LEADER and now_us - since_us > self._leadership_us_max
             if leads or shard in campaigned:
                 raise SimulationFailure(
                     f"host {process.node} {'leads' if leads else 'campaigns for'} shard {shard}, and its disk has been"

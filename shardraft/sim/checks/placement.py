@@ -11,7 +11,7 @@ from shardraft.kv.records import HEADER_BYTES
 from shardraft.placement.coordinator import Decision
 from shardraft.placement.planner import Action, Step, describe
 from shardraft.placement.state import ClusterState, state_of
-from shardraft.requests.placement import SurveyReply
+from shardraft.requests.placement import HostReport
 from shardraft.shards.boundaries import MiddleFinder
 from shardraft.shards.marks import MarkKind, gist
 from shardraft.sim.failure import SimulationFailure
@@ -54,7 +54,7 @@ class Placement:
 
     # Each decision.
 
-    def check_decision(self, steward: Process, replies: Sequence[SurveyReply], decision: Decision) -> None:
+    def check_decision(self, steward: Process, replies: Sequence[HostReport], decision: Decision) -> None:
         state = state_of(replies)
         for host in state.hosts:
             self._check_silence(state, replies, host)
@@ -73,7 +73,7 @@ class Placement:
         is_moved = shard.is_changing or any(move.step.shard == step.shard for move in decision.moves)
         _must(not is_moved, f"a shard is split and moved at once: {what}")
 
-    def _check_silence(self, state: ClusterState, replies: Sequence[SurveyReply], host: HostId) -> None:
+    def _check_silence(self, state: ClusterState, replies: Sequence[HostReport], host: HostId) -> None:
         now_us, dead_ms = self._world.agenda.now_us, self._config.dead_after_ms
         if state.is_dead(host):
             for reply in replies:
@@ -95,7 +95,7 @@ class Placement:
             if shard.staging and shard.leader and shard.is_committed and shard.shard not in ended:
                 what = f"shard {shard.shard} at {shard.membership_index}, {shard.staging}"
                 unmoved[what] = before.get(what, now_us)
-                is_overdue = now_us - unmoved[what] > self._config.patience_ms * _LATEST
+                is_overdue = now_us - unmoved[what] > self._config.move_timeout_ms * _LATEST
                 _must(not is_overdue, f"a change without progress blocks its shard: {what}")
 
     def _check_step(self, steward: Process, state: ClusterState, step: Step) -> None:
@@ -118,7 +118,7 @@ class Placement:
         for host in step.add:
             _must(state.hosts[host].free_bytes > shard.size_bytes, f"a host without room gets a replica: {what}")
             failed_us = self._given_up_us.get((steward.node, steward.boot, host))
-            is_soon = failed_us is not None and now_us - failed_us < self._config.avoid_ms * _SOONEST
+            is_soon = failed_us is not None and now_us - failed_us < self._config.target_backoff_ms * _SOONEST
             _must(not is_soon, f"a host that has just failed is chosen again: {what}")
 
     # The end.
@@ -166,7 +166,7 @@ class Placement:
         """The living hosts, less those whose drain can be carried out. All must agree on the drains and the voters."""
         world = self._world
         living = [process for process in world.voters() if process.node not in world.absent]
-        maps = [process.host.places.as_of(process.clock.now_us()) for process in living if process.host is not None]
+        maps = [process.host.addresses.as_of(process.clock.now_us()) for process in living if process.host is not None]
         committed = [world.invariants.members.committed(shard.shard) for shard in world.shard_map.shards]
         for process, known in zip(living, maps, strict=True):
             _must(gist(known.marks) == gist(maps[0].marks), "hosts disagree on what operators said")

@@ -33,7 +33,7 @@ class Point(Enum):
         return f"crash when {self.value}"
 
 
-OF_A_COPY: Final = (Point.SPOOLED, Point.STAGED, Point.INSTALLED, Point.RESET)
+SNAPSHOT_POINTS: Final = (Point.SPOOLED, Point.STAGED, Point.INSTALLED, Point.RESET)
 """Points that a process comes to only where a copy is sent or received, which is rare."""
 
 

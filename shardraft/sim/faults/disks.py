@@ -13,7 +13,7 @@ from random import Random
 from typing import Final, Protocol
 
 from shardraft.host.events import DiskSpace
-from shardraft.host.turn import Room
+from shardraft.host.turn import DiskUsage
 from shardraft.kv.commands import Stored
 from shardraft.sim.network import Node
 from shardraft.sim.process import Process
@@ -119,7 +119,7 @@ class DiskFaults:
     def _fill_disk(self) -> None:
         process = self._schedule.random.choice(self._world.voters())
         self._world.note(f"the disk of {process.node} is nearly full")
-        process.take(DiskSpace, Room(self._world.config.limits.delete_free_bytes_min))
+        process.take(DiskSpace, DiskUsage(self._world.config.limits.delete_free_bytes_min))
         self._schedule.later((100_000, 3_000_000), lambda: self._world.make_room(process))
 
     def _small_disk(self) -> None:
@@ -146,9 +146,9 @@ class DiskFaults:
             self._world.note(f"the disk of {process.node} has room for {room_bytes} bytes")
             store = process.disk.store
             store.size_bytes = 0
-            room = store.room()
+            room = store.disk_usage()
             store.size_bytes = room.log_bytes + room.state_bytes + room_bytes
-            process.take(DiskSpace, store.room())
+            process.take(DiskSpace, store.disk_usage())
         self._schedule.later((500_000, 6_000_000), lambda: self._make_room(some))
 
     def _make_room(self, processes: list[Process]) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_to_tell
+from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_to_tell
 from shardraft.shards.marks import MarkKind
 from shardraft.sim.faults.disks import Schedule
 from shardraft.sim.faults.moves import MoveFaults
-from shardraft.sim.operators.placement import Stewards
+from shardraft.sim.operators.placement import SimPlacement
 from shardraft.sim.process import Process
 from shardraft.types import HostId
 
@@ -17,7 +17,7 @@ from shardraft.types import HostId
 class HostFaults:
     """Each kind returns False when it cannot strike now."""
 
-    def __init__(self, schedule: Schedule, stewards: Stewards, moves: MoveFaults) -> None:
+    def __init__(self, schedule: Schedule, stewards: SimPlacement, moves: MoveFaults) -> None:
         self._schedule = schedule
         self._world = schedule.world
         self._stewards = stewards
@@ -77,11 +77,11 @@ class HostFaults:
         if running:
             beside = self._schedule.random.choice(running)
             self._world.note(f"an operator at {beside.node} says {kind.name.lower()} {value} of host {host}")
-            self._stewards.survey(beside, SurveyRequest(0), partial(self._tell, beside.node, (kind, host, value)))
+            self._stewards.survey(beside, HostReportRequest(0), partial(self._tell, beside.node, (kind, host, value)))
         return bool(running)
 
-    def _tell(self, source: HostId, word: tuple[MarkKind, HostId, int], replies: list[SurveyReply]) -> None:
-        request = TellMapRequest(0, map_to_tell(replies, word))
+    def _tell(self, source: HostId, word: tuple[MarkKind, HostId, int], replies: list[HostReport]) -> None:
+        request = PushMapRequest(0, map_to_tell(replies, word))
         for reply in replies:
             self._stewards.tell(source, reply.host, request)
 

@@ -23,7 +23,15 @@ _UNHEARD_AFTER_US_MAX: Final = 500
 """An entry has reached nobody by then, or not yet all."""
 _EVEN_AFTER_US: Final = (300_000, 1_000_000)
 _HEIR_WITHIN_US: Final = 3_000_000
-_NO_PLACES: Final = ("http://node2:7000", "node2", "node2:", "node2:70000", "node..2:7000", "\u00fc..b:7000", "::1")
+_INVALID_ADDRESSES: Final = (
+    "http://node2:7000",
+    "node2",
+    "node2:",
+    "node2:70000",
+    "node..2:7000",
+    "\u00fc..b:7000",
+    "::1",
+)
 
 
 class MemberFaults:
@@ -128,9 +136,9 @@ class MemberFaults:
     def _mistype_place(self) -> bool:
         """An operator tells a host that one of the others listens at what is no address."""
         choice, voters = self._schedule.random.choice, self._world.voters()
-        told, moved, text = choice(voters), choice(voters), choice(_NO_PLACES)
+        told, moved, text = choice(voters), choice(voters), choice(_INVALID_ADDRESSES)
         self._world.note(f"{told.node} is told that host {moved.node} listens at {text}")
-        return self._world.operator.mistype_place(told, moved.node, text)
+        return self._world.operator.mistype_address(told, moved.node, text)
 
     def _change_several_members(self) -> bool:
         """Two voters or more change at once, whatever mixture: that takes a joint configuration."""

@@ -34,7 +34,7 @@ class MoveFaults:
         self.leaves_silence = False
         self._schedule = schedule
         self._world = schedule.world
-        self._under_way: set[ShardId] = set()
+        self._in_flight: set[ShardId] = set()
         self.kinds: tuple[Callable[[], bool | None], ...] = (
             self._give_number_twice,
             self._remove_beside_stopped,
@@ -60,16 +60,16 @@ class MoveFaults:
         """Begin a story about a shard that has a leader and is in no other; False when it cannot begin."""
         shard = self._schedule.random.choice(self._world.shard_map.shards).shard
         leader = self._world.leader_of(shard)
-        if leader is None or shard in self._under_way or len(self._members(shard).voters) < 3:
+        if leader is None or shard in self._in_flight or len(self._members(shard).voters) < 3:
             return False
-        self._under_way.add(shard)
+        self._in_flight.add(shard)
         return self._go_on(shard, story_of(shard, leader))
 
     def _go_on(self, shard: ShardId, story: Story) -> bool:
         """Take the next step of a story; False when it is over."""
         wait_us = next(story, None)
         if wait_us is None:
-            self._under_way.discard(shard)
+            self._in_flight.discard(shard)
             return False
         self._schedule.later((wait_us, wait_us + _STEP_US), lambda: self._go_on(shard, story))
         return True

@@ -53,7 +53,7 @@ class ParentFaults:
         self._schedule = schedule
         self._world = schedule.world
         self._until_us = 0
-        self._copies_before = 0
+        self._snapshots_before = 0
         self.kinds: tuple[Callable[[], bool | None], ...] = (
             self._kill_parent,
             self._silence_parent,
@@ -112,7 +112,7 @@ class ParentFaults:
         world = self._world
         end_us = world.agenda.now_us + lasts_us
         self._until_us = end_us + _LASTS_US
-        self._copies_before = world.copies_installed
+        self._snapshots_before = world.snapshots_installed
         before = {learner.node: sources_of(learner) for learner in world.learners() if learner is not lost}
         self._read(before, 0 if lost is None else lost.node, end_us)
 
@@ -134,7 +134,7 @@ class ParentFaults:
 
     def _judge(self, learner: Process, before: dict[ShardId, HostId], lost: HostId, *, is_stale: bool) -> None:
         after = sources_of(learner)
-        if self._has_copied():
+        if self._has_installed_snapshot():
             return  # That may take any time, during which a learner serves nobody.
         if lost in after.values() or is_stale:
             raise SimulationFailure(f"the tree has not healed: learner {learner.node} follows {after}, and is behind")
@@ -145,10 +145,10 @@ class ParentFaults:
             if after[shard] != former != lost and is_lasting:
                 raise SimulationFailure(f"learner {learner.node} left {former} without need, for {after[shard]}")
 
-    def _has_copied(self) -> bool:
+    def _has_installed_snapshot(self) -> bool:
         learners = [each.host.tree.learner for each in self._world.learners() if each.host is not None]
         states = [status.following for learner in learners if learner is not None for status in learner.shards()]
-        return Following.COPYING in states or self._world.copies_installed > self._copies_before
+        return Following.COPYING in states or self._world.snapshots_installed > self._snapshots_before
 
     def _has_small_first_tier(self) -> bool:
         return self._world.options.learners[0] <= self._world.config.limits.leader_children_max

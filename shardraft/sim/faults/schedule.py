@@ -12,7 +12,7 @@ from random import Random
 from typing import Final, TypeAlias
 
 from shardraft.errors import InvalidArgument
-from shardraft.sim.faults.crash_points import OF_A_COPY, CrashPoint, Point
+from shardraft.sim.faults.crash_points import SNAPSHOT_POINTS, CrashPoint, Point
 from shardraft.sim.faults.disks import DOWN_US, DiskFaults
 from shardraft.sim.faults.hosts import HostFaults
 from shardraft.sim.faults.leaders import LeaderFaults
@@ -92,7 +92,7 @@ class Faults:
         return [] if splitter is None else list(SplitFaults(self, splitter).kinds)
 
     def _of_hosts(self) -> list[Fault]:
-        stewards = self._world.stewards
+        stewards = self._world.placement
         return [] if stewards is None else list(HostFaults(self, stewards, self.moves).kinds)
 
     def available(self) -> list[Fault]:
@@ -194,14 +194,14 @@ class Faults:
     def _crash_at_point(self) -> None:
         """A process ends between two steps of its work, the next time it is there or a few times later."""
         process = self.random.choice(list(self._world.processes.values()))
-        points = [point for point in Point if point not in OF_A_COPY]
+        points = [point for point in Point if point not in SNAPSHOT_POINTS]
         crash = CrashPoint(self.random.choice(points), self.random.randint(1, 4), self.random.randrange(4_000_000))
         self._world.note(f"{process.node} will crash when {crash.point.value}, {crash.times} times from now")
         process.crash_point = crash
 
     def _crash_in_copy(self) -> None:
         """For a while, every process that gets to a certain point of a copy ends there."""
-        point, down_us = self.random.choice(OF_A_COPY), self.random.randrange(4_000_000)
+        point, down_us = self.random.choice(SNAPSHOT_POINTS), self.random.randrange(4_000_000)
         self._world.note(f"processes will crash when {point.value}")
         armed = [(process, CrashPoint(point, 1, down_us)) for process in self._world.processes.values()]
         for process, crash in armed:

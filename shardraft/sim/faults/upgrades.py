@@ -15,14 +15,14 @@ if TYPE_CHECKING:
 
 UPGRADED: Final = "upgrade"
 TAKEN_BACK: Final = "return to an older program"
-BARRED: Final = "older program refused by a directory"
+FENCED: Final = "older program refused by a directory"
 _BETWEEN_US: Final = (50_000, 1_500_000)
 _DOWN_US: Final = (1_000, 300_000)
 _OPERATOR: Final = 0
 """The connection on which an operator of this world asks; nobody waits for the answer."""
 
 
-class Programs:
+class UpgradeFaults:
     """Who runs which program: an operator changes that until told to ``finish``."""
 
     def __init__(self, world: World) -> None:
@@ -88,7 +88,7 @@ class Programs:
         if process.disk.store.level <= process.feature_level:
             return True
         self._world.note(f"{process.node} is refused its directory by an older program")
-        self._world.count(BARRED)
+        self._world.count(FENCED)
         process.feature_level = FEATURE_LEVEL
         self._world.agenda.after(self._random.randrange(*_DOWN_US), self._start, process)
         return False

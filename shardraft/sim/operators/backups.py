@@ -6,7 +6,7 @@ from random import Random
 from typing import Final, TypeAlias
 
 from shardraft.admin.backup import back_up
-from shardraft.errors import CopyRefused, ShardraftError
+from shardraft.errors import ShardraftError, SnapshotRefused
 from shardraft.kv.commands import Stored
 from shardraft.kv.machine import MachineState
 from shardraft.shards.shard_map import ShardMap
@@ -14,7 +14,7 @@ from shardraft.sim.checks.transactions import TransactionHistory
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.operators.procedures import run_as_task
-from shardraft.sim.snapshots import StagedCopy
+from shardraft.sim.snapshots import StagedSnapshot
 from shardraft.sim.world import World
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.tasks import Steps
@@ -39,7 +39,7 @@ class _MemorySink:
         self._chunks.append(chunk)
 
     def commit_shard(self) -> None:
-        staged = StagedCopy()
+        staged = StagedSnapshot()
         for number, chunk in enumerate(self._chunks):
             staged.add(number, chunk)
         self.snapshots.append(staged.decode()[:2])
@@ -88,7 +88,7 @@ class BackupOperator:
         try:
             yield from run_as_task(client, back_up(endpoints, sink, 0, stale=False))
             self._taken.append((began, sink.snapshots))
-        except (ShardraftError, CopyRefused) as error:  # A real backup also fails if a disk damaged a snapshot.
+        except (ShardraftError, SnapshotRefused) as error:  # A real backup also fails if a disk damaged a snapshot.
             self._error = error
         self._world.agenda.after(0, self.stop)
 

@@ -12,7 +12,7 @@ from shardraft.host.control.administration import next_replica
 from shardraft.host.events import RequestReceived, Tick
 from shardraft.host.splits.guards import is_splitting
 from shardraft.raft.membership import MembershipChange
-from shardraft.requests import ChangeMembersRequest, ClientReply, PlaceReply, PlaceRequest, TransferRequest
+from shardraft.requests import AddressReply, AddressRequest, ChangeMembersRequest, ClientReply, TransferRequest
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process
 from shardraft.types import NO_HOST, HostId, Member, ShardId
@@ -59,7 +59,7 @@ class Operator:
         """Ask for another leader; the request's id, or None when nobody leads."""
         return self._ask(shard, lambda number: TransferRequest(number, shard, _TIMEOUT_MS, host))
 
-    def mistype_place(self, process: Process, host: HostId, text: str) -> bool:
+    def mistype_address(self, process: Process, host: HostId, text: str) -> bool:
         """Tell a voter host that ``host`` listens at ``text``, which is no address; False when it is down.
 
         It must not take it.
@@ -67,7 +67,7 @@ class Operator:
         if not process.is_up:
             return False
         self._mistyped[self._next_request_id] = text
-        self.tell(process, lambda number: PlaceRequest(number, host, text))
+        self.tell(process, lambda number: AddressRequest(number, host, text))
         return True
 
     def pass_on(self, process: Process, request: Any, answered: Callable[[ClientReply], None]) -> None:
@@ -98,5 +98,5 @@ class Operator:
 
     def _check_places(self, replies: Iterable[ClientReply]) -> None:
         for reply in replies:
-            if type(reply) is PlaceReply and reply.request_id in self._mistyped:
+            if type(reply) is AddressReply and reply.request_id in self._mistyped:
                 raise SimulationFailure(f"a host took {self._mistyped[reply.request_id]!r} for an address")

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 
 from shardraft.host.control.reports import PLANNER_LEVEL
-from shardraft.host.events import HostMet
+from shardraft.host.events import HostDiscovered
 from shardraft.placement.coordinator import Move
 from shardraft.placement.planner import describe
 from shardraft.requests import ChangeMembersReply, ClientReply
-from shardraft.requests.placement import SurveyReply, TellMapRequest
-from shardraft.shards.shard_map import HostPlace
+from shardraft.requests.placement import HostReport, PushMapRequest
+from shardraft.shards.shard_map import HostAddress
 from shardraft.sim.checks.placement import Placement
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process
@@ -28,13 +28,13 @@ SILENT_WITHIN_US: Final = 40_000_000
 """So soon after healing the planner must have taken its last step."""
 _QUIET_US: Final = 6_000_000
 """Longer than anything that the planner of a simulated world waits for."""
-_LOOK_US: Final = 100_000
+_POLL_US: Final = 100_000
 _SURVEY_US: Final = 60_000
 _LATE_US_MAX: Final = 4_000_000
 _DISK_BYTES: Final = 100_000
 
 
-class Stewards:
+class SimPlacement:
     """Spare hosts are unknown to the others, and do not run, until they ``join``.
 
     In a world that has splits but no planner, all hosts run from the start, and the planner is switched off.
@@ -54,22 +54,22 @@ class Stewards:
         self._first_map = attrs.evolve(world.shard_map, hosts=world.shard_map.hosts[:known])
         for process in world.voters():
             process.disk.store.shard_map = self._first_map
-        world.agenda.after(_LOOK_US, self._look)
+        world.agenda.after(_POLL_US, self._look)
 
     def running(self) -> list[Process]:
         return [each for each in self._world.voters() if each.is_up and not each.is_paused and not each.impersonates]
 
     def started(self, process: Process) -> None:
         assert process.host is not None
-        process.host.surveys.domain = self._domains.get(process.node, "")
-        process.host.surveys.disk_bytes = _DISK_BYTES
+        process.host.reporter.domain = self._domains.get(process.node, "")
+        process.host.reporter.disk_bytes = _DISK_BYTES
 
     def join(self, through: Process) -> Process:
         """The next spare host starts, and knows the hosts that ``through`` knows."""
         process, known = self._world.processes[self.spares.pop(0)], through.disk.store.shard_map
         assert known is not None
         with_others = self._first_map.with_hosts(known.hosts)
-        process.disk.store.shard_map = with_others.with_hosts([HostPlace(process.node, process.endpoint)])
+        process.disk.store.shard_map = with_others.with_hosts([HostAddress(process.node, process.endpoint)])
         self._world.absent.discard(process.node)
         self._world.start_process(process.node)
         return process
@@ -87,14 +87,14 @@ class Stewards:
                 raise world.failure("the planner does not fall silent")
         # The planner counts on a handover to the preferred replica, which follows a late election by some seconds.
         deadline_us = world.agenda.now_us + _QUIET_US
-        while self._is_handover_pending() and world.agenda.now_us < deadline_us:
+        while self._is_transfer_pending() and world.agenda.now_us < deadline_us:
             world.run(0.5)
         try:
             self.placement.check_end()
         except SimulationFailure as failure:
             raise world.failure(failure.reason) from failure
 
-    def _is_handover_pending(self) -> bool:
+    def _is_transfer_pending(self) -> bool:
         world = self._world
         for shard in world.shard_map.shards:
             leader = world.leader_of(shard.shard)
@@ -120,31 +120,31 @@ class Stewards:
 
     def _look(self) -> None:
         world = self._world
-        world.agenda.after(_LOOK_US, self._look)
+        world.agenda.after(_POLL_US, self._look)
         for process in self.running():
             host = process.host
             assert host is not None
-            for other in [world.processes[node] for node in host.places.others]:
-                is_new = other.host is not None and other.host.places.lacks(process.node)
+            for other in [world.processes[node] for node in host.addresses.others]:
+                is_new = other.host is not None and other.host.addresses.lacks(process.node)
                 if is_new and world.peers.are_connected(process.node, other.node):
-                    other.take(HostMet, process.node, process.endpoint)
-            if host.surveys.is_due(process.clock.now_us()):
-                self.survey(process, host.surveys.begin(), partial(self._decide, process, process.boot))
+                    other.take(HostDiscovered, process.node, process.endpoint)
+            if host.reporter.is_due(process.clock.now_us()):
+                self.survey(process, host.reporter.begin(), partial(self._decide, process, process.boot))
 
-    def survey(self, asker: Process, request: Any, then: Callable[[list[SurveyReply]], None]) -> None:
+    def survey(self, asker: Process, request: Any, then: Callable[[list[HostReport]], None]) -> None:
         """Ask all hosts that ``asker`` knows; ``then`` gets the reports that came in time, if any did."""
         assert asker.host is not None
-        replies: dict[HostId, SurveyReply] = {}
-        for node in (asker.node, *asker.host.places.others):
+        replies: dict[HostId, HostReport] = {}
+        for node in (asker.node, *asker.host.addresses.others):
             answered = partial(self._answered, node, asker.node, replies)
             self._send(asker.node, node, partial(self._ask, node, request, answered))
         self._world.agenda.after(_SURVEY_US, lambda: then(list(replies.values())) if replies else None)
 
-    def _answered(self, node: HostId, asker: HostId, replies: dict[HostId, SurveyReply], reply: ClientReply) -> None:
-        if isinstance(reply, SurveyReply):
+    def _answered(self, node: HostId, asker: HostId, replies: dict[HostId, HostReport], reply: ClientReply) -> None:
+        if isinstance(reply, HostReport):
             self._send(node, asker, partial(replies.update, {node: reply}))
 
-    def tell(self, source: HostId, target: HostId, request: TellMapRequest) -> None:
+    def tell(self, source: HostId, target: HostId, request: PushMapRequest) -> None:
         self.ask(source, target, request, lambda reply: None)
 
     def ask(self, source: HostId, target: HostId, request: Any, answered: Callable[[ClientReply], None]) -> None:
@@ -158,16 +158,16 @@ class Stewards:
         if process.is_up and not process.impersonates:
             self._world.operator.pass_on(process, request, answered)
 
-    def _decide(self, process: Process, boot: int, replies: list[SurveyReply]) -> None:
+    def _decide(self, process: Process, boot: int, replies: list[HostReport]) -> None:
         world, host = self._world, process.host
         if host is None or process.boot != boot:
             return
-        decision = host.surveys.steward.decide(replies, process.clock.now_us())
-        host.surveys.end(decision.pause_ms, process.clock.now_us())
+        decision = host.reporter.coordinator.decide(replies, process.clock.now_us())
+        host.reporter.end(decision.pause_ms, process.clock.now_us())
         if world.options.planner:
             self.placement.check_decision(process, replies, decision)
         for node in decision.behind:
-            self.tell(process.node, node, TellMapRequest(0, decision.shard_map))
+            self.tell(process.node, node, PushMapRequest(0, decision.shard_map))
         if decision.new_split is not None:
             world.note(f"steward {process.node}: {describe(decision.new_split)}")
             world.count("planned: split")

@@ -8,7 +8,7 @@ from random import Random
 from typing import Final
 
 from shardraft.host.host import Host
-from shardraft.requests import ClientReply, SnapshotRequest, StatusReply, StatusRequest
+from shardraft.requests import ClientReply, CompactRequest, StatusReply, StatusRequest
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process
 from shardraft.sim.world import World
@@ -46,7 +46,7 @@ class Probes:
             world.operator.pass_on(process, StatusRequest(0), partial(self._check, *self._starts[process.node]))
             if compacts:
                 for shard in sorted(host.voters):
-                    world.operator.pass_on(process, SnapshotRequest(0, shard, 5_000), self._compacted)
+                    world.operator.pass_on(process, CompactRequest(0, shard, 5_000), self._compacted)
         self._committed = {each.shard: world.invariants.commit_index(each.shard) for each in world.shard_map.shards}
         world.agenda.after(self._random.randrange(_INTERVAL_US_MAX), self.tick)
 

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Final
 
 from shardraft.placement.splits import starting_request, unfinished_split
 from shardraft.requests import ClientReply
-from shardraft.requests.placement import SurveyReply, SurveyRequest, map_of
+from shardraft.requests.placement import HostReport, HostReportRequest, map_of
 from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitRequest
 from shardraft.shards.keyspace import SLOT_BYTES
 from shardraft.shards.splits import decode_splits
-from shardraft.sim.operators.placement import Stewards
+from shardraft.sim.operators.placement import SimPlacement
 from shardraft.sim.workloads.keys import COLD_KEYS, HOT_KEYS, TAGGED_KEYS
 from shardraft.types import HostId, ShardId
 
@@ -34,7 +34,7 @@ class Splitter:
         self.is_running = False
         self._world = world
         self._random = Random(world.options.seed + 3)
-        self._stewards = world.stewards or Stewards(world)
+        self._stewards = world.placement or SimPlacement(world)
 
     def start(self) -> None:
         self.is_running = True
@@ -50,9 +50,9 @@ class Splitter:
         running = self._stewards.running()
         if running:
             asker = self._random.choice(running)
-            self._stewards.survey(asker, SurveyRequest(1), partial(self._surveyed, asker.node, shard, boundary))
+            self._stewards.survey(asker, HostReportRequest(1), partial(self._surveyed, asker.node, shard, boundary))
 
-    def _surveyed(self, asker: HostId, shard: ShardId, boundary: bytes, replies: list[SurveyReply]) -> None:
+    def _surveyed(self, asker: HostId, shard: ShardId, boundary: bytes, replies: list[HostReport]) -> None:
         shard_map = map_of(replies)
         if unfinished_split(replies) is not None or len(shard_map.splits) >= SPLITS_MAX:
             return

@@ -14,7 +14,7 @@ from typing import Final
 import attrs
 
 from shardraft.requests import Consistency, MapRequest
-from shardraft.shards.shard_map import HostPlace
+from shardraft.shards.shard_map import HostAddress
 from shardraft.sim.process import Process
 from shardraft.sim.workloads.keys import HOT_KEYS
 from shardraft.sim.world import World
@@ -75,7 +75,7 @@ class AddressChanges:
         for process in present:
             known = process.disk.store.shard_map
             if known is not None and not process.is_learner:
-                hosts = tuple([HostPlace(each.host, world.processes[each.host].endpoint) for each in known.hosts])
+                hosts = tuple([HostAddress(each.host, world.processes[each.host].endpoint) for each in known.hosts])
                 process.disk.store.shard_map = attrs.evolve(known, hosts=hosts)
             world.start_process(process.node)
         self._point_service()

@@ -38,7 +38,7 @@ ATTEMPTS_MAX: Final = 8
 """So often the operator begins again; only the first attempts meet crashes."""
 _CRASHING_ATTEMPTS: Final = 2
 _CRASH_POINTS: Final = (Point.ASKED, Point.STAGED, Point.INSTALLED, Point.RESET, Point.DURABLE, Point.SPOOLED)
-_PATIENCE_US: Final = 60_000_000
+_TIMEOUT_US: Final = 60_000_000
 _STEP_US: Final = 10_000
 _WALL_US: Final = 1_800_000_000_000_000
 
@@ -273,7 +273,7 @@ class Disaster:
 
     def _wait(self, condition: Callable[[], bool], failure: str) -> None:
         world = self._world
-        deadline_us = world.agenda.now_us + _PATIENCE_US
+        deadline_us = world.agenda.now_us + _TIMEOUT_US
         while not condition():
             if world.agenda.now_us >= deadline_us:
                 raise world.failure(f"recovery: {failure}")
@@ -295,7 +295,7 @@ class Disaster:
         world, key = self._world, self._key_in(shard, b"probe")
         endpoints = tuple([world.processes[host].endpoint for host in self._hosts])
         client = world.add_client(RouterLimits(), endpoints=endpoints)
-        call = client.core.write(PUT, key, b"", ANY_REVISION, client.clock.now_us() + _PATIENCE_US)
+        call = client.core.write(PUT, key, b"", ANY_REVISION, client.clock.now_us() + _TIMEOUT_US)
         call.waiter = None
         client.pump()
         self._wait(lambda: call.done and call.error is None, f"shard {shard} takes no write")

@@ -13,10 +13,10 @@ import attrs
 from shardraft.kv.commands import PUT, Batch
 from shardraft.placement.splits import finishing_request, starting_request
 from shardraft.requests import ClientReply, WriteReply, WriteRequest
-from shardraft.requests.placement import SurveyReply, SurveyRequest, TellMapRequest, map_of
+from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_of
 from shardraft.shards.founding import is_complete
 from shardraft.shards.keyspace import SLOT_BYTES
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.failure import TRAIL_LINES, SimulationFailure
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.scenarios.enrollment import EnrollingHosts, Volume
@@ -41,7 +41,7 @@ class EmptyDisks:
         self._trace = trace
         self._random = Random(f"empty disks {options.seed}")
         self._ids = list(range(1, options.hosts + 1))
-        places = tuple([HostPlace(host, f"node{host}:7000") for host in self._ids])
+        places = tuple([HostAddress(host, f"node{host}:7000") for host in self._ids])
         self._map = ShardMap.bootstrap(bytes(16), places, options.shards, voters_max=self._random.choice((3, 5)))
         self._hosts = EnrollingHosts(self._map, self._random, self._note)
         self._trail: deque[str] = deque(maxlen=TRAIL_LINES)
@@ -120,9 +120,9 @@ class EmptyDisks:
         shards = map_of(self._survey()).shards
         return len({len(shard.membership.voters) for shard in shards}) == 1
 
-    def _survey(self) -> list[SurveyReply]:
+    def _survey(self) -> list[HostReport]:
         self._step(_STEP_US)
-        return [reply for reply in self._surveys if isinstance(reply, SurveyReply)]
+        return [reply for reply in self._surveys if isinstance(reply, HostReport)]
 
     def _start_split(self) -> None:
         self._finishes_splits = True
@@ -150,14 +150,14 @@ class EmptyDisks:
 
     def _coordinate(self) -> None:
         """The coordinator's part in a split: it acts on the replies to the last survey, and starts the next."""
-        hosts, replies = self._hosts, [reply for reply in self._surveys if isinstance(reply, SurveyReply)]
+        hosts, replies = self._hosts, [reply for reply in self._surveys if isinstance(reply, HostReport)]
         self._surveys = []
         for host, guard in list(hosts.guards.items()):
             if guard.is_pending:
                 continue
-            hosts.ask(host, SurveyRequest(1), self._surveys.append)
+            hosts.ask(host, HostReportRequest(1), self._surveys.append)
             if replies:
-                hosts.ask(host, TellMapRequest(1, map_of(replies)), lambda reply: None)
+                hosts.ask(host, PushMapRequest(1, map_of(replies)), lambda reply: None)
                 if (request := finishing_request(replies, _SPLIT_TIMEOUT_MS)) is not None:
                     hosts.ask(host, request, lambda reply: None)
 

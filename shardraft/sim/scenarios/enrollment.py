@@ -23,9 +23,9 @@ from shardraft.host.messages import LevelNotice, PeerMessage
 from shardraft.host.ports import Recovered
 from shardraft.host.turn import Turn
 from shardraft.requests import ClientReply
-from shardraft.requests.placement import REJOIN_SURVEY, SurveyReply
+from shardraft.requests.placement import REJOIN_REPORT_REQUEST, HostReport
 from shardraft.shards.founding import PeerIdentity, may_match
-from shardraft.shards.shard_map import HostPlace, ShardMap
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.clock import Agenda, DriftingClock
 from shardraft.sim.codec import PlainCodec
 from shardraft.sim.disk import SimDisk
@@ -38,7 +38,7 @@ from shardraft.sim.store import SimStore
 from shardraft.types import FEATURE_LEVEL, HostId
 
 _PROBE_US: Final = (5_000, 100_000)
-_LOOK_US: Final = 250_000
+_POLL_US: Final = 250_000
 
 
 @attrs.define(slots=True, eq=False)
@@ -177,12 +177,12 @@ class EnrollingHosts:
         self.links.process_started(process)  # Dial again whoever refused.
         if not self.outdated and acquire_founding_id(process.host, guard, self._random, process.clock.now_us()):
             process.take(Tick)
-        surveys = [reply for reply in replies if isinstance(reply, SurveyReply)]
+        surveys = [reply for reply in replies if isinstance(reply, HostReport)]
         if guard.rejoin_through and surveyed == guard.expected_founding_id():
             self._rejoin(guard, surveys)
         for leader, step in replacement_steps(guard, surveys):
             self.ask(leader, step, lambda reply: None)
-        self.agenda.after(_LOOK_US, self._look, guard, guard.expected_founding_id(), self._survey(guard))
+        self.agenda.after(_POLL_US, self._look, guard, guard.expected_founding_id(), self._survey(guard))
 
     def _survey(self, guard: IdentityGuard) -> list[ClientReply]:
         replies: list[ClientReply] = []
@@ -190,12 +190,12 @@ class EnrollingHosts:
             for peer, other in self.guards.items():
                 is_member = not other.is_pending and may_match(other.record.founding_id, guard.expected_founding_id())
                 if is_member and self._reaches(guard.host, peer):
-                    self.ask(peer, REJOIN_SURVEY, replies.append)
+                    self.ask(peer, REJOIN_REPORT_REQUEST, replies.append)
         return replies
 
-    def _rejoin(self, guard: IdentityGuard, surveys: list[SurveyReply]) -> None:
+    def _rejoin(self, guard: IdentityGuard, surveys: list[HostReport]) -> None:
         try:
-            plan = plan_rejoin(guard, HostPlace(guard.host, self.processes[guard.host].endpoint), surveys)
+            plan = plan_rejoin(guard, HostAddress(guard.host, self.processes[guard.host].endpoint), surveys)
         except Unavailable:
             return
         self._note(f"{guard.host} rejoins above the replica numbers {plan.tombstones}")
@@ -222,7 +222,7 @@ class EnrollingHosts:
         for peer in self.processes:
             if peer != host:
                 self._probe(guard, peer)
-        self.agenda.after(_LOOK_US, self._look, guard, b"", [])
+        self.agenda.after(_POLL_US, self._look, guard, b"", [])
 
     def peer_frame(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> None:
         if messages and self.links.passes_on(source, target):

@@ -364,7 +364,7 @@ class CrossShardWorkload:
         for number, client in enumerate(clients * 3):  # Different coordinators compete for the same participants.
             self._spawn(client, self._overwrite(client, keys[number % 2 : 3]))
         self._drain()
-        if self._aborted() > aborted and world.stewards is None:
+        if self._aborted() > aborted and world.placement is None:
             raise world.failure("transaction progress: batches that only compete for keys were aborted")
         keys = keys[: world.config.limits.read_keys_max]
         self._spawn(clients[0], self._run(clients[0], "large_reads", keys, [], 40_000))

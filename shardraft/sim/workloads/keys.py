@@ -40,7 +40,7 @@ class WorkloadOptions:
 
     ``think_ms``: a task's longest wait between two operations. ``stale``: the part of all reads that any
     replica may answer. ``hot``: the part of all operations that goes to the few hot keys. ``hurry``: the
-    part whose deadline is at most ``hurry_ms`` away. ``places``: how many tasks of a client may have a call under way,
+    part whose deadline is at most ``hurry_ms`` away. ``call_slots``: how many tasks of a client may have a call under way,
     if not all. ``bytes_per_second``: what passes the line of a client, where that matters.
     """
 
@@ -51,7 +51,7 @@ class WorkloadOptions:
     hot: float = 0.5
     hurry: float = 0.1
     hurry_ms: int = 400
-    places: int = 0
+    call_slots: int = 0
     bytes_per_second: int = 0
 
 
@@ -121,7 +121,7 @@ class Workload:
         self._written = 0
         self._seen: dict[bytes, int] = {}
         """The revision of each key that any client saw last: what a compare-and-set expects."""
-        self._under_way: dict[Started, None] = {}
+        self._in_flight: dict[Started, None] = {}
         self._writes = (
             *[self._begin_put] * 8,
             *[self._begin_delete] * 2,
@@ -162,7 +162,7 @@ class Workload:
         )
         assert started.call is not None
         started.call.waiter = started
-        self._under_way[started] = None
+        self._in_flight[started] = None
         if self._random.random() < 0.01:
             self._agenda.after(self._random.randrange(1, 40_000), self._cancel, started)
         task.client.pump()
@@ -240,7 +240,7 @@ class Workload:
         started = call.waiter
         if not isinstance(started, Started):
             return  # It is not one of ours.
-        del self._under_way[started]
+        del self._in_flight[started]
         if isinstance(call, ReadCall):
             self._read_done(started, call)
         elif isinstance(call, WriteGroup):
@@ -326,9 +326,9 @@ class Workload:
             self._write_done(operation, call.error, 0 if call.error else call.revisions[place])
 
     def _cancel(self, started: Started) -> None:
-        if started not in self._under_way or started.call is None:
+        if started not in self._in_flight or started.call is None:
             return
-        del self._under_way[started]
+        del self._in_flight[started]
         self.counts.cancelled += 1
         call = started.call
         outcomes = call.outcomes if isinstance(call, WriteGroup) else [None] * len(started.operations)
@@ -345,14 +345,14 @@ class Workload:
     def check_places(self, client: SimClient) -> None:
         """Raise ``SimulationFailure`` when a place of ``client`` was lost."""
         if client.crowd is not None:
-            client.crowd.check(sum([started.task.client is client for started in self._under_way]))
+            client.crowd.check(sum([started.task.client is client for started in self._in_flight]))
 
     def finish(self) -> list[Operation]:
         """Stop; the whole history, in which what is still under way has an unknown outcome."""
         self.running = False
         waiting = [
             operation
-            for started in self._under_way
+            for started in self._in_flight
             if not isinstance(started.call, ReadCall)
             for operation in started.operations
         ]

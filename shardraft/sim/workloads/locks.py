@@ -38,7 +38,7 @@ _CHECK_US: Final = 20_000
 _BUSY_LOCK: Final = b"{busy}"
 _BURST_CLIENTS: Final = 3
 _BURST_CLAIMS: Final = 12
-_HANDOVER_US_MAX: Final = 250_000
+_TRANSFER_US_MAX: Final = 250_000
 """The mean in a healed world. A waiter whose wake-up is lost waits for a whole long poll, which takes longer."""
 _DRAIN_SECONDS_MAX: Final = 20
 """After healing, all of these clients are done and all their keys have expired within this time."""
@@ -250,7 +250,7 @@ class LockWorkload:
         claims = [self._take_briefly(client, wait_us) for client in self._burst_clients for _ in range(_BURST_CLAIMS)]
         for client in self._burst_clients:
             client.pump()
-        deadline_us = world.agenda.now_us + _HANDOVER_US_MAX * len(claims)
+        deadline_us = world.agenda.now_us + _TRANSFER_US_MAX * len(claims)
         while not all(claim.is_released for claim in claims):
             if world.agenda.now_us > deadline_us:
                 raise world.failure(f"lock progress: {len(claims)} contenders were not served in time")

@@ -2,12 +2,12 @@
 
 Everything is little-endian. A block::
 
-    0xB1 u8 | format u8 | under_way u16 | segment u32 | number u32 | body_bytes u32 | checksum u32
+    0xB1 u8 | format u8 | in_flight u16 | segment u32 | number u32 | body_bytes u32 | checksum u32
     | body | body_checksum u32 | 0xE1 u8
 
 The first checksum is CRC-32 over the header before it, so that the length of a block can be trusted when its body
 cannot. No block begins or ends with a zero, which is what was not written yet. ``number`` counts the blocks of a
-segment from 0, and ``under_way`` how many right before this one were not known to be durable when it was made
+segment from 0, and ``in_flight`` how many right before this one were not known to be durable when it was made
 (docs/storage.md, "Torn blocks"; 0 before there was that). The body is a sequence of items, each::
 
     kind u8 | 0 u8 | 0 u16 | content_bytes u32 | content
@@ -95,11 +95,11 @@ class Block:
         self._parts.append(content)
         self.block_bytes += ITEM_HEADER_BYTES + content_bytes
 
-    def encode(self, segment: int, number: int, under_way: int = 0) -> tuple[bytes, bytes, bytes]:
+    def encode(self, segment: int, number: int, in_flight: int = 0) -> tuple[bytes, bytes, bytes]:
         """Header, body, and what stands behind it."""
         body = b"".join(self._parts)
         assert len(body) <= BODY_BYTES_MAX, "a commit is no larger than what may wait"
-        checked = _CHECKED_HEADER.pack(_BEGIN, FORMAT_VERSION, under_way, segment, number, len(body))
+        checked = _CHECKED_HEADER.pack(_BEGIN, FORMAT_VERSION, in_flight, segment, number, len(body))
         return checked + _CHECKSUM.pack(crc32(checked)), body, _TRAILER.pack(crc32(body), _END)
 
 
@@ -110,14 +110,14 @@ class BlockHeader:
     segment: int
     number: int
     body_bytes: int
-    under_way: int
+    in_flight: int
 
 
 def read_header(content: bytes, at: int) -> BlockHeader | None:
     """The header at ``at``; None where none is, or a damaged one. Raises ``StorageError`` for a newer format."""
     if at + BLOCK_HEADER_BYTES > len(content):
         return None
-    begin, version, under_way, segment, number, body_bytes = _CHECKED_HEADER.unpack_from(content, at)
+    begin, version, in_flight, segment, number, body_bytes = _CHECKED_HEADER.unpack_from(content, at)
     checksum_at = at + _CHECKED_HEADER.size
     if begin != _BEGIN or crc32(content[at:checksum_at]) != _CHECKSUM.unpack_from(content, checksum_at)[0]:
         return None
@@ -126,7 +126,7 @@ def read_header(content: bytes, at: int) -> BlockHeader | None:
             f"a block has format {version}, this program understands {FORMAT_VERSION}: "
             "start the newer version that wrote it"
         )
-    return BlockHeader(segment, number, body_bytes, under_way)
+    return BlockHeader(segment, number, body_bytes, in_flight)
 
 
 def read_body(content: bytes, at: int, header: BlockHeader) -> bytes | None:
@@ -147,7 +147,7 @@ def shows_durable(content: bytes, at: int, segment: int, number: int) -> bool:
     """
 
     def shows(header: BlockHeader) -> bool:
-        return header.segment == segment and header.number - header.under_way > number
+        return header.segment == segment and header.number - header.in_flight > number
 
     number_max = number + (len(content) - at) // BLOCK_EXTRA_BYTES
     found = read_header(content, at)

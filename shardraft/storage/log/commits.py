@@ -56,7 +56,7 @@ class _Waiting:
         self.job = job
 
 
-class _UnderWay:
+class _InFlightBlock:
     """A block that the writer has, and the turns whose batches are in it."""
 
     def __init__(self, placed: PlacedBlock, numbers: list[int]) -> None:
@@ -91,7 +91,7 @@ class LogCommits:
         self._on_failure = on_failure
         self._clock = clock
         self._waiting: deque[_Waiting] = deque()
-        self._under_way: deque[_UnderWay] = deque()
+        self._in_flight: deque[_InFlightBlock] = deque()
         self._linger_us = linger_us
         self._lingers_until_us = 0
         self._begun_us = 0
@@ -127,20 +127,20 @@ class LogCommits:
             if self._linger_us and self._clock() < self._lingers_until_us:
                 self.due_us = self._lingers_until_us
                 return
-            if self._under_way and not self._may_follow():
+            if self._in_flight and not self._may_follow():
                 return
             if self._waiting[0].job is not None:
                 self._run_job()
             else:
                 self._begin()
-        is_idle = not self._under_way and not self._is_thread_at_work and not self._has_failed
+        is_idle = not self._in_flight and not self._is_thread_at_work and not self._has_failed
         if is_idle and self._store.has_unneeded_log():
             # What nobody needs is deleted once a block says so, and none may come for long.
             self._begin_block([], [])
 
     def _may_follow(self) -> bool:
         """Whether what waits first may be begun although blocks are under way."""
-        if self._is_for_thread or self._waiting[0].job is not None or len(self._under_way) >= WRITES_MAX:
+        if self._is_for_thread or self._waiting[0].job is not None or len(self._in_flight) >= WRITES_MAX:
             return False
         due_us = self._begun_us + SPACING_US
         if self._clock() < due_us:
@@ -177,8 +177,8 @@ class LogCommits:
         if placed is not None:
             self._forget(len(numbers))
             self._begun_us = self._clock()
-            self._under_way.append(_UnderWay(placed, numbers))
-        elif self._under_way:
+            self._in_flight.append(_InFlightBlock(placed, numbers))
+        elif self._in_flight:
             self._is_for_thread = True
         else:
             self._forget(len(numbers))
@@ -190,8 +190,8 @@ class LogCommits:
 
     def _pass(self, numbers: list[int]) -> None:
         """These wrote nothing, and are durable when what came before them is."""
-        if self._under_way:
-            self._under_way[-1].numbers += numbers
+        if self._in_flight:
+            self._in_flight[-1].numbers += numbers
         else:
             self._on_committed(numbers)
 
@@ -240,7 +240,7 @@ class LogCommits:
             if error:
                 self._fail(self._store.fail_commit(OSError(error, strerror(error))))
                 break
-            block = self._under_way.popleft()
+            block = self._in_flight.popleft()
             durable += block.numbers
             try:
                 rest = self._store.end_commit(block.placed)

@@ -155,7 +155,7 @@ class SegmentedLog:
         """The batches as one block, to be written at its place by the caller, who then says ``end_commit``, in order.
 
         None when they need ``commit``: they are large, the newest segment has no room, or entries are to be moved.
-        Others may be begun before it is durable, at most ``BLOCKS_UNDER_WAY_MAX`` together. What it says is remembered
+        Others may be begun before it is durable, at most ``BLOCKS_IN_FLIGHT_MAX`` together. What it says is remembered
         at once: nobody asks for an entry that is not known to be durable (``raft.log``), and it moves none. Raises
         ``StorageError``.
         """

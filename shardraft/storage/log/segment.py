@@ -22,7 +22,7 @@ from shardraft.storage.log.shard_logs import shard_item
 
 _NAME: Final = re.compile(r"segment-(\d{8,10})")
 SEGMENT_NUMBER_MAX: Final = 2**32 - 1
-BLOCKS_UNDER_WAY_MAX: Final = 16
+BLOCKS_IN_FLIGHT_MAX: Final = 16
 """Blocks of a segment that are placed and not known to be durable; who has more waits, and joins them into one."""
 
 PIECE_BYTES: Final = 1 << 20
@@ -170,16 +170,16 @@ class PlacedBlock:
 class Segment:
     """A segment, which ``read`` opens when it was closed.
 
-    ``end`` is where the next block begins, ``blocks`` its number, ``room`` what fits.
+    ``end`` is where the next block begins, ``blocks`` its number, ``free_bytes`` what fits.
 
     A block is placed, then written, here or by whoever writes its ``parts``, several at a time; those that were placed
-    and did not land yet are ``under_way``. ``prepare`` comes before more than one is.
+    and did not land yet are ``in_flight``. ``prepare`` comes before more than one is.
 
     Each of them is written through an open file of its own: the kernel tells of a page that it could not write once
     to every open file, whichever of several writes is at fault.
     """
 
-    __slots__ = ("_fds", "blocks", "end", "number", "path", "segment_bytes", "under_way")
+    __slots__ = ("_fds", "blocks", "end", "in_flight", "number", "path", "segment_bytes")
 
     def __init__(self, path: Path, number: int, end: int, blocks: int) -> None:
         """Open a segment whose blocks were read. Raises ``OSError``."""
@@ -187,7 +187,7 @@ class Segment:
         self.number = number
         self.end = end
         self.blocks = blocks
-        self.under_way = 0
+        self.in_flight = 0
         self._fds = [self._open()]
         self.segment_bytes = os.fstat(self._fds[0]).st_size
 
@@ -197,7 +197,7 @@ class Segment:
 
     def prepare(self) -> None:
         """Let several blocks be under way. Raises ``OSError``."""
-        while len(self._fds) < BLOCKS_UNDER_WAY_MAX:
+        while len(self._fds) < BLOCKS_IN_FLIGHT_MAX:
             self._fds.append(self._open())
 
     @classmethod
@@ -223,18 +223,18 @@ class Segment:
         return cls(segment_path(directory, number), number, 0, 0)
 
     @property
-    def room(self) -> int:
+    def free_bytes(self) -> int:
         """How many bytes of blocks fit before the seal."""
         return self.segment_bytes - self.end - SEAL_BYTES
 
     def place(self, block: Block, gone: tuple[int, ...] = (), head: PlacedBlock | None = None) -> PlacedBlock:
         """Give a block the next place; ``landed`` when it is durable."""
-        assert self.under_way < len(self._fds), "a block under way has an open file of its own"
+        assert self.in_flight < len(self._fds), "a block under way has an open file of its own"
         fd = self._fds[self.blocks % len(self._fds)]
-        placed = PlacedBlock(self, fd, self.end, block.encode(self.number, self.blocks, self.under_way), gone, head)
+        placed = PlacedBlock(self, fd, self.end, block.encode(self.number, self.blocks, self.in_flight), gone, head)
         self.end += block.block_bytes
         self.blocks += 1
-        self.under_way += 1
+        self.in_flight += 1
         return placed
 
     def write(self, placed: PlacedBlock) -> None:
@@ -246,7 +246,7 @@ class Segment:
 
     def landed(self, placed: PlacedBlock) -> None:
         """The block that was placed longest ago is durable, and those before it are."""
-        self.under_way -= 1 if placed.head is None else 2
+        self.in_flight -= 1 if placed.head is None else 2
 
     def append(self, block: Block) -> None:
         """Write a block; it is durable on return. Raises ``OSError``."""

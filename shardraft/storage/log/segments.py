@@ -123,7 +123,7 @@ class Segments:
 
     def has_room(self, block: Block) -> bool:
         """Whether the newest segment has room for a block, so that ``place`` makes none."""
-        return block.block_bytes + _GONE_BYTES * len(self._unneeded) <= self._newest.room
+        return block.block_bytes + _GONE_BYTES * len(self._unneeded) <= self._newest.free_bytes
 
     def place(self, block: Block, logs: ShardLogs) -> PlacedBlock:
         """Give a block the next place, in a new segment when the newest has no room; ``landed`` when it is durable.
@@ -136,7 +136,7 @@ class Segments:
             block.add(ItemKind.GONE, shard_item(number))
         head = None
         if not has_room:
-            assert not self._newest.under_way, "what a new segment begins with is durable"
+            assert not self._newest.in_flight, "what a new segment begins with is durable"
             self.seal()
             self._unsealed = self._newest
             head = self._begin(block.block_bytes, logs)

@@ -190,7 +190,7 @@ class _SegmentReader:
         self._content = b""
         self._end = 0
         self._begins: list[int] = []
-        self._last_under_way = 0
+        self._last_in_flight = 0
         self._torn_end = 0
         self.blocks = 0
         self.gone: set[int] = set()
@@ -208,7 +208,7 @@ class _SegmentReader:
 
     @property
     def _last_begin(self) -> int:
-        return self._begins[max(0, self.blocks - 1 - self._last_under_way)] if self._begins else 0
+        return self._begins[max(0, self.blocks - 1 - self._last_in_flight)] if self._begins else 0
 
     def read(self) -> None:
         self._content = self.path.read_bytes()
@@ -256,7 +256,7 @@ class _SegmentReader:
         except StorageError as error:
             raise StorageError(f"{self.path}, block {self.blocks}: {error}") from error
         self._begins.append(self._end)
-        self._last_under_way = header.under_way
+        self._last_in_flight = header.in_flight
         self._end += len(body) + BLOCK_EXTRA_BYTES
         self.blocks += 1
 

@@ -14,14 +14,14 @@ from queue import SimpleQueue
 from typing import Final, Protocol
 
 from shardraft.platform.polling import Waker
-from shardraft.storage.log.segment import BLOCKS_UNDER_WAY_MAX, write_all
+from shardraft.storage.log.segment import BLOCKS_IN_FLIGHT_MAX, write_all
 
 try:
     from shardraft.storage.log.block_writer import BlockWriter as _CompiledWriter
 except ModuleNotFoundError:
     _CompiledWriter = None  # type: ignore[assignment,misc]  # A source tree has none.
 
-WRITES_MAX: Final = BLOCKS_UNDER_WAY_MAX
+WRITES_MAX: Final = BLOCKS_IN_FLIGHT_MAX
 """Writes that may be under way at a time; whoever has more joins them into one."""
 
 
@@ -61,7 +61,7 @@ class ThreadsWriter:
     def __init__(self, threads: int) -> None:
         self._event = Waker()
         self._given: SimpleQueue[_Write | None] = SimpleQueue()
-        self._under_way: deque[_Write] = deque()
+        self._in_flight: deque[_Write] = deque()
         self._is_stopped = False
         self._threads = [threading.Thread(target=self._run, name="shardraft-log", daemon=True) for _ in range(threads)]
         for thread in self._threads:
@@ -71,17 +71,17 @@ class ThreadsWriter:
         return self._event.descriptor
 
     def write(self, fd: int, parts: tuple[bytes, ...], at: int, /) -> None:
-        if self._is_stopped or len(self._under_way) == WRITES_MAX:
+        if self._is_stopped or len(self._in_flight) == WRITES_MAX:
             raise RuntimeError("the writer was stopped" if self._is_stopped else "too many writes are in flight")
         write = _Write(fd, parts, at)
-        self._under_way.append(write)
+        self._in_flight.append(write)
         self._given.put(write)
 
     def take_finished(self) -> list[int]:
         self._event.clear()  # A write that finishes from here on sets it again.
         taken = []
-        while self._under_way and (error := self._under_way[0].error) is not None:
-            self._under_way.popleft()
+        while self._in_flight and (error := self._in_flight[0].error) is not None:
+            self._in_flight.popleft()
             taken.append(error)
         return taken
 

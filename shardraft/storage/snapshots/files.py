@@ -36,7 +36,7 @@ from typing import Final
 import attrs
 
 from shardraft.config import EXPIRING_KEY_BYTES_MAX
-from shardraft.errors import CopyFailed, CopyRefused
+from shardraft.errors import SnapshotFailed, SnapshotRefused
 from shardraft.kv.commands import Expiry
 from shardraft.kv.records import HEADER_BYTES as RECORD_HEADER_BYTES
 from shardraft.octets.functions import crc32
@@ -62,7 +62,7 @@ _KIND_AT: Final = 5
 _MIB: Final = 1 << 20
 
 Record = tuple[bytes, bytes]
-RoomBytes = Callable[[], int]
+SpaceBytes = Callable[[], int]
 """How many bytes may still be written."""
 
 
@@ -91,15 +91,15 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(chunk: bytes) -> Manifest:
-    """Chunk 0 of a copy. Raises ``CopyRefused``."""
+    """Chunk 0 of a copy. Raises ``SnapshotRefused``."""
     is_short = chunk[_KIND_AT : _KIND_AT + 1] == bytes([_SHORT_MANIFEST_KIND])
     payload = _open(chunk, _SHORT_MANIFEST_KIND if is_short else _MANIFEST_KIND, 0)
     if len(payload) < _MANIFEST.size:
-        raise CopyRefused("the manifest of a snapshot is too short")
+        raise SnapshotRefused("the manifest of a snapshot is too short")
     shard, chunks, keys, digest, state_bytes = _MANIFEST.unpack_from(payload)
     rest = payload[_MANIFEST.size :]
     if len(rest) != (_FOLLOWING.size if is_short else state_bytes) or chunks < 1 or not state_bytes:
-        raise CopyRefused("the manifest of a snapshot has another length than it says")
+        raise SnapshotRefused("the manifest of a snapshot has another length than it says")
     if is_short:
         return Manifest(shard, chunks, keys, digest, state_bytes, following_bytes=_FOLLOWING.unpack(rest)[0])
     return Manifest(shard, chunks, keys, digest, state_bytes, rest)
@@ -112,7 +112,7 @@ def encode_state(state: bytes, chunk_bytes: int) -> Iterator[bytes]:
 
 
 def decode_state(chunk: bytes, number: int) -> bytes:
-    """What chunk ``number`` has of the machine state. Raises ``CopyRefused``."""
+    """What chunk ``number`` has of the machine state. Raises ``SnapshotRefused``."""
     return _open(chunk, _STATE_KIND, number)
 
 
@@ -139,18 +139,18 @@ def encoded_bytes(records: Iterable[Record]) -> int:
 
 
 def decode_records(chunk: bytes, number: int) -> list[Record]:
-    """The routing keys and records of chunk ``number``. Raises ``CopyRefused``."""
+    """The routing keys and records of chunk ``number``. Raises ``SnapshotRefused``."""
     payload = _open(chunk, _RECORDS_KIND, number)
     records = []
     at, end = 0, len(payload)
     while at < end:
         if end - at < _RECORD.size:
-            raise CopyRefused(f"chunk {number} of a snapshot ends within a record")
+            raise SnapshotRefused(f"chunk {number} of a snapshot ends within a record")
         key_bytes, record_bytes = _RECORD.unpack_from(payload, at)
         middle = at + _RECORD.size + key_bytes
         at = middle + record_bytes
         if at > end or not 0 < key_bytes <= ROUTING_KEY_BYTES_MAX or record_bytes < RECORD_HEADER_BYTES:
-            raise CopyRefused(f"chunk {number} of a snapshot holds a record of impossible length")
+            raise SnapshotRefused(f"chunk {number} of a snapshot holds a record of impossible length")
         records.append((payload[middle - key_bytes : middle], payload[middle:at]))
     return records
 
@@ -176,18 +176,18 @@ def holds_expiries(chunk: bytes) -> bool:
 
 
 def decode_expiries(chunk: bytes, number: int) -> list[Expiry]:
-    """The rows in chunk ``number``. Raises ``CopyRefused``."""
+    """The rows in chunk ``number``. Raises ``SnapshotRefused``."""
     payload = _open(chunk, _EXPIRIES_KIND, number)
     expiries = []
     at = 0
     while at < len(payload):
         if len(payload) - at < _EXPIRY.size:
-            raise CopyRefused(f"chunk {number} of a snapshot ends within a row")
+            raise SnapshotRefused(f"chunk {number} of a snapshot ends within a row")
         expires_ms, key_bytes = _EXPIRY.unpack_from(payload, at)
         begin = at + _EXPIRY.size
         at = begin + key_bytes
         if at > len(payload) or not 0 < key_bytes <= EXPIRING_KEY_BYTES_MAX:
-            raise CopyRefused(f"chunk {number} of a snapshot holds a row of impossible length")
+            raise SnapshotRefused(f"chunk {number} of a snapshot holds a row of impossible length")
         expiries.append((expires_ms, payload[begin:at]))
     return expiries
 
@@ -203,7 +203,7 @@ def add_to_digest(digest: int, chunk: bytes) -> int:
 
 
 def check_chunk(chunk: bytes, number: int) -> None:
-    """Raises ``CopyRefused`` unless this is, undamaged, a chunk of that number."""
+    """Raises ``SnapshotRefused`` unless this is, undamaged, a chunk of that number."""
     _open(chunk, None, number)
 
 
@@ -214,21 +214,21 @@ def _enclose(kind: int, number: int, payload: bytes) -> bytes:
 
 def _open(chunk: bytes, kind: int | None, number: int) -> bytes:
     if len(chunk) < _HEADER.size or crc32(chunk, 0, _CHECKSUM.size) != chunk_checksum(chunk):
-        raise CopyRefused(f"chunk {number} of a snapshot is damaged: its checksum does not match")
+        raise SnapshotRefused(f"chunk {number} of a snapshot is damaged: its checksum does not match")
     _, version, its_kind, _, its_number = _HEADER.unpack_from(chunk)
     if version != FORMAT_VERSION:
-        raise CopyRefused(
+        raise SnapshotRefused(
             f"a snapshot has format {version}, this program understands {FORMAT_VERSION}: "
             "update this host, or have a host of this version send the snapshot"
         )
     if its_number != number or kind not in (None, its_kind):
-        raise CopyRefused(f"chunk {its_number} of a snapshot came where chunk {number} belongs")
+        raise SnapshotRefused(f"chunk {its_number} of a snapshot came where chunk {number} belongs")
     return chunk[_HEADER.size :]
 
 
-def no_room(shard: ShardId, size: str, room_bytes: int) -> CopyFailed:
+def no_space(shard: ShardId, size: str, room_bytes: int) -> SnapshotFailed:
     """What to raise when a copy does not fit."""
-    return CopyFailed(
+    return SnapshotFailed(
         f"a snapshot of shard {shard} takes {size}, and the disk has {in_mib(room_bytes)} "
         "above what is kept free for the log and the state: free some disk space"
     )
@@ -245,14 +245,16 @@ class ChunkFile:
     """
 
     def __init__(self, path: Path) -> None:
-        """Make the file, empty. Raises ``CopyFailed``, like all that is done with it."""
+        """Make the file, empty. Raises ``SnapshotFailed``, like all that is done with it."""
         self.path = path
         self._places: dict[int, tuple[int, int]] = {}
         self._size = 0
         try:
             self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise CopyFailed(f"{path} cannot be made ({error.strerror}): check the disk and its free space") from error
+            raise SnapshotFailed(
+                f"{path} cannot be made ({error.strerror}): check the disk and its free space"
+            ) from error
 
     def __len__(self) -> int:
         return len(self._places)
@@ -270,19 +272,19 @@ class ChunkFile:
                 written = os.pwrite(self._file, view, at)
                 view, at = view[written:], at + written
         except OSError as error:
-            raise CopyFailed(f"{self.path} cannot be written ({error.strerror}): check the disk") from error
+            raise SnapshotFailed(f"{self.path} cannot be written ({error.strerror}): check the disk") from error
         self._places[number] = (self._size, len(chunk))
         self._size += len(chunk)
 
     def read(self, number: int) -> bytes:
-        """The chunk as it was written. Raises ``CopyFailed`` when there is none of that number."""
+        """The chunk as it was written. Raises ``SnapshotFailed`` when there is none of that number."""
         if number not in self._places:
-            raise CopyFailed(f"{self.path} has no chunk {number}")
+            raise SnapshotFailed(f"{self.path} has no chunk {number}")
         offset, size = self._places[number]
         try:
             return os.pread(self._file, size, offset)
         except OSError as error:
-            raise CopyFailed(f"{self.path} cannot be read ({error.strerror}): check the disk") from error
+            raise SnapshotFailed(f"{self.path} cannot be read ({error.strerror}): check the disk") from error
 
     def remove(self) -> None:
         """Give its room back; what a broken disk leaves of it is deleted by the next start."""

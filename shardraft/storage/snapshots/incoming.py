@@ -4,7 +4,7 @@ Each chunk is checked by itself, and the whole by its digest before anything of 
 megabytes of memory, however large the copy is:
 
 - Where the data directory is raised to feature level 1, the records of each chunk go to the state at once, into a new
-  home (``homes``). The last transaction gives that home to the shard. So a copy needs its size on disk, once.
+  home (``namespaces``). The last transaction gives that home to the shard. So a copy needs its size on disk, once.
 - Before that a shard's keys have one place only. There the chunks wait in a file, and the copy is written like a flush
   that also deletes (``StateEnvironment.replace_shard``). That takes the copy's size twice, beside the old state.
 """
@@ -15,14 +15,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
-from shardraft.errors import CopyFailed, CopyRefused, StorageError
+from shardraft.errors import SnapshotFailed, SnapshotRefused, StorageError
 from shardraft.host.ports import Convert
 from shardraft.kv.commands import Expiry
 from shardraft.kv.machine import MachineState
 from shardraft.storage.snapshots.files import (
     ChunkFile,
     Record,
-    RoomBytes,
+    SpaceBytes,
     add_to_digest,
     decode_expiries,
     decode_manifest,
@@ -30,7 +30,7 @@ from shardraft.storage.snapshots.files import (
     decode_state,
     holds_expiries,
     in_mib,
-    no_room,
+    no_space,
 )
 from shardraft.storage.state.writing import TRANSACTION_BYTES_MAX, StateEnvironment
 from shardraft.types import Index, ShardId, Term
@@ -40,13 +40,13 @@ SWEEPS_MAX: Final = 64
 """Where a copy lacks room, so many pieces of what belongs to nobody go before it is refused: up to a second."""
 
 
-class CheckedCopy:
-    """The chunks of one copy, checked one after the other. Each method raises ``CopyRefused`` for what is wrong."""
+class CheckedSnapshot:
+    """The chunks of one copy, checked one after the other. Each method raises ``SnapshotRefused`` for what is wrong."""
 
     def __init__(self, shard: ShardId, manifest: bytes) -> None:
         self._manifest = decode_manifest(manifest)
         if self._manifest.shard != shard:
-            raise CopyRefused(f"a snapshot of shard {self._manifest.shard} came for shard {shard}")
+            raise SnapshotRefused(f"a snapshot of shard {self._manifest.shard} came for shard {shard}")
         self.chunks = self._manifest.chunks
         """How many there are, the manifest included."""
         self.next_number = 1
@@ -61,16 +61,16 @@ class CheckedCopy:
         try:
             state = decode_machine_state(stored)
         except StorageError as error:
-            raise CopyRefused(f"the machine state of a snapshot cannot be read: {error}") from error
+            raise SnapshotRefused(f"the machine state of a snapshot cannot be read: {error}") from error
         if state.shard != self._manifest.shard:
-            raise CopyRefused("a snapshot names two shards")
+            raise SnapshotRefused("a snapshot names two shards")
         return state
 
     def bytes_to_come(self, chunk: bytes, chunk_bytes: int) -> int:
         """How many bytes ``chunk``, the next one, and all after it have at least.
 
         Where the manifest does not say so, none but the first and the last is smaller than the sender's
-        ``copy_chunk_bytes``, which is most likely ours.
+        ``snapshot_chunk_bytes``, which is most likely ours.
         """
         following = max(0, self.chunks - self.next_number - 1)
         return self._missing_bytes or len(chunk) + following * min(len(chunk), chunk_bytes)
@@ -79,11 +79,11 @@ class CheckedCopy:
         """The records in the next chunk, and the rows of keys that expire."""
         shard = self._manifest.shard
         if number != self.next_number:
-            raise CopyRefused(
+            raise SnapshotRefused(
                 f"chunk {number} of a snapshot of shard {shard} came where chunk {self.next_number} belongs"
             )
         if number >= self.chunks:
-            raise CopyRefused(f"a snapshot of shard {shard} has more chunks than the {self.chunks} it announced")
+            raise SnapshotRefused(f"a snapshot of shard {shard} has more chunks than the {self.chunks} it announced")
         records: list[Record] = []
         expiries: list[Expiry] = []
         if self._state is None:
@@ -111,10 +111,10 @@ class CheckedCopy:
         last = self._last_key
         for key, _ in records:
             if key <= last:
-                raise CopyRefused(f"the keys of a snapshot of shard {self._manifest.shard} do not ascend")
+                raise SnapshotRefused(f"the keys of a snapshot of shard {self._manifest.shard} do not ascend")
             last = key
         if records and not self._state.key_range.holds_all([records[0][0], last]):
-            raise CopyRefused(f"a snapshot of shard {self._manifest.shard} holds a key outside its range")
+            raise SnapshotRefused(f"a snapshot of shard {self._manifest.shard} holds a key outside its range")
         self._last_key = last
         self._keys += len(records)
         return records
@@ -123,12 +123,12 @@ class CheckedCopy:
         """The machine state, if everything came."""
         manifest, state = self._manifest, self._state
         if state is None or self.next_number != manifest.chunks or self._digest != manifest.digest:
-            raise CopyRefused(
+            raise SnapshotRefused(
                 f"snapshot of shard {manifest.shard} is incomplete: {self.next_number} of {manifest.chunks} chunks, "
                 f"digest {self._digest:08x}, announced {manifest.digest:08x}"
             )
         if self._keys != manifest.keys:
-            raise CopyRefused(
+            raise SnapshotRefused(
                 f"a snapshot of shard {manifest.shard} has {self._keys} keys, announced were {manifest.keys}"
             )
         return state
@@ -137,7 +137,7 @@ class CheckedCopy:
         """The same, if it is the shard's state at that entry."""
         state = self.whole_state()
         if (state.last_applied, state.last_applied_term) != (index, term):
-            raise CopyRefused(
+            raise SnapshotRefused(
                 f"snapshot of shard {state.shard} is at index {state.last_applied}, term {state.last_applied_term}, "
                 f"wanted was {index} in term {term}"
             )
@@ -147,8 +147,8 @@ class CheckedCopy:
 class _Arrival(Protocol):
     """One copy as far as it came."""
 
-    copy: CheckedCopy
-    room_bytes: RoomBytes
+    copy: CheckedSnapshot
+    room_bytes: SpaceBytes
 
     def needed_bytes(self, to_come: int) -> int:
         """What is to be written yet, where so many bytes are to come."""
@@ -161,14 +161,14 @@ class _Arrival(Protocol):
     def forget(self) -> None: ...
 
 
-class _InNewHome:
+class _InNewNamespace:
     """A copy whose records go to the state as they come."""
 
-    def __init__(self, copy: CheckedCopy, state: StateEnvironment, room_bytes: RoomBytes) -> None:
+    def __init__(self, copy: CheckedSnapshot, state: StateEnvironment, room_bytes: SpaceBytes) -> None:
         self.copy = copy
         self.room_bytes = room_bytes
         self._state = state
-        self._home = state.begin_home()
+        self._namespace = state.begin_namespace()
         self._waiting: list[Record] = []
         self._expiries: list[Expiry] = []
         self._waiting_bytes = 0
@@ -185,24 +185,24 @@ class _InNewHome:
             self._write()
 
     def _write(self) -> None:
-        self._state.fill_home(self._home, self._waiting, self._expiries)
+        self._state.fill_namespace(self._namespace, self._waiting, self._expiries)
         self._waiting, self._expiries, self._waiting_bytes = [], [], 0
 
     def install(self, index: Index, term: Term, convert: Convert) -> MachineState:
         state = convert(self.copy.finish(index, term))
         self._write()
-        self._state.move_in(state, self._home)
+        self._state.move_in(state, self._namespace)
         return state
 
     def forget(self) -> None:
-        self._state.give_up_home(self._home)
+        self._state.give_up_namespace(self._namespace)
 
 
 class _InFile:
     """A copy whose chunks wait in a file until all are there."""
 
     def __init__(
-        self, copy: CheckedCopy, manifest: bytes, state: StateEnvironment, path: Path, room_bytes: RoomBytes
+        self, copy: CheckedSnapshot, manifest: bytes, state: StateEnvironment, path: Path, room_bytes: SpaceBytes
     ) -> None:
         self.copy = copy
         self.room_bytes = room_bytes
@@ -216,7 +216,7 @@ class _InFile:
     def take(self, number: int, chunk: bytes) -> None:
         _, expiries = self.copy.take(number, chunk)
         if expiries:
-            raise CopyRefused(
+            raise SnapshotRefused(
                 "a snapshot has keys that expire: this host is not raised to the feature level that has them"
             )
         self._file.write(number, chunk)
@@ -224,13 +224,13 @@ class _InFile:
     def install(self, index: Index, term: Term, convert: Convert) -> MachineState:
         state = convert(self.copy.finish(index, term))
         if self._file.size > self.room_bytes():
-            raise no_room(state.shard, f"{in_mib(self._file.size)} more", self.room_bytes())
+            raise no_space(state.shard, f"{in_mib(self._file.size)} more", self.room_bytes())
         self._state.replace_shard(state, self._records(state.shard))
         return state
 
     def _records(self, shard: ShardId) -> Iterator[Record]:
         """The records, chunk by chunk, read back and checked once more."""
-        again = CheckedCopy(shard, self._file.read(0))
+        again = CheckedSnapshot(shard, self._file.read(0))
         for number in range(1, again.chunks):
             yield from again.take(number, self._file.read(number))[0]
 
@@ -238,83 +238,83 @@ class _InFile:
         self._file.remove()
 
 
-class IncomingCopies:
+class IncomingSnapshots:
     """At most one copy per shard. Belongs to the state's thread.
 
-    ``room_for_files`` tells how much may be written beside the state, ``room_for_state`` how much into it.
+    ``space_for_files`` tells how much may be written beside the state, ``space_for_state`` how much into it.
     """
 
     def __init__(
         self,
         directory: Path,
         state: StateEnvironment,
-        room_for_files: RoomBytes,
-        room_for_state: RoomBytes,
+        space_for_files: SpaceBytes,
+        space_for_state: SpaceBytes,
         chunk_bytes: int,
         chunk_bytes_max: int,
     ) -> None:
         self._directory = directory
         self._state = state
-        self._room_for_files = room_for_files
-        self._room_for_state = room_for_state
+        self._space_for_files = space_for_files
+        self._space_for_state = space_for_state
         self._chunk_bytes = chunk_bytes
         self._chunk_bytes_max = chunk_bytes_max
         self._arrivals: dict[ShardId, _Arrival] = {}
-        self._refused: dict[ShardId, CopyRefused] = {}
+        self._refused: dict[ShardId, SnapshotRefused] = {}
         """Why a copy was dropped of which more comes, until it is to be installed."""
 
     def stage(self, shard: ShardId, number: int, data: bytes) -> None:
-        """Keep one chunk: 0 starts anew, any other follows the last. Raises ``CopyFailed`` and forgets the copy."""
+        """Keep one chunk: 0 starts anew, any other follows the last. Raises ``SnapshotFailed`` and forgets the copy."""
         try:
             if len(data) > self._chunk_bytes_max:
-                raise CopyRefused(
+                raise SnapshotRefused(
                     f"chunk {number} of a snapshot has {len(data)} bytes, {self._chunk_bytes_max} at most"
                 )
             if number == 0:
                 self._begin(shard, data)
             else:
                 self._continue(shard, number, data)
-        except CopyFailed as failed:
+        except SnapshotFailed as failed:
             self.forget(shard)
-            if isinstance(failed, CopyRefused):
+            if isinstance(failed, SnapshotRefused):
                 self._refused.setdefault(shard, failed)
             raise
 
     def _begin(self, shard: ShardId, data: bytes) -> None:
         self.forget(shard)
         self._refused.pop(shard, None)
-        copy = CheckedCopy(shard, data)
+        copy = CheckedSnapshot(shard, data)
         least_bytes = copy.bytes_to_come(data, self._chunk_bytes)
         if self._state.level:
-            self._check_room(shard, least_bytes, self._room_for_state)
-            self._arrivals[shard] = _InNewHome(copy, self._state, self._room_for_state)
+            self._check_room(shard, least_bytes, self._space_for_state)
+            self._arrivals[shard] = _InNewNamespace(copy, self._state, self._space_for_state)
         else:
-            self._check_room(shard, 2 * least_bytes, self._room_for_files)
+            self._check_room(shard, 2 * least_bytes, self._space_for_files)
             path = self._directory / f"incoming-{shard}"
-            self._arrivals[shard] = _InFile(copy, data, self._state, path, self._room_for_files)
+            self._arrivals[shard] = _InFile(copy, data, self._state, path, self._space_for_files)
 
     def _continue(self, shard: ShardId, number: int, data: bytes) -> None:
         arrival = self._arrivals.get(shard)
         if arrival is None:
-            raise CopyRefused(f"chunk {number} of a snapshot of shard {shard} came where chunk 0 belongs")
+            raise SnapshotRefused(f"chunk {number} of a snapshot of shard {shard} came where chunk 0 belongs")
         to_come = arrival.copy.bytes_to_come(data, self._chunk_bytes)
         self._check_room(shard, arrival.needed_bytes(to_come), arrival.room_bytes)
         arrival.take(number, data)
 
-    def _check_room(self, shard: ShardId, least_bytes: int, room_bytes: RoomBytes) -> None:
+    def _check_room(self, shard: ShardId, least_bytes: int, room_bytes: SpaceBytes) -> None:
         """Refuse a copy as soon as what is to come of it will not fit."""
         sweeps = 0
         while least_bytes > room_bytes():
             if sweeps == SWEEPS_MAX or not self._state.sweep():
-                raise no_room(shard, f"{in_mib(least_bytes)} more", room_bytes())
+                raise no_space(shard, f"{in_mib(least_bytes)} more", room_bytes())
             sweeps += 1
 
     def install(self, shard: ShardId, index: Index, term: Term, convert: Convert) -> MachineState:
-        """Put the copy in place of the shard's state. Raises ``CopyFailed``; the old state then stays."""
+        """Put the copy in place of the shard's state. Raises ``SnapshotFailed``; the old state then stays."""
         arrival = self._arrivals.get(shard)
         refused = self._refused.pop(shard, None)
         if arrival is None:
-            raise CopyRefused(str(refused) if refused is not None else f"no snapshot of shard {shard} is staged")
+            raise SnapshotRefused(str(refused) if refused is not None else f"no snapshot of shard {shard} is staged")
         try:
             return arrival.install(index, term, convert)
         finally:

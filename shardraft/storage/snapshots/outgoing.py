@@ -13,7 +13,7 @@ from typing import Final
 
 import attrs
 
-from shardraft.errors import CopyFailed, CopyRefused
+from shardraft.errors import SnapshotFailed, SnapshotRefused
 from shardraft.kv.records import check_record
 from shardraft.storage.environment import Transaction
 from shardraft.storage.pacing import LoopPace
@@ -21,7 +21,7 @@ from shardraft.storage.snapshots.files import (
     ChunkFile,
     Manifest,
     Record,
-    RoomBytes,
+    SpaceBytes,
     add_to_digest,
     check_chunk,
     encode_expiries,
@@ -30,9 +30,9 @@ from shardraft.storage.snapshots.files import (
     encode_state,
     encoded_bytes,
     in_mib,
-    no_room,
+    no_space,
 )
-from shardraft.storage.state.namespaces import Home
+from shardraft.storage.state.namespaces import KeyNamespace
 from shardraft.storage.state.reading import KEYS, StateReader
 from shardraft.types import Index, ShardId, Term
 from shardraft.wire.stored import encode_machine_state
@@ -41,7 +41,7 @@ _ENVELOPE_BYTES_MAX: Final = 64 << 10
 """What is around a chunk in its message, at most."""
 
 
-class OutgoingCopies:
+class OutgoingSnapshots:
     """Snapshots by copy id. ``spool`` and ``drop`` may run on any one thread, ``pin`` and ``read`` on the loop.
 
     A machine state that does not fit into a message of ``frame_bytes_max`` can be copied from feature level 1 on.
@@ -51,7 +51,7 @@ class OutgoingCopies:
         self,
         directory: Path,
         state: StateReader,
-        room_bytes: RoomBytes,
+        room_bytes: SpaceBytes,
         chunk_bytes: int,
         frame_bytes_max: int,
     ) -> None:
@@ -61,59 +61,59 @@ class OutgoingCopies:
         self._room_bytes = room_bytes
         self._chunk_bytes = chunk_bytes
         self._chunk_bytes_max = frame_bytes_max - _ENVELOPE_BYTES_MAX
-        self._copies: dict[int, ChunkFile] = {}
+        self._snapshots: dict[int, ChunkFile] = {}
         self._pinned: dict[int, tuple[Transaction, set[int]]] = {}
         """A read transaction, and the copy ids that still share it."""
 
-    def pin(self, copy_ids: list[int]) -> None:
+    def pin(self, snapshot_ids: list[int]) -> None:
         """Open the read transaction from which these copies will be spooled."""
-        if copy_ids:
-            self._pinned.update(dict.fromkeys(copy_ids, (self._state.reading(KEYS), set(copy_ids))))
+        if snapshot_ids:
+            self._pinned.update(dict.fromkeys(snapshot_ids, (self._state.reading(KEYS), set(snapshot_ids))))
 
-    def _unpin(self, copy_id: int) -> None:
-        if copy_id in self._pinned:
-            transaction, users = self._pinned.pop(copy_id)
-            users.remove(copy_id)
+    def _unpin(self, snapshot_id: int) -> None:
+        if snapshot_id in self._pinned:
+            transaction, users = self._pinned.pop(snapshot_id)
+            users.remove(snapshot_id)
             if not users:
                 transaction.abort()
 
     @contextmanager
-    def _reading(self, copy_id: int) -> Iterator[Transaction]:
-        if copy_id not in self._pinned:
-            self.pin([copy_id])
+    def _reading(self, snapshot_id: int) -> Iterator[Transaction]:
+        if snapshot_id not in self._pinned:
+            self.pin([snapshot_id])
         try:
-            yield self._pinned[copy_id][0]
+            yield self._pinned[snapshot_id][0]
         finally:
-            self._unpin(copy_id)
+            self._unpin(snapshot_id)
 
-    def spool(self, shard: ShardId, copy_id: int, level: int = 0) -> tuple[Index, Term, int]:
+    def spool(self, shard: ShardId, snapshot_id: int, level: int = 0) -> tuple[Index, Term, int]:
         """Write the flushed state of a shard to a file, from one read transaction; its index, term and chunks.
 
-        Whoever knows the feature ``level`` can read it. Raises ``CopyFailed`` where there is no room for it or the file
+        Whoever knows the feature ``level`` can read it. Raises ``SnapshotFailed`` where there is no room for it or the file
         cannot be written, and ``StorageError`` when a record is damaged or missing: damage is not passed on.
         """
-        assert copy_id not in self._copies, "a copy id is used once"
-        file = ChunkFile(self._directory / f"outgoing-{copy_id}")
+        assert snapshot_id not in self._snapshots, "a copy id is used once"
+        file = ChunkFile(self._directory / f"outgoing-{snapshot_id}")
         try:
-            spooled = self._spool_into(file, shard, copy_id, level)
+            spooled = self._spool_into(file, shard, snapshot_id, level)
         except BaseException:
             file.remove()
             raise
-        self._copies[copy_id] = file
+        self._snapshots[snapshot_id] = file
         return spooled
 
-    def _spool_into(self, file: ChunkFile, shard: ShardId, copy_id: int, level: int) -> tuple[Index, Term, int]:
+    def _spool_into(self, file: ChunkFile, shard: ShardId, snapshot_id: int, level: int) -> tuple[Index, Term, int]:
         keys = digest = 0
-        with self._reading(copy_id) as transaction:
+        with self._reading(snapshot_id) as transaction:
             found = self._state.read_machine(transaction, shard)
             if found is None:
-                raise CopyFailed(f"{self._state.path} holds no shard {shard}, so it cannot be copied")
-            state, home = found
-            self._check_room(transaction, shard, home)
-            self._state.check_home(transaction, home, self._pace.give_way)
+                raise SnapshotFailed(f"{self._state.path} holds no shard {shard}, so it cannot be copied")
+            state, namespace = found
+            self._check_room(transaction, shard, namespace)
+            self._state.check_namespace(transaction, namespace, self._pace.give_way)
             machine = encode_machine_state(attrs.evolve(state, history=b""))
             state_chunks = list(encode_state(machine, self._chunk_bytes)) if level else []
-            records = _checked(self._state.records(transaction, home))
+            records = _checked(self._state.records(transaction, namespace))
             record_chunks = encode_records(records, self._chunk_bytes, 1 + len(state_chunks))
             for number, (chunk, count) in enumerate(chain(zip(state_chunks, repeat(0)), record_chunks), 1):
                 self._write(file, shard, number, chunk)
@@ -121,14 +121,16 @@ class OutgoingCopies:
                 keys += count
                 digest = add_to_digest(digest, chunk)
             if level:
-                for chunk in encode_expiries(self._state.expiries(transaction, home), self._chunk_bytes, len(file) + 1):
+                for chunk in encode_expiries(
+                    self._state.expiries(transaction, namespace), self._chunk_bytes, len(file) + 1
+                ):
                     self._write(file, shard, len(file) + 1, chunk)
                     digest = add_to_digest(digest, chunk)
         chunks = len(file) + 1
         inline = b"" if level else machine
         manifest = encode_manifest(Manifest(shard, chunks, keys, digest, len(machine), inline, file.size))
         if len(manifest) > self._chunk_bytes_max:
-            raise CopyFailed(
+            raise SnapshotFailed(
                 f"shard {shard} remembers {in_mib(len(machine))} of results for its clients, more than one message "
                 "holds: it can be copied once those clients were idle for a while, or every host runs this version"
             )
@@ -138,39 +140,39 @@ class OutgoingCopies:
     def _write(self, file: ChunkFile, shard: ShardId, number: int, chunk: bytes) -> None:
         room_bytes = self._room_bytes()
         if len(chunk) > room_bytes:
-            raise no_room(shard, f"more than {in_mib(file.size)}", room_bytes)
+            raise no_space(shard, f"more than {in_mib(file.size)}", room_bytes)
         file.write(number, chunk)
 
-    def _check_room(self, transaction: Transaction, shard: ShardId, home: Home) -> None:
+    def _check_room(self, transaction: Transaction, shard: ShardId, namespace: KeyNamespace) -> None:
         """Refuse at once what will not fit. Only where room is scarce is the shard read once more to measure it."""
         room_bytes = self._room_bytes()
         if self._state.used_bytes() <= room_bytes:
             return  # Not even all shards together take more.
-        size_bytes = encoded_bytes(self._state.records(transaction, home))
+        size_bytes = encoded_bytes(self._state.records(transaction, namespace))
         if size_bytes > room_bytes:
-            raise no_room(shard, in_mib(size_bytes), room_bytes)
+            raise no_space(shard, in_mib(size_bytes), room_bytes)
 
-    def read(self, copy_id: int, number: int) -> bytes:
-        """One chunk. Raises ``CopyFailed`` when there is no such copy or chunk, or the disk changed it."""
-        file = self._copies.get(copy_id)
+    def read(self, snapshot_id: int, number: int) -> bytes:
+        """One chunk. Raises ``SnapshotFailed`` when there is no such copy or chunk, or the disk changed it."""
+        file = self._snapshots.get(snapshot_id)
         if file is None:
-            raise CopyFailed(f"{self._directory} holds no copy {copy_id}")
+            raise SnapshotFailed(f"{self._directory} holds no copy {snapshot_id}")
         chunk = file.read(number)
         try:
             check_chunk(chunk, number)
-        except CopyRefused as error:
-            raise CopyFailed(f"{file.path}: {error}; the disk changed it: check the disk") from error
+        except SnapshotRefused as error:
+            raise SnapshotFailed(f"{file.path}: {error}; the disk changed it: check the disk") from error
         return chunk
 
-    def drop(self, copy_id: int) -> None:
-        self._unpin(copy_id)
-        file = self._copies.pop(copy_id, None)
+    def drop(self, snapshot_id: int) -> None:
+        self._unpin(snapshot_id)
+        file = self._snapshots.pop(snapshot_id, None)
         if file is not None:
             file.remove()
 
     def close(self) -> None:
-        for copy_id in [*self._copies, *self._pinned]:
-            self.drop(copy_id)
+        for snapshot_id in [*self._snapshots, *self._pinned]:
+            self.drop(snapshot_id)
 
 
 def _checked(records: Iterator[Record]) -> Iterator[Record]:

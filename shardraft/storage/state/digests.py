@@ -18,7 +18,7 @@ from shardraft.errors import StorageError
 from shardraft.octets.functions import digest_rows
 from shardraft.octets.plain import DIGEST_OF_A_ROW
 from shardraft.storage.environment import CHANGED, Cursor, Environment, Transaction
-from shardraft.storage.layout import SHARD_KEY, Digests, HomeDigests
+from shardraft.storage.layout import SHARD_KEY, Digests, NamespaceDigests
 from shardraft.storage.state.namespaces import BEHIND_ALL
 from shardraft.storage.state.runs import Row, put_rows
 
@@ -38,14 +38,14 @@ class DigestedTree:
     ``digests`` follow each write at once, so a transaction that fails must be the last.
     """
 
-    def __init__(self, environment: Environment, name: bytes, digests: HomeDigests) -> None:
+    def __init__(self, environment: Environment, name: bytes, digests: NamespaceDigests) -> None:
         self._environment = environment
         self.name = name
         self.database = environment.database(name)
         self.digests = digests
         self.audited_to = b""
         """The last place that an audit has read. Writes up to there count for it too, so it never begins anew."""
-        self._audited: HomeDigests = {}
+        self._audited: NamespaceDigests = {}
 
     def put(self, transaction: Transaction, rows: Sequence[Row]) -> None:
         """Write ascending rows that this transaction has not touched yet; an empty record deletes."""
@@ -91,7 +91,7 @@ class DigestedTree:
             self.audited_to = rows[-1][0]
             return
         found, self._audited, self.audited_to = self._audited, {}, b""
-        _compare_homes(self.name, found, self.digests)
+        _compare_namespaces(self.name, found, self.digests)
 
 
 def read_rows(cursor: Cursor, start: bytes, end: bytes = BEHIND_ALL, rows_max: int = STEP_ROWS_MAX) -> list[Row]:
@@ -112,14 +112,16 @@ def _step(following: Iterator[Row], end: bytes, rows_max: int) -> list[Row]:
     return rows
 
 
-def check_home(cursor: Cursor, name: bytes, prefix: bytes, kept: HomeDigests, pause: Callable[[], None]) -> None:
+def check_namespace(
+    cursor: Cursor, name: bytes, prefix: bytes, kept: NamespaceDigests, pause: Callable[[], None]
+) -> None:
     """Raise ``StorageError`` unless one home of the tree ``name`` has its digest; ``pause`` is called between steps."""
     found = 0
     following = iter(cursor if cursor.set_range(prefix) else ())
     while rows := _step(following, prefix + BEHIND_ALL, STEP_ROWS_MAX):
         found += digest_rows(rows)
         pause()
-    _compare_homes(name, {prefix: found}, {prefix: kept.get(prefix, 0)})
+    _compare_namespaces(name, {prefix: found}, {prefix: kept.get(prefix, 0)})
 
 
 def compare_digests(found: Digests, kept: Digests) -> None:
@@ -130,11 +132,11 @@ def compare_digests(found: Digests, kept: Digests) -> None:
             raise StorageError(f"shard {shard} is at index {index}, its digests hold up to {kept_index}: {CHANGED}")
     if list(found.runs.items()) != list(kept.runs.items()):
         raise StorageError(f"a run of flushed keys is damaged or missing: {CHANGED}")
-    _compare_homes(b"keys", found.keys, kept.keys)
-    _compare_homes(b"expiries", found.expiries, kept.expiries)
+    _compare_namespaces(b"keys", found.keys, kept.keys)
+    _compare_namespaces(b"expiries", found.expiries, kept.expiries)
 
 
-def _compare_homes(name: bytes, found: HomeDigests, kept: HomeDigests) -> None:
+def _compare_namespaces(name: bytes, found: NamespaceDigests, kept: NamespaceDigests) -> None:
     for prefix in sorted(found.keys() | kept.keys()):
         digest, kept_digest = found.get(prefix, 0), kept.get(prefix, 0)
         if digest != kept_digest:
@@ -143,7 +145,7 @@ def _compare_homes(name: bytes, found: HomeDigests, kept: HomeDigests) -> None:
             raise StorageError(f"storage prefix {prefix.hex()} has {rows} {name.decode()} and {instead}: {CHANGED}")
 
 
-def _add(digests: HomeDigests, rows: Sequence[Row], sign: int) -> None:
+def _add(digests: NamespaceDigests, rows: Sequence[Row], sign: int) -> None:
     """Add ascending rows to the digests of their homes, or take them away. An empty home has no digest."""
     start = 0
     while start < len(rows):

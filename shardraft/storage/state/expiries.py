@@ -15,24 +15,24 @@ from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.octets.functions import crc32
 from shardraft.storage.environment import Cursor
 from shardraft.storage.layout import EXPIRY_KEY, RENEWAL_MARK
-from shardraft.storage.state.namespaces import Home
+from shardraft.storage.state.namespaces import KeyNamespace
 from shardraft.storage.state.runs import DELETED, Row
 
 
-def expiry_rows(home: int, expiries: Mapping[Expiry, bool]) -> list[Row]:
+def expiry_rows(namespace: int, expiries: Mapping[Expiry, bool]) -> list[Row]:
     """The rows of a home, ascending: with a checksum those that are new, as deletions those that are done."""
-    places = [(EXPIRY_KEY.pack(home, expires_ms) + key, is_new) for (expires_ms, key), is_new in expiries.items()]
+    places = [(EXPIRY_KEY.pack(namespace, expires_ms) + key, is_new) for (expires_ms, key), is_new in expiries.items()]
     return sorted((place, _checksum_of(place) if is_new else DELETED) for place, is_new in places)
 
 
-def expiries_of(cursor: Cursor, home: Home, after: Expiry = FIRST_EXPIRY) -> Iterator[Expiry]:
+def expiries_of(cursor: Cursor, namespace: KeyNamespace, after: Expiry = FIRST_EXPIRY) -> Iterator[Expiry]:
     """The rows of all shards in a home after ``after``, the earliest first. Raises ``StorageError`` for damage."""
-    start = EXPIRY_KEY.pack(home.number, after[0]) + after[1]
+    start = EXPIRY_KEY.pack(namespace.number, after[0]) + after[1]
     if not cursor.set_range(start):
         return
-    renewals = home.prefix + RENEWAL_MARK
+    renewals = namespace.prefix + RENEWAL_MARK
     for place, checksum in cursor:
-        if not place.startswith(home.prefix) or place.startswith(renewals):
+        if not place.startswith(namespace.prefix) or place.startswith(renewals):
             return
         if checksum != _checksum_of(place):
             raise StorageError(
@@ -43,10 +43,10 @@ def expiries_of(cursor: Cursor, home: Home, after: Expiry = FIRST_EXPIRY) -> Ite
             yield EXPIRY_KEY.unpack_from(place)[1], place[EXPIRY_KEY.size :]
 
 
-def unowned_rows(rows: Sequence[Row], owners: Sequence[Home]) -> list[Row]:
+def unowned_rows(rows: Sequence[Row], owners: Sequence[KeyNamespace]) -> list[Row]:
     """Deletions for those expiry and renewal rows of a home whose keys belong to none of its shards, ``owners``."""
-    ordered = sorted(owners, key=lambda home: home.start)
-    starts = [home.start for home in ordered]
+    ordered = sorted(owners, key=lambda namespace: namespace.start)
+    starts = [namespace.start for namespace in ordered]
 
     def is_owned(key: bytes) -> bool:
         after = bisect_right(starts, ordered[0].prefix + key)

@@ -22,7 +22,7 @@ from shardraft.storage.environment import Database, Transaction
 from shardraft.storage.layout import REPLICA_PREFIX, SHARD_KEY, decode_replica, encode_replica, shard_key
 from shardraft.types import ReplicaId, ShardId
 
-FIRST_HOME: Final = 1 << 31
+FIRST_NAMESPACE: Final = 1 << 31
 """Homes that are no shard's number begin here: far above any number that a shard gets."""
 BEHIND_ALL: Final = b"\xff" * 512
 """No row has so long a place."""
@@ -31,7 +31,7 @@ _start_of = attrgetter("start")
 
 
 @attrs.frozen(slots=True)
-class Home:
+class KeyNamespace:
     """The rows of one shard: those below ``prefix`` from the place ``start`` up to, and without, the place ``end``."""
 
     number: int
@@ -40,7 +40,7 @@ class Home:
     end: bytes
 
     @classmethod
-    def of(cls, number: int, key_range: KeyRange) -> Home:
+    def of(cls, number: int, key_range: KeyRange) -> KeyNamespace:
         """What a shard of that range has in the home ``number``."""
         prefix = SHARD_KEY.pack(number)
         end = prefix + key_range.end if key_range.end else behind(number)
@@ -51,28 +51,30 @@ class Home:
         return self.start <= self.prefix + key < self.end
 
 
-class Homes(dict[ShardId, Home]):
+class KeyNamespaces(dict[ShardId, KeyNamespace]):
     """The home of each shard, for readers on any thread. One that is not known here is looked up with ``read``."""
 
-    def __init__(self, read: Callable[[ShardId], Home | None]) -> None:
+    def __init__(self, read: Callable[[ShardId], KeyNamespace | None]) -> None:
         super().__init__()
         self._read = read
 
-    def __missing__(self, shard: ShardId) -> Home:
-        home = self._read(shard)
-        if home is None:
-            return Home.of(shard, KeyRange(b"", b""))  # It holds nothing, and what comes of that is the caller's.
-        self[shard] = home
-        return home
+    def __missing__(self, shard: ShardId) -> KeyNamespace:
+        namespace = self._read(shard)
+        if namespace is None:
+            return KeyNamespace.of(
+                shard, KeyRange(b"", b"")
+            )  # It holds nothing, and what comes of that is the caller's.
+        self[shard] = namespace
+        return namespace
 
 
-def gaps(homes: Iterable[Home]) -> Iterator[tuple[bytes, bytes]]:
-    """The places from the one up to, and without, the other that lie in none of ``homes``, ascending."""
+def gaps(namespaces: Iterable[KeyNamespace]) -> Iterator[tuple[bytes, bytes]]:
+    """The places from the one up to, and without, the other that lie in none of ``namespaces``, ascending."""
     place = b""
-    for home in sorted(homes, key=_start_of):
-        if place < home.start:
-            yield place, home.start
-        place = max(place, home.end)
+    for namespace in sorted(namespaces, key=_start_of):
+        if place < namespace.start:
+            yield place, namespace.start
+        place = max(place, namespace.end)
     if place < BEHIND_ALL:
         yield place, BEHIND_ALL
 

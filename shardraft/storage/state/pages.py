@@ -20,7 +20,7 @@ from shardraft.errors import StorageError
 from shardraft.octets.functions import digest_page, digest_rows
 from shardraft.octets.plain import DIGEST_OF_A_ROW
 from shardraft.storage.environment import CHANGED
-from shardraft.storage.layout import SHARD_KEY, HomeDigests
+from shardraft.storage.layout import SHARD_KEY, NamespaceDigests
 
 _META: Final = struct.Struct("<40x48s48sQQ")  # tree of free pages, tree of trees, last page, transaction
 _TREE: Final = struct.Struct("<4xHH24xQQ")  # flags, depth, rows, root
@@ -35,7 +35,7 @@ _IS_TREE: Final = 2
 _SORTED_PAGES_MAX: Final = 1 << 16
 
 
-def check_pages(environment: Path, digested: Collection[bytes] = ()) -> dict[bytes, HomeDigests]:
+def check_pages(environment: Path, digested: Collection[bytes] = ()) -> dict[bytes, NamespaceDigests]:
     """The digests of the trees so named, in an environment that nobody writes.
 
     Raises ``StorageError`` unless all its pages fit together.
@@ -62,11 +62,11 @@ class _PageWalk:
         self._is_used = bytearray(os.fstat(descriptor).st_size // self._page_bytes)
         self._use(0, 2)
 
-    def walk(self, digested: Collection[bytes]) -> dict[bytes, HomeDigests]:
+    def walk(self, digested: Collection[bytes]) -> dict[bytes, NamespaceDigests]:
         metas = [_META.unpack(os.pread(self._descriptor, _META.size, at)) for at in (0, self._page_bytes)]
         free, main, last_page, _ = max(metas, key=lambda meta: meta[3])
         del self._is_used[last_page + 1 :]
-        digests: dict[bytes, HomeDigests] = {name: {} for name in digested}
+        digests: dict[bytes, NamespaceDigests] = {name: {} for name in digested}
         for name, tree in self._records(main):
             if _TREE.unpack(tree)[0]:
                 raise ValueError("a tree is sorted in another way")
@@ -85,7 +85,7 @@ class _PageWalk:
         _check_count(tree, len(rows))
         return rows
 
-    def _digest(self, tree: bytes, digests: HomeDigests | None) -> None:
+    def _digest(self, tree: bytes, digests: NamespaceDigests | None) -> None:
         """Check the leaves of a tree, and add its rows to ``digests``."""
         found = 0
         for number in self._leaves(tree):

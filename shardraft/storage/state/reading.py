@@ -32,12 +32,12 @@ from shardraft.storage.layout import (
     decode_runs,
     shard_key,
 )
-from shardraft.storage.state.digests import check_home
+from shardraft.storage.state.digests import check_namespace
 from shardraft.storage.state.expiries import expiries_of
 from shardraft.storage.state.namespaces import (
-    Home,
-    Homes,
     KeptReplica,
+    KeyNamespace,
+    KeyNamespaces,
     read_replicas,
 )
 from shardraft.storage.state.renewals import StoredRenewals
@@ -53,8 +53,8 @@ from shardraft.storage.state.runs import (
 from shardraft.storage.state.scrubbing import check_absent, seek
 from shardraft.types import ShardId
 from shardraft.wire.stored import (
-    decode_home,
     decode_machine_state,
+    decode_namespace,
     decode_shard_map,
 )
 
@@ -76,18 +76,18 @@ class StateReader(Environment):
         self._expiries: Database = self.database(EXPIRIES)
         self._run_databases = [self.database(name) for name in RUN_NAMES]
         self._runs_to_read: Sequence[Database] = ()
-        self._copied_runs: dict[int, float] = {}
+        self._runs_checked_for_snapshots: dict[int, float] = {}
         """When each was last checked for a copy: the copies of a thousand shards share one check."""
-        self._copied_homes: dict[bytes, tuple[float, set[bytes]]] = {}
+        self._namespaces_checked_for_snapshots: dict[bytes, tuple[float, set[bytes]]] = {}
         """The same of homes, with the starts of the shards that have used the check: each does so only once."""
         self._renewed_prefixes: set[bytes] = set()
         """The storage prefixes that may have renewals; reads of the others skip that lookup."""
-        self.homes = Homes(self._read_home)
+        self.namespaces = KeyNamespaces(self._read_namespace)
 
-    def _read_home(self, shard: ShardId) -> Home | None:
+    def _read_namespace(self, shard: ShardId) -> KeyNamespace | None:
         with self.reading(MACHINES) as transaction, self.naming(f"shard {shard}"):
             stored = transaction.get(shard_key(shard))
-            return None if stored is None else Home.of(*decode_home(stored))
+            return None if stored is None else KeyNamespace.of(*decode_namespace(stored))
 
     def get(self, shard: ShardId, key: bytes) -> Stored | None:
         """The flushed value of a routing key. Raises ``StorageError`` when the disk changed it.
@@ -98,7 +98,7 @@ class StateReader(Environment):
 
     def get_many(self, shard: ShardId, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
         """The same of the first of ``keys``, up to the one whose value passes ``bytes_max`` in all."""
-        prefix = self.homes[shard].prefix
+        prefix = self.namespaces[shard].prefix
         found: list[Stored | None] = []
         try:
             transaction, databases = self._begin_get()
@@ -158,27 +158,29 @@ class StateReader(Environment):
 
     def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
         """The routing keys and records in [``start``, ``end``), unchecked; see ``host.ports``."""
-        home = self.homes[shard]
+        namespace = self.namespaces[shard]
         with self.reading(KEYS) as transaction:
-            sources = self._sources(transaction, home, end)
+            sources = self._sources(transaction, namespace, end)
             scans = [source(start) if within is None else skip_scan(source, start, within) for source in sources]
             yield from heapq.merge(*scans, key=_key_of)
 
     def records(
-        self, transaction: Transaction, home: Home, start: bytes = b"", end: bytes = b""
+        self, transaction: Transaction, namespace: KeyNamespace, start: bytes = b"", end: bytes = b""
     ) -> Iterator[tuple[bytes, bytes]]:
         """The routing keys and records that a shard has at home in a read transaction, ascending, unchecked."""
-        return newest_rows([source(start) for source in self._sources(transaction, home, end)])
+        return newest_rows([source(start) for source in self._sources(transaction, namespace, end)])
 
-    def _sources(self, transaction: Transaction, home: Home, end: bytes) -> list[Callable[[bytes], Iterator[Row]]]:
+    def _sources(
+        self, transaction: Transaction, namespace: KeyNamespace, end: bytes
+    ) -> list[Callable[[bytes], Iterator[Row]]]:
         """What reads the same from a key on: in each run, the newest first, then in the keys. Runs have deletions."""
         with self.naming("runs"):
             runs = decode_runs(transaction.get(RUNS_KEY, db=self.database(META)))
-        beyond = min(home.end, home.prefix + end) if end else home.end
-        renewals = self._renewals(transaction, home.prefix) if home.prefix in self._renewed_prefixes else None
+        beyond = min(namespace.end, namespace.prefix + end) if end else namespace.end
+        renewals = self._renewals(transaction, namespace.prefix) if namespace.prefix in self._renewed_prefixes else None
 
         def read(cursor: Cursor, is_run: bool, start: bytes) -> Iterator[Row]:
-            place = max(home.start, home.prefix + start)
+            place = max(namespace.start, namespace.prefix + start)
             # Each source ends with the range: behind it may lie any number of deletions.
             rows = _records_in(rows_of_run(cursor, place) if is_run else cursor if seek(cursor, place) else (), beyond)
             return rows if renewals is None else renewals.apply_to(rows)
@@ -188,42 +190,47 @@ class StateReader(Environment):
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         """Up to ``rows_max`` rows of keys that were to end by ``until_ms``, in order, of all shards in the home."""
-        home = self.homes[shard]
+        namespace = self.namespaces[shard]
         with self.reading(EXPIRIES) as transaction:
-            rows = expiries_of(transaction.cursor(self._expiries), home, after)
+            rows = expiries_of(transaction.cursor(self._expiries), namespace, after)
             due = takewhile(lambda expiry: expiry[0] <= until_ms, rows)
             return list(islice(due, rows_max))
 
-    def expiries(self, transaction: Transaction, home: Home) -> Iterator[Expiry]:
+    def expiries(self, transaction: Transaction, namespace: KeyNamespace) -> Iterator[Expiry]:
         """All such rows that a shard has at home in a read transaction."""
-        return (row for row in expiries_of(transaction.cursor(self._expiries), home) if home.holds(row[1]))
+        return (row for row in expiries_of(transaction.cursor(self._expiries), namespace) if namespace.holds(row[1]))
 
-    def check_home(self, transaction: Transaction, home: Home, pause: Callable[[], None]) -> None:
+    def check_namespace(self, transaction: Transaction, namespace: KeyNamespace, pause: Callable[[], None]) -> None:
         """Raise ``StorageError`` unless a read transaction has all that was flushed to a home. For copies."""
         with self.naming("digests"):
             kept = decode_digests(transaction.get(DIGESTS_KEY, b"", db=self.database(META)))
             since = time.monotonic() - CACHED_SECONDS
-            self._copied_homes = {prefix: each for prefix, each in self._copied_homes.items() if each[0] > since}
-            checked = self._copied_homes.pop(home.prefix, None)
-            if checked is None or home.start in checked[1]:
+            self._namespaces_checked_for_snapshots = {
+                prefix: each for prefix, each in self._namespaces_checked_for_snapshots.items() if each[0] > since
+            }
+            checked = self._namespaces_checked_for_snapshots.pop(namespace.prefix, None)
+            if checked is None or namespace.start in checked[1]:
                 for name, digests in ((KEYS, kept.keys), (EXPIRIES, kept.expiries)):
-                    check_home(transaction.cursor(self.database(name)), name, home.prefix, digests, pause)
+                    check_namespace(transaction.cursor(self.database(name)), name, namespace.prefix, digests, pause)
                 checked = time.monotonic(), set()
-            checked[1].add(home.start)
-            self._copied_homes[home.prefix] = checked
+            checked[1].add(namespace.start)
+            self._namespaces_checked_for_snapshots[namespace.prefix] = checked
             for run, expected in kept.runs.items():
-                if run not in self._copied_runs or time.monotonic() - self._copied_runs[run] > CACHED_SECONDS:
+                if (
+                    run not in self._runs_checked_for_snapshots
+                    or time.monotonic() - self._runs_checked_for_snapshots[run] > CACHED_SECONDS
+                ):
                     check_run(transaction, self._run_databases[run], expected)
-                    self._copied_runs[run] = time.monotonic()
+                    self._runs_checked_for_snapshots[run] = time.monotonic()
                     pause()
 
-    def read_machine(self, transaction: Transaction, shard: ShardId) -> tuple[MachineState, Home] | None:
+    def read_machine(self, transaction: Transaction, shard: ShardId) -> tuple[MachineState, KeyNamespace] | None:
         """A shard's machine state and home in a read transaction; None when the host does not hold the shard."""
         stored = transaction.get(shard_key(shard), db=self._machines)
         if stored is None:
             return None
         with self.naming(f"shard {shard}"):
-            return decode_machine_state(stored), Home.of(*decode_home(stored))
+            return decode_machine_state(stored), KeyNamespace.of(*decode_namespace(stored))
 
     def recover(self) -> tuple[ShardMap | None, dict[ShardId, MachineState], dict[ShardId, KeptReplica]]:
         """The shard map, all machine states, and the replicas, present and removed. Raises ``StorageError``."""

@@ -32,7 +32,7 @@ from shardraft.octets.plain import first_row
 from shardraft.storage.environment import CHANGED, META, PUT_RECORDS_MAX, Cursor, Database, Environment
 from shardraft.storage.layout import EMPTY_SUM, RUNS_KEY, RunSum, encode_runs
 
-Lending: TypeAlias = "lmdb.Transaction[memoryview]"
+BorrowingTransaction: TypeAlias = "lmdb.Transaction[memoryview]"
 """A read transaction whose keys and records are borrowed from it (``buffers``)."""
 Row: TypeAlias = tuple[bytes, Record]
 Leaf: TypeAlias = tuple[bytes, bytes]
@@ -138,7 +138,9 @@ def newest_rows(sources: Sequence[Iterable[Row]]) -> Iterator[Row]:
                 yield key, record
 
 
-def next_rows(lending: Lending, runs: Sequence[Database], after: bytes, rows_max: int, bytes_max: int) -> list[Row]:
+def next_rows(
+    lending: BorrowingTransaction, runs: Sequence[Database], after: bytes, rows_max: int, bytes_max: int
+) -> list[Row]:
     """The rows of ``runs`` (the newest first) above ``after``, ascending, deletions included; none: that was all.
 
     At most ``rows_max`` of them, and none behind the one with which they have ``bytes_max``. What the transaction lends

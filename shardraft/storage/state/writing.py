@@ -14,7 +14,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from shardraft.errors import CopyFailed
+from shardraft.errors import SnapshotFailed
 from shardraft.host.ports import first_state, shards_kept_on
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiry
@@ -32,23 +32,23 @@ from shardraft.storage.layout import (
     FORMAT_KEY,
     IDENTITY_KEY,
     LEVEL_HOLD_KEY,
-    NEXT_HOME_KEY,
+    NEXT_NAMESPACE_KEY,
     RUNS_KEY,
     SHARD_KEY,
     SHARD_MAP_KEY,
     Digests,
-    HomeDigests,
+    NamespaceDigests,
     RunSum,
     are_former_runs,
     decode_digests,
     decode_level_hold,
-    decode_next_home,
+    decode_next_namespace,
     decode_run_sums,
     decode_runs,
     encode_digests,
     encode_format,
     encode_level_hold,
-    encode_next_home,
+    encode_next_namespace,
     encode_runs,
     shard_key,
 )
@@ -57,8 +57,8 @@ from shardraft.storage.state.digests import DigestedTree, compare_digests, read_
 from shardraft.storage.state.expiries import expiry_rows, unowned_rows
 from shardraft.storage.state.namespaces import (
     BEHIND_ALL,
-    FIRST_HOME,
-    Home,
+    FIRST_NAMESPACE,
+    KeyNamespace,
     behind,
     gaps,
     put_replica,
@@ -87,7 +87,7 @@ from shardraft.storage.state.runs import (
 from shardraft.storage.state.scrubbing import Scrubbing
 from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, HostId, Identity, ReplicaId, ShardId
 from shardraft.wire.stored import (
-    decode_home,
+    decode_namespace,
     encode_identity,
     encode_machine_state,
     encode_shard_map,
@@ -127,7 +127,7 @@ class StateEnvironment(StateReader):
                 prefixes = self._digests.expiries
                 self._renewed_prefixes.update(each for each in prefixes if self._renewals(transaction, each).exist())
                 split = [state.shard for state in self._machine_states(transaction) if state.epoch > FIRST_EPOCH]
-            self._narrowed_homes = {self.homes[shard].number: b"" for shard in split}
+            self._narrowed_namespaces = {self.namespaces[shard].number: b"" for shard in split}
             """Homes that may have expiry rows of keys that no shard owns, and where the search for them continues."""
         except BaseException:
             self.close()
@@ -149,7 +149,7 @@ class StateEnvironment(StateReader):
 
     # Digests
 
-    def _checked_digests(self, homes: dict[bytes, HomeDigests]) -> Digests:
+    def _checked_digests(self, namespaces: dict[bytes, NamespaceDigests]) -> Digests:
         """The digests of what is there, given those of both trees. They must be the stored ones, if those hold."""
         with self.reading(META) as transaction:
             listed, stored = transaction.get(RUNS_KEY), transaction.get(DIGESTS_KEY)
@@ -159,9 +159,9 @@ class StateEnvironment(StateReader):
             runs, known = decode_runs(listed), decode_run_sums(listed)
         if runs and are_former_runs(listed):
             take_over_runs(self, [self._run_databases[run] for run in runs], self.database(KEYS))
-            runs, homes = (), check_pages(self.path, homes)
+            runs, namespaces = (), check_pages(self.path, namespaces)
         sums = {run: self._check_run(run, known.get(run)) for run in runs}
-        found = Digests(start, indexes, sums, homes[KEYS], homes[EXPIRIES])
+        found = Digests(start, indexes, sums, namespaces[KEYS], namespaces[EXPIRIES])
         with self.naming("digests"):
             if stored is not None and (kept := decode_digests(stored)).start == start:
                 compare_digests(found, kept)
@@ -232,7 +232,7 @@ class StateEnvironment(StateReader):
         else:
             with self._changing() as transaction:
                 for image in images:
-                    self._key_tree.put(transaction, _rows_of(image, self.homes[image.state.shard].prefix))
+                    self._key_tree.put(transaction, _rows_of(image, self.namespaces[image.state.shard].prefix))
                     self._put_all_but_keys(transaction, image)
         for image in images:
             self._note_range(image.state)
@@ -246,25 +246,25 @@ class StateEnvironment(StateReader):
 
     def _note_range(self, state: MachineState) -> None:
         """``state`` is committed. If a split has narrowed it, the keys that it gave up may belong to nobody here."""
-        home = Home.of(self.homes[state.shard].number, state.key_range)
-        if home != self.homes[state.shard]:
-            self.homes[state.shard] = home
-            self._note_narrowed(home)
+        namespace = KeyNamespace.of(self.namespaces[state.shard].number, state.key_range)
+        if namespace != self.namespaces[state.shard]:
+            self.namespaces[state.shard] = namespace
+            self._note_narrowed(namespace)
 
-    def _note_narrowed(self, home: Home) -> None:
-        """Some or all of the keys in ``home`` may have lost their shard."""
+    def _note_narrowed(self, namespace: KeyNamespace) -> None:
+        """Some or all of the keys in ``namespace`` may have lost their shard."""
         self._may_be_unowned = True
-        if home.prefix in self._digests.expiries:
-            self._narrowed_homes[home.number] = b""
+        if namespace.prefix in self._digests.expiries:
+            self._narrowed_namespaces[namespace.number] = b""
 
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
         """Store both halves of a split, with the child in the parent's home."""
-        home = self.homes[parent.shard].number
+        namespace = self.namespaces[parent.shard].number
         with self._changing() as transaction:
             self._put_machine(transaction, parent)
-            self._put_machine(transaction, child, home)
+            self._put_machine(transaction, child, namespace)
         for state in (parent, child):
-            self.homes[state.shard] = Home.of(home, state.key_range)
+            self.namespaces[state.shard] = KeyNamespace.of(namespace, state.key_range)
 
     def _add_run(self, images: Sequence[MachineImage], *, is_small: bool) -> None:
         """Write a run that is known with the machine states. A small one takes in what the newest one has."""
@@ -286,8 +286,8 @@ class StateEnvironment(StateReader):
         """
         run = self._run_to_fill()
         leaves = chain.from_iterable(
-            leaves_of_rows(self.homes[image.state.shard].prefix, self._rewritten_rows(image), _SLICE_BYTES)
-            for image in sorted(images, key=lambda image: self.homes[image.state.shard].start)
+            leaves_of_rows(self.namespaces[image.state.shard].prefix, self._rewritten_rows(image), _SLICE_BYTES)
+            for image in sorted(images, key=lambda image: self.namespaces[image.state.shard].start)
         )
         self._publish_run(images, run, self._fill(run, leaves), self._runs)
 
@@ -311,18 +311,18 @@ class StateEnvironment(StateReader):
         self._put_machine(transaction, image.state)
         if image.expiries:
             assert self.level, "programs that know nothing of keys that expire may still start from here"
-            home = self.homes[image.state.shard]
-            rows = expiry_rows(home.number, image.expiries)
+            namespace = self.namespaces[image.state.shard]
+            rows = expiry_rows(namespace.number, image.expiries)
             if self.level >= RENEWALS_LEVEL:
-                rows += self._renewals(transaction, home.prefix).changes(image)
+                rows += self._renewals(transaction, namespace.prefix).changes(image)
                 if image.renewals:
-                    self._renewed_prefixes.add(home.prefix)
+                    self._renewed_prefixes.add(namespace.prefix)
             self._expiry_tree.put(transaction, rows)
 
     def _changes_of(self, images: Sequence[MachineImage]) -> Changes:
         changes: dict[bytes, Mapping[bytes, Record | None]] = {}
         for image in images:
-            prefix = self.homes[image.state.shard].prefix
+            prefix = self.namespaces[image.state.shard].prefix
             sharing = changes.get(prefix)  # Those of another shard in the same home, and so of other keys.
             changes[prefix] = image.changes if sharing is None else {**sharing, **image.changes}
         return changes
@@ -370,7 +370,7 @@ class StateEnvironment(StateReader):
             self._merge()
         return min(set(range(RUNS_MAX)) - set(self._runs))
 
-    def merge_at_rest(self) -> bool:
+    def merge_when_idle(self) -> bool:
         """Merge a piece of whatever runs there are; whether there is more to merge.
 
         For times in which nothing is written: reads of old keys then look into one database.
@@ -440,7 +440,7 @@ class StateEnvironment(StateReader):
         if transaction.get(shard_key(shard.shard), db=self._machines) is not None:
             return
         if read_replica(transaction, self.database(META), shard.shard) is None:
-            self._put_machine(transaction, first_state(shard_map, shard), self._home_for(transaction, shard.shard))
+            self._put_machine(transaction, first_state(shard_map, shard), self._namespace_for(transaction, shard.shard))
             if replica:
                 put_replica(transaction, self.database(META), shard.shard, replica, is_removed=False)
 
@@ -451,7 +451,7 @@ class StateEnvironment(StateReader):
             known = read_replica(transaction, self.database(META), state.shard)
             assert known is None or known.replica < replica, "replica numbers are never used again"
             put_replica(transaction, self.database(META), state.shard, replica, is_removed=False)
-            self._put_machine(transaction, state, self._home_for(transaction, state.shard))
+            self._put_machine(transaction, state, self._namespace_for(transaction, state.shard))
 
     def remove_replica(self, shard: ShardId, replica: ReplicaId) -> None:
         """Put a tombstone in place of a replica and everything that it applied.
@@ -459,58 +459,58 @@ class StateEnvironment(StateReader):
         From then on its keys belong to nobody, and ``sweep`` deletes them. At level 0 the shard would find them again
         if it came back, so they go at once, however many they are.
         """
-        self._note_narrowed(self.homes[shard])
+        self._note_narrowed(self.namespaces[shard])
         with self._changing() as transaction:
             put_replica(transaction, self.database(META), shard, replica, is_removed=True)
             if not self.level:
                 self._delete_keys(transaction, shard)
             transaction.delete(shard_key(shard), db=self._machines)
             self._digests.indexes.pop(shard, None)
-        self.homes.pop(shard, None)
+        self.namespaces.pop(shard, None)
 
     # The whole state of a shard, which comes as a copy
 
-    def begin_home(self) -> int:
-        """An empty home. What is put there belongs to no shard, and nobody deletes it before ``give_up_home``."""
+    def begin_namespace(self) -> int:
+        """An empty home. What is put there belongs to no shard, and nobody deletes it before ``give_up_namespace``."""
         with self.writing() as transaction:
-            home = self._new_home(transaction)
-        self._being_filled.add(home)
-        return home
+            namespace = self._new_namespace(transaction)
+        self._being_filled.add(namespace)
+        return namespace
 
-    def fill_home(self, home: int, records: Sequence[Row], expiries: Sequence[Expiry] = ()) -> None:
-        """Put routing keys and records, ascending and behind all that are there, into ``home``: one transaction."""
-        prefix = SHARD_KEY.pack(home)
+    def fill_namespace(self, namespace: int, records: Sequence[Row], expiries: Sequence[Expiry] = ()) -> None:
+        """Put routing keys and records, ascending and behind all that are there, into ``namespace``: one transaction."""
+        prefix = SHARD_KEY.pack(namespace)
         with self._changing() as transaction:
             self._key_tree.fill(transaction, [(prefix + key, record) for key, record in records])
-            self._expiry_tree.put(transaction, expiry_rows(home, dict.fromkeys(expiries, True)))
+            self._expiry_tree.put(transaction, expiry_rows(namespace, dict.fromkeys(expiries, True)))
         self.sweep()
 
-    def move_in(self, state: MachineState, home: int) -> None:
-        """Put ``state`` with the keys in ``home`` in place of all that the shard had."""
-        self._note_narrowed(self.homes[state.shard])
+    def move_in(self, state: MachineState, namespace: int) -> None:
+        """Put ``state`` with the keys in ``namespace`` in place of all that the shard had."""
+        self._note_narrowed(self.namespaces[state.shard])
         with self._changing() as transaction:
-            self._put_machine(transaction, state, home)
-        self.homes[state.shard] = Home.of(home, state.key_range)
+            self._put_machine(transaction, state, namespace)
+        self.namespaces[state.shard] = KeyNamespace.of(namespace, state.key_range)
         if state.lineage and state.epoch > FIRST_EPOCH:  # A forced recovery may keep only a part of a snapshot.
-            self._note_narrowed(self.homes[state.shard])
+            self._note_narrowed(self.namespaces[state.shard])
 
-    def give_up_home(self, home: int) -> None:
-        """Nothing more comes for ``home``. Unless a shard moved in, what is there belongs to nobody."""
-        self._being_filled.discard(home)
+    def give_up_namespace(self, namespace: int) -> None:
+        """Nothing more comes for ``namespace``. Unless a shard moved in, what is there belongs to nobody."""
+        self._being_filled.discard(namespace)
         self._may_be_unowned = True
 
     def replace_shard(self, state: MachineState, records: Iterator[Row]) -> None:
         """Put a shard's whole state in place of the one before, where there is one home for both.
 
-        ``records`` are routing keys and records, ascending; a ``CopyFailed`` that they raise leaves the old state. They
+        ``records`` are routing keys and records, ascending; a ``SnapshotFailed`` that they raise leaves the old state. They
         are written as a run that also deletes what is not among them, and merged at once, so that no flush pays for it.
         """
-        home = self.homes[state.shard]
+        namespace = self.namespaces[state.shard]
         run = self._run_to_fill()
-        rows = replacing(self._keys_at(home), records)
+        rows = replacing(self._keys_at(namespace), records)
         try:
-            filled = self._fill(run, leaves_of_rows(home.prefix, rows, _SLICE_BYTES))
-        except CopyFailed:
+            filled = self._fill(run, leaves_of_rows(namespace.prefix, rows, _SLICE_BYTES))
+        except SnapshotFailed:
             with self.writing() as transaction:
                 transaction.drop(self._run_databases[run], delete=False)
             raise
@@ -518,16 +518,16 @@ class StateEnvironment(StateReader):
             self._put_machine(transaction, state)
             self._put_runs(transaction, {run: filled}, self._runs)
         self._note_runs()
-        self.homes[state.shard] = Home.of(home.number, state.key_range)
-        while self.merge_at_rest():
+        self.namespaces[state.shard] = KeyNamespace.of(namespace.number, state.key_range)
+        while self.merge_when_idle():
             pass
 
-    def _keys_at(self, home: Home) -> Iterator[bytes]:
+    def _keys_at(self, namespace: KeyNamespace) -> Iterator[bytes]:
         """All routing keys of a home, read a few at a time: a long transaction would keep old pages in use."""
         start = b""
         while True:
             with self.reading(KEYS) as transaction:
-                keys = [key for key, _ in islice(self.records(transaction, home, start), MERGE_RECORDS_MAX)]
+                keys = [key for key, _ in islice(self.records(transaction, namespace, start), MERGE_RECORDS_MAX)]
             yield from keys
             if len(keys) < MERGE_RECORDS_MAX:
                 return
@@ -545,70 +545,74 @@ class StateEnvironment(StateReader):
                 found = cursor.delete()
             self._digests.runs[run] = add_to_sum(EMPTY_SUM, transaction.cursor(self._run_databases[run]))
 
-    def _put_machine(self, transaction: Transaction, state: MachineState, home: int | None = None) -> None:
-        """Keep the state of a shard, whose keys lie in ``home`` or stay where they are."""
-        number = self.homes[state.shard].number if home is None else home
+    def _put_machine(self, transaction: Transaction, state: MachineState, namespace: int | None = None) -> None:
+        """Keep the state of a shard, whose keys lie in ``namespace`` or stay where they are."""
+        number = self.namespaces[state.shard].number if namespace is None else namespace
         record = encode_machine_state(state, 0 if number == state.shard else number)
         transaction.put(shard_key(state.shard), record, db=self._machines)
         self._digests.indexes[state.shard] = state.last_applied
 
     # Homes
 
-    def _home_for(self, transaction: Transaction, shard: ShardId) -> int:
+    def _namespace_for(self, transaction: Transaction, shard: ShardId) -> int:
         """An empty home for a shard: at level 0 its number, under which nothing is left then."""
-        return self._new_home(transaction) if self.level else shard
+        return self._new_namespace(transaction) if self.level else shard
 
-    def _new_home(self, transaction: Transaction) -> int:
+    def _new_namespace(self, transaction: Transaction) -> int:
         """A home that was never used here."""
         meta = self.database(META)
-        record = transaction.get(NEXT_HOME_KEY, db=meta)
+        record = transaction.get(NEXT_NAMESPACE_KEY, db=meta)
         with self.naming("homes"):
-            number = FIRST_HOME if record is None else decode_next_home(record)
-        transaction.put(NEXT_HOME_KEY, encode_next_home(number + 1), db=meta)
+            number = FIRST_NAMESPACE if record is None else decode_next_namespace(record)
+        transaction.put(NEXT_NAMESPACE_KEY, encode_next_namespace(number + 1), db=meta)
         return number
 
     def sweep(self) -> bool:
         """Delete some of the rows that no shard owns; whether there may be more of them."""
         if not (self.level and self._may_be_unowned):
             return False
-        homes = self._owned()
+        namespaces = self._owned()
         # Expiry rows are ordered by time, so gaps show only those of homes without any shard.
-        whole = [Home.of(home.number, KeyRange()) for home in homes]
+        whole = [KeyNamespace.of(namespace.number, KeyRange()) for namespace in namespaces]
         self._may_be_unowned = (
-            self._sweep(self._key_tree, homes) or self._sweep(self._expiry_tree, whole) or self._sweep_narrowed(homes)
+            self._sweep(self._key_tree, namespaces)
+            or self._sweep(self._expiry_tree, whole)
+            or self._sweep_narrowed(namespaces)
         )
         return self._may_be_unowned
 
-    def _sweep_narrowed(self, homes: Sequence[Home]) -> bool:
+    def _sweep_narrowed(self, namespaces: Sequence[KeyNamespace]) -> bool:
         """Search one step further for expiry and renewal rows that a departed shard left; False when all is done."""
-        while self._narrowed_homes:
-            number, start = next(iter(self._narrowed_homes.items()))
-            owners = [home for home in homes if home.number == number]
+        while self._narrowed_namespaces:
+            number, start = next(iter(self._narrowed_namespaces.items()))
+            owners = [namespace for namespace in namespaces if namespace.number == number]
             with self.reading(EXPIRIES) as transaction:
                 rows = read_rows(transaction.cursor(), start or SHARD_KEY.pack(number), behind(number))
             if rows and owners:
-                self._narrowed_homes[number] = rows[-1][0] + b"\0"
+                self._narrowed_namespaces[number] = rows[-1][0] + b"\0"
                 if unowned := unowned_rows(rows, owners):
                     with self._changing() as transaction:
                         self._expiry_tree.put(transaction, unowned)
                 return True
-            del self._narrowed_homes[number]
+            del self._narrowed_namespaces[number]
         return False
 
-    def _owned(self) -> list[Home]:
+    def _owned(self) -> list[KeyNamespace]:
         """What all shards have, and what is to belong to one."""
-        homes = [Home.of(home, KeyRange()) for home in self._being_filled]
+        namespaces = [KeyNamespace.of(namespace, KeyRange()) for namespace in self._being_filled]
         with self.reading(MACHINES) as transaction:
             for key, stored in transaction.cursor():
                 with self.naming(f"machine state {key.hex()}"):
-                    homes.append(Home.of(*decode_home(stored)))
-        return homes
+                    namespaces.append(KeyNamespace.of(*decode_namespace(stored)))
+        return namespaces
 
-    def _sweep(self, tree: DigestedTree, homes: Sequence[Home]) -> bool:
-        """Delete some rows in the first gap between ``homes`` that has any; whether there was one."""
+    def _sweep(self, tree: DigestedTree, namespaces: Sequence[KeyNamespace]) -> bool:
+        """Delete some rows in the first gap between ``namespaces`` that has any; whether there was one."""
         with self.reading(tree.name) as transaction:
             cursor = transaction.cursor()
-            gap = next((each for each in gaps(homes) if cursor.set_range(each[0]) and cursor.key() < each[1]), None)
+            gap = next(
+                (each for each in gaps(namespaces) if cursor.set_range(each[0]) and cursor.key() < each[1]), None
+            )
         if gap is not None:
             with self._changing() as transaction:
                 tree.delete(transaction, *gap, SWEPT_ROWS_MAX)

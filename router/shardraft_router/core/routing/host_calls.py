@@ -21,7 +21,7 @@ from shardraft_router.core.routing.links import Link, Links, LinkState
 
 _LEVEL_REFRESH_US: Final = 250_000
 """How often hosts are asked for their feature level while callers want a higher one."""
-_PATIENCE_US: Final = 5_000_000
+_TIMEOUT_US: Final = 5_000_000
 """A refresh this long after the one before has nothing to do with it: its wait begins anew."""
 
 
@@ -39,7 +39,7 @@ class HostAttempt:
 
     @property
     def is_long_running(self) -> bool:
-        return self._call.patience_us > 0 and not self._call.done
+        return self._call.timeout_us > 0 and not self._call.done
 
     def check_alive(self, link: Link, now_us: int) -> bool:
         """Probe a host that has gone quiet during a long-running request. False if a probe has timed out."""
@@ -47,7 +47,7 @@ class HostAttempt:
         interval_us = exchange.limits.silence_ms_max * 1000
         exchange.wake_at(now_us + interval_us)
         if self._probed_us > quiet_since_us:
-            return now_us < self._probed_us + self._call.patience_us
+            return now_us < self._probed_us + self._call.timeout_us
         if now_us >= quiet_since_us + interval_us:
             self._probed_us = now_us
             # Not registered as pending: any reply updates ``link.heard_us``, which is all that is needed.
@@ -167,10 +167,10 @@ class MapSource:
         "_due_us",
         "_exchange",
         "_failures",
+        "_in_flight",
         "_links",
         "_prefer",
         "_resume_us",
-        "_under_way",
         "_unhelpful",
         "heard",
     )
@@ -183,17 +183,17 @@ class MapSource:
         self._unhelpful: Link | None = None
         self._failures = 0
         self._resume_us = 0
-        self._under_way = 0
+        self._in_flight = 0
         self._asked_learners_us = 0
         self._asked_level_us = -_LEVEL_REFRESH_US
         self._due_us = NEVER_US
 
     def ask(self, link: Link, now_us: int) -> None:
-        self._under_way += 1
+        self._in_flight += 1
         self._exchange.send(link, MapAttempt(self), MapRequest(self._exchange.take_request_id()), now_us)
 
     def ended(self) -> None:
-        self._under_way -= 1
+        self._in_flight -= 1
 
     def is_fresh(self, now_us: int) -> None:
         """A map was heard; if it does not help, somebody says so again."""
@@ -220,7 +220,7 @@ class MapSource:
 
     def refresh(self, now_us: int) -> None:
         """Something waits for a map: ask one host, unless one was just asked or the last answers did not help."""
-        if self._under_way:
+        if self._in_flight:
             return
         if now_us < self._resume_us:
             self._exchange.wake_at(self._resume_us)
@@ -231,7 +231,7 @@ class MapSource:
         chosen = self._prefer if self._prefer in ready else self._exchange.random.choice(ready)
         assert chosen is not None
         self._prefer = None
-        self._failures = 1 if now_us > self._resume_us + _PATIENCE_US else self._failures + 1
+        self._failures = 1 if now_us > self._resume_us + _TIMEOUT_US else self._failures + 1
         self._resume_us = now_us + self._exchange.back_off_us(self._failures)
         self.ask(chosen, now_us)
 

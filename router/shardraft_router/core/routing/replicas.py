@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from shardraft.errors import NotLeader, NotYet, ShardraftError, TooStale, Unimplemented
-from shardraft.requests import Consistency, LearnerPlace
+from shardraft.requests import Consistency, LearnerAddress
 from shardraft.shards.lineage import NUMBERS_GAP, NUMBERS_PER_SECOND
 from shardraft.types import HostId, Index, ShardId
 from shardraft_router.core.exchange import Exchange
@@ -35,7 +35,7 @@ class Replicas:
     def __init__(self, links: Links, exchange: Exchange) -> None:
         self._links = links
         self._exchange = exchange
-        self._reports: dict[str, tuple[LearnerPlace, ...]] = {}
+        self._reports: dict[str, tuple[LearnerAddress, ...]] = {}
         self._lots: dict[str, float] = {}
         self._turn = 0
         self.needed = False
@@ -50,7 +50,7 @@ class Replicas:
         self._slow: dict[str, tuple[int, int]] = {}
         """By endpoint: how many answers in a row were slow, and the least that one took."""
 
-    def report(self, reporter: Link, learners: Sequence[LearnerPlace]) -> None:
+    def report(self, reporter: Link, learners: Sequence[LearnerAddress]) -> None:
         """The host of ``reporter`` knows these below it, and no others."""
         self._reports[reporter.endpoint] = tuple(learners)
         self._drop_superseded(learners)
@@ -64,7 +64,7 @@ class Replicas:
                 link.tier = place.tier
         self.choose()
 
-    def _drop_superseded(self, learners: Sequence[LearnerPlace]) -> None:
+    def _drop_superseded(self, learners: Sequence[LearnerAddress]) -> None:
         """A dead host never corrects its last report, so drop learners from it that have moved or been replaced."""
         addresses = {place.host: place.endpoint for place in learners}
         taken = set(addresses.values())
@@ -77,7 +77,7 @@ class Replicas:
                 ]
                 self._reports[source] = tuple(kept)
 
-    def known(self) -> tuple[LearnerPlace, ...]:
+    def known(self) -> tuple[LearnerAddress, ...]:
         """All learners that any host reported, each once, in order of tier and host id."""
         places = {place.host: place for report in self._reports.values() for place in report}
         return tuple(sorted(places.values(), key=lambda place: (place.tier, place.host)))
@@ -254,7 +254,7 @@ class DemandTarget:
         """Hosts whose program knows no demands. If one of them leads, a linearizable read there meets any."""
         self._failures = 0
         named = demand.indexes.get(route.shard.shard, 0)
-        self._same_life = 0 if named == UNKNOWN_INDEX else named
+        self._same_recovery_epoch = 0 if named == UNKNOWN_INDEX else named
         """The highest index that is known to be of the same life of the shard as the token; 0 without one."""
         self._refused_us = 0
         self._resume_us = 0
@@ -316,11 +316,11 @@ class DemandTarget:
         frontier = self._exchange.frontier
         index = frontier.with_seen(self._index, self._route.shard.shard) if self._demand.is_causal else self._index
         if index == UNKNOWN_INDEX:
-            return Consistency.BOUNDED, 0, self._same_life
-        if self._same_life and index >= max(NUMBERS_GAP, self._same_life + NUMBERS_PER_SECOND):
+            return Consistency.BOUNDED, 0, self._same_recovery_epoch
+        if self._same_recovery_epoch and index >= max(NUMBERS_GAP, self._same_recovery_epoch + NUMBERS_PER_SECOND):
             # A recovery may lie between the token and what the router has seen. The replica can tell if it gets the
             # lower index, and a linearizable read covers the higher.
-            return Consistency.BOUNDED, 0, self._same_life
+            return Consistency.BOUNDED, 0, self._same_recovery_epoch
         age_us_max = self._demand.age_us_max
         if age_us_max is not None:
             return Consistency.BOUNDED, age_us_max, index
@@ -328,8 +328,8 @@ class DemandTarget:
 
     def met_at(self, index: Index) -> None:
         """A replica that had applied ``index`` met the demand."""
-        if self._same_life:
-            self._same_life = max(self._same_life, index)
+        if self._same_recovery_epoch:
+            self._same_recovery_epoch = max(self._same_recovery_epoch, index)
 
     def reached(self, link: Link) -> None:
         self._tried.clear()

@@ -8,7 +8,7 @@ from shardraft.errors import Overloaded, ShardraftError
 from shardraft.requests.error_texts import KEY_HELD
 from shardraft.types import NEVER_US, ShardId
 from shardraft_router.core.batches import FrozenBatch
-from shardraft_router.core.exchange import Exchange, Stray, expire_calls
+from shardraft_router.core.exchange import Exchange, UnroutedCall, expire_calls
 
 RETRY_US: Final = 50_000
 PROBES_MAX: Final = 4
@@ -19,11 +19,11 @@ def is_key_held(error: ShardraftError | None) -> bool:
     return isinstance(error, Overloaded) and KEY_HELD in str(error)
 
 
-def _is_done(item: Stray) -> bool:
+def _is_done(item: UnroutedCall) -> bool:
     return not item.is_live if isinstance(item, FrozenBatch) else item.done
 
 
-def _has_succeeded(item: Stray) -> bool:
+def _has_succeeded(item: UnroutedCall) -> bool:
     call = item.calls[0] if isinstance(item, FrozenBatch) else item
     return call.done and call.error is None
 
@@ -33,22 +33,22 @@ class BlockedCalls:
 
     def __init__(self, exchange: Exchange) -> None:
         self._exchange = exchange
-        self.waiting: dict[Stray, ShardraftError] = {}
-        self._probes: dict[Stray, ShardraftError] = {}
+        self.waiting: dict[UnroutedCall, ShardraftError] = {}
+        self._probes: dict[UnroutedCall, ShardraftError] = {}
         self._retry_us = 0
 
-    def add(self, item: Stray, cause: ShardraftError, now_us: int) -> None:
+    def add(self, item: UnroutedCall, cause: ShardraftError, now_us: int) -> None:
         if not self.waiting:
             self._retry_us = now_us + RETRY_US
         self._probes.pop(item, None)
         self.waiting[item] = cause
         self._exchange.wake_at(self._retry_us)
 
-    def take_due(self, now_us: int) -> list[Stray]:
+    def take_due(self, now_us: int) -> list[UnroutedCall]:
         """What to send again now. Up to ``PROBES_MAX`` items should get a request each; more may be coalesced."""
         if any(_has_succeeded(probe) for probe in self._probes):
             return self.take_all()
-        due: list[Stray] = []
+        due: list[UnroutedCall] = []
         if now_us >= self._retry_us:
             self._retry_us = now_us + RETRY_US
             self.sweep()
@@ -58,12 +58,12 @@ class BlockedCalls:
         self._exchange.wake_at(self._retry_us)
         return due
 
-    def take_all(self) -> list[Stray]:
+    def take_all(self) -> list[UnroutedCall]:
         items = list(self.waiting)
         self.waiting, self._probes = {}, {}
         return items
 
-    def cause_of(self, probe: Stray) -> ShardraftError | None:
+    def cause_of(self, probe: UnroutedCall) -> ShardraftError | None:
         return self._probes.get(probe)
 
     def expire(self, now_us: int, shard: ShardId) -> int:

@@ -12,7 +12,7 @@ from shardraft.kv.commands import TRANSACTIONS_NOT_IN_USE
 from shardraft.requests import ClientReply, Consistency, ReadReply, WriteReply
 from shardraft.requests.error_texts import OUTCOME_LOST, UNKNOWN_FLAG
 from shardraft_router.core.batches import FrozenBatch, SessionSource
-from shardraft_router.core.calls import AtomicCall, PageCall, ReadCall, SnapshotCall
+from shardraft_router.core.calls import AtomicCall, PageCall, ReadCall, SnapshotReadCall
 from shardraft_router.core.exchange import Exchange, refusal
 from shardraft_router.core.pacing import Pace, Pacing
 from shardraft_router.core.reads import PageAttempt, ReadLane, ReadWave
@@ -66,7 +66,7 @@ class TransactionLane(WriteLane):
         return _may_concern_other_shard(error)
 
 
-class SnapshotLane(ReadLane):
+class SnapshotReadLane(ReadLane):
     """Sends one snapshot read per request, and never divides it."""
 
     def __init__(
@@ -80,11 +80,11 @@ class SnapshotLane(ReadLane):
         return 1
 
     def _may_send_wave(self) -> bool:
-        return bool(self.pending) and len(self.under_way) < self._exchange.limits.transactions_in_flight_max
+        return bool(self.pending) and len(self.in_flight) < self._exchange.limits.transactions_in_flight_max
 
     def extra_us(self, wave: ReadWave) -> int:
         call = wave.calls[0]
-        assert isinstance(call, SnapshotCall)
+        assert isinstance(call, SnapshotReadCall)
         return call.extra_us
 
     def wave_answered(self, wave: ReadWave, link: Link, reply: ReadReply, now_us: int) -> None:
@@ -100,7 +100,7 @@ class SnapshotLane(ReadLane):
         now_us: int,
     ) -> None:
         call = calls[0]
-        assert isinstance(call, SnapshotCall)
+        assert isinstance(call, SnapshotReadCall)
         if self._is_final(error):
             self._exchange.fail(call, _explained(error))
         elif isinstance(error, Unavailable):

@@ -76,7 +76,7 @@ class Change:
         return f"Change(key={self.key!r}, value={self.value!r}, revision={self.revision})"
 
 
-class WatcherHome(Protocol):
+class WatcherOwner(Protocol):
     """What a watcher needs of those who poll for it."""
 
     def join(self, watcher: Watcher) -> None: ...
@@ -92,7 +92,7 @@ class Watcher:
     """
 
     def __init__(
-        self, home: WatcherHome, keys: KeyRange, on_ready: Callable[[], object], follows: bool, outage_us_max: int
+        self, home: WatcherOwner, keys: KeyRange, on_ready: Callable[[], object], follows: bool, outage_us_max: int
     ) -> None:
         self.keys = keys
         self.on_ready = on_ready
@@ -107,7 +107,7 @@ class Watcher:
         self.is_ended = False
         self.backlog: deque[Change] = deque()
         self.backlog_bytes = 0
-        self._home = home
+        self._owner = home
 
     @property
     def token(self) -> str:
@@ -136,7 +136,7 @@ class Watcher:
         self.backlog_bytes -= _size_of(change)
         if self.is_paused and not self.backlog:
             self.is_paused = False
-            self._home.join(self)
+            self._owner.join(self)
         return change
 
     def fail(self, error: ShardraftError) -> None:
@@ -148,7 +148,7 @@ class Watcher:
     def close(self) -> None:
         """Nothing more comes; ``token`` stays good."""
         self.is_ended = True
-        self._home.forget(self)
+        self._owner.forget(self)
 
 
 def _size_of(change: Change) -> int:
