@@ -79,11 +79,16 @@ class Value:
     def all_fields(self) -> tuple[Field, ...]:
         return (*self.inherited, *self.fields)
 
+    @property
+    def has_own_init(self) -> bool:
+        """As with attrs, the generated constructor is then named ``__attrs_init__``."""
+        return "__init__" in self.methods
+
     def declarations(self) -> Iterator[tuple[tuple[int, int], str]]:
         """Where each of its own fields stands, and what stands there instead."""
         for field in self.fields:
             # A field that is set after __init__ is not Final in the eyes of mypy.
-            kept = self.is_frozen and field.init
+            kept = self.is_frozen and field.init and not self.has_own_init
             yield field.lines, f"    {field.name}: " + (f"Final[{field.annotation}]" if kept else field.annotation)
 
     def plain_methods(self) -> list[str]:
@@ -106,7 +111,8 @@ class Value:
         parameters += ["*", *by_name] if by_name else []
         body = [field.assignment() for field in taken]
         body += ["self.__attrs_post_init__()"] if "__attrs_post_init__" in self.methods else []
-        return _method(f"__init__({', '.join(parameters)}) -> None", body or ["pass"])
+        name = "__attrs_init__" if self.has_own_init else "__init__"
+        return _method(f"{name}({', '.join(parameters)}) -> None", body or ["pass"])
 
     def _eq(self) -> list[str]:
         compared = [f"self.{field.name} == other.{field.name}" for field in self.all_fields if field.eq]
@@ -165,7 +171,7 @@ class Plain:
         return None
 
     def _read(self, node: ast.ClassDef, decorator: ast.expr, is_frozen: bool, options: dict[str, bool]) -> Value:
-        if len(node.decorator_list) > 1 or options.keys() - {"slots", "eq", "kw_only"}:
+        if len(node.decorator_list) > 1 or options.keys() - {"slots", "eq", "kw_only", "init"}:
             raise UnknownForm(f"{node.name}: {ast.unparse(decorator)}")
         value = Value(
             name=node.name,

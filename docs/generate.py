@@ -107,7 +107,13 @@ def _python_api() -> Iterator[str]:
 
 def _exports(module_name: str, names: tuple[str, ...] = ()) -> dict[str, object]:
     module = importlib.import_module(module_name)
-    return {f"{module_name}.{name}": getattr(module, name) for name in names or module.__all__ if name[0] != "_"}
+    exports = {name: getattr(module, name) for name in names or module.__all__ if name[0] != "_"}
+    return {f"{module_name}.{name}": each for name, each in exports.items() if not _is_former_name(name, each)}
+
+
+def _is_former_name(name: str, value: object) -> bool:
+    """Returns whether ``name`` is an alias that only keeps earlier programs working."""
+    return (inspect.isclass(value) or inspect.isfunction(value)) and value.__name__ != name
 
 
 def _autodoc(name: str, value: object) -> str:
@@ -122,7 +128,9 @@ def _autodoc(name: str, value: object) -> str:
     # Users construct only value classes and the gateway; the constructors of the others are internal.
     arguments = "" if attrs.has(value) or value.__name__ == "Gateway" else "()"
     options = ["members", "undoc-members", *(["inherited-members"] if inherits else [])]
-    return f".. autoclass:: {name}{arguments}\n" + "".join(f"   :{option}:\n" for option in options)
+    former = [member for member, each in vars(value).items() if member[0] != "_" and _is_former_name(member, each)]
+    excluded = f"   :exclude-members: {', '.join(former)}\n" if former else ""
+    return f".. autoclass:: {name}{arguments}\n" + "".join(f"   :{option}:\n" for option in options) + excluded
 
 
 _GENERATORS: Final[dict[str, Callable[[], Iterator[str]]]] = {

@@ -6,6 +6,7 @@ What happens at a limit is said beside it. Values are validated once, here.
 from __future__ import annotations
 
 from collections.abc import Collection
+from operator import attrgetter
 from typing import Any, Final
 
 import attrs
@@ -24,6 +25,42 @@ KEY_BYTES_STORED_MAX: Final = 500
 """No state can hold a longer key."""
 EXPIRING_KEY_BYTES_MAX: Final = 499
 """The longest routing key that can expire: it is stored behind its time."""
+
+FORMER_SETTINGS: Final = {
+    "limits": {
+        "copy_chunk_bytes": "snapshot_chunk_bytes",
+        "copy_chunks_in_flight_max": "snapshot_chunks_in_flight_max",
+        "copy_chunks_unstaged_max": "snapshot_chunks_unstaged_max",
+        "copies_max": "snapshots_max",
+        "copy_bytes_per_second_max": "snapshot_bytes_per_second_max",
+        "copy_retry_ms": "snapshot_retry_ms",
+        "copy_silence_ms_max": "snapshot_silence_ms_max",
+        "copy_order_ms_max": "snapshot_order_ms_max",
+        "copy_again_ms_min": "snapshot_again_ms_min",
+        "copy_again_ms_max": "snapshot_again_ms_max",
+        "copy_keep_ms": "snapshot_keep_ms",
+        "copy_referrals_max": "snapshot_referrals_max",
+        "copy_queue_ms_max": "snapshot_queue_ms_max",
+        "parent_patience_ms": "parent_hedge_ms",
+    },
+    "planner": {
+        "calm_ms": "suspect_after_ms",
+        "patience_ms": "move_timeout_ms",
+        "avoid_ms": "target_backoff_ms",
+        "look_ms": "poll_ms",
+        "rest_ms": "idle_poll_ms",
+        "together_ms": "split_cooldown_ms",
+    },
+}
+"""By table, the names that settings had in 0.2.0, and their current names. Files and programs may use either."""
+
+
+def _with_current_names(table: str, settings: dict[str, Any]) -> dict[str, Any]:
+    """Replace former names. A former name overrides the current one, because ``attrs.evolve`` passes both."""
+    former = FORMER_SETTINGS.get(table, {})
+    return {name: value for name, value in settings.items() if name not in former} | {
+        former[name]: value for name, value in settings.items() if name in former
+    }
 
 
 def check_numbers(values: Any, may_be_zero: Collection[str] = ()) -> None:
@@ -91,7 +128,7 @@ class RaftConfig:
             raise ValueError("rho_ppm must be below one million")
 
 
-@attrs.frozen(slots=True, kw_only=True)
+@attrs.frozen(slots=True, kw_only=True, init=False)
 class Limits:
     """Size limits, resource limits and timeouts of a host or learner."""
 
@@ -246,6 +283,13 @@ class Limits:
     parent_search_ms_max: int = 10_000
     """If its configured parents fail for this long, a learner also tries the voter hosts."""
 
+    def __init__(self, **settings: int) -> None:
+        self.__attrs_init__(**_with_current_names("limits", settings))
+
+    def replace(self, **settings: int) -> Limits:
+        """``attrs.evolve``, whose arguments mypy cannot match with this constructor."""
+        return attrs.evolve(self, **settings)
+
     def __attrs_post_init__(self) -> None:
         check_numbers(self, ("snapshot_bytes_per_second_max", "snapshot_referrals_max", "leader_children_max"))
         resent_ms = max(self.deadline_ms_max, CLIENT_TIMEOUT_MS_MAX)
@@ -297,7 +341,7 @@ class TransportConfig:
             raise ValueError("unanswered_ms_max must be at least 3000: hosts answer about once a second")
 
 
-@attrs.frozen(slots=True, kw_only=True)
+@attrs.frozen(slots=True, kw_only=True, init=False)
 class PlannerConfig:
     """When the planner moves replicas and leaders (docs/shards.md). Use the same values on all hosts."""
 
@@ -331,8 +375,24 @@ class PlannerConfig:
     busy_operations_per_second: int = 10_000
     """Load causes splits and leadership transfers only at a host whose leaders serve at least this much."""
 
+    def __init__(self, **settings: int) -> None:
+        self.__attrs_init__(**_with_current_names("planner", settings))
+
+    def replace(self, **settings: int) -> PlannerConfig:
+        """``attrs.evolve``, whose arguments mypy cannot match with this constructor."""
+        return attrs.evolve(self, **settings)
+
     def __attrs_post_init__(self) -> None:
         check_numbers(self, ("settle_ms", "manual_ms", "free_bytes_min", "split_cooldown_ms"))
+
+
+def _add_former_attributes(kind: type, table: str) -> None:
+    for former, current in FORMER_SETTINGS[table].items():
+        setattr(kind, former, property(attrgetter(current)))
+
+
+_add_former_attributes(Limits, "limits")
+_add_former_attributes(PlannerConfig, "planner")
 
 
 @attrs.frozen(slots=True, kw_only=True)

@@ -312,3 +312,8 @@ class UnknownRequest(ProtocolError):
     def __init__(self, request_id: int, message: str) -> None:
         super().__init__(ErrorCode.UNIMPLEMENTED, message)
         self.request_id = request_id
+
+
+# The names in 0.2.0.
+CopyFailed = SnapshotFailed
+CopyRefused = SnapshotRefused

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from shardraft.errors import (
         Compacted,
         Conflict,
+        CopyFailed,
+        CopyRefused,
         DeadlineExceeded,
         InvalidArgument,
         LeaseLost,
@@ -51,7 +53,15 @@ if TYPE_CHECKING:
         Unreachable,
         WrongShard,
     )
-    from shardraft.requests import ChangeMembersReply, CompactReply, LearnerAddress, StatusReply, TransferReply
+    from shardraft.requests import (
+        ChangeMembersReply,
+        CompactReply,
+        LearnerAddress,
+        LearnerPlace,
+        SnapshotReply,
+        StatusReply,
+        TransferReply,
+    )
     from shardraft_router.admin import Admin
     from shardraft_router.bucket import Bucket, BucketScan, BucketTransaction, BucketWatch
     from shardraft_router.bucket_values import (
@@ -170,15 +180,20 @@ __all__ = [
     "Unreachable",
     "WrongShard",
     "__version__",
+    # The names in 0.2.0.
+    "CopyFailed",
+    "CopyRefused",
+    "LearnerPlace",
+    "SnapshotReply",
 ]
 
 _MODULES: Final = {
     "shardraft.errors": (
         "Conflict DeadlineExceeded InvalidArgument Overloaded PartialWrite SessionExpired ShardraftError TooLarge "
         "NotYet TooStale Unavailable LeaseLost LockHeld Compacted SnapshotFailed SnapshotRefused NotLeader PermissionDenied "
-        "ProtocolError StaleDisk StorageError Unimplemented UnknownRequest Unreachable WrongShard"
+        "ProtocolError StaleDisk StorageError Unimplemented UnknownRequest Unreachable WrongShard CopyFailed CopyRefused"
     ),
-    "shardraft.requests": "ChangeMembersReply LearnerAddress CompactReply StatusReply TransferReply",
+    "shardraft.requests": "ChangeMembersReply LearnerAddress CompactReply StatusReply TransferReply LearnerPlace SnapshotReply",
     "shardraft_router.admin": "Admin",
     "shardraft_router.shared_router": "open_router",
     "shardraft_router.registration": "Registration",

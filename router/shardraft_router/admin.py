@@ -350,6 +350,11 @@ class Admin:
         )
         return await self._run(procedure, timeout_seconds)
 
+    # The names in 0.2.0.
+    snapshot = compact
+    places = addresses
+    place = set_address
+
     async def _run(self, procedure: Procedure[Result], timeout_seconds: float | None) -> Result:
         return await ProcedureRunner(self._driver, timeout_seconds).run(procedure)
 

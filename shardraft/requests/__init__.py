@@ -23,12 +23,18 @@ from shardraft.requests.admin import (
     HoldLevelReply,
     HoldLevelRequest,
     LearnerAddress,
+    LearnerPlace,
     LevelStatus,
     MapReply,
     MapRequest,
+    PlaceReply,
+    PlaceRequest,
     Readiness,
     Refused,
+    RoomStatus,
     ShardStatus,
+    SnapshotReply,
+    SnapshotRequest,
     StatusReply,
     StatusRequest,
     TransferReply,
@@ -106,3 +112,6 @@ ClientRequest: TypeAlias = (
 ClientReply: TypeAlias = (
     WriteReply | ReadReply | ScanReply | ChangesReply | LockReply | ReserveReply | ErrorReply | AdminReply
 )
+
+# The names in 0.2.0.
+__all__ += ["LearnerPlace", "PlaceReply", "PlaceRequest", "RoomStatus", "SnapshotReply", "SnapshotRequest"]

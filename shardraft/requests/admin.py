@@ -318,3 +318,11 @@ KINDS: Final[list[RequestKind]] = [
     RequestKind("place", AddressRequest, AddressReply, Right.ADMINISTER),
     RequestKind("holdLevel", HoldLevelRequest, HoldLevelReply, Right.ADMINISTER),
 ]
+
+# The names in 0.2.0, which programs and pickles use.
+LearnerPlace = LearnerAddress
+PlaceReply = AddressReply
+PlaceRequest = AddressRequest
+RoomStatus = DiskStatus
+SnapshotReply = CompactReply
+SnapshotRequest = CompactRequest

@@ -111,7 +111,7 @@ def fit_open_files(config: HostConfig, telemetry: Telemetry) -> HostConfig:
     if allowed < wanted:
         connections_max = max(1, allowed - others)
         telemetry.warn("few-open-files", open_files_max=allowed, connections_max=connections_max)
-        return attrs.evolve(config, limits=attrs.evolve(config.limits, connections_max=connections_max))
+        return attrs.evolve(config, limits=config.limits.replace(connections_max=connections_max))
     return config
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import attrs
 
-from shardraft.config import CLIENT_FRAME_BYTES_MAX, KEY_BYTES_STORED_MAX, HostConfig
+from shardraft.config import CLIENT_FRAME_BYTES_MAX, FORMER_SETTINGS, KEY_BYTES_STORED_MAX, HostConfig
 from shardraft.errors import InvalidArgument
 
 CONFIG_BYTES_MAX: Final = 1 << 20
@@ -92,9 +92,12 @@ def _check_table(table: str, values: Any) -> None:
     if table not in _NAMES:
         near = difflib.get_close_matches(table.lower(), _NAMES, n=1)
         raise ValueError(f"no such table: {table}; " + (f"did you mean {near[0]}?" if near else _ALL_TABLES))
+    former = FORMER_SETTINGS.get(table, {})
     for name, value in values.items():
-        if name not in _NAMES[table]:
+        if name not in _NAMES[table] and name not in former:
             raise ValueError(_unknown(name, value, table))
+        if former.get(name) in values:
+            raise ValueError(f"{name} in [{table}] is the former name of {former[name]}, which is also set: remove one")
         if not isinstance(value, int) or isinstance(value, bool):
             raise ValueError(f"{name} in [{table}] is a whole number, not {value!r}{_write_instead(name, str(value))}")
 
@@ -103,8 +106,9 @@ def _unknown(name: str, value: object, table: str) -> str:
     """What is wrong with a name that ``table`` does not have: its place, its unit or its spelling."""
     homes = {known: home for home, names in _NAMES.items() for known in names}
     homes |= dict.fromkeys(_NAMES.get(table, ()), table)
-    if name in homes:
-        return f"{name} belongs in [{homes[name]}]: write it below a line [{homes[name]}]"
+    home = homes.get(name) or next((each for each, former in FORMER_SETTINGS.items() if name in former), None)
+    if home:
+        return f"{name} belongs in [{home}]: write it below a line [{home}]"
     words, unit = _split(name)
     alike = [known for known in homes if _split(known)[0] == words and _family(unit) in ("", _family(_split(known)[1]))]
     near = alike if len(alike) == 1 else difflib.get_close_matches(name, alike or homes, n=1)

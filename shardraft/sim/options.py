@@ -185,8 +185,7 @@ def vary_workload(random: Random) -> WorkloadOptions:
 def lower_split_limits(config: HostConfig, seed: int) -> HostConfig:
     """Limits at which the planner splits, and swaps leaders, with the little data and load of a simulated world."""
     pick = Random(seed + 4).choice
-    planner = attrs.evolve(
-        config.planner,
+    planner = config.planner.replace(
         split_bytes=pick((800, 1_500, 1 << 20)),
         split_cooldown_ms=pick((0, 2_000)),
         load_window_ms=pick((1_000, 3_000)),
@@ -198,8 +197,7 @@ def lower_split_limits(config: HostConfig, seed: int) -> HostConfig:
 def lower_limits(config: HostConfig, seed: int) -> HostConfig:
     """The same with limits that clients do not know of. Drawn apart, so that other worlds stay what they are."""
     pick = Random(seed).choice
-    limits = attrs.evolve(
-        config.limits,
+    limits = config.limits.replace(
         value_bytes_max=pick((300, 1 << 20)),
         batch_operations_max=pick((2, 3, 4096)),
         read_keys_max=pick((1, 3, 4096)),

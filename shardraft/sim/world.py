@@ -151,7 +151,7 @@ class World:
         if options.splits and options.planner and options.config is None:
             config = lower_split_limits(config, options.seed)
         if options.locks and options.seed % 2:
-            config = attrs.evolve(config, limits=attrs.evolve(config.limits, expiry_rows_max=1))
+            config = attrs.evolve(config, limits=config.limits.replace(expiry_rows_max=1))
         return config
 
     def _make_map(self) -> ShardMap:

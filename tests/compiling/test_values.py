@@ -55,6 +55,13 @@ class Derived:
 
     def __attrs_post_init__(self) -> None:
         object.__setattr__(self, "twice", self.number * 2)
+
+@attrs.frozen(slots=True, kw_only=True, init=False)
+class OwnInit:
+    number: int = 1
+
+    def __init__(self, half: int) -> None:
+        self.__attrs_init__(number=2 * half)
 '''
 
 
@@ -117,6 +124,10 @@ def test_factories_make_a_new_object_each_time(made: Any) -> None:
 def test_what_is_derived_is_derived(made: Any) -> None:
     assert made.Derived(4).twice == 8
     assert made.Derived(4) == made.Derived(4)
+
+
+def test_a_class_with_its_own_constructor_calls_the_generated_one(made: Any) -> None:
+    assert made.OwnInit(4).number == 8
 
 
 def test_values_can_be_copied(made: Any) -> None:

@@ -19,7 +19,7 @@ import attrs
 import click
 
 from shardraft.cli.main import group
-from shardraft.config import HostConfig
+from shardraft.config import FORMER_SETTINGS, HostConfig
 from shardraft.gateway.metrics import TLS_GAUGES
 from shardraft.gateway.routes import ROUTES
 from shardraft.host.turn import HostLogEvent
@@ -37,10 +37,15 @@ PUBLIC_MODULES = {
     "shardraft.cli.layout": ("LOOPBACK", "free_ports"),
     "shardraft.errors": None,
     "shardraft.gateway": None,
+    "shardraft.local.layout": ("LOOPBACK", "free_ports"),
     "shardraft.meta.planner": ("Action", "Step", "describe", "plan"),
     "shardraft.meta.state": ("ClusterState", "HostState", "ShardState", "state_of"),
+    "shardraft.placement.planner": ("plan",),
+    "shardraft.placement.state": ("ClusterState", "state_of"),
     "shardraft.requests": None,
     "shardraft.shards.keyspace": ("Partitioning", "routing_key", "split_evenly"),
+    "shardraft.shards.shard_map": ("SLOTS_DEFAULT",),
+    "shardraft.storage.backup_file": ("BackupFile", "read_backup"),
     "shardraft.testing": None,
     "shardraft_router": None,
     "shardraft_router.blocking": None,
@@ -99,7 +104,8 @@ def command_names(command=group, path="shardraft"):
 
 
 def setting_names():
-    return [f"{table}.{name}" for table, settings in attrs.asdict(HostConfig()).items() for name in settings]
+    for tables in (attrs.asdict(HostConfig()), FORMER_SETTINGS):
+        yield from (f"{table}.{name}" for table, settings in tables.items() for name in settings)
 
 
 def route_names():
@@ -114,7 +120,7 @@ def log_event_names():
         yield from (f"{name} {field.name}" for field in attrs.fields(event))
     for path in (ROOT / "shardraft" / "server").rglob("*.py"):
         for call in ast.walk(ast.parse(path.read_text())):
-            is_logging = isinstance(call, ast.Call) and ast.unparse(call.func).split(".")[-1] in ("say", "warn")
+            is_logging = isinstance(call, ast.Call) and ast.unparse(call.func).split(".")[-1] in ("log", "warn")
             if is_logging and call.args and isinstance(call.args[0], ast.Constant):
                 yield (name := call.args[0].value)
                 yield from (f"{name} {keyword.arg}" for keyword in call.keywords if keyword.arg)

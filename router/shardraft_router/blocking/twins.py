@@ -520,6 +520,10 @@ class BlockingAdmin(_Twin[original.Admin]):
     switch_planner = _blocking(original.Admin.switch_planner)
     split = _blocking(original.Admin.split)
     reshape = _blocking(original.Admin.reshape)
+    # The names in 0.2.0.
+    snapshot = compact
+    places = addresses
+    place = set_address
 
 
 class BlockingRouter(_Twin[original.Router]):

@@ -1,0 +1,62 @@
+"""The names that 0.2.0 used for settings, classes and modules lead to the current ones."""
+
+import pickle
+from pathlib import Path
+
+import attrs
+import pytest
+
+import shardraft_router
+from shardraft.config import FORMER_SETTINGS, HostConfig
+from shardraft.errors import InvalidArgument
+from shardraft.server.config_file import read_config
+from shardraft_router import blocking
+
+RENAMED = [(table, former, current) for table, names in FORMER_SETTINGS.items() for former, current in names.items()]
+PICKLES = Path(__file__).parents[1] / "formats" / "pickles-0.2.0.bin"
+
+
+@pytest.mark.parametrize(("table", "former", "current"), RENAMED)
+def test_a_former_setting_works_in_a_file_as_an_argument_and_as_an_attribute(tmp_path, table, former, current):
+    defaults = getattr(HostConfig(), table)
+    value = getattr(defaults, current) + 1
+    expected = type(defaults)(**{current: value})
+    path = tmp_path / "config.toml"
+    path.write_text(f"[{table}]\n{former} = {value}\n")
+
+    assert getattr(read_config(path), table) == expected
+    assert type(defaults)(**{former: value}) == expected
+    assert attrs.evolve(defaults, **{former: value}) == expected
+    assert getattr(expected, former) == value
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("[limits]\ncopies_max = 3\nsnapshots_max = 3", "copies_max in .limits. is the former name of snapshots_max"),
+        ("[limits]\nlook_ms = 3", "look_ms belongs in .planner."),
+        ("[planner]\nlook_ms = '3s'", "write look_ms = 3_000"),
+    ],
+)
+def test_a_mistake_with_a_former_setting_is_explained(tmp_path, text, error):
+    path = tmp_path / "config.toml"
+    path.write_text(text)
+    with pytest.raises(InvalidArgument, match=error):
+        read_config(path)
+
+
+@pytest.mark.parametrize("client", [shardraft_router, blocking])
+def test_former_names_of_the_client_are_aliases(client):
+    assert (client.CopyFailed, client.CopyRefused) == (client.SnapshotFailed, client.SnapshotRefused)
+    assert (client.LearnerPlace, client.SnapshotReply) == (client.LearnerAddress, client.CompactReply)
+    admin = client.Admin
+    assert (admin.snapshot, admin.place, admin.places) == (admin.compact, admin.set_address, admin.addresses)
+
+
+def test_results_that_0_2_0_pickled_can_be_loaded():
+    change, token, contender, compacted, learner, error = pickle.loads(PICKLES.read_bytes())
+    assert (type(change), change.key, change.value, change.token) == (shardraft_router.Change, b"k", b"v", token)
+    assert contender == shardraft_router.Contender(b"worker", 7, b"claim")
+    assert compacted == shardraft_router.CompactReply(1, 2, 3, 4, 5, 6)
+    assert learner == shardraft_router.LearnerAddress(101, "learner:7400", 1, 1)
+    assert type(error) is shardraft_router.SnapshotRefused
