@@ -1,1 +1,17 @@
-"""Simulated clients."""
+"""Simulated clients: they run the router's real core against a simulated cluster, and check the results.
+
+Like all of ``sim``, a workload never uses the real clock or unseeded randomness, so that a seed reproduces its run.
+
+- ``keys``: the basic workload of reads and writes, which every world runs, and its history.
+- ``contention``: tasks that compete for the same keys (``--contention``).
+- ``cross_shard``: transactions across shards, mixed with plain reads and writes (``--transactions``).
+- ``transactions``: runs one ``transact`` call in a simulated client, for ``contention`` and ``cross_shard``.
+- ``locks``: locks, expiring keys and sessions (``--locks``).
+- ``watchers``: watches and follows (``--watchers``).
+- ``readers``: reads at every replica under every read policy (``--readers``).
+- ``local_replicas``: routers that read from replicas in their own memory (``--local-replicas``).
+- ``machines``: routers that share a ``router.machine`` (``--machines``).
+- ``recovery_clients``: clients that keep running while a majority is lost and recovered (``--disaster``).
+
+Start reading at ``keys``.
+"""

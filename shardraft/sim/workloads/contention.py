@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 
 _DEBITS: Final = b"{bank}/debits"
 _CREDITS: Final = b"{bank}/credits"
-"""Each holds the number of transfers so far, and the id of the last one."""
+"""The debits key and the credits key each store the number of transfers so far, and the id of the last transfer."""
 _COUNTER: Final = b"counter"
 _LOCK_KEY: Final = LOCKS + b"{cleaner}/" + b"0" * 32
 _ROUTERS: Final = 3
 _BURST: Final = 12
-"""Tasks that start the same operation at the same moment."""
+"""Number of tasks that start the same operation at the same moment."""
 _TIMEOUTS_US: Final = (30_000, 1_000_000, 3_000_000)
 _HEALED_TIMEOUT_US: Final = 10_000_000
 _SLOW_US: Final = 150_000
@@ -53,7 +53,7 @@ class ContentionWorkload:
         self._is_healed = False
         self._is_stopped = False
         self._transfers: dict[int, str] = {}
-        """For each transfer, whether its client was told that it applied: "yes", "no" or "unknown"."""
+        """For each transfer id, the ``applied`` status that its client received: "yes", "no" or "unknown"."""
         self._totals: list[int] = []
         self._unknown_additions = 0
 
@@ -123,7 +123,7 @@ class ContentionWorkload:
             run.workspace.put(key, b"%d %d" % (count + 1, number), 0)
 
     def _audit(self, client: SimClient) -> Steps:
-        """A read-only transaction whose only key guards a read outside it."""
+        """Check that a read-only transaction which reads the debits also validates a plain read of the credits."""
         transaction = SimTransaction(client, self._timeout_us())
         seen: list[bytes | None] = []
         yield from transaction.perform(partial(self._read_guarded, client, seen))
@@ -149,7 +149,7 @@ class ContentionWorkload:
             self._unknown_additions -= 1
 
     def _race(self, client: SimClient, prize: bytes, number: int) -> Steps:
-        """Atomic batches that share a request, of which only the first for each prize may apply."""
+        """Race other atomic batches, possibly in the same request, to create ``prize``. Only the first may apply."""
         own = prize + b"/%d" % number
         writes = [(PUT, own, own, ANY_REVISION), (PUT, prize, own, ABSENT)]
         call = client.core.write_atomic(writes, self._deadline_us(client))
@@ -165,7 +165,7 @@ class ContentionWorkload:
             yield client.core.tasks.sleep(self._random.randrange(1, 1_000_000))
 
     def _clean(self, client: SimClient) -> Steps:
-        """Delete a prefix that also covers the keys of all locks."""
+        """Run ``delete_prefix`` with a prefix that also covers all lock keys, and check that the lock key survives."""
         self._serial += 1
         doomed, kept = [b".tmp/%d/%d" % (self._serial, number) for number in range(5)], [_LOCK_KEY, b"/"]
         written = client.core.put_many(doomed + kept, doomed + kept, self._deadline_us(client))
@@ -187,7 +187,7 @@ class ContentionWorkload:
     # Checks.
 
     def check_progress(self) -> None:
-        """Call it in a healed world."""
+        """Check that every call succeeds, and that a slow transaction is not starved. The world must be healed."""
         self._drain()
         self._is_healed = True
         fast, slow = self._clients[:2]
@@ -224,7 +224,7 @@ class ContentionWorkload:
         self._check_safety()
 
     def _check_safety(self) -> None:
-        """No update was lost, torn or repeated, and clients were told the truth."""
+        """Check that no update was lost, partly applied or repeated, and that clients received the true outcomes."""
         failure, debits = self._world.failure, self._history(_DEBITS)
         counts = [int(value.split()[0]) for value in debits]
         applied = {int(value.split()[1]) for value in debits}

@@ -1,7 +1,7 @@
 """The clients of ``--transactions``: every kind of operation, on a few keys that are spread over the shards.
 
-Tasks start in waves, so that operations overlap often although a run has few of them. ``checks.transactions`` checks
-what they are told.
+Tasks start their operations at nearly the same moments, so that operations overlap often although a run has few of
+them. ``checks.transactions`` checks the results that the clients receive.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _HEALED_TIMEOUT_US: Final = 10_000_000
 
 
 class CrossShardWorkload:
-    """Runs until the world is healed, and then checks progress."""
+    """The clients of ``--transactions``. They run until the world is healed, and then check progress."""
 
     def __init__(self, faults: Faults) -> None:
         world = self._world = faults.world
@@ -56,7 +56,7 @@ class CrossShardWorkload:
         self._lock = _PREFIX + b"lock-%d" % self._random.randrange(100)
         self._size_max = min(len(self._keys), world.config.limits.batch_operations_max)
         self._tasks: dict[SimClient, int] = {}
-        """How many are running in each live client."""
+        """Number of running tasks of each live client."""
         self._seen: dict[bytes, Revision] = {}
         self._unknown_additions = 0
         self._is_healed = False
@@ -88,7 +88,8 @@ class CrossShardWorkload:
         world = self._world
         limits = attrs.evolve(vary_router(self._random, world.config), batch_operations_max=4096, paced_ms_min=1)
         if not self._faults.count:
-            # A host is silent while a key is held, and without faults no client may disconnect from a host.
+            # A host does not reply while a transaction holds the key. Raise the silence timeout, because in a run
+            # without faults no client may disconnect from a host.
             limits = attrs.evolve(limits, silence_ms_max=2_500)
         client = world.add_client(attrs.evolve(limits, rho_ppm=max(1, world.config.raft.rho_ppm)))
         self._tasks[client] = 0
@@ -119,7 +120,7 @@ class CrossShardWorkload:
         agenda, random = self._world.agenda, self._random
         while self._world.workload.running and not self._is_stopped:
             wave_us = agenda.now_us + _WAVE_US - agenda.now_us % _WAVE_US + random.randrange(15_000)
-            while agenda.now_us < wave_us:  # In steps, because the client's clock may run slow.
+            while agenda.now_us < wave_us:  # Sleep in steps, because the client's clock may run slow.
                 yield client.core.tasks.sleep(1_000 + (wave_us - agenda.now_us) * 9 // 10)
             if random.random() < 0.02:
                 agenda.after(random.randrange(5_000), self._replace_client, client)
@@ -136,7 +137,10 @@ class CrossShardWorkload:
         self.counts[name] = self.counts.get(name, 0) + 1
 
     def _outcome(self, kind: str, error: ShardraftError | None) -> str:
-        """Whether a call was applied, as ``Attempt.applied`` says it."""
+        """Return whether a call was applied, as a value for ``Attempt.applied``: "yes", "no" or "unknown".
+
+        Raises ``SimulationFailure`` if the call's outcome was lost, or if the call failed after healing.
+        """
         if error is None:
             self._count(kind)
             return "yes"
@@ -152,7 +156,10 @@ class CrossShardWorkload:
         return self._random.sample(self._keys, self._random.choice((2, 2, 3)))[: self._size_max]
 
     def _operations(self, attempt: Attempt, keys: Sequence[bytes]) -> list[Operation]:
-        """Among several operations one is always a put, whose value shows whether the attempt was applied."""
+        """Return one random operation per key, and record the operations in ``attempt``.
+
+        At least one operation is a put, whose value shows whether the attempt was applied.
+        """
         random = self._random
         operations: list[Operation] = []
         for key in keys:
@@ -213,7 +220,9 @@ class CrossShardWorkload:
         yield from self._await_batch("atomic_batches", attempt, call, keys)
 
     def _write_guarded(self, client: SimClient) -> Steps:
-        """The lock is released, or left to expire, while the write is in flight."""
+        """Write a batch that is guarded by a lock, and release the lock or let it expire while the batch is in
+        flight.
+        """
         random, core = self._random, client.core
         changed = core.tasks.sleep(500_000)
         claim = core.locks.claim(
@@ -308,7 +317,9 @@ class CrossShardWorkload:
     # Linearizable reads.
 
     def _policy(self, client: SimClient) -> Freshness:
-        """Read at the leader, or with an age of zero at any replica."""
+        """Choose a linearizable read policy: a read at the leader, or a read with an age bound of zero at any
+        replica.
+        """
         if self._random.random() < 0.4:
             return Consistency.LINEARIZABLE
         client.core.prefer(self._random.choice(self._world.voters() + 3 * self._world.learners()).endpoint)
@@ -325,7 +336,9 @@ class CrossShardWorkload:
             self._count("gets_at_learners" if call.tier else "gets_at_voters")
 
     def _scan(self, client: SimClient, around: bytes = b"") -> Steps:
-        """Each key in the range of a page counts as a read of its own, because scans are not snapshots."""
+        """Scan one page. Each key in the page's range is recorded as a separate read, because scans are not snapshot
+        reads.
+        """
         shard_map, random = self._world.shard_map, self._random
         span = shard_map.locate(around or random.choice(self._keys))[0].key_range
         attempts = {key: self._history.begin("scan") for key in self._keys if span.holds(shard_map.routing_key(key))}
@@ -349,7 +362,9 @@ class CrossShardWorkload:
     # After healing.
 
     def check_progress(self) -> None:
-        """Nothing stays held, competing batches do not deadlock, and small writes do not starve a large read."""
+        """Check that no key stays held, competing batches do not deadlock, and small writes do not starve a
+        large read.
+        """
         world = self._world
         self._backups.stop()
         self._drain()
@@ -389,6 +404,7 @@ class CrossShardWorkload:
             world.run(0.05)
 
     def _obstacle(self) -> str:
+        """Return a description of the work that has not finished yet, or "" if all work has finished."""
         if any(self._tasks.values()):
             return "a call outlived its timeout"
         expiring = [key for oracle in self._oracles.values() for key in oracle.expires_ms if _PREFIX in key]

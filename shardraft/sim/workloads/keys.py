@@ -1,9 +1,8 @@
-"""What clients do to a simulated cluster, and what they are told: the history.
+"""The basic workload: clients read and write keys, and their calls and results form the history.
 
-Each client runs a few tasks at once on one router core, so that operations coalesce. Keys are few
-hot ones and many cold ones; every value is unique, so a value that is read names its write. What a
-client is told is compared with the oracle at once, and with all other clients by the
-linearizability checker at the end.
+Each client runs a few concurrent tasks on one router core, so that operations coalesce. There are a few hot keys and
+many cold keys. Every value is unique, so a value that is read identifies its write. Each result is compared with the
+oracle immediately, and the linearizability checker checks the history of all clients at the end.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from shardraft_router.core.calls import AtomicCall, Call, ReadCall, WriteCall, W
 HOT_KEYS: Final = tuple(b"hot-%d" % number for number in range(3))
 COLD_KEYS: Final = tuple(b"cold-%d" % number for number in range(80))
 TAGGED_KEYS: Final = tuple(b"{tag}%d" % number for number in range(4))
-"""One slot, hence one shard: what an all-or-nothing batch needs."""
+"""Keys with one hash tag. They share a slot and therefore a shard, so an atomic batch on them stays in one shard."""
 
 _READS: Final = (0.1, 0.35, 0.8)
 _VALUE_BYTES: Final = (8, 8, 8, 60, 400)
@@ -36,28 +35,29 @@ _VALUE_BYTES: Final = (8, 8, 8, 60, 400)
 
 @attrs.frozen(slots=True, kw_only=True)
 class WorkloadOptions:
-    """What the clients are like.
-
-    ``think_ms``: a task's longest wait between two operations. ``stale``: the part of all reads that any
-    replica may answer. ``hot``: the part of all operations that goes to the few hot keys. ``hurry``: the
-    part whose deadline is at most ``hurry_ms`` away. ``call_slots``: how many tasks of a client may have a call under way,
-    if not all. ``bytes_per_second``: what passes the line of a client, where that matters.
-    """
+    """The number and behaviour of the basic workload's clients."""
 
     clients: int = 4
     tasks: int = 2
+    """Number of concurrent tasks per client."""
     think_ms: int = 240
+    """A task's longest pause between two operations."""
     stale: float = 0.25
+    """Fraction of reads that are stale reads, which any replica may answer."""
     hot: float = 0.5
+    """Fraction of operations that use the few hot keys."""
     hurry: float = 0.1
+    """Fraction of operations whose timeout is at most ``hurry_ms``."""
     hurry_ms: int = 400
     call_slots: int = 0
+    """Number of a client's tasks that may have a call in flight at the same time. 0 means no limit."""
     bytes_per_second: int = 0
+    """Bandwidth of each client's network link. 0 means no limit."""
 
 
 @attrs.define(slots=True)
 class WorkloadCounts:
-    """What came of the operations."""
+    """Number of operations with each kind of outcome."""
 
     acknowledged: int = 0
     refused: int = 0
@@ -68,21 +68,21 @@ class WorkloadCounts:
 
 
 class History:
-    """Calls and returns of all clients in one order."""
+    """The calls and returns of all clients, in one total order."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
         self._position = 0
 
     def next_position(self) -> int:
-        """The place of one more call or return."""
+        """Allocate the position of the next call or return in the total order."""
         self._position += 1
         return self._position
 
 
 @attrs.define(slots=True, eq=False)
 class Started:
-    """An operation that is under way: what it is in the history, per key, and who goes on after it."""
+    """An operation in flight: its history entries, one per key, and the task that waits for it."""
 
     operations: tuple[Operation, ...]
     task: Task
@@ -90,11 +90,12 @@ class Started:
 
 
 class Task:
-    """One of a client's concurrent tasks: an operation, a pause, the next; ``reads`` of them are reads."""
+    """One of a client's concurrent tasks, which alternates between operations and pauses."""
 
     def __init__(self, workload: Workload, client: SimClient, reads: float) -> None:
         self.client = client
         self.reads = reads
+        """Fraction of this task's operations that are reads."""
         self._workload = workload
 
     def go_on(self) -> None:
@@ -103,7 +104,7 @@ class Task:
 
 
 class Workload:
-    """Draws operations, submits them, and records what became of each."""
+    """Chooses random operations, submits them, and records the outcome of each."""
 
     def __init__(
         self, agenda: Agenda, random: Random, options: WorkloadOptions, judge: Judge, limits: Limits | None = None
@@ -117,10 +118,12 @@ class Workload:
         self._judge = judge
         self._value_bytes_max = (limits or Limits()).value_bytes_max
         self.refused_values: set[bytes] = set()
-        """Values that some client was told were certainly not written. Only asked for membership."""
+        """Values of writes that were reported as definitely not applied. Never iterated, so the set's order is
+        irrelevant.
+        """
         self._written = 0
         self._seen: dict[bytes, int] = {}
-        """The revision of each key that any client saw last: what a compare-and-set expects."""
+        """The revision of each key that any client saw last. A conditional put uses it as its expected revision."""
         self._in_flight: dict[Started, None] = {}
         self._writes = (
             *[self._begin_put] * 8,
@@ -131,13 +134,13 @@ class Workload:
         )
 
     def start(self, client: SimClient) -> None:
-        """Let a client's tasks begin. Some clients read most of the time, some hardly ever."""
+        """Start a client's tasks. Some clients read most of the time, and others rarely."""
         reads = self._random.choice(_READS)
         for _ in range(self._options.tasks):
             self._agenda.after(self._random.randrange(1000, 100_000), Task(self, client, reads).go_on)
 
     def begin(self, task: Task) -> None:
-        """The next operation of ``task``, once there is a place for it."""
+        """Begin the next operation of ``task`` as soon as its client has a free call slot."""
         if not self.running:
             return
         crowd = task.client.crowd
@@ -167,7 +170,7 @@ class Workload:
             self._agenda.after(self._random.randrange(1, 40_000), self._cancel, started)
         task.client.pump()
 
-    # What is asked.
+    # Starting operations.
 
     def _begin_put(self, task: Task) -> Started:
         key, value = self._key(), self._value()
@@ -233,13 +236,13 @@ class Workload:
             timeout_us = self._random.randrange(2_000, self._options.hurry_ms * 1000)
         return task.client.clock.now_us() + timeout_us
 
-    # What became of it.
+    # Recording outcomes.
 
     def completed(self, call: Call) -> None:
-        """A call is done: record it, judge it, and let its task go on."""
+        """Record and check the result of a completed call, and schedule its task's next operation."""
         started = call.waiter
         if not isinstance(started, Started):
-            return  # It is not one of ours.
+            return  # The call belongs to another workload.
         del self._in_flight[started]
         if isinstance(call, ReadCall):
             self._read_done(started, call)
@@ -305,7 +308,11 @@ class Workload:
         self.history.operations.append(told)
 
     def _failed(self, operation: Operation, applied: str) -> None:
-        """Certainly not applied means that it must have left no trace, so it is left out of the history."""
+        """Record a failed write.
+
+        A write that was definitely not applied must have no effect, so it is left out of the history. A write with an
+        unknown outcome is added without a return position.
+        """
         if applied == "no":
             self.counts.refused += 1
             if operation.value is not None:
@@ -316,10 +323,11 @@ class Workload:
 
     def _atomic_done(self, started: Started, call: AtomicCall) -> None:
         if isinstance(call.error, Conflict):
-            self.counts.refused += 1  # Whose condition failed is not told, so nothing was seen of any one key.
+            # The error does not name the key whose condition failed, so the history gains no observation of any key.
+            self.counts.refused += 1
             return
         if isinstance(call.error, TooLarge):
-            for operation in started.operations:  # One of the values is too large, and all are refused.
+            for operation in started.operations:  # One value is too large, so the entire batch is rejected.
                 self._failed(operation, call.error.applied)
             return
         for place, operation in enumerate(started.operations):
@@ -343,12 +351,15 @@ class Workload:
         started.task.go_on()
 
     def check_places(self, client: SimClient) -> None:
-        """Raise ``SimulationFailure`` when a place of ``client`` was lost."""
+        """Raise ``SimulationFailure`` if ``client`` has leaked a call slot."""
         if client.crowd is not None:
             client.crowd.check(sum([started.task.client is client for started in self._in_flight]))
 
     def finish(self) -> list[Operation]:
-        """Stop; the whole history, in which what is still under way has an unknown outcome."""
+        """Stop the workload and return the complete history.
+
+        Writes that are still in flight have an unknown outcome.
+        """
         self.running = False
         waiting = [
             operation

@@ -1,6 +1,6 @@
-"""Routers read from in-memory replicas (``router.open_replica``) while others write batches to the same keys.
+"""Routers read from in-memory replicas (``router.open_replica``) while clients write batches to the same keys.
 
-Whatever a replica would answer must be a shard's exact state after some entry, and as fresh as it claims.
+A local replica must always hold a shard's exact state after some entry, and must be as fresh as it claims.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _CAUSAL: Final = Demand(is_causal=True)
 
 
 class ReplicaUser:
-    """A router with one open replica. ``seen`` is the last revision of each shard that it wrote or read."""
+    """A router with one open local replica."""
 
     def __init__(self, world: World, random: Random) -> None:
         limits = attrs.evolve(
@@ -47,9 +47,13 @@ class ReplicaUser:
         self._world = world
         self._random = random
         self.seen: dict[ShardId, Revision] = {}
+        """For each shard, the highest revision that this router has written or read."""
         self.indexes: dict[ShardId, Index] = {}
+        """For each shard, the log index of the local replica at the last check."""
         self.checked: dict[ShardId, ReplicaShard] = {}
-        """The object that had the index in ``indexes``. A split replaces it, and the new one is checked in full."""
+        """The ``ReplicaShard`` that had the index in ``indexes``. A split replaces the object, and the new object is
+        checked in full.
+        """
         world.split_listeners.append(self._was_split)
         self.client: SimClient = world.add_client(limits, self._completed)
         self.replica: LocalReplica = self.open()
@@ -96,7 +100,9 @@ class ReplicaWorkload:
         self._check(user)
         if self._world.workload.running and draw < 0.15:
             self._write(self._random.choice(self._users).client)
-            if draw < 0.02:  # Loads race with writes. Only one user reopens, so that the others live through faults.
+            # Reopen now, so that the load races with the write. Only one user reopens, so that the other users'
+            # replicas stay open through the faults.
+            if draw < 0.02:
                 self._close(self._users[0])
                 self._users[0].replica = self._users[0].open()
         elif self._world.workload.running and draw < 0.156:
@@ -104,7 +110,7 @@ class ReplicaWorkload:
         self._world.agenda.after(self._random.randrange(self._random.choice((1_000, 20_000))), self._step)
 
     def _pause(self, user: ReplicaUser) -> None:
-        """Delay its replies, and read right after they arrive, when they are at their oldest."""
+        """Delay the replies to ``user``, and check its replica right after they arrive, when they are most outdated."""
         agenda = self._world.agenda
         if user.client.receives_from_us < agenda.now_us:
             user.client.receives_from_us = agenda.now_us + self._random.randrange(1_200_000)
@@ -167,13 +173,13 @@ class ReplicaWorkload:
         demand = _CAUSAL if source is user else decode_token(source.client.core.token(_CAUSAL, None))
         if user.replica.satisfies(shard, demand, user.client.clock.now_us()):
             revision = self._world.invariants.oracle(shard.shard).revision_at(shard.index)
-            owners = self._world.shard_map.shards_over(shard.span)  # The user may not have heard of a split yet.
+            owners = self._world.shard_map.shards_over(shard.span)  # The user may not know of a split yet.
             if any(revision < source.seen.get(owner.shard, 0) for owner in owners):
                 raise SimulationFailure(f"a local replica at revision {revision} accepted a later causal token")
             self.counts["local_tokens"] += 1
 
     def check_progress(self) -> None:
-        """In a healed world every replica must prove, without help, that it has caught up."""
+        """Check that after healing every local replica proves that it has caught up, without a read to trigger it."""
         world = self._world
         deadline_us = world.agenda.now_us + _CATCH_UP_US
         for user, healed_us in [(each, each.client.clock.now_us()) for each in self._users]:

@@ -1,4 +1,4 @@
-"""Clients that contend for locks, keep keys alive, and close their sessions; and the faults that are hard on them."""
+"""The clients of ``--locks``, which contend for locks, renew keys and close sessions, and the faults aimed at them."""
 
 from __future__ import annotations
 
@@ -39,13 +39,16 @@ _BUSY_LOCK: Final = b"{busy}"
 _BURST_CLIENTS: Final = 3
 _BURST_CLAIMS: Final = 12
 _TRANSFER_US_MAX: Final = 250_000
-"""The mean in a healed world. A waiter whose wake-up is lost waits for a whole long poll, which takes longer."""
+"""Limit on the mean time to pass a lock to the next waiter in a healed world.
+
+A waiter whose wake-up is lost waits for an entire long poll, which exceeds this limit.
+"""
 _DRAIN_SECONDS_MAX: Final = 20
-"""After healing, all of these clients are done and all their keys have expired within this time."""
+"""After healing, all lock clients must finish and all their expiring keys must expire within this time."""
 
 
 def refuse_lock_requests(host: Host) -> None:
-    """Make ``host`` answer as version 0.1.0 does."""
+    """Make ``host`` reject lock requests as unimplemented, as version 0.1.0 does."""
 
     def refuse(connection: int, request: LockRequest, now_us: int) -> None:
         host.outbox.reply(connection, ErrorReply(request.request_id, Unimplemented("unknown request")))
@@ -54,7 +57,10 @@ def refuse_lock_requests(host: Host) -> None:
 
 
 class LockWorkload:
-    """Each client is a router core of its own, and what it does runs as a task of that."""
+    """The clients of ``--locks``.
+
+    Each client has its own router core, and runs its operations as tasks of that core.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -80,7 +86,7 @@ class LockWorkload:
 
     def _add_client(self, programs: list[Callable[[SimClient], Steps]]) -> SimClient:
         config = self._world.config
-        # Impatient, so that what is sent again overtakes what hangs.
+        # Use a short silence timeout, so that retries overtake the requests that are stalled in an old connection.
         limits = attrs.evolve(vary_router(self._random, config), silence_ms_max=self._random.choice((80, 300)))
         client = self._world.add_client(attrs.evolve(limits, rho_ppm=config.raft.rho_ppm))
         for program in programs:
@@ -101,15 +107,18 @@ class LockWorkload:
     def _check(self) -> None:
         self.checks.check_now()
         for process in self._world.voters():
-            # One seed in four has a host like those of 0.1.0, so that claims switch between both ways of waiting.
+            # In one seed out of four, host 1 rejects lock requests like version 0.1.0, so that claims switch between
+            # lock requests and the fallback for old hosts.
             if process.host is not None and process.node == 1 and self._world.options.seed % 4 == 3:
                 refuse_lock_requests(process.host)
         self._world.agenda.after(_CHECK_US, self._check)
 
-    # What clients do.
+    # Client tasks.
 
     def _contend(self, client: SimClient) -> Steps:
-        """Take the lock, or give up, or be cancelled; then release it, or die with it."""
+        """Claim the lock until it is acquired, times out or is cancelled. Then release it, or abandon it as a crash
+        would.
+        """
         pick, clock = self._random.choice, client.clock
         cancel_us = clock.now_us() + pick((500, 300_000, NEVER_US, NEVER_US, NEVER_US))
         give_up_us = clock.now_us() + pick((0, 1_000_000, NEVER_US, NEVER_US))
@@ -136,7 +145,7 @@ class LockWorkload:
             self.checks.check_acquired(unserved.pop(), client.clock)
 
     def _burst(self, client: SimClient) -> Steps:
-        """Many tasks of one router ask for the lock at once; the other routers do so at about the same time."""
+        """Claim the lock from many tasks of one router at once. The other routers do so at about the same time."""
         yield client.core.tasks.sleep(3_000_000 - self._world.agenda.now_us % 3_000_000)
         waits_us = [self._random.choice((0, 0, 20_000, NEVER_US)) for _ in range(_BURST_CLAIMS)]
         claims = [self._take_briefly(client, wait_us) for wait_us in waits_us]
@@ -144,7 +153,7 @@ class LockWorkload:
             yield client.core.tasks.sleep(_CHECK_US)
 
     def _take_briefly(self, client: SimClient, wait_us: int) -> Claim:
-        """A claim that is released as soon as it holds the lock or fails."""
+        """Start a claim that is released as soon as it acquires the lock or fails."""
         unserved: list[Claim] = []
         changed = partial(self._release_at_once, client, unserved)
         claim = client.core.locks.claim(_BUSY_LOCK, b"", 2_500, _TIMEOUT_US, client.clock.now_us() + wait_us, changed)
@@ -187,7 +196,7 @@ class LockWorkload:
             kind = self._random.choice((KEEP, KEEP, PUT_EXPIRING, PUT))
 
     def _visit(self, client: SimClient) -> Steps:
-        """What a short-lived program does: one put in a new session, which it then closes."""
+        """Act like a short-lived application: do one put in a new session, and then close the session."""
         self._maybe_stall(client)
         value = b"visit at %d" % self._world.agenda.now_us
         yield client.core.write(PUT, _VISITS, value, ANY_REVISION, client.clock.now_us() + _TIMEOUT_US)
@@ -196,13 +205,15 @@ class LockWorkload:
     # Faults.
 
     def _pause_all(self) -> None:
-        """All hosts stand still for longer than most keys live, as on a laptop that is closed."""
+        """Pause all voter hosts for longer than most TTLs, as when a laptop is suspended."""
         pause_us = self._random.randrange(1_300_000, 3_500_000)
         for process in self._world.voters():
             process.pause(pause_us + self._random.randrange(50_000))
 
     def _stall_clients(self) -> None:
-        """For a while some writes, or their answers, hang in their connection for seconds while new ones work."""
+        """For three seconds, make some writes or their replies stall in their connection, while new connections
+        work.
+        """
         self._stalls_until_us = self._world.agenda.now_us + 3_000_000
 
     def _maybe_stall(self, client: SimClient, chance: float = 0.6) -> None:
@@ -219,10 +230,10 @@ class LockWorkload:
     def _end_stall(self, direction: Direction) -> None:
         self._world.network.special.pop(direction, None)
 
-    # Judgement.
+    # Final checks.
 
     def finish(self) -> None:
-        """In a world that is healed: everybody is served, and every key that expires does."""
+        """Check that every lock waiter is served and every key with a TTL expires. The world must be healed."""
         world = self._world
         oracles = [world.invariants.oracle(shard.shard) for shard in world.shard_map.shards]
         deadline_us = world.agenda.now_us + 1_000_000 * _DRAIN_SECONDS_MAX
@@ -245,7 +256,10 @@ class LockWorkload:
         self.counts = {"locks_taken": len(self.checks.tenures.get(_LOCK, [])), "keys_expired": expired}
 
     def _rush(self, wait_us: int) -> list[Claim]:
-        """All burst clients contend at the same instant, and must finish in time proportional to their number."""
+        """Make all burst clients claim the lock at the same instant, and return the claims once all are released.
+
+        Raises ``SimulationFailure`` unless they finish in a time proportional to their number.
+        """
         world = self._world
         claims = [self._take_briefly(client, wait_us) for client in self._burst_clients for _ in range(_BURST_CLAIMS)]
         for client in self._burst_clients:

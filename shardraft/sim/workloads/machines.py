@@ -1,4 +1,4 @@
-"""Several routers share one ``router.machine`` while they are cut off, paused and reopened.
+"""Several routers share one ``router.machine`` while they are partitioned, paused and reopened.
 
 Every result and every queried state is compared with a model built from the shard's committed changes.
 """
@@ -36,7 +36,7 @@ _CAUSAL: Final = Demand(is_causal=True)
 
 
 class Tally:
-    """Its digest depends on every command and on their order."""
+    """The state machine under test. Its digest depends on every command and on the order of the commands."""
 
     def __init__(self) -> None:
         self.count = self.digest = 0
@@ -54,12 +54,15 @@ _DEFINITION: Final = Definition(Tally)
 
 
 class PausableCopy(LocalCopy):
-    """A copy that can stop following the log, while its entry in flight is committed and covered by snapshots."""
+    """A local copy that can stop following the log, while its entry in flight is committed and covered by snapshots."""
 
     resume_us = 0
 
     def pause(self, duration_us: int) -> None:
-        """Its watch then ends, as it does when hosts have compacted their logs."""
+        """Stop following the log for ``duration_us``.
+
+        The watch fails as it does when hosts have compacted their logs.
+        """
         if self._watcher is not None:
             self.resume_us = self.core.tasks.now_us + duration_us
             self._watcher.fail(Compacted("paused"))
@@ -70,13 +73,14 @@ class PausableCopy(LocalCopy):
 
 
 class MachineUser:
-    """One opened copy. It has seen the first ``seen`` commands."""
+    """One open local copy of the machine, and its writer."""
 
     def __init__(self, client: SimClient, writer: str, timeout_us: int) -> None:
         self.client = client
         self.local = PausableCopy(client.core, _KEYS, _DEFINITION, writer, timeout_us, repair=False)
         self.writer = LogWriter(self.local, STATE_BYTES_MAX, interval_bytes=300)
         self.seen = 0
+        """Number of commands, counted from the first, whose effects this user has observed."""
 
 
 class MachineWorkload:
@@ -92,11 +96,12 @@ class MachineWorkload:
         self._digests = [0]
         """The expected digest after each number of commands."""
         self._results: dict[int, int] = {}
+        """The expected result of each committed command, by serial number."""
         self._entry_numbers: dict[str, int] = {}
         self._refused: set[int] = set()
         self._with_call_id: list[int] = []
         self._observed = [(-(1 << 62), 0)]
-        """True times, each with the highest count that any caller had seen by then."""
+        """Pairs of a world time and the highest command count that any caller had observed by that time."""
         self._token = (Demand(), 0)
 
     def start(self) -> None:
@@ -180,7 +185,9 @@ class MachineWorkload:
         self._observe(user, self._results[serial], "machine_commands")
 
     def _policy(self, user: MachineUser) -> tuple[Freshness, int]:
-        """A read policy, and how many commands a query that starts now must see with it."""
+        """Return a random read policy, and the number of commands that a query which starts now must observe
+        with it.
+        """
         age_us = self._random.choice((0, 50_000, 500_000))
         old_enough = self._observed[bisect_left(self._observed, (self._world.agenda.now_us - age_us, 0)) - 1][1]
         policies: list[tuple[Freshness, int]] = [
@@ -228,13 +235,14 @@ class MachineWorkload:
                 _, writer, number, *_, commands = json.loads(value)
                 if number > self._entry_numbers.get(writer, 0):
                     self._entry_numbers[writer] = number
-                    # No serial counts twice here, so a copy that repeats one differs from the model.
+                    # The model applies each serial number only once, so a local copy that applies a command twice
+                    # differs from the model.
                     for serial in (serial for _, _, serial in commands if serial not in self._results):
                         self._results[serial] = len(self._digests)
                         self._digests.append(crc32(b"%d" % serial, self._digests[-1]))
 
     def check_progress(self) -> None:
-        """In a healed world, both the surviving copies and new ones must work."""
+        """Check that after healing both the surviving local copies and newly opened copies work."""
         self._drain()
         self._is_healed = True
         for client in self._users:

@@ -1,7 +1,7 @@
-"""Programs that read at every replica under every policy, and an observer who knows the true time.
+"""Clients that read at every replica under every read policy, and an observer that checks ages against world time.
 
-The observer notes when each entry was first known to be committed, which is the earliest that it can be acknowledged.
-It judges every answer that leaves a host, and again what a program is told after the way back.
+The observer records when each entry was first known to be committed, which is the earliest time at which it can be
+acknowledged. It checks every read reply when it leaves a host, and again when the client receives the result.
 """
 
 from __future__ import annotations
@@ -34,13 +34,17 @@ _ATTEMPTS_AFTER_HEALING: Final = 50
 
 
 class AgeObserver:
-    """Raises ``SimulationFailure`` for an answer that is older than it says, or than it may be."""
+    """Raises ``SimulationFailure`` for a read result that is older than its reported age or its policy's age bound."""
 
     def __init__(self, world: World) -> None:
         self.ages = 0
-        """How many were found true."""
+        """Number of age claims that were checked and found correct."""
         self._world = world
         self._committed_us: dict[ShardId, list[int]] = {shard.shard: [] for shard in world.shard_map.shards}
+        """For each shard, the world time at which each entry was first known to be committed.
+
+        Entry 1 is at position 0.
+        """
         self._arrived: dict[tuple[HostId, int, int], tuple[ShardId, int]] = {}
         world.split_listeners.append(self._was_split)
 
@@ -51,7 +55,8 @@ class AgeObserver:
     def requested(self, host: HostId, event: RequestReceived) -> None:
         request = event.request
         if isinstance(request, (ReadRequest, ScanRequest)):
-            # An age is as of the arrival, which may be some turns before a busy host gets to the request.
+            # A reply's age is relative to the arrival of the request, which may be several turns before a busy host
+            # handles it.
             arrived_us = self._world.processes[host].clock.world_us(event.now_us)
             self._arrived[host, event.connection, request.request_id] = request.shard, arrived_us
 
@@ -69,9 +74,9 @@ class AgeObserver:
                     self.check(f"host {host} proved", arrived[0], reply.applied_index, reply.age_us, arrived[1])
 
     def check(self, claim: str, shard: ShardId, index: Index, age_us: int | None, at_us: int) -> None:
-        """The state at ``index`` lacks nothing that was committed more than ``age_us`` before ``at_us``."""
+        """Check that the state at ``index`` includes every entry committed more than ``age_us`` before ``at_us``."""
         times_us = self._committed_us.get(shard)
-        if age_us is None or times_us is None:  # No history is kept of a shard that is created after a disaster.
+        if age_us is None or times_us is None:  # A shard that is created after a disaster has no recorded history.
             return
         if index < bisect_left(times_us, at_us - age_us):
             raise SimulationFailure(
@@ -82,16 +87,17 @@ class AgeObserver:
 
 
 class ReplicaReaders:
-    """All such programs of a world. ``token`` is the last that one handed on, with the revisions that it had seen."""
+    """The clients of ``--readers``, and the state that they share."""
 
     def __init__(self, world: World) -> None:
         self.world: World = world
         self.random = Random(f"readers {world.options.seed}")
         self.observer = AgeObserver(world)
         self.token: tuple[str, dict[ShardId, Revision]] | None = None
+        """The causal token that a reader published last, with the revisions that this reader had seen by then."""
         self.counts = dict.fromkeys(("bounds", "linearizable_at_learners", "causal_reads", "typed_refusals"), 0)
         self.favourite = self.random.choice(list(world.processes.values())).endpoint
-        """Half of all reads go to one replica, so that they meet there."""
+        """A replica that gets about half of all reads, so that reads of different clients overlap there."""
         self._programs: list[_ReplicaReader] = []
 
     def start(self) -> None:
@@ -100,11 +106,11 @@ class ReplicaReaders:
             program.rest()
 
     def checked(self) -> dict[str, int]:
-        """For the report."""
+        """Return the number of checks of each kind, for the simulation report."""
         return {"ages": self.observer.ages, **self.counts}
 
     def demand_proofs(self) -> None:
-        """In a healed world every learner itself answers a linearizable read."""
+        """Check that after healing every learner can serve a linearizable read itself."""
         world, client = self.world, self._programs[0].client
         for learner in world.learners():
             client.core.prefer(learner.endpoint)
@@ -119,7 +125,7 @@ class ReplicaReaders:
 
 
 class _ReplicaReader:
-    """Hops between replicas. ``_seen`` is how far it has seen each shard, worked out apart from its router."""
+    """One client that keeps switching between replicas."""
 
     def __init__(self, readers: ReplicaReaders) -> None:
         world = readers.world
@@ -127,6 +133,7 @@ class _ReplicaReader:
         self._world = world
         self._random = readers.random
         self._seen: dict[ShardId, Revision] = {}
+        """The highest revision seen of each shard, tracked independently of the router's causal token."""
         self._causal = Demand(is_causal=True)
         limits = RouterLimits(
             session_window_max=min(512, world.config.limits.session_window_max),
@@ -177,7 +184,9 @@ class _ReplicaReader:
         self._readers.token = self.client.core.token(self._causal, None), dict(self._seen)
 
     def _policy(self) -> tuple[Freshness, dict[ShardId, Revision]]:
-        """One at random, and the revisions below which it must not go."""
+        """Return a random read policy, and the lowest revision of each shard that a read with this policy may
+        observe.
+        """
         draw, token = self._random.random(), self._readers.token
         if draw < 0.15:
             return Consistency.STALE, {}
@@ -194,7 +203,8 @@ class _ReplicaReader:
         if self._random.random() < 0.1:
             page = PageCall(routing, routing + b"\0", 1, False, policy, deadline_us)
             core.submit_page(page)
-            page.waiter = partial(self._check_error, page)  # The observer judges it as it leaves its host.
+            # The observer checks the page's age when the reply leaves the host.
+            page.waiter = partial(self._check_error, page)
             return
         call = core.read(key, policy, deadline_us)
         called = world.workload.history.next_position()

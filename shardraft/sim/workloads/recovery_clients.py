@@ -1,7 +1,7 @@
-"""Clients that lock, watch and read without interruption while ``sim.scenarios.disaster`` loses and recovers a majority.
+"""Clients that keep locking, watching and reading while ``sim.scenarios.disaster`` loses and recovers a majority.
 
-A recovery may drop acknowledged writes, so the committed history cannot judge these clients. They are checked against
-what docs/backup.md promises under "What programs notice".
+A recovery may drop acknowledged writes, so these clients cannot be checked against the committed history. They are
+checked against the guarantees in docs/backup.md, "What programs notice".
 """
 
 from __future__ import annotations
@@ -37,15 +37,16 @@ _LOCK_TTL_MS: Final = 900
 
 @attrs.frozen(slots=True)
 class _Write:
-    """An acknowledged put. It ``is_safe`` if it was sent after the loss, so that no recovery may drop it."""
+    """An acknowledged put."""
 
     revision: Revision
     token: str
     is_safe: bool
+    """Whether the put was sent after the majority was lost, in which case no recovery may drop it."""
 
 
 class RecoveryClients:
-    """A writer for one key per shard, and the readers, watchers and lock contenders that the options ask for."""
+    """A writer for one key per shard, and the readers, watchers and lock contenders that the options enable."""
 
     def __init__(self, world: World) -> None:
         self.is_after_loss = False
@@ -142,7 +143,7 @@ class RecoveryClients:
         claim.release()
 
     def await_progress(self, wait: Callable[[Callable[[], bool], str], None]) -> None:
-        """Every watch must have started, and every other client must succeed a few more times."""
+        """Wait until every watch has started, and every other client has succeeded a few more times."""
         wait(lambda: all(watcher.is_started for _, watcher in self._watches), "a watch does not start")
         self._successes.clear()
         for name in self._names:
@@ -152,7 +153,11 @@ class RecoveryClients:
         return self._successes[name] >= 3
 
     def finish(self, wait: Callable[[Callable[[], bool], str], None], recovered: Collection[ShardId]) -> None:
-        """Stop the clients. Only ``recovered`` shards may have refused tokens, and they must have ended watches."""
+        """Stop the clients and check their results.
+
+        Only ``recovered`` shards may have rejected causal tokens. Plain watches on those shards must have ended with
+        ``Compacted``, and no other watch may have failed.
+        """
         world = self._world
         self._is_running = False
         wait(lambda: not self._names, "a client's call never ends")

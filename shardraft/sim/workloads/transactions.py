@@ -55,5 +55,5 @@ class SimTransaction:
 
 
 def simulated_work(client: SimClient, duration_us: int) -> Call:
-    """What a transaction's function yields to spend simulated time."""
+    """Return a call that a transaction's function yields to spend ``duration_us`` of simulated time."""
     return client.core.tasks.sleep(duration_us)

@@ -1,7 +1,7 @@
-"""Programs that watch and follow keys among the faults, and the check that they see each change once and in order.
+"""Clients that watch and follow keys during faults, and the check that they receive each change once and in order.
 
-They stall, stop, and resume by their tokens in one another's routers. They also write batches, keys that expire, and
-additions to one counter.
+The consumers stall, stop, and resume from their tokens in any of the routers. The clients also write batches, expiring
+keys, and additions to one counter.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ _WATCHED: Final = (
     KeyRange(b"hot-2", b"hot-2\0"),
 )
 _CONSUMERS: Final = 5
-"""For each router."""
+"""Number of consumers per router."""
 _CATCH_UP_US: Final = 30_000_000
 
 
 class CommittedChanges:
-    """Every version of every user's key, as the oracles have them."""
+    """Every committed version of every user key, collected from the oracles."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -52,7 +52,8 @@ class CommittedChanges:
         world.split_listeners.append(self._was_split)
 
     def _was_split(self, parent: ShardId, child: ShardId) -> None:
-        self._taken[parent] = 0  # Its oracle has handed some of its changes to the child's.
+        # The parent's oracle has moved some of its changes to the child's oracle, so read its list again.
+        self._taken[parent] = 0
 
     def refresh(self) -> None:
         shard_map = self._world.shard_map
@@ -67,14 +68,14 @@ class CommittedChanges:
             self._taken[shard.shard] = len(changes)
 
     def last_at(self, key: bytes, revision: Revision) -> Revision:
-        """The last change of ``key`` up to ``revision``; 0 if there is none."""
+        """Return the revision of the last change of ``key`` at or before ``revision``, or 0 if there is none."""
         revisions = self.revisions.get(key, [])
         count = bisect_right(revisions, revision)
         return revisions[count - 1] if count else 0
 
 
 class Consumer:
-    """One loop over changes. ``_seen`` outlives the watches that resume one another."""
+    """One application loop that consumes the changes of a key range, across a series of resumed watches."""
 
     def __init__(self, programs: WatchingPrograms, world: World, random: Random) -> None:
         self._programs = programs
@@ -85,6 +86,7 @@ class Consumer:
         self._follows = random.random() < 0.3
         self._began: WatchPosition | None = None
         self._seen: dict[bytes, tuple[Revision, bytes | None]] = {}
+        """The last revision and value received for each key. Preserved when a watch is resumed from a token."""
         self._is_woken = False
         self._token: str | None = None
         self._client = random.choice(programs.clients)
@@ -132,7 +134,7 @@ class Consumer:
     def _check(self, change: Change) -> None:
         key, revision, committed = change.key, change.revision, self._committed
         told = f"a watcher was told of {key!r} at revision {revision}"
-        # A deletion that was found by listing again has the revision of the list.
+        # A deletion that a follow detects by listing the keys again carries the revision of that listing.
         made = committed.last_at(key, revision) if self._follows and change.value is None else revision
         if not self._keys.holds(key) or committed.values.get((key, made), b"none") != change.value:
             raise SimulationFailure(f"{told}, which is no committed change that it watches")
@@ -149,13 +151,16 @@ class Consumer:
         return 0 if self._began is None or self._follows else self._began.at(self._world.shard_map.routing_key(key))
 
     def _lacks(self, key: bytes, revision: Revision) -> bool:
-        """Whether it was not told of the change at ``revision``. One that follows need only have its effect."""
+        """Returns whether this consumer has missed the change of ``key`` at ``revision``.
+
+        A consumer that follows keys needs only the effect of the change, not the change itself.
+        """
         if self._follows and self._committed.values.get((key, revision)) is None:
             return key in self._seen and self._seen[key][1] is not None
         return revision > self._known(key)
 
     def _check_position(self) -> None:
-        """A token says that all before it was told."""
+        """Check that the consumer has received every change before the position of the watcher's token."""
         shard_map = self._world.shard_map
         position = decode_token(self._watcher.token, shard_map.cluster_id, self._keys)
         for key in filter(self._keys.holds, self._committed.revisions):
@@ -164,7 +169,7 @@ class Consumer:
                 raise SimulationFailure(f"a watcher missed {key!r} at revision {revision}")
 
     def lag(self) -> str:
-        """What it still lacks, in words; empty if nothing."""
+        """Return a description of what this consumer still waits for, or "" if it has caught up."""
         if not self._watcher.is_started:
             return "its start"
         for key, revisions in self._committed.revisions.items():
@@ -174,7 +179,7 @@ class Consumer:
 
 
 class WatchingPrograms:
-    """The ``watchers`` of a world's options."""
+    """The clients of ``--watchers``, with their consumers and their writes."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -213,7 +218,7 @@ class WatchingPrograms:
         world.agenda.after(random.randrange(250_000), self._write)
 
     def demand_changes(self) -> None:
-        """The world is healed: every watcher catches up, and the counter has each addition once."""
+        """Check that after healing every watcher catches up, and that each addition was applied to the counter once."""
         world = self._world
         deadline_us = world.agenda.now_us + _CATCH_UP_US
         while lag := self._lag():
