@@ -1,4 +1,4 @@
-"""An operator who takes backups with the real procedure, while transactions and faults go on."""
+"""An operator that takes backups with the real procedure, during transactions and faults."""
 
 from __future__ import annotations
 
@@ -56,11 +56,16 @@ class _MemorySink:
 
 
 class BackupOperator:
-    """Keeps the backups that succeed. They are checked at the end, when all parts of each transaction are known."""
+    """Takes backups at random times, and records the successful ones.
+
+    The backups are checked at the end of the run, when all parts of each transaction are known.
+    """
 
     def __init__(self, world: World, history: TransactionHistory) -> None:
         self.client: SimClient | None = None
-        """Set while a backup runs. Each has its own, like a run of ``shardraft backup``."""
+        """The client of the running backup, or None. Each backup has its own client, like a run of ``shardraft
+        backup``.
+        """
         self._world = world
         self._history = history
         self._random = Random(f"backups {world.options.seed}")
@@ -99,7 +104,7 @@ class BackupOperator:
             self.client = None
 
     def demand_one(self) -> None:
-        """A backup of a healed world must succeed."""
+        """Take one backup, and raise ``SimulationFailure`` unless it succeeds. The world must be healed."""
         world, count = self._world, len(self._taken)
         deadline_us = world.agenda.now_us + _HEALED_US_MAX
         self._error = None
@@ -110,7 +115,10 @@ class BackupOperator:
             world.run(0.05)
 
     def check(self) -> int:
-        """Return the number of backups. Raises ``SimulationFailure``."""
+        """Check every backup against the committed history, and return the number of backups.
+
+        Raises ``SimulationFailure`` if a backup is inconsistent.
+        """
         for began, snapshots in self._taken:
             for state, items in snapshots:
                 oracle, index = self._world.invariants.oracle(state.shard), state.last_applied

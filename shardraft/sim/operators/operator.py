@@ -1,4 +1,4 @@
-"""The operator of a simulated cluster: asks hosts to change the voters of a shard, or its leader."""
+"""The operator of a simulated cluster, which requests membership changes and leadership transfers from hosts."""
 
 from __future__ import annotations
 
@@ -18,26 +18,35 @@ from shardraft.sim.process import Process
 from shardraft.types import NO_HOST, HostId, Member, ShardId
 
 _CONNECTION: Final = 0
-"""Hosts number their connections from 1; what is said on this one reaches the operator and nobody else."""
+"""The operator's connection number. Hosts number real connections from 1, so no client gets the operator's replies."""
 _TIMEOUT_MS: Final = 10_000
 
 
 class Operator:
-    """Asks the leader of the moment, as far as any says so. ``answers`` are by request id, while they are kept."""
+    """Delivers administrative requests directly to hosts, bypassing the simulated network.
+
+    A request for a shard is sent to the host that currently claims to lead the shard.
+    """
 
     def __init__(self, leader_of: Callable[[ShardId], Process | None]) -> None:
         self.answers: dict[int, ClientReply] = {}
+        """The replies received so far, by request id, except for replies to requests that were sent with
+        ``forward``.
+        """
         self._leader_of = leader_of
         self._next_request_id = 1
         self._mistyped: dict[int, str] = {}
         self._passed_on: dict[int, Callable[[ClientReply], None]] = {}
 
     def change_members(self, shard: ShardId, *, add: HostId = NO_HOST, remove: HostId = NO_HOST) -> int | None:
-        """Ask for other voters; the request's id, or None when nobody leads."""
+        """Request a membership change. Returns the request id, or None if the shard has no leader."""
         return self._ask(shard, lambda number: ChangeMembersRequest(number, shard, _TIMEOUT_MS, add, remove))
 
     def change_several(self, shard: ShardId, add: Sequence[HostId], remove: Sequence[HostId]) -> bool:
-        """Begin any change at all, without a look at who lives; False when nobody leads or it is refused."""
+        """Propose an arbitrary membership change directly to Raft, without checking which hosts are up.
+
+        Returns False if the shard has no running leader, is being split, or Raft rejects the change.
+        """
         leader = self._leader_of(shard)
         if leader is None or leader.host is None or leader.is_paused:
             return False
@@ -56,13 +65,13 @@ class Operator:
         return True
 
     def transfer(self, shard: ShardId, host: HostId) -> int | None:
-        """Ask for another leader; the request's id, or None when nobody leads."""
+        """Request a leadership transfer to ``host``. Returns the request id, or None if the shard has no leader."""
         return self._ask(shard, lambda number: TransferRequest(number, shard, _TIMEOUT_MS, host))
 
     def mistype_address(self, process: Process, host: HostId, text: str) -> bool:
-        """Tell a voter host that ``host`` listens at ``text``, which is no address; False when it is down.
+        """Send ``process`` the invalid address ``text`` for ``host``. Returns False if the process is down.
 
-        It must not take it.
+        The run fails if the process accepts the address.
         """
         if not process.is_up:
             return False
@@ -71,7 +80,7 @@ class Operator:
         return True
 
     def pass_on(self, process: Process, request: Any, answered: Callable[[ClientReply], None]) -> None:
-        """Give a host the request of somebody else, who gets its answer."""
+        """Deliver a request to ``process`` on behalf of another component, and pass the reply to ``answered``."""
         self._passed_on[self.tell(process, lambda number: attrs.evolve(request, request_id=number))] = answered
 
     def _ask(self, shard: ShardId, request_of: Callable[[int], Any]) -> int | None:
@@ -79,14 +88,14 @@ class Operator:
         return None if leader is None else self.tell(leader, request_of)
 
     def tell(self, process: Process, request_of: Callable[[int], Any]) -> int:
-        """Ask one process; the request's id."""
+        """Deliver the request that ``request_of`` builds from a new request id to ``process``. Returns that id."""
         number = self._next_request_id
         self._next_request_id += 1
         process.take(RequestReceived, _CONNECTION, request_of(number))
         return number
 
     def hear(self, replies: Iterable[tuple[int, tuple[ClientReply, ...]]]) -> None:
-        """Replies leave a host; those on the operator's connection arrive here at once."""
+        """Receive the replies that a host sends on the operator's connection, without network delay."""
         for connection, of_connection in replies:
             if connection == _CONNECTION:
                 for reply in of_connection:

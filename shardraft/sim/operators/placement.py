@@ -1,4 +1,7 @@
-"""Drives the real stewards of a simulated cluster, whose requests are lost, doubled and late like any frame."""
+"""Drives the real placement coordinators of a simulated cluster.
+
+Their requests can be lost, duplicated and delayed like any other frame.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +28,9 @@ if TYPE_CHECKING:
     from shardraft.sim.world import World
 
 SILENT_WITHIN_US: Final = 40_000_000
-"""So soon after healing the planner must have taken its last step."""
+"""The planner must take its last step within this time after healing."""
 _QUIET_US: Final = 6_000_000
-"""Longer than anything that the planner of a simulated world waits for."""
+"""The planner is considered finished after this time without a step. Longer than any of its delays in a simulation."""
 _POLL_US: Final = 100_000
 _SURVEY_US: Final = 60_000
 _LATE_US_MAX: Final = 4_000_000
@@ -35,9 +38,10 @@ _DISK_BYTES: Final = 100_000
 
 
 class SimPlacement:
-    """Spare hosts are unknown to the others, and do not run, until they ``join``.
+    """Collects host reports for the placement coordinators, sends their requests, and starts spare hosts.
 
-    In a world that has splits but no planner, all hosts run from the start, and the planner is switched off.
+    A spare host does not run, and is unknown to the other hosts, until ``join`` starts it. In a world that has splits
+    but no planner, all hosts run from the start, and the planner is switched off.
     """
 
     def __init__(self, world: World) -> None:
@@ -65,7 +69,7 @@ class SimPlacement:
         process.host.reporter.disk_bytes = _DISK_BYTES
 
     def join(self, through: Process) -> Process:
-        """The next spare host starts, and knows the hosts that ``through`` knows."""
+        """Start and return the next spare host, with the addresses of the hosts that ``through`` knows."""
         process, known = self._world.processes[self.spares.pop(0)], through.disk.store.shard_map
         assert known is not None
         with_others = self._first_map.with_hosts(known.hosts)
@@ -75,7 +79,7 @@ class SimPlacement:
         return process
 
     def await_silence(self) -> None:
-        """All is healed: let the planner finish, and judge what it leaves."""
+        """Run until the planner takes no more steps, and check the final placement. The world must be healed."""
         world = self._world
         self._late_share = 0.0
         if world.options.upgrades:
@@ -85,7 +89,8 @@ class SimPlacement:
             world.run_until(self._acted_us + _QUIET_US)
             if self._acted_us > began_us + SILENT_WITHIN_US:
                 raise world.failure("the planner does not fall silent")
-        # The planner counts on a handover to the preferred replica, which follows a late election by some seconds.
+        # The planner relies on a leadership transfer to the preferred replica, which happens some seconds after a late
+        # election.
         deadline_us = world.agenda.now_us + _QUIET_US
         while self._is_transfer_pending() and world.agenda.now_us < deadline_us:
             world.run(0.5)
@@ -106,7 +111,9 @@ class SimPlacement:
         return False
 
     def _unblock_planner(self) -> None:
-        """Remove absent members by hand while they hold the feature level below the planner's, as the manual says."""
+        """Remove absent members manually, as the manual advises, until the feature level is high enough for the
+        planner.
+        """
         world = self._world
         deadline_us = world.agenda.now_us + SILENT_WITHIN_US
         while any(each.host is not None and each.host.levels.in_use < PLANNER_LEVEL for each in world.voters()):
@@ -132,7 +139,10 @@ class SimPlacement:
                 self.survey(process, host.reporter.begin(), partial(self._decide, process, process.boot))
 
     def survey(self, asker: Process, request: Any, then: Callable[[list[HostReport]], None]) -> None:
-        """Ask all hosts that ``asker`` knows; ``then`` gets the reports that came in time, if any did."""
+        """Request a host report from ``requester`` and from every host that it knows.
+
+        ``then`` is called with the reports that arrive in time. It is not called if none arrives.
+        """
         assert asker.host is not None
         replies: dict[HostId, HostReport] = {}
         for node in (asker.node, *asker.host.addresses.others):

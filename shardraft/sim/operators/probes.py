@@ -1,4 +1,6 @@
-"""An operator who probes readiness and compacts logs among the faults, and the check that readiness is truthful."""
+"""An operator that probes readiness and compacts logs during faults, and checks that hosts report readiness
+correctly.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ _READY_US_MAX: Final = 30_000_000
 
 
 class Probes:
-    """A ready host has applied what was committed before it started, and a healed cluster becomes ready."""
+    """Checks that a ready host has applied all entries committed before it started, and that healed hosts
+    become ready.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -32,7 +36,7 @@ class Probes:
         self.is_running = True
 
     def tick(self) -> None:
-        """Probe every voter host, now and then compact all logs, and schedule the next round."""
+        """Probe every voter host, occasionally compact all logs, and schedule the next probe."""
         if not self.is_running:
             return
         world = self._world
@@ -74,7 +78,7 @@ class Probes:
                 )
 
     def demand_readiness(self) -> None:
-        """The world is healed, so every running process must become ready, unless a fault has left it diverged."""
+        """Check that after healing every running process becomes ready, unless a fault has made a replica diverge."""
         world = self._world
         deadline_us = world.agenda.now_us + _READY_US_MAX
         for process in world.processes.values():

@@ -19,7 +19,7 @@ _STEP_US: Final = 2_000
 
 
 def run_as_task(client: SimClient, procedure: Procedure[object]) -> Steps:
-    """Run a procedure beside the other clients, as a task of ``client``. Raises the procedure's error."""
+    """Run a procedure as a task of ``client``, concurrently with the other clients. Raises the procedure's error."""
     core, clock = client.core, client.clock
     calls: dict[Send, HostCall] = {}
     effect = _resume(procedure, None, None)

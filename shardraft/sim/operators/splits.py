@@ -1,4 +1,4 @@
-"""An operator who splits shards among the faults, and often leaves it to the coordinator to finish."""
+"""An operator that splits shards during faults, and often leaves the placement coordinator to finish a split."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from shardraft.sim.world import World
 
 SPLITS_MAX: Final = 6
-"""The operator's splits in one world: each shard makes the simulation slower."""
+"""Limit on the operator's splits in one world, because each shard makes the simulation slower."""
 _BETWEEN_US: Final = (100_000, 5_000_000)
 _LATE_US_MAX: Final = 3_000_000
 _TIMEOUT_MS: Final = 2_000
@@ -28,7 +28,10 @@ _FINISHED_WITHIN_US: Final = 15_000_000
 
 
 class Splitter:
-    """Its requests are lost, doubled and late like any frame. It uses the world's coordinators, or starts them."""
+    """Requests splits at random times. The requests can be lost, duplicated and delayed like any other frame.
+
+    Uses the world's ``SimPlacement`` to drive the placement coordinators, or creates one if the world has no planner.
+    """
 
     def __init__(self, world: World) -> None:
         self.is_running = False
@@ -46,7 +49,7 @@ class Splitter:
             self._world.agenda.after(self._random.randrange(*_BETWEEN_US), self._tick)
 
     def split(self, shard: ShardId = 0, boundary: bytes = b"") -> None:
-        """Try to split ``shard``, or any, at ``boundary`` or else at a key of the workload."""
+        """Try to split ``shard`` at ``boundary``. By default, choose a random shard and the slot of a workload key."""
         running = self._stewards.running()
         if running:
             asker = self._random.choice(running)
@@ -83,7 +86,10 @@ class Splitter:
         self.is_running = False
 
     def await_end(self) -> None:
-        """All is healed: the last intent must come to an end, and every host must learn the map."""
+        """Wait until the last recorded split has finished and every host has the latest map.
+
+        The world must be healed.
+        """
         world = self._world
         deadline_us = world.agenda.now_us + _FINISHED_WITHIN_US
         world.run_until(world.agenda.now_us + _LATE_US_MAX)
