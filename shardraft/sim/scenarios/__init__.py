@@ -1,1 +1,9 @@
-"""Simulations with their own beginning or ending."""
+"""Scenarios that add a phase before or after the main run of a simulation.
+
+- ``addresses``: a learner starts late, and finally the entire cluster moves to new addresses (``--addresses``).
+- ``disaster``: a majority of the hosts is lost at the end, and an operator recovers the cluster (``--disaster``).
+- ``empty_disks``: a separate cluster is founded or upgraded, and then disks are emptied (``--empty-disks``).
+- ``enrollment``: the simulated hosts of ``empty_disks``, which run the real code for founding and rejoining.
+
+Start reading at ``sim.run``, which calls the scenarios. ``addresses`` is the simplest.
+"""

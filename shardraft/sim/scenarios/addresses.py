@@ -1,7 +1,8 @@
 """``--addresses``: a long-lived client must keep up with a cluster whose processes and addresses change.
 
-A learner starts late. With the planner, a new host takes over the address of a lost one (``faults.hosts``). At the end
-the whole cluster moves, and only a service name, which is all the client was given, still leads to it.
+A learner starts late. With the planner, a new host takes over the address of a lost host (``faults.hosts``). At the end
+the entire cluster moves to new addresses. The client can then reach it only through a service name, which is the only
+endpoint that the client was configured with.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ _SURVEYS_MAX: Final = 20
 
 
 class AddressChanges:
-    """Create it before the world starts, ``start`` it afterwards, and ``finish`` once the world has healed."""
+    """The ``--addresses`` scenario.
+
+    Create the object before the world starts, call ``start`` afterwards, and call ``finish`` once the world has healed.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -45,7 +49,8 @@ class AddressChanges:
     def finish(self) -> None:
         self._point_service()
         self._require("connecting", self._client.core.await_map)
-        self._require_learners()  # Before any stale read, which would look for learners itself.
+        # Check this before any stale read, which would itself trigger the discovery of learners.
+        self._require_learners()
         self._require_reads("after healing")
         self._move_cluster()
         self._require_reads("after the cluster moved")
@@ -62,7 +67,7 @@ class AddressChanges:
         self._world.start_process(learner.node)
 
     def _move_cluster(self) -> None:
-        """Restart everything at new addresses, as an operator does with new ``--peer`` and ``--parent`` lists."""
+        """Restart all processes at new addresses, as an operator does with new ``--peer`` and ``--parent`` lists."""
         world, present = self._world, self._present()
         world.count("cluster moved")
         moved = {process.endpoint: f"moved{process.node}:7000" for process in present}

@@ -1,7 +1,7 @@
-"""Another end of a simulation: a majority of the hosts is lost for good, and an operator recovers what is left.
+"""``--disaster``: at the end of a run a majority of the hosts is lost permanently, and an operator recovers the rest.
 
-Survivors crash in the middle of that, and the operator begins again. Then every shard must take writes, with revisions
-that were never given out, all replicas must be equal, and nothing committed may be lost that any survivor held.
+Survivors crash during the recovery, and the operator retries. Afterwards every shard must accept writes without reusing
+a revision, all replicas of a shard must be equal, and no committed entry that a survivor had may be lost.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from shardraft.types import HostId, Index, ShardId
 from shardraft_router.core import RouterLimits
 
 ATTEMPTS_MAX: Final = 8
-"""So often the operator begins again; only the first attempts meet crashes."""
+"""Limit on the operator's recovery attempts. Crashes are injected only into the first ``_CRASHING_ATTEMPTS``."""
 _CRASHING_ATTEMPTS: Final = 2
 _CRASH_POINTS: Final = (Point.ASKED, Point.STAGED, Point.INSTALLED, Point.RESET, Point.DURABLE, Point.SPOOLED)
 _TIMEOUT_US: Final = 60_000_000
@@ -44,7 +44,11 @@ _WALL_US: Final = 1_800_000_000_000_000
 
 
 class Aftermath(Invariants):
-    """What is checked once the history has a gap: that nothing is promised early. The rest is judged at the end."""
+    """The invariants that remain once a recovery may have left a gap in the committed history.
+
+    Votes and acknowledgements must be durable before they are sent, and hosts must agree on the ranges at each epoch.
+    ``Disaster`` checks everything else at the end.
+    """
 
     def __init__(self, world: World) -> None:
         self._before = world.invariants
@@ -54,7 +58,7 @@ class Aftermath(Invariants):
         self._splits_by_epoch: dict[int, tuple[Split, ...]] = {}
 
     def oracle(self, shard: ShardId) -> ShardOracle:
-        """The history up to the disaster, which is all that the disconnected clients can have seen."""
+        """Return the shard's history up to the disaster, which is all that the disconnected clients can have seen."""
         is_new = self._before.splits.shard_map.shard_by_id(shard) is None
         return self._no_history if is_new else self._before.oracle(shard)
 
@@ -81,14 +85,16 @@ class Aftermath(Invariants):
 
 
 class Disaster:
-    """Strikes a world whose faults have stopped, as they left it."""
+    """Loses a majority of the hosts and recovers the cluster, starting from the state that the faults left behind."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._random = Random(world.options.seed ^ 0xD15A)
         self._before = world.invariants
         self._former_map = world.shard_map
-        """With the splits that were committed before the loss. Some of them may be undone."""
+        """The shard map with the splits that were committed before the loss. The recovery may undo some of these
+        splits.
+        """
         hosts = [process.node for process in world.voters() if process.node not in world.absent]
         self._lost = sorted(self._random.sample(hosts, min(len(hosts) - 1, len(hosts) // 2 + 1)))
         self._hosts = [host for host in hosts if host not in self._lost]
@@ -98,7 +104,10 @@ class Disaster:
         self._clients = RecoveryClients(world)
 
     def run(self) -> int:
-        """Lose, recover and judge; how many replicas were compared. Raises ``SimulationFailure``."""
+        """Lose a majority, recover, and check the result. Returns the number of replicas that were compared.
+
+        Raises ``SimulationFailure`` if a check fails.
+        """
         world = self._world
         self._strike()
         self._former_map = world.shard_map
@@ -142,18 +151,19 @@ class Disaster:
             if process.is_up and (node in self._lost or process.stopped or self._random.random() < 0.3):
                 world.crash(node)
             if node in self._lost:
-                process.impersonates = True  # Nothing starts it again.
+                process.impersonates = True  # Prevents any restart of the host.
             elif not process.is_up:
                 world.start_process(node)
         world.run(5.0)
-        # What the clients of before are told is judged by a history that is about to end.
+        # Disconnect the ordinary clients: their results are checked against the committed history, which the recovery
+        # is about to invalidate.
         former = [client for client in world.clients if client not in self._clients.clients]
         world.cut([(client.node, node) for client in former for node in world.processes])
         world.cut([(node, client.node) for client in former for node in world.processes])
         world.run(2.0)
 
     def _interrupt_split(self, splitter: Splitter) -> None:
-        """Let the loss come while survivors are at different points of a split."""
+        """Start a split, and time the loss of the majority so that survivors are at different stages of the split."""
         world, random = self._world, self._random
         epoch, cut = world.shard_map.epoch, []
         for process in self._left:
@@ -173,7 +183,7 @@ class Disaster:
         return [shard.shard for shard in self._world.shard_map.shards]
 
     def _follow_map(self) -> ShardMap:
-        """The committed history no longer tells the world which shards there are, so ask the survivors."""
+        """Update and return the world's shard map from the survivors' disks, since the committed history has ended."""
         world = self._world
         for host in self._hosts:
             known = world.processes[host].disk.store.shard_map
@@ -182,7 +192,7 @@ class Disaster:
         return world.shard_map
 
     def _split_again(self, splitter: Splitter) -> None:
-        """Splits must still work, and must not reuse the id of a shard that was lost."""
+        """Check that splits still work, and do not reuse the id of a shard that was lost."""
         world = self._world
         count = len(self._follow_map().splits)
         if any(split not in world.shard_map.splits for split in self._former_map.splits):
@@ -201,7 +211,7 @@ class Disaster:
                 raise world.failure(f"recovery: the id of shard {split.child} is used a second time")
 
     def _start_clients(self) -> None:
-        """Let clients work, in the end with writes that reach no survivor and will therefore be lost."""
+        """Start the recovery clients. Their last writes reach no survivor, and will therefore be lost."""
         world = self._world
         self._clients.start([self._key_in(shard, KEY_MARKER) for shard in self._shards()])
         self._clients.await_progress(self._wait)
@@ -221,7 +231,10 @@ class Disaster:
         return any(host.replicas[shard].machine.lineage for host in hosts if shard in host.replicas)
 
     def _held_index(self, shard: Shard) -> Index:
-        """The last committed entry for the keys of ``shard`` that a survivor has, in that shard or in an ancestor."""
+        """Return the index of the last committed entry for the keys of ``shard`` that a survivor has, or 0 if none has.
+
+        The entry may be in the log of that shard or of one of its ancestors.
+        """
         stores, index = [process.disk.store for process in self._left], self._before.commit_index(shard.shard)
         for holder in [shard.shard, *self._former_map.ancestors_of(shard.shard)]:
             logs = [
@@ -234,7 +247,8 @@ class Disaster:
                 if any(log.term_at(index) == self._before.committed_term(holder, index) for log in logs):
                     return index
                 index -= 1
-            index = first_index if first_index > 1 else 0  # The entry that made the holder is in its parent's log too.
+            # The split entry that created ``holder`` is also in its parent's log.
+            index = first_index if first_index > 1 else 0
         return 0
 
     def _has_majority(self, shard: ShardId) -> bool:
@@ -243,7 +257,10 @@ class Disaster:
     # The operator.
 
     def _recovers(self, attempt: int) -> bool:
-        """Run ``recover`` as an operator does: first the plan, then for real. True if there was nothing to do."""
+        """Run ``recover`` as an operator does: first a dry run for the plan, then the recovery itself.
+
+        Returns whether the plan was empty, which means that no shard needs recovery.
+        """
         world, random = self._world, self._random
         for process in self._left:
             process.crash_point = None
@@ -279,7 +296,7 @@ class Disaster:
                 raise world.failure(f"recovery: {failure}")
             world.run_until(world.agenda.now_us + _STEP_US)
 
-    # The judgement.
+    # Final checks.
 
     def _check_fencing(self) -> None:
         """Restart a lost host from its intact disk. ``PeerLinks`` fails the run if a survivor accepts it."""
@@ -303,7 +320,9 @@ class Disaster:
             raise world.failure(f"recovery: shard {shard} gives out revision {call.revision} a second time")
 
     def _replicas(self, shard: ShardId) -> list[Replica]:
-        """Those of learners and of surviving members; none while one of them is missing."""
+        """Return the shard's replicas on learners and surviving members, or [] while the leader or a replica is
+        missing.
+        """
         leader = self._world.leader_of(shard)
         if leader is None or leader.host is None:
             return []
@@ -316,14 +335,16 @@ class Disaster:
         return len({(each.machine.last_applied, each.machine.applied_hash) for each in self._replicas(shard)}) == 1
 
     def _check_kept(self, replica: Replica, former: ShardId, index: Index) -> None:
-        """Each key from ``former`` is as it was at ``index``, or as a later write or its expiry may have left it."""
+        """Check that ``replica`` has each key of shard ``former`` as of ``index``, unless it was written later or
+        expired.
+        """
         oracle = self._before.oracle(former)
         lineage = [former, *self._former_map.ancestors_of(former)]
         for key in sorted(oracle.keys_at(index)):
             if not (replica.machine.key_range.holds(key) and oracle.key_range.holds(key)):
                 continue
             if KEY_MARKER in key:
-                continue  # Changed since the recovery, and checked by its own clients.
+                continue  # The recovery clients have changed this key since the recovery, and check it themselves.
             stored = replica.machine.get(key)
             if stored is None:
                 expires_ms = oracle.expires_ms.get(key)

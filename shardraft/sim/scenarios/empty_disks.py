@@ -1,4 +1,6 @@
-"""``--empty-disks``: a cluster is founded or upgraded among crashes, and then any subset of its disks is emptied."""
+"""``--empty-disks``: a cluster is founded or upgraded while hosts crash, and then a random subset of disks is
+emptied.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +32,11 @@ _SPLIT_TIMEOUT_MS: Final = 1_000
 
 
 class EmptyDisks:
-    """Checks that crashes leave one founding id, that no intact disk loses an acknowledged entry or is superseded,
-    that a rejoined host holds none of its former replicas, and that it gets new ones while a majority is intact.
+    """Runs the ``--empty-disks`` scenario on a separate cluster, and checks that:
+
+    - crashes leave only one founding id;
+    - no intact disk loses an acknowledged entry or is marked as superseded;
+    - a rejoined host has none of its former replicas, and gets new replicas while a majority is intact.
 
     With ``--splits``, disks are also emptied during and after splits.
     """
@@ -53,7 +58,7 @@ class EmptyDisks:
         self._surveys: list[ClientReply] = []
 
     def run(self) -> dict[str, int]:
-        """What was checked. Raises ``SimulationFailure``."""
+        """Run the scenario, and return counts of what was checked. Raises ``SimulationFailure`` if a check fails."""
         try:
             is_whole = self._found()
             for _ in range(_EMPTYINGS):
@@ -71,7 +76,10 @@ class EmptyDisks:
     # The scenario.
 
     def _found(self) -> bool:
-        """Returns whether the cluster is complete; otherwise disks are emptied in the middle of the founding."""
+        """Found or upgrade the cluster.
+
+        Returns False if this is left unfinished, so that disks are emptied during it.
+        """
         hosts, kind = self._hosts, self._random.choice(("fresh", "at level 0", "interrupted", "upgraded", "outdated"))
         self._note(f"the first cluster is {kind}")
         if kind == "at level 0":
@@ -90,6 +98,7 @@ class EmptyDisks:
         return kind != "interrupted"
 
     def _empty_some(self, is_whole: bool) -> bool:
+        """Empty random disks, and crash and restart hosts. Returns whether the cluster is healthy again afterwards."""
         hosts, random = self._hosts, self._random
         if is_whole and self._options.splits and all(each.store.level for each in hosts.volumes.values()):
             self._start_split()
@@ -116,7 +125,8 @@ class EmptyDisks:
         if not self._finishes_splits:
             return True
         self._settle("a split did not end, or a shard has no leader", self._is_split_over)
-        # A shard that was split off while a rejoining host was no member needs the planner, which does not run here.
+        # A shard that was split off while a rejoining host was not a member lacks a voter. Only the planner would add
+        # one, and it does not run here.
         shards = map_of(self._survey()).shards
         return len({len(shard.membership.voters) for shard in shards}) == 1
 
@@ -149,7 +159,7 @@ class EmptyDisks:
         return len(led) == len(shard_map.shards)
 
     def _coordinate(self) -> None:
-        """The coordinator's part in a split: it acts on the replies to the last survey, and starts the next."""
+        """Act as the placement coordinator of a split: act on the last host reports, and request new reports."""
         hosts, replies = self._hosts, [reply for reply in self._surveys if isinstance(reply, HostReport)]
         self._surveys = []
         for host, guard in list(hosts.guards.items()):
@@ -195,7 +205,7 @@ class EmptyDisks:
         raise SimulationFailure(problem)
 
     def _is_whole(self) -> bool:
-        """Whether all hosts are connected and have an id, and each has stored a write to each of its shards."""
+        """Returns whether all hosts are connected, have a founding id, and store a write to each of their shards."""
         hosts = self._hosts
         for host, volume in hosts.volumes.items():
             if volume.record is None or volume.record.is_rejoining or not is_complete(volume.record.founding_id):
@@ -227,9 +237,11 @@ class EmptyDisks:
         if isinstance(reply, WriteReply):
             entry = _entry(self._hosts.volumes[leader], shard, reply.index)
             self._protect(shard, reply.index, entry)
-            self._hosts.agenda.after(_STEP_US, self._protect, shard, reply.index, entry)  # For slower followers.
+            # Repeat later, for slower followers.
+            self._hosts.agenda.after(_STEP_US, self._protect, shard, reply.index, entry)
 
     def _protect(self, shard: ShardId, index: Index, entry: bytes) -> None:
+        """Record which disks store an acknowledged entry, so that ``_check`` fails if one of them loses it."""
         for host, volume in self._hosts.volumes.items():
             self._check(host, volume)
             is_later = index > self._acknowledged.get((volume, shard), (0, b""))[0]
@@ -241,7 +253,8 @@ class EmptyDisks:
         for (owner, shard), (index, entry) in self._acknowledged.items():
             if owner is not volume or _entry(volume, shard, index) == entry:
                 continue
-            # The log of a shard that came from a split starts late, so a lagging replica may get a snapshot.
+            # The log of a shard that a split created does not start at index 1, so a snapshot may replace the entry on
+            # a lagging replica.
             log = volume.store.logs.get(shard)
             if self._map.shard_by_id(shard) is not None or log is None or log.first_index <= index:
                 raise SimulationFailure(
@@ -262,7 +275,10 @@ class EmptyDisks:
 
 
 def _entry(volume: Volume, shard: ShardId, index: Index) -> bytes:
-    """Logs are too short here to be compacted, so a missing entry was truncated."""
+    """Return the encoded entry at ``index``, or b"" if it is missing.
+
+    Logs are too short here to be compacted, so a missing entry was truncated.
+    """
     log = volume.store.logs.get(shard)
     if log is None or not log.first_index <= index <= log.last_index:
         return b""

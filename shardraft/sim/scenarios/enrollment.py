@@ -1,6 +1,6 @@
-"""Simulated hosts that start on empty disks: the counterpart of ``server.enrollment``, around the real identity code.
+"""Simulated hosts that start on empty disks. Like ``server.enrollment``, this module drives the real identity code.
 
-``World`` checks a single history, and these hosts may found several clusters, so they have surroundings of their own.
+``World`` checks a single history, but these hosts may found several clusters, so they run in a separate environment.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Volume:
 
 
 class EnrollingHosts:
-    """The hosts of ``shard_map``. Those in ``outdated`` start with a program that knows no founding ids."""
+    """The hosts of ``shard_map``, with their own network and disks."""
 
     def __init__(self, shard_map: ShardMap, random: Random, note: Callable[[str], None]) -> None:
         self.agenda = Agenda()
@@ -61,6 +61,7 @@ class EnrollingHosts:
         self.volumes: dict[HostId, Volume] = {}
         self.guards: dict[HostId, IdentityGuard] = {}
         self.outdated: set[HostId] = set()
+        """Hosts that start with an old version, which does not support founding ids."""
         self.policy = JoinPolicy(founders=tuple([place.host for place in shard_map.hosts]))
         self._map = shard_map
         self._random = random
@@ -82,7 +83,10 @@ class EnrollingHosts:
         return Volume(SimStore(self._map.cluster_id, host, shard_map, first_nonce=nonce, level=self._level))
 
     def stay_at_level_0(self) -> None:
-        """Like founders that were never all connected at once. The level cannot rise, as no notices are sent here."""
+        """Keep all hosts at feature level 0, like founders that were never all connected at once.
+
+        The level cannot rise, because this environment does not deliver level notices.
+        """
         self._level = 0
         for volume in self.volumes.values():
             volume.store.level = 0
@@ -106,7 +110,7 @@ class EnrollingHosts:
         self.volumes[host] = self._new_volume(host, self._map)
 
     def ask(self, host: HostId, request: Any, on_reply: Callable[[ClientReply], None]) -> None:
-        """Each request has a connection of its own, and may never be answered."""
+        """Deliver ``request`` to ``host`` on a connection of its own. ``on_reply`` may never be called."""
         self._requests += 1
         self._waiting[self._requests] = on_reply
         self.processes[host].take(RequestReceived, self._requests, request)
@@ -174,7 +178,7 @@ class EnrollingHosts:
         process = self.processes[guard.host]
         if self.guards.get(guard.host) is not guard or process.host is None:
             return
-        self.links.process_started(process)  # Dial again whoever refused.
+        self.links.process_started(process)  # Reconnect to the peers that refused the connection earlier.
         if not self.outdated and acquire_founding_id(process.host, guard, self._random, process.clock.now_us()):
             process.take(Tick)
         surveys = [reply for reply in replies if isinstance(reply, HostReport)]
@@ -206,7 +210,7 @@ class EnrollingHosts:
         volume.save(plan.record)
         self.start(guard.host)
 
-    # What processes report (``Surroundings``).
+    # Callbacks from processes (the ``Surroundings`` protocol).
 
     def process_started(self, process: Process) -> None:
         host, volume = process.node, self.volumes[process.node]
