@@ -9,24 +9,14 @@ import attrs
 
 from shardraft import __version__, build
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
-from shardraft.host.control.addresses import AddressBook
-from shardraft.host.control.administration import Administration
-from shardraft.host.control.levels import Levels
-from shardraft.host.control.reports import HostReporter
-from shardraft.host.disk_space import DiskSpaceMonitor
+from shardraft.host.context import HostContext
 from shardraft.host.events import RequestReceived
-from shardraft.host.lifecycle import ReplicaLifecycle
-from shardraft.host.outbox import Outbox
-from shardraft.host.pending import Pending, PendingRequests
-from shardraft.host.readiness import ReadinessCheck
+from shardraft.host.pending import Pending
 from shardraft.host.reads.proofs import Proofs, lineage_refusal
 from shardraft.host.replica import Replica
-from shardraft.host.transactions.reservations import Reservations
 from shardraft.host.transactions.service import Transactions
 from shardraft.host.transactions.status import stuck_transactions, transaction_counters
-from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter, followers_of
-from shardraft.host.watches.polls import Polls
 from shardraft.kv.commands import TRANSACTIONS_LEVEL, TRANSACTIONS_NOT_IN_USE, Batch, level_of
 from shardraft.requests import (
     UNKNOWN_MEMBERSHIP,
@@ -50,7 +40,7 @@ from shardraft.requests import (
 from shardraft.requests.error_texts import LEVEL_NOT_IN_USE
 from shardraft.requests.placement import HostReportRequest, MoveRequest, PushMapRequest
 from shardraft.shards.splits import FIRST_EPOCH
-from shardraft.types import HostId, ShardId
+from shardraft.types import ShardId
 
 _MEETING_US: Final = 5_000_000
 """Hosts have agreed on their feature level this long after the last of them has started and connected."""
@@ -94,65 +84,43 @@ class _AgeProbes:
 class Clients:
     """Answers what can be answered at once and lets the rest wait at its replica."""
 
-    def __init__(
-        self,
-        host: HostId,
-        voters: dict[ShardId, Voter],
-        replicas: dict[ShardId, Replica],
-        pending: PendingRequests,
-        outbox: Outbox,
-        proofs: Proofs,
-        polls: Polls,
-        tree: Tree,
-        administration: Administration,
-        places: AddressBook,
-        lifecycle: ReplicaLifecycle,
-        levels: Levels,
-        room: DiskSpaceMonitor,
-        surveys: HostReporter,
-        readiness: ReadinessCheck,
-        transactions: Transactions,
-        reservations: Reservations,
-        touch: Callable[[Voter], None],
-        value_bytes_max: int,
-        now_us: int,
-    ) -> None:
-        self._value_bytes_max = value_bytes_max
-        self._host = host
-        self._voters = voters
-        self._replicas = replicas
-        self._pending = pending
-        self._outbox = outbox
-        self._proofs = proofs
-        self._probes = _AgeProbes(proofs, replicas, self._answer_status)
-        self._tree = tree
-        self._places = places
-        self._lifecycle = lifecycle
-        self._levels = levels
-        self._room = room
-        self._surveys = surveys
-        self._readiness = readiness
-        self._transactions = transactions
-        self._reservations = reservations
-        self._touch = touch
+    def __init__(self, context: HostContext, now_us: int) -> None:
+        self._value_bytes_max = context.config.limits.value_bytes_max
+        self._host = context.host
+        self._voters = context.voters
+        self._replicas = context.replicas
+        self._pending = context.pending
+        self._outbox = context.outbox
+        self._proofs = context.proofs
+        self._probes = _AgeProbes(context.proofs, context.replicas, self._answer_status)
+        self._tree = context.tree
+        self._places = context.addresses
+        self._lifecycle = context.lifecycle
+        self._levels = context.levels
+        self._room = context.disk_space
+        self._surveys = context.reporter
+        self._readiness = context.readiness
+        self._transactions = context.transactions
+        self._reservations = context.reservations
+        self._touch = context.touch
         self._started_us = now_us
         self._met_us = now_us
         self._dispatch: dict[type, Callable[..., None]] = {
             WriteRequest: self._write,
             ReadRequest: self._read,
             ScanRequest: self._read,
-            ChangesRequest: polls.requested,
-            ReserveRequest: reservations.requested,
+            ChangesRequest: context.polls.requested,
+            ReserveRequest: context.reservations.requested,
             MapRequest: self._map,
             StatusRequest: self._status,
-            TransferRequest: administration.transfer,
-            CompactRequest: administration.compact,
-            ChangeMembersRequest: administration.change_members,
-            MoveRequest: administration.change_members,
-            HostReportRequest: surveys.asked,
-            PushMapRequest: surveys.told,
-            AddressRequest: places.asked,
-            HoldLevelRequest: levels.asked,
+            TransferRequest: context.administration.transfer,
+            CompactRequest: context.administration.compact,
+            ChangeMembersRequest: context.administration.change_members,
+            MoveRequest: context.administration.change_members,
+            HostReportRequest: context.reporter.asked,
+            PushMapRequest: context.reporter.told,
+            AddressRequest: context.addresses.asked,
+            HoldLevelRequest: context.levels.asked,
         }
 
     def route(self, kind: type, take: Callable[..., None]) -> None:

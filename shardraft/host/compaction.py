@@ -12,11 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from shardraft.config import Limits
-from shardraft.host.flushing import Flusher
-from shardraft.host.outbox import Outbox
+from shardraft.host.context import HostContext
 from shardraft.host.replica import Replica
-from shardraft.host.snapshots.service import SnapshotService
 from shardraft.host.turn import DiskUsage, SnapshotLogEvent
 from shardraft.host.voter import Voter
 from shardraft.raft.log import RaftLog
@@ -38,20 +35,18 @@ Compact = Callable[[tuple[ShardId, Index, Term]], None]
 class Compaction:
     """Cuts the logs of one host. ``compact`` adds a cut to the forming log batch."""
 
-    def __init__(
-        self, limits: Limits, flushing: Flusher, copying: SnapshotService, compact: Compact, outbox: Outbox
-    ) -> None:
-        self._limits = limits
-        self._flushing = flushing
-        self._snapshots = copying
-        self._compact = compact
-        self._outbox = outbox
-        self._hold_us = limits.log_hold_ms_max * 1000
+    def __init__(self, context: HostContext) -> None:
+        self._limits = context.config.limits
+        self._flushing = context.flusher
+        self._snapshots = context.snapshots
+        self._compact = context.commits.compact
+        self._outbox = context.outbox
+        self._hold_us = context.config.limits.log_hold_ms_max * 1000
         self._snapshot_receivers: dict[ShardId, set[ReplicaId]] = {}
-        self._logs_bytes_max = limits.host_log_bytes_max
-        self.log_bytes_max = limits.log_bytes_max
+        self._logs_bytes_max = context.config.limits.host_log_bytes_max
+        self.log_bytes_max = context.config.limits.log_bytes_max
         """What the log of each shard may hold at present."""
-        self.room_bytes = limits.host_log_bytes_max
+        self.room_bytes = context.config.limits.host_log_bytes_max
         """What one that is held may hold at the very most."""
 
     def space_measured(self, room: DiskUsage) -> bool:

@@ -7,16 +7,13 @@ log gives way on its own: the less room there is, the sooner it is cut (``host.c
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
-from shardraft.config import Limits
 from shardraft.errors import Overloaded, ShardraftError
-from shardraft.host.outbox import Outbox
+from shardraft.host.context import HostContext
 from shardraft.host.turn import DiskSpaceLogEvent, DiskUsage
 from shardraft.host.voter import Voter
 from shardraft.requests import DiskStatus, Refused, WriteRequest
-from shardraft.types import HostId, ShardId
 
 RETRY_MS: Final = 1000
 """What a client is asked to wait whose write finds no room anywhere."""
@@ -39,20 +36,13 @@ class DiskSpaceMonitor:
         "usage",
     )
 
-    def __init__(
-        self,
-        host: HostId,
-        limits: Limits,
-        voters: dict[ShardId, Voter],
-        outbox: Outbox,
-        touch: Callable[[Voter], None],
-    ) -> None:
+    def __init__(self, context: HostContext) -> None:
         self.usage: DiskUsage | None = None
-        self._host = host
-        self._limits = limits
-        self._voters = voters
-        self._outbox = outbox
-        self._touch = touch
+        self._host = context.host
+        self._limits = context.config.limits
+        self._voters = context.voters
+        self._outbox = context.outbox
+        self._touch = context.touch
         self._disk_is_low = False
         self._state_is_full = False
         self._deletes_fit = True

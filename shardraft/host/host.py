@@ -8,17 +8,16 @@ from random import Random
 from shardraft.config import HostConfig
 from shardraft.host import events
 from shardraft.host.clients import Clients
-from shardraft.host.commits import Commits
 from shardraft.host.compaction import Compaction
+from shardraft.host.context import HostContext
 from shardraft.host.control.addresses import AddressBook
-from shardraft.host.control.administration import Administration, CompactionOnRequest, Departure
+from shardraft.host.control.administration import Administration, Departure
 from shardraft.host.control.backups import Backups
 from shardraft.host.control.fencing import Fencing
 from shardraft.host.control.levels import Levels
 from shardraft.host.control.recovery import Recovery
 from shardraft.host.control.reports import HostReporter
 from shardraft.host.disk_space import DiskSpaceMonitor
-from shardraft.host.flushing import Flusher
 from shardraft.host.lifecycle import ReplicaLifecycle, ReplicaMaker
 from shardraft.host.lock_queues import LockQueues
 from shardraft.host.messages import (
@@ -35,12 +34,9 @@ from shardraft.host.messages import (
     SnapshotDelegationReply,
     TransactionMessage,
 )
-from shardraft.host.outbox import Outbox
-from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, first_state
 from shardraft.host.readiness import ReadinessCheck
 from shardraft.host.reads.proofs import Proofs
-from shardraft.host.replica import AnswerableReads, Replica
 from shardraft.host.rounds import Rounds
 from shardraft.host.snapshots.outbound import OutboundSnapshots
 from shardraft.host.snapshots.service import SnapshotService
@@ -48,8 +44,6 @@ from shardraft.host.splits.leader import SplitLeader
 from shardraft.host.splits.local import LocalSplits
 from shardraft.host.splits.measuring import Measuring
 from shardraft.host.timing import Deadlines, DiskWatch, Piggybacking, Timing
-from shardraft.host.transactions.context import Context
-from shardraft.host.transactions.messenger import Messenger
 from shardraft.host.transactions.reservations import Reservations
 from shardraft.host.transactions.service import Transactions
 from shardraft.host.tree import Tree
@@ -73,7 +67,6 @@ from shardraft.requests.recovery import (
     StageRequest,
 )
 from shardraft.requests.splits import MeasureRequest, RecordSplitRequest, SplitRequest
-from shardraft.shards.shard_map import ShardMap
 from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, NEVER_US, NO_HOST, HostId, Index, ShardId
 
 
@@ -105,160 +98,71 @@ class Host:
     ) -> None:
         self.host = recovered.identity.host
         self.config = config
-        self.outbox = Outbox()
-        self.pending = PendingRequests(config.limits, self.outbox)
-        self.reads = AnswerableReads(config.limits.turn_read_bytes_max, self.pending)
-        self.flushing = Flusher(config.limits)
-        self.commits = Commits(config.limits.turns_in_flight_max)
-        self.voters: dict[ShardId, Voter] = {}
+        context = self._context = HostContext(self.host, recovered.identity.incarnation, config, store, codec)
+        self.outbox, self.pending, self.reads = context.outbox, context.pending, context.reads
+        self.flushing, self.commits = context.flusher, context.commits
+        self.voters, self.replicas = context.voters, context.replicas
         self._deadlines = Deadlines(self.voters)
         self._piggybacking = Piggybacking(self.outbox)
-        disk_watch = DiskWatch(self.commits, self.voters, config.raft, self.touch)
         self._turn = 0
-        self._touched: dict[ShardId, Voter] = {}
-        first_number = recovered.identity.incarnation << 32
-        self.rounds = Rounds(config.raft, first_number, self.voters, self.outbox, self.touch)
-        self._maker = ReplicaMaker(
-            self.host, config, store, codec, random, self.rounds, self.pending, self.outbox, self.commits
-        )
-        self.reservations = Reservations(self.voters, self.outbox, codec, config.limits)
-        known_map = recovered.shard_map
-        self.tree = self._make_tree(known_map, endpoint, parents if is_learner else None, feature_level)
-        self.replicas: dict[ShardId, Replica] = {}
-        voters_map = None if is_learner else known_map
-        self.addresses = AddressBook(self.host, voters_map, self.voters, config.limits, self.outbox, self.tree.tell_map)
+        known_map, learner = recovered.shard_map, None
+        if is_learner:
+            learner = Learner(self.host, endpoint, config.limits, known_map, parents, config.transport, feature_level)
+        self.rounds = context.rounds = Rounds(context)
+        self._maker = context.maker = ReplicaMaker(context, random)
+        self.reservations = context.reservations = Reservations(context)
+        self.tree = context.tree = Tree(context, known_map, learner, feature_level)
+        self.addresses = context.addresses = AddressBook(context, None if is_learner else known_map, self.tree.tell_map)
         self.addresses.followed_map = known_map if is_learner else None
-        self.lifecycle = ReplicaLifecycle(
-            self.host, self.voters, self.replicas, self._maker, self.outbox, self.flushing, self.tree, self.touch,
-            self.addresses,
-        )  # fmt: skip
-        self.splits = LocalSplits(
-            self._maker.noticed_splits, self.replicas, self.lifecycle, self.addresses, self.tree, self.flushing,
-            self.outbox, self.touch,
-        )  # fmt: skip
+        self.lifecycle = context.lifecycle = ReplicaLifecycle(context)
+        self.splits = LocalSplits(context)
         self._begin(recovered, is_learner, now_us)
-        self._make_services(recovered, store, disk_watch, feature_level, level_hold, now_us)
-
-    def _make_services(
-        self, recovered: Recovered, store: Store, disk_watch: DiskWatch, level: int, level_hold: int, now_us: int
-    ) -> None:
-        """The parts that work on the replicas, which are there by now."""
-        config, first_number = self.config, recovered.identity.incarnation << 32
-        outbound = OutboundSnapshots(config.limits, first_number, store.read_chunk, self._log_first_index)
-        self.snapshots = SnapshotService(
-            config.limits, first_number, outbound, self.outbox, self.flushing, self.tree, self.voters, self.touch
-        )
-        self._timing = self._make_timing(disk_watch)
-        self.compaction = Compaction(config.limits, self.flushing, self.snapshots, self.commits.compact, self.outbox)
-        on_request = CompactionOnRequest(self.voters, self.tree.feed, self.snapshots, self.commits)
-        self.administration = Administration(
-            self.host, self.voters, self.replicas, self.pending, self.flushing, on_request, config.raft, self.touch
-        )
-        self.levels = self._make_levels(recovered, level, level_hold)
-        self.snapshots.use_level(self.levels.in_use)
-        self.disk_space = DiskSpaceMonitor(self.host, config.limits, self.voters, self.outbox, self.touch)
-        self.transactions = self._make_transactions()
-        self.proofs = Proofs(
-            config, first_number, self.replicas, self.reads, self.tree, self.levels, self.outbox, self.touch
-        )
-        self.polls = Polls(self.replicas, self.proofs, self.outbox, config.limits)
-        self.measuring = Measuring(self.voters, self.pending, self.addresses, config.planner.split_bytes)
-        self.reporter = self._make_reporter(store, now_us)
-        self.readiness = ReadinessCheck(
-            config, self.voters, self.tree.learner, self.addresses.linked, self.proofs, self.commits
-        )
-        self.clients = self._open_door(now_us)
-        self.lock_queues = LockQueues(self.voters, self.outbox, config.limits)
-        self.clients.route(LockRequest, self.lock_queues.requested)
-        self.split_leader = SplitLeader(self.voters, self.pending, self.addresses, self.levels, self.touch)
-        self.clients.route(RecordSplitRequest, self.split_leader.record)
-        self.clients.route(SplitRequest, self.split_leader.split)
-        self.clients.route(MeasureRequest, self.measuring.requested)
-        self.departure = Departure(self.voters, self.touch)
-        self.fencing = Fencing(self.host, self.outbox)
-        self.backups, self.recovery = self._make_recovery(store, first_number)
+        self._make_services(recovered, feature_level, min(level_hold, recovered.level_hold), now_us)
+        self._route_requests()
         self._steps = self._step_table()
 
-    def _make_tree(self, known: ShardMap | None, endpoint: str, parents: tuple[str, ...] | None, level: int) -> Tree:
-        host, config, learner = self.host, self.config, None
-        if parents is not None:
-            learner = Learner(host, endpoint, config.limits, known, parents, config.transport, level)
-        return Tree(host, config, self.outbox, self.flushing, self.commits.write, known, learner, self.voters, level)
+    def _make_services(self, recovered: Recovered, feature_level: int, level_hold: int, now_us: int) -> None:
+        """Create the parts that work on the replicas, which exist by now."""
+        context, limits = self._context, self.config.limits
+        outbound = OutboundSnapshots(limits, context.first_number, context.store.read_chunk, self._log_first_index)
+        self.snapshots = context.snapshots = SnapshotService(context, outbound)
+        self._timing = Timing(context, self._deadlines, self._piggybacking, DiskWatch(context))
+        self.compaction = Compaction(context)
+        self.administration = context.administration = Administration(context)
+        self.levels = context.levels = Levels(context, feature_level, recovered.level, level_hold)
+        self.snapshots.use_level(self.levels.in_use)
+        self.disk_space = context.disk_space = DiskSpaceMonitor(context)
+        self.transactions = context.transactions = Transactions(context)
+        self.proofs = context.proofs = Proofs(context)
+        self.polls = context.polls = Polls(context)
+        self.measuring = context.measuring = Measuring(context)
+        self.reporter = context.reporter = HostReporter(context, now_us)
+        self.readiness = context.readiness = ReadinessCheck(context)
+        self.clients = Clients(context, now_us)
+        self.lock_queues = LockQueues(context)
+        self.split_leader = SplitLeader(context)
+        self.departure = Departure(context)
+        self.fencing = Fencing(context)
+        self.backups = Backups(context)
+        self.recovery = Recovery(context)
+        self.split_leader.are_splits_held = self.backups.are_splits_held
 
-    def _make_transactions(self) -> Transactions:
-        messenger = Messenger(self.host, self.voters, self.addresses, self.outbox)
-        context = Context(self.config, self.pending, self.outbox, self.addresses, self.disk_space, messenger)
-        return Transactions(context, self.voters)
-
-    def _make_reporter(self, store: Store, now_us: int) -> HostReporter:
-        return HostReporter(
-            self.host, self.config, store, self.voters, self.outbox, self.addresses, self.lifecycle, self.levels,
-            self.disk_space, self.snapshots, self.administration, self.measuring, now_us,
-        )  # fmt: skip
-
-    def _make_recovery(self, store: Store, first_number: int) -> tuple[Backups, Recovery]:
-        backups = Backups(
-            first_number + (1 << 31),
-            self.replicas,
-            self.flushing,
-            self.outbox,
-            store,
-            self.disk_space,
-            self.transactions.pause,
-        )
-        recovery = Recovery(self.host, self.replicas, self.lifecycle, self.addresses, self.outbox, self.touch)
-        self.split_leader.are_splits_held = backups.are_splits_held
-        self.clients.route(HoldSplitsRequest, backups.hold_splits)
-        self.clients.route(ReplayRequest, recovery.replay)
-        self.clients.route(FetchRequest, backups.fetch)
-        self.clients.route(PinRequest, backups.pin)
-        self.clients.route(PauseRequest, backups.pause)
-        self.clients.route(InventoryRequest, recovery.inventory)
-        self.clients.route(StageRequest, recovery.stage)
-        self.clients.route(ForceRecoverRequest, recovery.force_recover)
-        self.clients.route(FenceRequest, self.fencing.requested)
-        return backups, recovery
-
-    def _make_levels(self, recovered: Recovered, known: int, hold: int) -> Levels:
-        hold = min(hold, recovered.level_hold)
-        return Levels(self.host, known, recovered.level, hold, self.voters, self.outbox, self.addresses.knows)
-
-    def _make_timing(self, disk_watch: DiskWatch) -> Timing:
-        return Timing(
-            self._deadlines,
-            self._piggybacking,
-            disk_watch,
-            self.rounds,
-            self.pending,
-            self.flushing,
-            self.snapshots,
-            self.tree,
-            self.touch,
-        )
-
-    def _open_door(self, now_us: int) -> Clients:
-        return Clients(
-            self.host,
-            self.voters,
-            self.replicas,
-            self.pending,
-            self.outbox,
-            self.proofs,
-            self.polls,
-            self.tree,
-            self.administration,
-            self.addresses,
-            self.lifecycle,
-            self.levels,
-            self.disk_space,
-            self.reporter,
-            self.readiness,
-            self.transactions,
-            self.reservations,
-            self.touch,
-            self.config.limits.value_bytes_max,
-            now_us,
-        )
+    def _route_requests(self) -> None:
+        """Register the handlers of the parts that ``Clients`` does not know."""
+        route = self.clients.route
+        route(LockRequest, self.lock_queues.requested)
+        route(RecordSplitRequest, self.split_leader.record)
+        route(SplitRequest, self.split_leader.split)
+        route(MeasureRequest, self.measuring.requested)
+        route(HoldSplitsRequest, self.backups.hold_splits)
+        route(FetchRequest, self.backups.fetch)
+        route(PinRequest, self.backups.pin)
+        route(PauseRequest, self.backups.pause)
+        route(ReplayRequest, self.recovery.replay)
+        route(InventoryRequest, self.recovery.inventory)
+        route(StageRequest, self.recovery.stage)
+        route(ForceRecoverRequest, self.recovery.force_recover)
+        route(FenceRequest, self.fencing.requested)
 
     def _begin(self, recovered: Recovered, is_learner: bool, now_us: int) -> None:
         if not is_learner:
@@ -318,8 +222,8 @@ class Host:
         self._steps[type(event)](event)
 
     def touch(self, voter: Voter) -> None:
-        """Let ``voter`` take part in the next turn."""
-        self._touched[voter.shard] = voter
+        """Schedule ``voter`` for the next turn."""
+        self._context.touch(voter)
 
     def _peer_frame(self, event: events.PeerFrameReceived) -> None:
         self.reporter.heard_us[event.host] = event.now_us
@@ -358,7 +262,7 @@ class Host:
             return
         if voter.stopped:
             return
-        self._touched[message.shard] = voter
+        self._context.touched[message.shard] = voter
         if not voter.serving and voter.awaits_split_state and self.splits.intercepts(voter, message, now_us):
             return
         if isinstance(message, SnapshotChunk):
@@ -385,7 +289,7 @@ class Host:
         self.reporter.link_changed(event.host, event.now_us, is_open=True)
         for voter in self.voters.values():
             voter.raft.peer_connected(event.host, event.now_us)
-            self._touched[voter.shard] = voter
+            self._context.touched[voter.shard] = voter
 
     def _peer_disconnected(self, event: events.PeerDisconnected) -> None:
         self.rounds.connection_changed(event.host, is_open=False)
@@ -393,7 +297,7 @@ class Host:
         self.reporter.link_changed(event.host, event.now_us, is_open=False)
         for voter in self.voters.values():
             voter.raft.peer_disconnected(event.host, event.now_us)
-            self._touched[voter.shard] = voter
+            self._context.touched[voter.shard] = voter
 
     def _connection_closed(self, event: events.ConnectionClosed) -> None:
         self.levels.link_closed(event.connection)
@@ -442,7 +346,7 @@ class Host:
         self._cut_logs(event.now_us)
         for voter in self.voters.values():
             if voter.applied_behind:
-                self._touched[voter.shard] = voter
+                self._context.touched[voter.shard] = voter
 
     def _level_of_parent(self, connection: int, notice: LevelNotice) -> None:
         learner = self.tree.learner
@@ -489,7 +393,7 @@ class Host:
         """When ``begin_turn`` must be called even if nothing happens; in the past when work is left over."""
         if self.recovery.is_busy:
             return 0
-        if self._touched or self.tree.busy or self.reads.waiting or self.addresses.has_changed:
+        if self._context.touched or self.tree.busy or self.reads.waiting or self.addresses.has_changed:
             return 0
         return min(
             self._timing.next_deadline_us(),
@@ -514,7 +418,7 @@ class Host:
         self.proofs.ask(now_us)
         if now_us >= self.splits.deadline_us:
             self.splits.campaign(now_us)
-        touched, self._touched = self._touched, {}
+        touched, self._context.touched = self._context.touched, {}
         for voter in touched.values():
             self._run_voter(voter, now_us)
         if now_us >= self.transactions.deadline_us:
@@ -622,7 +526,7 @@ class Host:
             return  # The flush or the installation that ends touches it again.
         self.flushing.apply(voter, now_us)
         if voter.applied_behind:
-            self._touched[voter.shard] = voter
+            self._context.touched[voter.shard] = voter
 
     def finish_turn(self, number: int, now_us: int) -> Outcome:
         """The log batch of that turn is durable: what rested on it may leave."""
@@ -633,7 +537,7 @@ class Host:
             if voter is not None:
                 voter.raft.persisted(write)
                 if not voter.is_quiet:
-                    self._touched[write.shard] = voter
+                    self._context.touched[write.shard] = voter
             else:
                 self.tree.persisted(write)
         for host, message in submitted.messages:

@@ -14,19 +14,12 @@ from typing import Final
 
 import attrs
 
-from shardraft.config import HostConfig
-from shardraft.host.commits import Commits
-from shardraft.host.control.addresses import AddressBook
+from shardraft.host.context import HostContext
 from shardraft.host.events import ReplicaCreated, ReplicaRemoved
-from shardraft.host.flushing import Flusher
 from shardraft.host.messages import RemovalNotice, SnapshotChunk, SnapshotChunkReply
-from shardraft.host.outbox import Outbox
-from shardraft.host.pending import PendingRequests
-from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, empty_state, with_membership
+from shardraft.host.ports import Recovered, RecoveredShard, empty_state, with_membership
 from shardraft.host.replica import LearnerReplica, Replica
-from shardraft.host.rounds import Rounds
 from shardraft.host.snapshots.service import SnapshotService
-from shardraft.host.tree import Tree
 from shardraft.host.turn import CreateReplica, RemoveReplica, ReplicaJoined, ReplicaLeft
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import MachineState, ShardStateMachine
@@ -45,27 +38,15 @@ _PREFERRED: Final = 1
 class ReplicaMaker:
     """Makes the replicas of one host. ``random`` is the host's; every voter gets randomness of its own from it."""
 
-    def __init__(
-        self,
-        host: HostId,
-        config: HostConfig,
-        store: Store,
-        codec: Codec,
-        random: Random,
-        rounds: Rounds,
-        pending: PendingRequests,
-        outbox: Outbox,
-        commits: Commits,
-    ) -> None:
-        self._host = host
-        self._config = config
-        self._store = store
-        self._codec = codec
+    def __init__(self, context: HostContext, random: Random) -> None:
+        self._context = context
+        self._host = context.host
+        self._config = context.config
+        self._store = context.store
+        self._codec = context.codec
         self._random = random
-        self._rounds = rounds
-        self._pending = pending
-        self._outbox = outbox
-        self._commits = commits
+        self._rounds = context.rounds
+        self._pending = context.pending
         self.noticed_splits: dict[ShardId, Replica] = {}
 
     def voter(self, shard: Shard, stored: RecoveredShard, now_us: int, slot_bytes: int) -> Voter:
@@ -92,9 +73,7 @@ class ReplicaMaker:
             contact_of=self._rounds.contact_of,
         )
         machine = ShardStateMachine(state, self._store, config.limits)
-        voter = Voter(
-            raft, machine, self._codec, config, self._pending, self._outbox, self._commits, now_us, slot_bytes
-        )
+        voter = Voter(self._context, raft, machine, now_us, slot_bytes)
         voter.history.load(state.history)
         voter.noticed_splits = self.noticed_splits
         return voter
@@ -127,31 +106,20 @@ class ReplicaLifecycle:
     to the shard here is dropped; whoever says it says it again.
     """
 
-    def __init__(
-        self,
-        host: HostId,
-        voters: dict[ShardId, Voter],
-        replicas: dict[ShardId, Replica],
-        maker: ReplicaMaker,
-        outbox: Outbox,
-        flushing: Flusher,
-        tree: Tree,
-        touch: Callable[[Voter], None],
-        places: AddressBook,
-    ) -> None:
-        self._places = places
+    def __init__(self, context: HostContext) -> None:
+        self._places = context.addresses
         self.former_leaders: dict[ShardId, HostId] = {}
         """Of shards that were removed from here: who led them then, or is likely to know."""
         self.may_be_lost: Callable[[ShardId, ReplicaId], bool] = lambda shard, replica: False
         """Set by the driver: whether a replica without a tombstone may have existed on this host's former disk."""
-        self.host = host
-        self._voters = voters
-        self._replicas = replicas
-        self._maker = maker
-        self._outbox = outbox
-        self._flushing = flushing
-        self._tree = tree
-        self._touch = touch
+        self.host = context.host
+        self._voters = context.voters
+        self._replicas = context.replicas
+        self._maker = context.maker
+        self._outbox = context.outbox
+        self._flushing = context.flusher
+        self._tree = context.tree
+        self._touch = context.touch
         self._tombstones: dict[ShardId, ReplicaId] = {}
         self._leaving: dict[ShardId, Voter] = {}
         self._withdrawn: set[ShardId] = set()

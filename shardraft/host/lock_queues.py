@@ -10,9 +10,8 @@ from bisect import bisect_left, insort
 from heapq import heappop, heappush
 from typing import Final
 
-from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, WrongShard
-from shardraft.host.outbox import Outbox
+from shardraft.host.context import HostContext
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.scan import ROW_BYTES
@@ -164,10 +163,10 @@ class _ShardIndex:
 class LockQueues:
     """Answers ``LockRequest`` for the shards that this host leads. A shard without waiting requests costs nothing."""
 
-    def __init__(self, voters: dict[ShardId, Voter], outbox: Outbox, limits: Limits) -> None:
-        self._voters = voters
-        self._outbox = outbox
-        self._limits = limits
+    def __init__(self, context: HostContext) -> None:
+        self._voters = context.voters
+        self._outbox = context.outbox
+        self._limits = context.config.limits
         self._active: dict[ShardId, _ShardIndex] = {}
         self._unused: dict[ShardId, _ShardIndex] = {}
         self._deadlines: list[tuple[int, int, ShardId]] = []

@@ -5,15 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from shardraft.config import HostConfig
 from shardraft.errors import ShardraftError
-from shardraft.host.commits import Commits
-from shardraft.host.reads.proofs import Proofs
+from shardraft.host.context import HostContext
 from shardraft.host.voter import Voter
-from shardraft.learner.learner import Learner
 from shardraft.learner.ready import Following
 from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, Readiness, named
-from shardraft.types import NO_HOST, HostId, ShardId
+from shardraft.types import NO_HOST, ShardId
 
 LOG_WRITE_US_MAX: Final = 3_000_000
 """A log write that takes longer makes the process unready. Its leaders cannot tell, as it still answers heartbeats."""
@@ -25,22 +22,14 @@ _CONFIRM_TIMEOUT_MS: Final = 1_000
 class ReadinessCheck:
     """Computes readiness on request, so it costs nothing per turn. ``peers`` is the live set of connected hosts."""
 
-    def __init__(
-        self,
-        config: HostConfig,
-        voters: dict[ShardId, Voter],
-        learner: Learner | None,
-        peers: set[HostId],
-        proofs: Proofs,
-        commits: Commits,
-    ) -> None:
-        self._grace_us = config.limits.ready_grace_ms * 1000
-        self._voters = voters
-        self._learner = learner
-        self._peers = peers
-        self._proofs = proofs
-        self._commits = commits
-        self._recovered = {shard: voter.raft.replica for shard, voter in voters.items()}
+    def __init__(self, context: HostContext) -> None:
+        self._grace_us = context.config.limits.ready_grace_ms * 1000
+        self._voters = context.voters
+        self._learner = context.tree.learner
+        self._peers = context.addresses.linked
+        self._proofs = context.proofs
+        self._commits = context.commits
+        self._recovered = {shard: voter.raft.replica for shard, voter in context.voters.items()}
         self._blocks: dict[str, str] = {}
         self._confirming: set[ShardId] = set()
         self._had_all_shards = False

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
-from shardraft.config import RaftConfig
+from shardraft.host.context import HostContext
 from shardraft.host.messages import ROUND_CHANGES_MAX, Round, RoundReply
-from shardraft.host.outbox import Outbox
 from shardraft.host.voter import Voter
 from shardraft.raft.clock import pause_us_min
 from shardraft.raft.contact import Contact, QuiescentGroup
@@ -51,21 +49,14 @@ class Rounds:
     frame each way between two rounds.
     """
 
-    def __init__(
-        self,
-        config: RaftConfig,
-        first_number: int,
-        voters: dict[ShardId, Voter],
-        outbox: Outbox,
-        touch: Callable[[Voter], None],
-    ) -> None:
-        self._first_number = first_number
-        self._voters = voters
-        self._outbox = outbox
-        self._touch = touch
-        self._silence_us = config.election_timeout_ms * 1000
-        self._pause_us_min = pause_us_min(config)
-        self._round_us = max(1000 * config.heartbeat_ms, self._silence_us // _ROUNDS_MIN)
+    def __init__(self, context: HostContext) -> None:
+        self._first_number = context.first_number
+        self._voters = context.voters
+        self._outbox = context.outbox
+        self._touch = context.touch
+        self._silence_us = context.config.raft.election_timeout_ms * 1000
+        self._pause_us_min = pause_us_min(context.config.raft)
+        self._round_us = max(1000 * context.config.raft.heartbeat_ms, self._silence_us // _ROUNDS_MIN)
         self._peers: dict[HostId, _Peer] = {}
         self._due_us = 0
 

@@ -3,17 +3,10 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable
 from typing import Final
 
-from shardraft.config import RaftConfig
-from shardraft.host.commits import Commits
-from shardraft.host.flushing import Flusher
+from shardraft.host.context import HostContext
 from shardraft.host.outbox import Outbox
-from shardraft.host.pending import PendingRequests
-from shardraft.host.rounds import Rounds
-from shardraft.host.snapshots.service import SnapshotService
-from shardraft.host.tree import Tree
 from shardraft.host.voter import Voter
 from shardraft.types import NEVER_US, HostId, ShardId
 
@@ -154,13 +147,11 @@ class DiskWatch:
 
     __slots__ = ("_commits", "_stall_us_max", "_touch", "_voters", "stalled")
 
-    def __init__(
-        self, commits: Commits, voters: dict[ShardId, Voter], config: RaftConfig, touch: Callable[[Voter], None]
-    ) -> None:
-        self._commits = commits
-        self._voters = voters
-        self._stall_us_max = 2000 * config.election_timeout_ms
-        self._touch = touch
+    def __init__(self, context: HostContext) -> None:
+        self._commits = context.commits
+        self._voters = context.voters
+        self._stall_us_max = 2000 * context.config.raft.election_timeout_ms
+        self._touch = context.touch
         self.stalled = False
 
     @property
@@ -187,26 +178,17 @@ class Timing:
     """The deadlines of all parts of one host. To ask them all costs a good part of a small turn, so few turns do."""
 
     def __init__(
-        self,
-        deadlines: Deadlines,
-        piggybacking: Piggybacking,
-        disk_watch: DiskWatch,
-        rounds: Rounds,
-        pending: PendingRequests,
-        flushing: Flusher,
-        copying: SnapshotService,
-        tree: Tree,
-        touch: Callable[[Voter], None],
+        self, context: HostContext, deadlines: Deadlines, piggybacking: Piggybacking, disk_watch: DiskWatch
     ) -> None:
         self._deadlines = deadlines
         self._piggybacking = piggybacking
         self._disk_watch = disk_watch
-        self._rounds = rounds
-        self._pending = pending
-        self._flushing = flushing
-        self._snapshots = copying
-        self._tree = tree
-        self._touch = touch
+        self._rounds = context.rounds
+        self._pending = context.pending
+        self._flushing = context.flusher
+        self._snapshots = context.snapshots
+        self._tree = context.tree
+        self._touch = context.touch
         self._due_us = NEVER_US
         """What ``next_deadline_us`` said last."""
         self._looked_us = -POLL_US

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import attrs
 
-from shardraft.config import HostConfig
 from shardraft.errors import ProtocolError
+from shardraft.host.context import HostContext
 from shardraft.host.events import ParentConnected, ParentUnreachable
-from shardraft.host.flushing import Flusher
 from shardraft.host.messages import Ask, LinkMessage
-from shardraft.host.outbox import Outbox
 from shardraft.host.replica import LearnerReplica, Replica
 from shardraft.host.voter import Voter
 from shardraft.learner.feed import Feed
@@ -34,36 +32,25 @@ class Tree:
     ``write`` adds a log write to the forming batch, and ``level`` is the feature level that this program knows.
     """
 
-    def __init__(
-        self,
-        host: HostId,
-        config: HostConfig,
-        outbox: Outbox,
-        flushing: Flusher,
-        write: Callable[[LogWrite], None],
-        shard_map: ShardMap | None,
-        learner: Learner | None,
-        voters: dict[ShardId, Voter],
-        level: int,
-    ) -> None:
-        self._voters = voters
+    def __init__(self, context: HostContext, shard_map: ShardMap | None, learner: Learner | None, level: int) -> None:
+        self._voters = context.voters
         self._level = level
         self._led = False
         self._look_us = 0
         self._asks: dict[ShardId, LinkMessage] = {}
         self._dials: tuple[str, ...] = ()
-        self._host = host
+        self._host = context.host
         self.learner = learner
-        self.feed = Feed(host, config.limits, config.raft.heartbeat_ms)
+        self.feed = Feed(context.host, context.config.limits, context.config.raft.heartbeat_ms)
         self.replicas: dict[ShardId, LearnerReplica] = {}
         self._snapshots_wanted: list[tuple[int, ShardId]] = []
         self._map_heard: ShardMap | None = None
-        self._outbox = outbox
-        self._flushing = flushing
-        self._write = write
+        self._outbox = context.outbox
+        self._flushing = context.flusher
+        self._write = context.commits.write
         self._behind: dict[ShardId, LearnerReplica] = {}
         if self.learner is None:
-            self.feed.set_hello(ParentHello(host, 0, (host,), shard_map, level))
+            self.feed.set_hello(ParentHello(context.host, 0, (context.host,), shard_map, level))
 
     def tell_map(self, shard_map: ShardMap) -> None:
         """Clients are told another map from now on: so are children."""

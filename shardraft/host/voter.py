@@ -7,17 +7,15 @@ from collections.abc import Callable, Container, Sequence
 from itertools import chain
 from typing import Final, TypeAlias
 
-from shardraft.config import HostConfig
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, SessionExpired, ShardraftError, TooLarge
-from shardraft.host.commits import Commits
+from shardraft.host.context import HostContext
 from shardraft.host.expiry import ExpiryTimer
 from shardraft.host.messages import DelegatedChunk, HashCheck, SnapshotChunkReply, SnapshotDelegationReply
-from shardraft.host.outbox import Outbox
-from shardraft.host.pending import Pending, PendingRequests
+from shardraft.host.pending import Pending
 from shardraft.host.replica import AnswerableReads, HashChecker, Replica
 from shardraft.host.splits.load import Load
 from shardraft.host.turn import ReplicaStopped
-from shardraft.kv.commands import DELETE, KEEP, ApplyResult, Batch, BatchCodec, Refusal, level_of
+from shardraft.kv.commands import DELETE, KEEP, ApplyResult, Batch, Refusal, level_of
 from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWALS_LEVEL, RENEWED_BYTES_MAX
 from shardraft.kv.transactions.steps import Step, StepResult
@@ -110,22 +108,13 @@ class Voter(Replica):
     """One Raft group's member on this host, and the clients' requests that wait for it."""
 
     def __init__(
-        self,
-        raft: Raft,
-        machine: ShardStateMachine,
-        codec: BatchCodec,
-        config: HostConfig,
-        pending: PendingRequests,
-        outbox: Outbox,
-        commits: Commits,
-        now_us: int,
-        slot_bytes: int,
+        self, context: HostContext, raft: Raft, machine: ShardStateMachine, now_us: int, slot_bytes: int
     ) -> None:
-        super().__init__(raft.log.shard, raft.log, machine, codec, config.limits, pending)
+        super().__init__(raft.log.shard, raft.log, machine, context.codec, context.config.limits, context.pending)
         self.raft = raft
         self._snapshots_wanted: list[ReplicaId] = []
-        self._outbox = outbox
-        self._commits = commits
+        self._outbox = context.outbox
+        self._commits = context.commits
         self._slot_bytes = slot_bytes
         self._roster = ReplicaHosts(raft)
         self._appended: dict[Index, Pending] = {}
@@ -151,7 +140,7 @@ class Voter(Replica):
         """The applied configuration that this replica was last seen to be in."""
         self._comparing = HashChecker()
         self._told_index: Index = 0
-        self.expiry = ExpiryTimer(raft, machine, config.limits, now_us)
+        self.expiry = ExpiryTimer(raft, machine, context.config.limits, now_us)
         self.deferred: list[tuple[Pending, Batch | None]] = []
         """For ``host.transactions`` to take: transactions, writes that met a hold, and snapshot reads (no batch)."""
         self.applied_steps: list[tuple[Index, list[Step], list[StepResult]]] = []

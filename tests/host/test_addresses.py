@@ -7,9 +7,9 @@ import pytest
 
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError
+from shardraft.host.context import HostContext
 from shardraft.host.control.addresses import AddressBook
 from shardraft.host.events import HostDiscovered, ShardMapPersisted
-from shardraft.host.outbox import Outbox
 from shardraft.host.turn import Turn
 from shardraft.requests import (
     AddressReply,
@@ -20,6 +20,7 @@ from shardraft.requests import (
     MapRequest,
 )
 from shardraft.shards.shard_map import ShardMap
+from shardraft.sim.codec import PlainCodec
 from tests.host.cluster import CLIENT, Cluster, Process
 
 SHARD = 1
@@ -58,6 +59,10 @@ def hosts_of(shard_map: ShardMap) -> dict[int, str]:
 
 def turn(cluster: Cluster, process: Process) -> Turn:
     return process.host.begin_turn(cluster.now_us)
+
+
+def context_of(host):
+    return HostContext(host, 1, HostConfig(), Cluster().processes[1].store, PlainCodec())
 
 
 def test_the_first_turn_says_which_hosts_to_be_connected_to() -> None:
@@ -131,7 +136,7 @@ def test_a_kept_place_that_is_no_address_gives_way_to_what_the_host_or_an_operat
     kept = [attrs.evolve(each, endpoint="http://" + each.endpoint) for each in cluster.shard_map.hosts[1:]]
     shard_map = attrs.evolve(cluster.shard_map, hosts=(cluster.shard_map.hosts[0], *kept))
     told: list[ShardMap] = []
-    places = AddressBook(1, shard_map, {}, Limits(), Outbox(), told.append)
+    places = AddressBook(context_of(1), shard_map, told.append)
     assert places.lacks(2)
     places.met(HostDiscovered(0, 2, "http://host2:1"))
     assert told == []
@@ -210,7 +215,7 @@ def test_who_holds_nothing_forgets_a_host_that_the_others_let_go() -> None:
     """It keeps how shards were when it joined; only the one voter of a shard stays in its map."""
     shard_map = Cluster().shard_map
     told: list[ShardMap] = []
-    places = AddressBook(4, shard_map, {}, Limits(), Outbox(), told.append)
+    places = AddressBook(context_of(4), shard_map, told.append)
     for request_id, host in enumerate((1, 2, 3)):
         places.asked(CLIENT, AddressRequest(request_id, host, ""), 0)
     assert [hosts_of(each) for each in told] == [{2: "host2:1", 3: "host3:1"}, {3: "host3:1"}]

@@ -67,6 +67,10 @@ def next_number(received: Received) -> int | None:
 # The sender.
 
 
+def index_being_received(receiver: SnapshotReceiver) -> int | None:
+    return None if receiver._receiving is None else receiver._receiving.index
+
+
 def test_a_sender_waits_for_its_snapshot() -> None:
     sender = SnapshotSender(TARGET, LIMITS, data_of)
     assert take_chunks(sender, 0) == []
@@ -86,7 +90,6 @@ def test_a_bounded_number_of_chunks_is_on_its_way() -> None:
     assert take_chunks(sender, 1) == []
     sender.received(reply_to(spooled(), 2), 2)
     assert numbers(take_chunks(sender, 2)) == [4, 5]
-    assert sender.chunks_sent == 6
 
 
 def test_the_copy_is_finished_when_the_receiver_needs_no_further_chunk() -> None:
@@ -229,7 +232,7 @@ def test_chunks_are_staged_in_order_and_answered_and_the_last_has_the_copy_insta
     assert receiver.receive(SOURCE, first, 50, 0) == Received(
         SnapshotChunkReply(SHARD, 5, 3, 1, 11, 1), (StageChunk(SHARD, 0, data_of(11, 0), 1),)
     )
-    assert receiver.index_on_its_way == 100
+    assert index_being_received(receiver) == 100
     assert not receiver.installing
     received = receiver.receive(SOURCE, second, 50, 0)
     assert received.commands == (StageChunk(SHARD, 1, data_of(11, 1), 1), InstallSnapshot(SHARD, 1, 100, 4))
@@ -237,7 +240,7 @@ def test_chunks_are_staged_in_order_and_answered_and_the_last_has_the_copy_insta
     assert receiver.installing
     assert receiver.installed(1) == SnapshotChunkReply(SHARD, 5, 3, 1, 11, 2)
     assert not receiver.installing
-    assert receiver.index_on_its_way is None
+    assert index_being_received(receiver) is None
 
 
 def test_a_chunk_out_of_order_is_answered_with_the_one_that_is_needed() -> None:
@@ -279,8 +282,7 @@ def test_a_damaged_chunk_is_asked_for_again_and_twice_damaged_the_copy_is_refuse
     received = receiver.receive(SOURCE, damaged(chunks[2]), 50, 0)
     assert received.reply is not None
     assert received.reply.refused
-    assert receiver.bad_checksums == 3
-    assert receiver.index_on_its_way is None
+    assert index_being_received(receiver) is None
 
 
 def test_a_copy_that_is_not_newer_than_the_own_state_is_refused() -> None:
@@ -336,7 +338,7 @@ def test_a_copy_of_another_source_takes_over_when_it_is_newer_or_the_first_fell_
     assert receiver.receive(2, same_age[0], 50, 10 * SECOND_US).commands != ()
     newer = chunks_of(spooled(4, index=101))
     assert receiver.receive(3, newer[0], 50, 10 * SECOND_US).commands != ()
-    assert receiver.index_on_its_way == 101
+    assert index_being_received(receiver) == 101
 
 
 def test_while_a_copy_is_installed_its_sender_hears_that_the_receiver_lives() -> None:

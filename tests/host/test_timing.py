@@ -27,8 +27,11 @@ class Parts:
         disk_watch.tick = lambda now_us: None
         rounds.tick = self.looks.append
         pending.expire = lambda now_us: None
-        whole: Any = self.others
-        self.timing = Timing(*whole, self.touched.append)
+        flusher, snapshots, tree = self.others[5:]
+        context = SimpleNamespace(
+            rounds=rounds, pending=pending, flusher=flusher, snapshots=snapshots, tree=tree, touch=self.touched.append
+        )
+        self.timing = Timing(context, deadlines, piggybacking, disk_watch)
 
 
 def test_a_turn_looks_when_the_deadline_that_was_told_has_come() -> None:

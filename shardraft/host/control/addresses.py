@@ -11,11 +11,9 @@ from collections.abc import Callable
 
 import attrs
 
-from shardraft.config import Limits
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError, Unavailable
+from shardraft.host.context import HostContext
 from shardraft.host.events import HostDiscovered, ShardMapPersisted
-from shardraft.host.outbox import Outbox
-from shardraft.host.voter import Voter
 from shardraft.requests import AddressReply, AddressRequest, ErrorReply
 from shardraft.requests.placement import PushMapRequest
 from shardraft.shards.marks import Mark, MarkKind, gist, newest
@@ -29,22 +27,14 @@ class AddressBook:
     ``on_change`` is called with the map that clients are told from then on, whenever its hosts changed.
     """
 
-    def __init__(
-        self,
-        host: HostId,
-        shard_map: ShardMap | None,
-        voters: dict[ShardId, Voter],
-        limits: Limits,
-        outbox: Outbox,
-        on_change: Callable[[ShardMap], None],
-    ) -> None:
-        self._host = host
+    def __init__(self, context: HostContext, shard_map: ShardMap | None, on_change: Callable[[ShardMap], None]) -> None:
+        self._host = context.host
         self._map = shard_map
         self.followed_map: ShardMap | None = None
         """On a learner, which changes no map: the one that it heard from a parent and keeps."""
-        self._voters = voters
-        self._hosts_max = limits.hosts_max
-        self._outbox = outbox
+        self._voters = context.voters
+        self._hosts_max = context.config.limits.hosts_max
+        self._outbox = context.outbox
         self._on_change = on_change
         self._forgotten: set[HostId] = set()
         self.linked: set[HostId] = set()

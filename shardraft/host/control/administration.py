@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 import attrs
 
-from shardraft.config import RaftConfig
 from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
-from shardraft.host.commits import Commits
 from shardraft.host.compaction import compaction_at
+from shardraft.host.context import HostContext
 from shardraft.host.events import StopAsked
-from shardraft.host.flushing import Flusher
-from shardraft.host.pending import Pending, PendingRequests
+from shardraft.host.pending import Pending
 from shardraft.host.replica import Replica
-from shardraft.host.snapshots.service import SnapshotService
 from shardraft.host.splits.guards import is_splitting
 from shardraft.host.voter import Voter, held_by_live_followers, live_followers
-from shardraft.learner.feed import Feed
 from shardraft.learner.messages import AttachOutcome
 from shardraft.raft.membership import MembershipChange
 from shardraft.raft.ready import Role
@@ -40,11 +35,11 @@ _RETRY_MS: Final = 50
 class CompactionOnRequest:
     """Compacts a log up to the flushed state, except for what live followers, learners and open watches need."""
 
-    def __init__(self, voters: dict[ShardId, Voter], feed: Feed, copying: SnapshotService, commits: Commits) -> None:
-        self._voters = voters
-        self._feed = feed
-        self._snapshots = copying
-        self._commits = commits
+    def __init__(self, context: HostContext) -> None:
+        self._voters = context.voters
+        self._feed = context.tree.feed
+        self._snapshots = context.snapshots
+        self._commits = context.commits
 
     def cut(self, replica: Replica, now_us: int) -> None:
         """Drop every entry that is flushed here and held by all live followers, and by all children."""
@@ -105,25 +100,15 @@ class Administration:
     and what it began goes on.
     """
 
-    def __init__(
-        self,
-        host: HostId,
-        voters: dict[ShardId, Voter],
-        replicas: dict[ShardId, Replica],
-        pending: PendingRequests,
-        flushing: Flusher,
-        on_request: CompactionOnRequest,
-        config: RaftConfig,
-        touch: Callable[[Voter], None],
-    ) -> None:
-        self._host = host
-        self._voters = voters
-        self._replicas = replicas
-        self._pending = pending
-        self._flushing = flushing
-        self._on_request = on_request
-        self._election_timeout_ms_max = 2 * config.election_timeout_ms
-        self._touch = touch
+    def __init__(self, context: HostContext) -> None:
+        self._host = context.host
+        self._voters = context.voters
+        self._replicas = context.replicas
+        self._pending = context.pending
+        self._flushing = context.flusher
+        self._on_request = CompactionOnRequest(context)
+        self._election_timeout_ms_max = 2 * context.config.raft.election_timeout_ms
+        self._touch = context.touch
         self._transfers: list[_Transfer] = []
         self._compactions: list[_Compaction] = []
         self._changes: list[_Change] = []
@@ -291,9 +276,9 @@ class Departure:
     Without it, clients wait for an election; with it, for the one round in which the successor is elected.
     """
 
-    def __init__(self, voters: dict[ShardId, Voter], touch: Callable[[Voter], None]) -> None:
-        self._voters = voters
-        self._touch = touch
+    def __init__(self, context: HostContext) -> None:
+        self._voters = context.voters
+        self._touch = context.touch
         self._asked = False
         self._leaving: list[Voter] = []
 

@@ -7,18 +7,13 @@ pinned, so snapshots are spooled ahead of the client as far as disk space allows
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 import attrs
 
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError, SnapshotFailed, Unavailable
-from shardraft.host.disk_space import DiskSpaceMonitor
+from shardraft.host.context import HostContext
 from shardraft.host.events import SnapshotNotSpooled, SnapshotSpooled
-from shardraft.host.flushing import Flusher
-from shardraft.host.outbox import Outbox
-from shardraft.host.ports import Store
-from shardraft.host.replica import Replica
 from shardraft.host.turn import DropSnapshot, OutdatedBackup, SpoolSnapshot
 from shardraft.requests import ErrorReply
 from shardraft.requests.recovery import (
@@ -68,23 +63,15 @@ class _Fetch:
 class Backups:
     """Answers fetch, pin, pause and hold requests. Only its copy ids are above ``first_snapshot_id``."""
 
-    def __init__(
-        self,
-        first_snapshot_id: int,
-        replicas: dict[ShardId, Replica],
-        flushing: Flusher,
-        outbox: Outbox,
-        store: Store,
-        disk: DiskSpaceMonitor,
-        pause_shard: Callable[[ShardId, int], None],
-    ) -> None:
-        self._first_snapshot_id = self._last_snapshot_id = first_snapshot_id
-        self._replicas = replicas
-        self._flushing = flushing
-        self._outbox = outbox
-        self._store = store
-        self._disk = disk
-        self._pause_shard = pause_shard
+    def __init__(self, context: HostContext) -> None:
+        self._first_snapshot_id = self._last_snapshot_id = context.first_number + (1 << 31)
+        """Backups number their snapshots in the upper half of this incarnation's range, apart from snapshot transfers."""
+        self._replicas = context.replicas
+        self._flushing = context.flusher
+        self._outbox = context.outbox
+        self._store = context.store
+        self._disk = context.disk_space
+        self._pause_shard = context.transactions.pause
         self._pauses_us: dict[int, int] = {}
         """When each connection's pause ends, so that one backup does not end the pause of another."""
         self._split_holds_us: dict[int, int] = {}

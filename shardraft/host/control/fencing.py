@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from shardraft.errors import Conflict
+from shardraft.host.context import HostContext
 from shardraft.host.events import HostsFenced
-from shardraft.host.outbox import Outbox
 from shardraft.host.turn import FenceHosts
 from shardraft.requests import ErrorReply
 from shardraft.requests.recovery import FenceRequest, RecoveryReply
@@ -16,9 +16,9 @@ from shardraft.types import HostId
 class Fencing:
     """Handles ``FenceRequest``."""
 
-    def __init__(self, host: HostId, outbox: Outbox) -> None:
-        self._host = host
-        self._outbox = outbox
+    def __init__(self, context: HostContext) -> None:
+        self._host = context.host
+        self._outbox = context.outbox
         self._commands: tuple[FenceHosts, ...] = ()
         self.is_connected: Callable[[HostId], bool] = lambda peer: False
         """Set by the driver: whether the outgoing connection to a peer is up.

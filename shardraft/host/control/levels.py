@@ -33,17 +33,15 @@ before the voter hosts.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 from shardraft.errors import Conflict
+from shardraft.host.context import HostContext
 from shardraft.host.events import LevelHeld, LevelRaised, LinkFrameReceived
 from shardraft.host.messages import LevelNotice
-from shardraft.host.outbox import Outbox
 from shardraft.host.turn import HoldLevel, LevelChanged, LevelCommand, LevelTurn, RaiseLevel
-from shardraft.host.voter import Voter
 from shardraft.requests import ErrorReply, HoldLevelReply, HoldLevelRequest, LevelStatus
-from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId
+from shardraft.types import NEVER_US, NO_HOST, HostId
 
 POLL_US: Final = 250_000
 """While a level may still rise, a host that takes turns looks this often whether the voters are others than before."""
@@ -59,16 +57,7 @@ class Levels:
     operator does not want it raised. ``is_member`` says whether a host is a voter host of the cluster.
     """
 
-    def __init__(
-        self,
-        host: HostId,
-        known: int,
-        raised: int,
-        hold: int,
-        voters: dict[ShardId, Voter],
-        outbox: Outbox,
-        is_member: Callable[[HostId], bool],
-    ) -> None:
+    def __init__(self, context: HostContext, known: int, raised: int, hold: int) -> None:
         self.known = known
         self.raised = raised
         """What the store has said, durably."""
@@ -76,11 +65,11 @@ class Levels:
         """The level that may be used here (see the module); it changes at the beginning of a turn only."""
         self.blocked_until_level: dict[HostId, int] = {}
         """Voter hosts from which nothing is taken in before this host is raised to that level."""
-        self._host = host
+        self._host = context.host
         self._hold = hold
-        self._voters = voters
-        self._outbox = outbox
-        self._is_member = is_member
+        self._voters = context.voters
+        self._outbox = context.outbox
+        self._is_member = context.addresses.knows
         self._heard: dict[HostId, LevelNotice] = {}
         """What each voter host said last, of those that there is a link from; a learner's parent is ``NO_HOST``."""
         self._heard_in_use = 0

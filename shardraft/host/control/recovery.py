@@ -9,16 +9,13 @@ The recovered shard gets the range that it has in this host's map, whichever spl
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 import attrs
 
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError
-from shardraft.host.control.addresses import AddressBook
+from shardraft.host.context import HostContext
 from shardraft.host.events import ChunkStaged, SnapshotInstalled, SnapshotNotStaged, SnapshotRejected
-from shardraft.host.lifecycle import ReplicaLifecycle
-from shardraft.host.outbox import Outbox
 from shardraft.host.ports import RecoveredShard
 from shardraft.host.replica import Replica
 from shardraft.host.turn import ForcedRecovery, InstallSnapshot, ShardForceRecovered, StageChunk
@@ -40,7 +37,7 @@ from shardraft.requests.recovery import (
 )
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import NO_REPLICA, TERM_MAX, HostId, Index, Member, Membership, ReplicaId, ShardId
+from shardraft.types import NO_REPLICA, TERM_MAX, Index, Member, Membership, ReplicaId, ShardId
 
 _OURS: Final = -1
 """In place of the numbers by which replicas tell their copies apart."""
@@ -69,21 +66,13 @@ class Recovery:
     A shard whose snapshot proves bad stays withdrawn, with all that it held, until the next request or the next start.
     """
 
-    def __init__(
-        self,
-        host: HostId,
-        replicas: dict[ShardId, Replica],
-        lifecycle: ReplicaLifecycle,
-        places: AddressBook,
-        outbox: Outbox,
-        touch: Callable[[Voter], None],
-    ) -> None:
-        self._host = host
-        self._replicas = replicas
-        self._lifecycle = lifecycle
-        self._places = places
-        self._outbox = outbox
-        self._touch = touch
+    def __init__(self, context: HostContext) -> None:
+        self._host = context.host
+        self._replicas = context.replicas
+        self._lifecycle = context.lifecycle
+        self._places = context.addresses
+        self._outbox = context.outbox
+        self._touch = context.touch
         self._staging: dict[ShardId, tuple[int, StageRequest]] = {}
         self.withdrawn: dict[ShardId, _Withdrawn] = {}
         """``turn`` is needed only while there are any."""

@@ -8,18 +8,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.config import HostConfig
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError
-from shardraft.host.control.addresses import AddressBook
-from shardraft.host.control.administration import Administration, next_replica
-from shardraft.host.control.levels import Levels
-from shardraft.host.disk_space import DiskSpaceMonitor
-from shardraft.host.lifecycle import ReplicaLifecycle
-from shardraft.host.outbox import Outbox
-from shardraft.host.ports import Store
-from shardraft.host.snapshots.service import SnapshotService
+from shardraft.host.context import HostContext
+from shardraft.host.control.administration import next_replica
 from shardraft.host.splits.guards import is_splitting
-from shardraft.host.splits.measuring import Measuring
 from shardraft.host.splits.sizes import ShardSizes
 from shardraft.host.splits.timers import SplitTimers
 from shardraft.host.voter import Voter, followers_of, live_followers
@@ -43,41 +35,26 @@ PLANNER_LEVEL: Final = 1
 class HostReporter:
     """The driver sets ``domain``, this host's failure domain, and ``disk_bytes``, the size of its disk."""
 
-    def __init__(
-        self,
-        host: HostId,
-        config: HostConfig,
-        store: Store,
-        voters: dict[ShardId, Voter],
-        outbox: Outbox,
-        places: AddressBook,
-        lifecycle: ReplicaLifecycle,
-        levels: Levels,
-        room: DiskSpaceMonitor,
-        copying: SnapshotService,
-        administration: Administration,
-        measuring: Measuring,
-        now_us: int,
-    ) -> None:
+    def __init__(self, context: HostContext, now_us: int) -> None:
         self.domain = ""
-        self.disk_bytes = config.limits.state_bytes_max
-        self.coordinator = Coordinator(host, config.planner)
+        self.disk_bytes = context.config.limits.state_bytes_max
+        self.coordinator = Coordinator(context.host, context.config.planner)
         self.heard_us: dict[HostId, int] = {}
         """When each other host was heard last, whatever it said."""
-        self._host = host
-        self._config = config
-        self._sizes = ShardSizes(store, voters, measuring)
-        self._measuring = measuring
-        self._timers = SplitTimers(config.planner, voters, outbox.counters)
-        self._voters = voters
-        self._outbox = outbox
-        self._places = places
-        self._lifecycle = lifecycle
-        self._levels = levels
-        self._room = room
-        self._snapshots = copying
-        self._administration = administration
-        self._started_us = places.marked_us = now_us
+        self._host = context.host
+        self._config = context.config
+        self._sizes = ShardSizes(context)
+        self._measuring = context.measuring
+        self._timers = SplitTimers(context)
+        self._voters = context.voters
+        self._outbox = context.outbox
+        self._places = context.addresses
+        self._lifecycle = context.lifecycle
+        self._levels = context.levels
+        self._room = context.disk_space
+        self._snapshots = context.snapshots
+        self._administration = context.administration
+        self._started_us = context.addresses.marked_us = now_us
         self._visited_us = now_us
         """When a host with a better claim to be the steward asked last."""
         self._due_us = 0

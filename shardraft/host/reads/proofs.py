@@ -13,14 +13,11 @@ from typing import Final, TypeAlias
 
 import attrs
 
-from shardraft.config import HostConfig
 from shardraft.errors import InvalidArgument, NotYet, ShardraftError, TooStale, Unavailable
-from shardraft.host.control.levels import Levels
+from shardraft.host.context import HostContext
 from shardraft.host.messages import Ask, Proof
-from shardraft.host.outbox import Outbox
 from shardraft.host.pending import Pending
-from shardraft.host.replica import AnswerableReads, Replica
-from shardraft.host.tree import Tree
+from shardraft.host.replica import Replica
 from shardraft.host.voter import Voter
 from shardraft.requests import NO_KEYS, Consistency, ReadRequest, ScanRequest
 from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
@@ -197,28 +194,18 @@ class Proofs:
     ``first_number``, so that a late answer to a former start of this host fits none.
     """
 
-    def __init__(
-        self,
-        config: HostConfig,
-        first_number: int,
-        replicas: dict[ShardId, Replica],
-        reads: AnswerableReads,
-        tree: Tree,
-        levels: Levels,
-        outbox: Outbox,
-        touch: Callable[[Voter], None],
-    ) -> None:
-        self._rho_ppm = config.raft.rho_ppm
-        self._wait_us = config.limits.replica_wait_ms_max * 1000
-        self._number = first_number
+    def __init__(self, context: HostContext) -> None:
+        self._rho_ppm = context.config.raft.rho_ppm
+        self._wait_us = context.config.limits.replica_wait_ms_max * 1000
+        self._number = context.first_number
         self.answered_us = 0
         """When waiters were last called back."""
-        self._replicas = replicas
-        self._reads = reads
-        self._tree = tree
-        self._levels = levels
-        self._outbox = outbox
-        self._touch = touch
+        self._replicas = context.replicas
+        self._reads = context.reads
+        self._tree = context.tree
+        self._levels = context.levels
+        self._outbox = context.outbox
+        self._touch = context.touch
         self._shards: dict[ShardId, _ShardProofs] = {}
         self._active: dict[ShardId, _ShardProofs] = {}
         """Those at which somebody waits."""

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import attrs
 
-from shardraft.config import Limits
-from shardraft.host.flushing import Flusher
+from shardraft.host.context import HostContext
 from shardraft.host.messages import (
     DelegatedChunk,
     SnapshotDelegation,
     SnapshotDelegationOutcome,
     SnapshotDelegationReply,
 )
-from shardraft.host.outbox import Outbox
 from shardraft.host.snapshots.outbound import OutboundSnapshots
 from shardraft.host.snapshots.transfer import SnapshotTarget
 from shardraft.host.voter import Voter
@@ -45,19 +43,12 @@ class _Taken:
 class DelegatedSnapshots:
     """The one owner of the orders that this host's followers took: at most one for each target."""
 
-    def __init__(
-        self,
-        limits: Limits,
-        outbound: OutboundSnapshots,
-        outbox: Outbox,
-        flushing: Flusher,
-        voters: dict[ShardId, Voter],
-    ) -> None:
+    def __init__(self, context: HostContext, outbound: OutboundSnapshots) -> None:
         self._outbound = outbound
-        self._outbox = outbox
-        self._flushing = flushing
-        self._voters = voters
-        self._wait_us = limits.snapshot_order_ms_max * 1000
+        self._outbox = context.outbox
+        self._flushing = context.flusher
+        self._voters = context.voters
+        self._wait_us = context.config.limits.snapshot_order_ms_max * 1000
         self._taken: dict[_Key, _Taken] = {}
 
     def take(self, voter: Voter, leader: HostId, order: SnapshotDelegation, now_us: int) -> None:

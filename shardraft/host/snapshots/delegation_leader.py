@@ -11,9 +11,8 @@ from typing import Final
 
 import attrs
 
-from shardraft.config import Limits
+from shardraft.host.context import HostContext
 from shardraft.host.messages import SnapshotDelegation, SnapshotDelegationOutcome, SnapshotDelegationReply
-from shardraft.host.outbox import Outbox
 from shardraft.host.turn import SnapshotLogEvent
 from shardraft.host.voter import Voter, snapshot_sources
 from shardraft.types import Index, ReplicaId, ShardId, Term
@@ -41,19 +40,12 @@ class SnapshotDelegations:
     every number that this host used in earlier starts.
     """
 
-    def __init__(
-        self,
-        limits: Limits,
-        first_order: int,
-        voters: dict[ShardId, Voter],
-        outbox: Outbox,
-        send_ourselves: Callable[[Voter, ReplicaId, int], None],
-    ) -> None:
-        self._next_order = first_order
-        self._voters = voters
-        self._outbox = outbox
+    def __init__(self, context: HostContext, send_ourselves: Callable[[Voter, ReplicaId, int], None]) -> None:
+        self._next_order = context.first_number
+        self._voters = context.voters
+        self._outbox = context.outbox
         self._send_ourselves = send_ourselves
-        self._silence_us = limits.snapshot_order_ms_max * 1000
+        self._silence_us = context.config.limits.snapshot_order_ms_max * 1000
         self._ask_us = max(1, self._silence_us // _QUESTIONS)
         self._given: dict[_Key, _Given] = {}
         self._failed_us: dict[_Key, int] = {}
@@ -201,10 +193,10 @@ class SnapshotRetries:
     ``touch`` lets a voter take part in the next turn.
     """
 
-    def __init__(self, limits: Limits, voters: dict[ShardId, Voter], touch: Callable[[Voter], None]) -> None:
-        self._limits = limits
-        self._voters = voters
-        self._touch = touch
+    def __init__(self, context: HostContext) -> None:
+        self._limits = context.config.limits
+        self._voters = context.voters
+        self._touch = context.touch
         self._failed: dict[_Key, _Failed] = {}
         self.deadline_us: int | None = None
         """When ``turn`` has something to do; None while no follower waits."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from shardraft.config import Limits
+from shardraft.host.context import HostContext
 from shardraft.host.events import (
     ChunkStaged,
     SnapshotInstalled,
@@ -18,16 +18,13 @@ from shardraft.host.events import (
     SnapshotRejected,
     SnapshotSpooled,
 )
-from shardraft.host.flushing import Flusher
 from shardraft.host.messages import DelegatedChunk, SnapshotChunk, SnapshotChunkReply, SnapshotDelegation
-from shardraft.host.outbox import Outbox
 from shardraft.host.replica import LearnerReplica, Replica
 from shardraft.host.snapshots.delegation_follower import DelegatedSnapshots, SnapshotAdmission
 from shardraft.host.snapshots.delegation_leader import SnapshotDelegations, SnapshotRetries
 from shardraft.host.snapshots.outbound import OutboundSnapshots
 from shardraft.host.snapshots.transfer import Received, SnapshotReceiver, SnapshotTarget
 from shardraft.host.splits.guards import awaits_child
-from shardraft.host.tree import Tree
 from shardraft.host.turn import InstallSnapshot, SnapshotImpossible, SnapshotLogEvent
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import MachineState
@@ -42,27 +39,17 @@ class SnapshotService:
     ``touch`` lets a voter take part in the next turn.
     """
 
-    def __init__(
-        self,
-        limits: Limits,
-        first_order: int,
-        outbound: OutboundSnapshots,
-        outbox: Outbox,
-        flushing: Flusher,
-        tree: Tree,
-        voters: dict[ShardId, Voter],
-        touch: Callable[[Voter], None],
-    ) -> None:
-        self._limits = limits
+    def __init__(self, context: HostContext, outbound: OutboundSnapshots) -> None:
+        self._limits = context.config.limits
         self._outbound = outbound
-        self._outbox = outbox
-        self._flushing = flushing
-        self._tree = tree
-        self._voters = voters
-        self._touch = touch
-        self.orders = SnapshotDelegations(limits, first_order, voters, outbox, self._send_ourselves)
-        self._ordered = DelegatedSnapshots(limits, outbound, outbox, flushing, voters)
-        self._retries = SnapshotRetries(limits, voters, touch)
+        self._outbox = context.outbox
+        self._flushing = context.flusher
+        self._tree = context.tree
+        self._voters = context.voters
+        self._touch = context.touch
+        self.orders = SnapshotDelegations(context, self._send_ourselves)
+        self._ordered = DelegatedSnapshots(context, outbound)
+        self._retries = SnapshotRetries(context)
         self._admission = SnapshotAdmission()
         self._receivers: dict[ShardId, SnapshotReceiver] = {}
         self._sources: dict[ShardId, int] = {}

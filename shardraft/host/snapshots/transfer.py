@@ -142,7 +142,6 @@ class SnapshotSender:
         self.state = SenderState.WAITING
         self.failure = ""
         self.was_refused = False
-        self.chunks_sent = 0
         self._read_chunk = read_chunk
         self._window = limits.snapshot_chunks_in_flight_max
         self._silence_us = limits.snapshot_silence_ms_max * 1000
@@ -239,7 +238,6 @@ class SnapshotSender:
         chunk = self._chunk(self._copy, self._sent_number)
         self._resend_timeout.sent(self._sent_number, now_us)
         self._sent_number += 1
-        self.chunks_sent += 1
         if self._waits_since_us is None:
             # A chunk that waited for bandwidth was not sent: nobody was silent meanwhile.
             self._waits_since_us = now_us
@@ -298,12 +296,10 @@ class SnapshotReceiver:
     """Takes the chunks of one copy of one shard in order, has them staged, and has the copy installed.
 
     Between ``InstallSnapshot`` and ``installed`` the shard must take no entries (``installing``).
-    ``bad_checksums`` counts damaged chunks for an operator.
     """
 
     def __init__(self, shard: ShardId, limits: Limits) -> None:
         self.shard = shard
-        self.bad_checksums = 0
         self._silence_us = limits.snapshot_silence_ms_max * 1000
         self._receiving: _SnapshotKey | None = None
         self._installed: _SnapshotKey | None = None
@@ -333,11 +329,6 @@ class SnapshotReceiver:
     def installs_ordered(self) -> bool:
         """The copy that the store is installing was sent by another than the leader."""
         return isinstance(self._installing, DelegatedChunk)
-
-    @property
-    def index_on_its_way(self) -> Index | None:
-        """The index of the copy being received."""
-        return self._receiving.index if self._receiving is not None else None
 
     def receive(self, source: HostId, chunk: SnapshotChunk, own_index: Index, now_us: int) -> Received:
         """One chunk from host ``source``. A copy that is not newer than ``own_index`` is refused.
@@ -414,7 +405,6 @@ class SnapshotReceiver:
         if chunk.number != 0:
             return Received(_reply(chunk, 0))
         if not _is_whole(chunk):
-            self.bad_checksums += 1
             return Received(_reply(chunk, 0))
         self._receiving = name
         self._receipt += 1
@@ -453,7 +443,6 @@ class SnapshotReceiver:
         return Received(None, (stage, install))
 
     def _damaged(self, chunk: SnapshotChunk) -> Received:
-        self.bad_checksums += 1
         self._bad_in_a_row += 1
         if self._bad_in_a_row < _BAD_CHECKSUMS_MAX:
             return _SILENCE if self._awaited is not None else Received(_reply(chunk, self._next_number))

@@ -6,10 +6,9 @@ from collections.abc import Callable
 from typing import Final
 
 from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded, ShardraftError
-from shardraft.host.control.addresses import AddressBook
+from shardraft.host.context import HostContext
 from shardraft.host.control.administration import next_replica
-from shardraft.host.control.levels import Levels
-from shardraft.host.pending import Pending, PendingRequests
+from shardraft.host.pending import Pending
 from shardraft.host.splits.guards import awaits_child
 from shardraft.host.voter import Voter
 from shardraft.kv.splits import CANCEL, DIVIDE, FLUSH, RECORD, SplitStep, encode_split_step
@@ -47,21 +46,14 @@ class _Attempt:
 class SplitLeader:
     """Answers ``RecordSplitRequest`` and ``SplitRequest``. ``turn`` is needed from ``deadline_us`` on."""
 
-    def __init__(
-        self,
-        voters: dict[ShardId, Voter],
-        pending: PendingRequests,
-        places: AddressBook,
-        levels: Levels,
-        touch: Callable[[Voter], None],
-    ) -> None:
+    def __init__(self, context: HostContext) -> None:
         self.deadline_us = NEVER_US
         self.are_splits_held: Callable[[int], bool] = lambda now_us: False
-        self._voters = voters
-        self._pending = pending
-        self._places = places
-        self._levels = levels
-        self._touch = touch
+        self._voters = context.voters
+        self._pending = context.pending
+        self._places = context.addresses
+        self._levels = context.levels
+        self._touch = context.touch
         self._recording: list[tuple[Pending, Voter, Index, bytes]] = []
         self._attempts: dict[ShardId, _Attempt] = {}
 

@@ -6,19 +6,14 @@ installed: one transaction stores both states, with the child's keys where they 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 import attrs
 
-from shardraft.host.control.addresses import AddressBook
+from shardraft.host.context import HostContext
 from shardraft.host.events import SnapshotInstalled
-from shardraft.host.flushing import Flusher
-from shardraft.host.lifecycle import ReplicaLifecycle
 from shardraft.host.messages import SnapshotChunk
-from shardraft.host.outbox import Outbox
 from shardraft.host.replica import LearnerReplica, Replica
-from shardraft.host.tree import Tree
 from shardraft.host.turn import InstallSnapshot, ShardSplit, SplitStates
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import MachineState
@@ -44,27 +39,17 @@ class LocalSplits:
     While there are any, a turn calls ``before_flush`` and ``after_flush`` around starting its flush.
     """
 
-    def __init__(
-        self,
-        noticed: dict[ShardId, Replica],
-        replicas: dict[ShardId, Replica],
-        lifecycle: ReplicaLifecycle,
-        places: AddressBook,
-        tree: Tree,
-        flushing: Flusher,
-        outbox: Outbox,
-        touch: Callable[[Voter], None],
-    ) -> None:
-        self.noticed = noticed
+    def __init__(self, context: HostContext) -> None:
+        self.noticed = context.maker.noticed_splits
         self.deadline_us = NEVER_US
         """When ``campaign`` is due."""
-        self._replicas = replicas
-        self._lifecycle = lifecycle
-        self._places = places
-        self._tree = tree
-        self._flushing = flushing
-        self._outbox = outbox
-        self._touch = touch
+        self._replicas = context.replicas
+        self._lifecycle = context.lifecycle
+        self._places = context.addresses
+        self._tree = context.tree
+        self._flushing = context.flusher
+        self._outbox = context.outbox
+        self._touch = context.touch
         self._waiting_until_us: dict[ShardId, int] = {}
         self._campaigning: list[tuple[Voter, int]] = []
 

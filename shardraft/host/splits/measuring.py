@@ -7,8 +7,8 @@ from typing import Final
 import attrs
 
 from shardraft.errors import InvalidArgument, NotLeader
-from shardraft.host.control.addresses import AddressBook
-from shardraft.host.pending import Pending, PendingRequests
+from shardraft.host.context import HostContext
+from shardraft.host.pending import Pending
 from shardraft.host.voter import Voter
 from shardraft.kv.records import HEADER_BYTES
 from shardraft.requests.splits import MeasureReply, MeasureRequest
@@ -60,18 +60,16 @@ class _Walk:
 class Measuring:
     """Answers ``MeasureRequest``, and measures for the planner. ``turn`` is needed from ``deadline_us`` on."""
 
-    def __init__(
-        self, voters: dict[ShardId, Voter], pending: PendingRequests, places: AddressBook, split_bytes: int
-    ) -> None:
+    def __init__(self, context: HostContext) -> None:
         self.deadline_us = NEVER_US
         self.grown_bytes = 0
         """The sum of all increases of this host's stored state, which ``ShardSizes`` keeps."""
         self.rest_until_us = 0
-        self._split_bytes = split_bytes
+        self._split_bytes = context.config.planner.split_bytes
         self._results: dict[ShardId, Measurement] = {}
-        self._voters = voters
-        self._pending = pending
-        self._places = places
+        self._voters = context.voters
+        self._pending = context.pending
+        self._places = context.addresses
         self._walks: dict[ShardId, _Walk] = {}
         self._stepped_us = 0
 

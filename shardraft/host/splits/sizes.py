@@ -6,8 +6,8 @@ from typing import Final
 
 import attrs
 
-from shardraft.host.ports import Store
-from shardraft.host.splits.measuring import Measurement, Measuring
+from shardraft.host.context import HostContext
+from shardraft.host.splits.measuring import Measurement
 from shardraft.host.voter import Voter
 from shardraft.shards.boundaries import slots_in
 from shardraft.shards.shard_map import Partitioning, ShardMap
@@ -41,14 +41,14 @@ class ShardSizes:
     hashed, else by how much was written to each. Where a leader has walked over its shard, that result counts instead.
     """
 
-    def __init__(self, store: Store, voters: dict[ShardId, Voter], measuring: Measuring) -> None:
+    def __init__(self, context: HostContext) -> None:
         self.sizes: dict[ShardId, int] = {}
         """The latest estimates."""
         self.unswept_bytes = 0
         """What replicas that have left still take. It counts as free, or a full host would give all of them away."""
-        self._store = store
-        self._voters = voters
-        self._measuring = measuring
+        self._store = context.store
+        self._voters = context.voters
+        self._measuring = context.measuring
         self._samples: dict[ShardId, _Sample] = {}
         self._swept_us = 0
         self._state_bytes = 0

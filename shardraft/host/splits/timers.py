@@ -7,9 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.config import PlannerConfig
-from shardraft.host.counters import Counters
-from shardraft.host.voter import Voter
+from shardraft.host.context import HostContext
 from shardraft.types import ShardId
 
 _FIRST_RETRY_POLLS: Final = 4
@@ -19,10 +17,10 @@ _FIRST_RETRY_POLLS: Final = 4
 class SplitTimers:
     """Compares each replica with what it was at the previous survey. Every split begins with a survey."""
 
-    def __init__(self, config: PlannerConfig, voters: dict[ShardId, Voter], counters: Counters) -> None:
-        self._counters = counters
-        self._config = config
-        self._voters = voters
+    def __init__(self, context: HostContext) -> None:
+        self._counters = context.outbox.counters
+        self._config = context.config.planner
+        self._voters = context.voters
         self._seen: dict[ShardId, tuple[int, bytes]] = {}
         """The epoch of each replica, and the end of its range."""
         self._together_until_us: dict[ShardId, int] = {}

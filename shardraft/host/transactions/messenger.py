@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.host.control.addresses import AddressBook
+from shardraft.host.context import HostContext
 from shardraft.host.messages import TransactionMessage
-from shardraft.host.outbox import Outbox
 from shardraft.host.transactions.messages import Item, OpenListRequest, Receipt, decode_items, encode_item
-from shardraft.host.voter import Voter
 from shardraft.kv.transactions.steps import LOST_RESULT, Apply, OpenList
 from shardraft.types import NO_HOST, HostId, ShardId
 
@@ -22,13 +20,13 @@ _ABOVE_ALL_INDEXES: Final = 1 << 54
 class Messenger:
     """Combines a turn's items for the same pair of shards. Items for a local leader go straight to ``inbox``."""
 
-    def __init__(self, host: HostId, voters: dict[ShardId, Voter], places: AddressBook, outbox: Outbox) -> None:
+    def __init__(self, context: HostContext) -> None:
         self.inbox: list[tuple[ShardId, ShardId, Item]] = []
         """Sender, receiver and item."""
-        self._host = host
-        self._voters = voters
-        self._places = places
-        self._outbox = outbox
+        self._host = context.host
+        self._voters = context.voters
+        self._places = context.addresses
+        self._outbox = context.outbox
         self._outgoing: dict[tuple[ShardId, ShardId], list[bytes]] = {}
         self._last_heard: dict[ShardId, HostId] = {}
         self._guesses: dict[tuple[ShardId, ShardId], int] = {}

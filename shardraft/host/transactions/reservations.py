@@ -11,11 +11,9 @@ from collections.abc import Sequence
 from heapq import heappop, heappush
 from typing import Final, TypeAlias
 
-from shardraft.config import Limits
 from shardraft.errors import NotLeader, Overloaded, ShardraftError, TooLarge
-from shardraft.host.outbox import Outbox
-from shardraft.host.voter import Voter
-from shardraft.kv.commands import KEEP, BatchCodec
+from shardraft.host.context import HostContext
+from shardraft.kv.commands import KEEP
 from shardraft.requests import ErrorReply, WriteRequest
 from shardraft.requests.error_texts import KEY_HELD
 from shardraft.requests.reservations import RESERVATION_MS_MAX, ReserveReply, ReserveRequest
@@ -68,11 +66,11 @@ class _KeyQueue:
 class Reservations:
     """Answers ``ReserveRequest``. A handover visits only the front of each queue, whatever its length."""
 
-    def __init__(self, voters: dict[ShardId, Voter], outbox: Outbox, codec: BatchCodec, limits: Limits) -> None:
-        self._voters = voters
-        self._outbox = outbox
-        self._codec = codec
-        self._limits = limits
+    def __init__(self, context: HostContext) -> None:
+        self._voters = context.voters
+        self._outbox = context.outbox
+        self._codec = context.codec
+        self._limits = context.config.limits
         self.queues: dict[bytes, _KeyQueue] = {}
         self.blocking: dict[int, _Ticket] = {}
         """The granted tickets that block writes, by serial number."""

@@ -7,6 +7,7 @@ from typing import Final
 import attrs
 
 from shardraft.errors import NotLeader
+from shardraft.host.context import HostContext
 from shardraft.host.messages import TransactionMessage
 from shardraft.host.transactions.context import Context
 from shardraft.host.transactions.leader import TransactionLeader
@@ -32,11 +33,11 @@ class OpenTransaction:
 class Transactions:
     """The host calls ``collect`` for each voter that has transaction work, and ``turn`` at ``deadline_us``."""
 
-    def __init__(self, context: Context, voters: dict[ShardId, Voter]) -> None:
+    def __init__(self, context: HostContext) -> None:
         self.deadline_us = NEVER_US
-        self._context = context
-        self._messenger = context.messenger
-        self._voters = voters
+        self._context = Context(context)
+        self._messenger = self._context.messenger
+        self._voters = context.voters
         self._leaders: dict[ShardId, TransactionLeader] = {}
         self._changed: dict[ShardId, TransactionLeader] = {}
         self._paused_until_us: dict[ShardId, int] = {}

@@ -12,8 +12,7 @@ from typing import Final
 
 from shardraft.config import Limits
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError, Unavailable
-from shardraft.host.outbox import Outbox
-from shardraft.host.reads.proofs import Proofs
+from shardraft.host.context import HostContext
 from shardraft.host.replica import Replica
 from shardraft.host.watches.history import EntryChanges
 from shardraft.requests import ChangesReply, ChangesRequest, ChangesStatus, ErrorReply, ShardChanges, ShardCursor
@@ -91,11 +90,11 @@ class WatchedShard:
 class Polls:
     """All watchers of a host. They get ``turn_read_bytes_max`` worth of work in each turn, one after the other."""
 
-    def __init__(self, replicas: dict[ShardId, Replica], proofs: Proofs, outbox: Outbox, limits: Limits) -> None:
-        self._replicas = replicas
-        self._proofs = proofs
-        self._outbox = outbox
-        self._limits = limits
+    def __init__(self, context: HostContext) -> None:
+        self._replicas = context.replicas
+        self._proofs = context.proofs
+        self._outbox = context.outbox
+        self._limits = context.config.limits
         self._subscriptions: dict[int, dict[int, Subscription]] = {}
         """By connection and number."""
         self._idle: OrderedDict[Subscription, int] = OrderedDict()

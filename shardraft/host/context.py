@@ -1,0 +1,81 @@
+"""The state and the services that the parts of one host share."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from shardraft.config import HostConfig
+from shardraft.host.commits import Commits
+from shardraft.host.flushing import Flusher
+from shardraft.host.outbox import Outbox
+from shardraft.host.pending import PendingRequests
+from shardraft.host.ports import Codec, Store
+from shardraft.host.replica import AnswerableReads, Replica
+from shardraft.types import HostId, ShardId
+
+if TYPE_CHECKING:
+    from shardraft.host.control.addresses import AddressBook
+    from shardraft.host.control.administration import Administration
+    from shardraft.host.control.levels import Levels
+    from shardraft.host.control.reports import HostReporter
+    from shardraft.host.disk_space import DiskSpaceMonitor
+    from shardraft.host.lifecycle import ReplicaLifecycle, ReplicaMaker
+    from shardraft.host.readiness import ReadinessCheck
+    from shardraft.host.reads.proofs import Proofs
+    from shardraft.host.rounds import Rounds
+    from shardraft.host.snapshots.service import SnapshotService
+    from shardraft.host.splits.measuring import Measuring
+    from shardraft.host.transactions.reservations import Reservations
+    from shardraft.host.transactions.service import Transactions
+    from shardraft.host.tree import Tree
+    from shardraft.host.voter import Voter
+    from shardraft.host.watches.polls import Polls
+
+
+class HostContext:
+    """Passed to the constructor of each part of a host, which takes from it what it uses.
+
+    ``Host`` assigns the services below once, in this order. A service may use only those above it, so they have no
+    cyclic dependencies; reading one too early raises ``AttributeError`` when the host starts.
+    """
+
+    rounds: Rounds
+    maker: ReplicaMaker
+    reservations: Reservations
+    tree: Tree
+    addresses: AddressBook
+    lifecycle: ReplicaLifecycle
+    snapshots: SnapshotService
+    administration: Administration
+    levels: Levels
+    disk_space: DiskSpaceMonitor
+    transactions: Transactions
+    proofs: Proofs
+    polls: Polls
+    measuring: Measuring
+    reporter: HostReporter
+    readiness: ReadinessCheck
+
+    def __init__(self, host: HostId, incarnation: int, config: HostConfig, store: Store, codec: Codec) -> None:
+        self.host = host
+        self.config = config
+        self.store = store
+        self.codec = codec
+        self.first_number = incarnation << 32
+        """The first number for rounds, proofs and snapshots. It exceeds all numbers of earlier incarnations, so a
+        delayed reply to one of those is never taken for a current one."""
+        self.outbox = Outbox()
+        self.pending = PendingRequests(config.limits, self.outbox)
+        self.reads = AnswerableReads(config.limits.turn_read_bytes_max, self.pending)
+        self.flusher = Flusher(config.limits)
+        self.commits = Commits(config.limits.turns_in_flight_max)
+        self.replicas: dict[ShardId, Replica] = {}
+        """The local replicas: voters on a voter host, learner replicas on a learner."""
+        self.voters: dict[ShardId, Voter] = {}
+        """The local replicas that are members of a Raft group. Always empty on a learner."""
+        self.touched: dict[ShardId, Voter] = {}
+        """The voters that have work to do in the next turn."""
+
+    def touch(self, voter: Voter) -> None:
+        """Schedule ``voter`` for the next turn."""
+        self.touched[voter.shard] = voter
