@@ -323,7 +323,7 @@ class Workload:
 
     def _atomic_done(self, started: Started, call: AtomicCall) -> None:
         if isinstance(call.error, Conflict):
-            # The error does not name the key whose condition failed, so the history gains no observation of any key.
+            # A batch that conflicts writes nothing, and is left out of the history.
             self.counts.refused += 1
             return
         if isinstance(call.error, TooLarge):
