@@ -1,4 +1,4 @@
-"""A simulated cluster for stories: nothing breaks but what the story breaks.
+"""A simulated cluster for scenario tests: the only faults are those that the test injects.
 
 ::
 
@@ -12,8 +12,8 @@
     cluster.settle()
     assert cluster.get_everywhere(b"k") is None
 
-The invariants are checked all the time. Calls are those of the router's core: ``done``, then
-``error`` or ``revision``.
+The simulator checks its invariants after every event. ``put``, ``delete`` and ``get`` return call objects of the
+router's core: once ``done`` is true, the call has its ``error`` or its result.
 """
 
 from __future__ import annotations
@@ -42,9 +42,10 @@ _STEP_US: Final = 5_000
 
 
 class Cluster:
-    """Verbs for a story about ``hosts`` voter hosts, their shards and their learners.
+    """A simulated cluster of ``hosts`` voter hosts with their shards and learners, controlled step by step by a test.
 
-    ``spares`` are further hosts, numbered after those, which hold nothing until they are added to a shard.
+    ``spares`` are additional hosts, numbered after the voter hosts. They have no replicas until they are added to a
+    shard.
     """
 
     def __init__(
@@ -80,15 +81,15 @@ class Cluster:
 
     @property
     def now_ms(self) -> float:
-        """Virtual time since the cluster began."""
+        """Simulated time since the cluster started."""
         return self.world.agenda.now_us / 1000
 
     def run(self, *, seconds: float) -> None:
-        """Let time pass."""
+        """Run the simulation for ``seconds`` of simulated time."""
         self.world.run(seconds)
 
     def run_until(self, condition: Callable[[], bool], *, seconds_max: float = SETTLE_SECONDS_MAX) -> None:
-        """Let time pass until ``condition`` holds; raises ``SimulationFailure`` when it does not within that time."""
+        """Run until ``condition`` holds. Raises ``SimulationFailure`` if it does not hold within ``seconds_max``."""
         limit_us = self.world.agenda.now_us + int(seconds_max * 1e6)
         while not condition():
             if self.world.agenda.now_us >= limit_us:
@@ -96,38 +97,38 @@ class Cluster:
             self.world.run_until(self.world.agenda.now_us + _STEP_US)
 
     def settle(self, *, seconds_max: float = SETTLE_SECONDS_MAX) -> None:
-        """Let time pass until every shard has a leader and everybody has applied all that is committed."""
+        """Run until every shard has a leader and every replica has applied all committed entries."""
         self.run_until(self.world.has_settled, seconds_max=seconds_max)
 
-    # Who is who.
+    # Roles and processes.
 
     def elect(self, shard: ShardId = 1) -> HostId:
-        """Let time pass until ``shard`` has a leader; its host."""
+        """Run until ``shard`` has a leader, and return the leader's host."""
         self.run_until(lambda: self.leader(shard) is not None)
         leader = self.leader(shard)
         assert leader is not None
         return leader
 
     def elect_other_than(self, host: HostId, shard: ShardId = 1) -> HostId:
-        """Let time pass until another host than ``host`` leads ``shard`` in the latest term."""
+        """Run until a host other than ``host`` leads ``shard`` in the latest term, and return the new leader's host."""
         self.run_until(lambda: self.leader(shard) not in (None, host))
         return self.elect(shard)
 
     def leader(self, shard: ShardId = 1) -> HostId | None:
-        """The host that leads ``shard`` in the latest term, as far as any host says so."""
+        """The host that claims to lead ``shard`` in the highest term, or None if no host claims to lead it."""
         process = self.world.leader_of(shard)
         return None if process is None else process.node
 
     def followers(self, shard: ShardId = 1) -> list[HostId]:
-        """The members' hosts but the leader's."""
+        """The hosts of the shard's members, except the leader's host."""
         return [host for host in self.members(shard) if host != self.leader(shard)]
 
     def members(self, shard: ShardId = 1) -> list[HostId]:
-        """The hosts of the shard's members, by the latest configuration that is committed."""
+        """The hosts of the shard's members in the latest committed configuration."""
         return sorted(member.host for member in self.world.invariants.members.committed(shard).members)
 
     def holders(self, shard: ShardId = 1) -> list[HostId]:
-        """The voter hosts that are up and hold a replica of the shard, whether it is a member or not."""
+        """The running voter hosts that have a replica of the shard, whether or not that replica is a member."""
         return [p.node for p in self.world.voters() if p.host is not None and shard in p.host.replicas]
 
     def learners(self) -> list[HostId]:
@@ -149,10 +150,10 @@ class Cluster:
         return self.host(node).voters[shard].raft.term
 
     def leads(self, node: HostId, shard: ShardId = 1) -> bool:
-        """Does that host believe that it leads ``shard``?"""
+        """Returns whether host ``node`` considers itself the leader of ``shard``."""
         return shard in self.host(node).leads()
 
-    # What happens to them.
+    # Faults.
 
     def crash(self, *nodes: HostId) -> None:
         """Kill these processes."""
@@ -165,22 +166,22 @@ class Cluster:
             self.world.start_process(node)
 
     def isolate(self, node: HostId) -> None:
-        """Cut a host off from all other hosts and learners; clients still reach it."""
+        """Partition a host from all other hosts and learners. Clients can still reach it."""
         others = [other for other in self.world.processes if other != node]
         self.world.cut([(node, other) for other in others] + [(other, node) for other in others])
 
     def cut_one_way(self, source: Node, *targets: Node) -> None:
-        """Let nothing that ``source`` sends arrive at ``targets``."""
+        """Drop everything that ``source`` sends to ``targets``."""
         self.world.cut([(source, target) for target in targets])
 
     def heal(self) -> None:
-        """Connect everybody, start everybody, let disks and network be good."""
+        """Remove all partitions, start all processes, and end all disk and network faults."""
         self.world.heal()
 
-    # What an operator asks.
+    # Operator requests.
 
     def ask_members(self, *, add: HostId = 0, remove: HostId = 0, shard: ShardId = 1) -> int:
-        """Ask the leader for other voters; the request's id."""
+        """Send a membership change request to the leader, and return the request id."""
         self.run_until(lambda: self._has_ready_leader(shard))
         request = self.world.operator.change_members(shard, add=add, remove=remove)
         assert request is not None
@@ -192,7 +193,10 @@ class Cluster:
         return raft is not None and raft.leading is not None and raft.leading.committed_own_term
 
     def answer(self, request: int) -> ClientReply:
-        """The answer to what an operator asked; waits for it, and until no step is left uncommitted."""
+        """Wait for the reply to an operator request and for all leaders' configurations to commit.
+
+        Returns the reply.
+        """
         self.run_until(lambda: request in self.world.operator.answers)
         self.run_until(self._steps_are_committed)
         return self.world.operator.answers[request]
@@ -203,9 +207,9 @@ class Cluster:
         return all(raft.membership_index <= raft.commit_index for raft in rafts if raft.leading is not None)
 
     def change_members(self, *, add: HostId = 0, remove: HostId = 0, shard: ShardId = 1) -> None:
-        """Ask for other voters, and let time pass until the change has come to its end."""
+        """Request a membership change, and run until the change is complete."""
         answer = self.answer(self.ask_members(add=add, remove=remove, shard=shard))
-        # A leader that removed itself leads no more when its first step is committed, and cannot vouch for it.
+        # A leader that removes itself steps down when the first step commits, and reports an unknown outcome.
         assert not isinstance(answer, ErrorReply) or answer.error.applied == "unknown", answer
         self.run_until(lambda: self._has_changed(shard, add, remove), seconds_max=30)
 
@@ -214,7 +218,7 @@ class Cluster:
         return (not add or add in members) and remove not in members and is_settled(self.world.leader_of(shard), shard)
 
     def split(self, shard: ShardId, boundary: bytes) -> ShardId:
-        """Let time pass until the split of ``shard`` at a slot's boundary is committed. Returns the child."""
+        """Split ``shard`` at the slot ``boundary``, and run until the split is committed. Returns the child's id."""
         world = self.world
         assert world.splitter is not None, "the cluster was made without splits"
         world.splitter.split(shard, boundary)
@@ -222,15 +226,15 @@ class Cluster:
         return world.shard_map.shard_of(boundary).shard
 
     def transfer(self, host: HostId, shard: ShardId = 1) -> int:
-        """Ask the leader to hand over to ``host``; the request's id."""
+        """Request a leadership transfer to ``host``, and return the request id."""
         request = self.world.operator.transfer(shard, host)
         assert request is not None
         return request
 
-    # What clients ask.
+    # Client requests.
 
     def client(self, via: HostId | None = None) -> SimClient:
-        """A client that reaches every host, or only the one named."""
+        """Return a client that can reach every host, or only the host ``via``."""
         name = via or 0
         if name not in self._clients:
             client = self._clients[name] = self.world.add_client(self._router)
@@ -276,11 +280,11 @@ class Cluster:
         return call
 
     def wait(self, *calls: Call) -> None:
-        """Let time pass until all of these are done."""
+        """Run until all ``calls`` are done."""
         self.run_until(lambda: all(call.done for call in calls), seconds_max=60.0)
 
     def write(self, key: bytes, value: bytes) -> int:
-        """Put and wait; the revision. Raises the call's error."""
+        """Put a key, wait for the result, and return the revision. Raises the call's error."""
         call = self.put(key, value)
         self.wait(call)
         if call.error is not None:
@@ -296,7 +300,7 @@ class Cluster:
         return call.values[0]
 
     def get_everywhere(self, key: bytes) -> bytes | None:
-        """What every replica has applied for ``key``; asserts that they agree."""
+        """Return the value of ``key`` that the running replicas have applied, and assert that they all agree."""
         shard, routing = self.world.shard_map.locate(key)
         found = {}
         for node, process in self.world.processes.items():

@@ -1,4 +1,4 @@
-"""Simulations that failed once, as files: how they are written and read."""
+"""Saves and loads the options of failed simulations, as regression files."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ DIRECTORY = Path(__file__).with_name("regressions")
 
 
 def save(options: SimulationOptions, reason: str, directory: Path = DIRECTORY) -> Path:
-    """Keep a world in which ``reason`` happened; the file's name says which."""
+    """Save the options of a simulation that failed with ``reason``, and return the file's path."""
     content = attrs.asdict(options, filter=lambda field, value: field.name not in ("config", "workload"))
     content["reason"] = reason.splitlines()[0]
     path = directory / f"seed-{options.seed}-{options.hosts}-{options.shards}.json"
@@ -22,7 +22,7 @@ def save(options: SimulationOptions, reason: str, directory: Path = DIRECTORY) -
 
 
 def load(path: Path) -> SimulationOptions:
-    """The world that a file holds."""
+    """Return the simulation options that a regression file contains."""
     content = json.loads(path.read_text())
     given = {name: content[name] for name in attrs.fields_dict(SimulationOptions) if name in content}
     return SimulationOptions(**{name: tuple(each) if isinstance(each, list) else each for name, each in given.items()})

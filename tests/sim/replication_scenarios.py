@@ -1,7 +1,7 @@
 """Orders of events in log replication that random faults do not produce.
 
-``test_replication`` runs them on the product, and ``tests/planted`` on copies with a mistake, so this file imports
-nothing from ``tests``.
+``test_replication`` runs them on the real source tree. ``tests/planted`` runs them on patched trees with a bug, which
+contain no tests, so this file imports nothing from ``tests``.
 """
 
 from shardraft.config import HostConfig, RaftConfig
@@ -9,7 +9,7 @@ from tests.sim.cluster import Cluster
 
 
 def a_probe_ends_before_a_divergent_tail(seed):
-    """Our leaders probe where the logs may diverge, but those of 0.1.0 also probe at the start of the log."""
+    """Current leaders probe where the logs may diverge, but leaders of 0.1.0 also probe at the start of the log."""
     cluster = Cluster(seed=seed, config=HostConfig(raft=RaftConfig(append_entries_max=2)))
     for number in range(4):
         cluster.write(b"key", b"%d" % number)

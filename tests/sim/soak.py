@@ -1,7 +1,7 @@
-"""Fresh seeds on all cores for as long as wanted (``make sim-soak MINUTES=30``).
+"""Runs simulations with new seeds on all cores for a given time (``make sim-soak MINUTES=30``).
 
-What fails is shrunk and kept as a file in ``regressions``, which the tests run from then on. Ends with code 1 if
-anything failed. Ctrl-C ends it early, with the same summary.
+Each failure is shrunk and saved in ``regressions``, where the tests run it from then on. Exits with code 1 if any
+simulation failed. Ctrl-C stops the run early, and still prints the summary.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ SAY_SECONDS = 10.0
 POLL_SECONDS = 0.1
 MOVES = ("give number twice", "remove beside stopped", "replace all others", "return unheard")
 LINKS = ("forget connections", "narrow link")
-"""Only worlds that name these kinds of faults have them."""
+"""``MOVES`` and ``LINKS`` are kinds of faults that are injected only if a simulation's ``kinds`` names them."""
 MEANWHILE = ("crash any", "crash leader", "isolate", "cut one way", "flap", "pause")
 
 Failed = tuple[SimulationOptions, str]
 
 
 def world_of(seed: int) -> SimulationOptions:
-    """A random combination of sizes, flags and kinds of faults, drawn again while the simulator refuses it."""
+    """Return a random combination of sizes, flags and kinds of faults. Retries until the simulator accepts one."""
     random = Random(seed)
     while True:
         with suppress(InvalidArgument):
@@ -48,7 +48,7 @@ def world_of(seed: int) -> SimulationOptions:
 
 
 def _draw(seed: int, random: Random) -> SimulationOptions:
-    share = random.choice((0.15, 0.3, 0.6))  # Some bugs need a quiet world, others everything at once.
+    share = random.choice((0.15, 0.3, 0.6))  # Some bugs need few features, others many at once.
     options = SimulationOptions(
         seed=seed,
         hosts=random.choice((1, 3, 3, 3, 3, 5)),
@@ -67,7 +67,10 @@ def _draw(seed: int, random: Random) -> SimulationOptions:
 
 
 def run(options: SimulationOptions) -> tuple[SimulationOptions, Failed | None]:
-    """Run one world in a process of its own; what failed, with the fewest faults that do it."""
+    """Run one simulation in a worker process.
+
+    Returns the options and the failure, if any. The failure is shrunk to the fewest faults that reproduce it.
+    """
     try:
         simulate(options)
     except SimulationFailure as failure:
@@ -75,14 +78,14 @@ def run(options: SimulationOptions) -> tuple[SimulationOptions, Failed | None]:
         if shrunk is None:
             return options, (options, failure.reason)
         reason = shrunk.failure.reason
-        if reason != failure.reason:  # Fewer faults may have led to another failure, which must not hide this one.
+        if reason != failure.reason:  # Shrinking may have led to a different failure, which must not hide the original.
             reason += f"\n  with all faults: {failure.reason}"
         return options, (shrunk.options, reason)
     return options, None
 
 
 class Soak:
-    """Counts what was run, and keeps what failed."""
+    """Counts the finished simulations, and saves the failures as regression files."""
 
     def __init__(self, directory: Path, say: Callable[[str], None]) -> None:
         self.done = 0
@@ -93,7 +96,7 @@ class Soak:
         self._begun = time.monotonic()
 
     def heard(self, options: SimulationOptions, failed: Failed | None) -> None:
-        """One world ended."""
+        """Record the result of one simulation."""
         self.done += 1
         self.simulated_seconds += options.seconds
         if failed is not None:
@@ -110,12 +113,12 @@ class Soak:
 
 
 def ignore_interrupts() -> None:
-    """Ctrl-C is for the parent, which then ends its workers."""
+    """Ignore Ctrl-C in a worker: the parent process handles it, and terminates the workers."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
 def worlds(first: int, end: float) -> Iterator[SimulationOptions]:
-    """The worlds of all seeds from ``first`` on, until the clock shows ``end``."""
+    """Yield the options for consecutive seeds starting at ``first``, until ``time.monotonic()`` reaches ``end``."""
     seed = first
     while time.monotonic() < end:
         yield world_of(seed)
@@ -123,18 +126,18 @@ def worlds(first: int, end: float) -> Iterator[SimulationOptions]:
 
 
 def soak(minutes: float, first: int, processes: int) -> Soak:
-    """Run seeds from ``first`` on until the time is over."""
+    """Run consecutive seeds starting at ``first``, for ``minutes``."""
     running = Soak(DIRECTORY, lambda line: print(line, flush=True))
     said = time.monotonic()
     source = worlds(first, said + 60 * minutes)
     with multiprocessing.Pool(processes, ignore_interrupts) as pool:
-        # One world per process is in flight: given all of them, a pool would draw every seed at once.
+        # Submit only one simulation per process at a time, because a pool would consume the entire generator at once.
         waiting = deque(pool.apply_async(run, (world,)) for world in islice(source, processes))
         try:
             while waiting:
                 waiting[0].wait(POLL_SECONDS)
                 if not waiting[0].ready():
-                    waiting.rotate()  # A long world must not leave the other processes idle.
+                    waiting.rotate()  # A long simulation must not leave the other processes idle.
                     continue
                 running.heard(*waiting.popleft().get())
                 waiting.extend(pool.apply_async(run, (world,)) for world in islice(source, 1))

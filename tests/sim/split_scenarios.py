@@ -1,7 +1,8 @@
 """Orders of events around a split that random faults rarely produce.
 
-``test_splits`` runs them on the product, and ``tests/planted`` on copies with a mistake, so this file imports nothing
-from ``tests``. A ``Scene`` ends by healing the world and comparing every replica with the committed history.
+``test_splits`` runs them on the real source tree. ``tests/planted`` runs them on patched trees with a bug, which
+contain no tests, so this file imports nothing from ``tests``. A ``Scene`` ends by healing the world and comparing every
+replica with the committed history.
 """
 
 from itertools import count
@@ -46,7 +47,10 @@ def scenario(log_bytes_max=1 << 20, scene_class=None):
 
 
 class Scene:
-    """One shard on hosts ``a`` (its leader), ``b`` and ``c``. The key ``high`` will be the child's, ``low`` stays."""
+    """One shard on hosts ``a`` (the leader), ``b`` and ``c``.
+
+    A split moves key ``high`` to the child, but not ``low``.
+    """
 
     def __init__(self, seed, log_bytes_max):
         limits = Limits(
@@ -74,7 +78,7 @@ class Scene:
         self.cluster.split(PARENT, BOUNDARY)
 
     def outrun_the_log(self):
-        """Write until a silent follower needs a snapshot of the parent."""
+        """Write until an unreachable follower needs a snapshot of the parent."""
         self.cluster.run(seconds=0.3)
         for _ in range(12):
             self.cluster.wait(self.cluster.put(self.low, b"%400d" % next(self.numbers), timeout_seconds=0.3))
@@ -87,7 +91,7 @@ class Scene:
         return self.cluster.host(host).replicas.get(shard)
 
     def ask_for_high(self, host, shard, consistency):
-        """Read at one replica, without a router's retries. Returns the request's id."""
+        """Read the key ``high`` at one replica, without a router's retries. Returns the request id."""
         keys = [self.world.shard_map.routing_key(self.high)]
         process = self.cluster.process(host)
         return self.world.operator.tell(process, lambda number: ReadRequest(number, shard, 1, 5000, consistency, keys))
@@ -138,7 +142,7 @@ def both_followers_need_snapshots_of_the_parent(scene):
     scene.reconnect()
     cluster.run(seconds=2)
     scene.outrun_the_log()
-    # A new leader does not know that b holds the split entry, so it cannot tell b that the entry is committed.
+    # A new leader does not know that b has the split entry, so it cannot notify b that the entry is committed.
     cluster.crash(scene.a)
     cluster.restart(scene.a)
     cluster.run(seconds=2)
@@ -159,7 +163,7 @@ def both_followers_are_replaced_before_they_split(scene):
 
 
 def hear_only_the_child(scene):
-    """Host c gets the child by a snapshot while its parent is still before the split."""
+    """Make host c receive a snapshot of the child before its replica of the parent has applied the split."""
     scene.cluster.isolate(scene.c)
     scene.split()
     scene.cluster.write(scene.high, b"high")
@@ -224,7 +228,7 @@ def a_write_is_repeated_in_the_child(scene):
     scene.expect(write.error is None and write.revision == revision, "a repeated write did not get its first result")
 
 
-# Backups and forced recoveries. ``test_split_recovery`` has more of them.
+# Backups and forced recoveries. ``test_split_recovery`` has more such tests.
 
 
 class MemoryBackup:
@@ -264,7 +268,7 @@ class MemoryBackup:
 
 
 class Rescue(Scene):
-    """Host c is the one that survives."""
+    """A scene for backups and forced recoveries, in which host c is the only surviving voter host."""
 
     def __init__(self, seed=1, log_bytes_max=1 << 20):
         super().__init__(seed, log_bytes_max)
@@ -285,7 +289,7 @@ class Rescue(Scene):
         self.cluster.run(seconds=2)
 
     def recover(self, **arguments):
-        """Returns where each shard came from."""
+        """Force-recover the cluster. Returns each recovered shard's source name and the ancestor it came from, or 0."""
         if not isinstance(self.world.invariants, Aftermath):
             self.world.invariants = Aftermath(self.world)
         admin, endpoints = self.admin()
@@ -294,7 +298,10 @@ class Rescue(Scene):
         return {step.shard: (step.source_name, step.request.staged_shard) for step in plan.shards}
 
     def values(self):
-        """Of both keys. Every process that runs must have the same, in the shards of the newest map."""
+        """Return the values of ``low`` and ``high``.
+
+        Asserts that all running processes have the same values, and serve the shards of the newest map.
+        """
         shard_map = self.cluster.process(self.c).disk.store.shard_map
         found = set()
         for process in [each for each in self.world.processes.values() if each.is_up]:
@@ -309,7 +316,7 @@ class Rescue(Scene):
         return values
 
     def finish(self):
-        """Lost hosts stay lost, so these scenarios make their own checks."""
+        """Do nothing: healing would restart the lost hosts, so these scenarios make their own checks."""
 
     def tell_c_the_map(self):
         self.world.operator.tell(
@@ -338,7 +345,10 @@ def before_each_fetch(action):
 
 
 def lose_with_an_unconfirmed_end(scene, *, has_the_split):
-    """Host c has an acknowledged write, and perhaps the split after it, but restarts without knowing them committed."""
+    """Lose the majority, and restart host c with log entries that it does not know to be committed.
+
+    The entries are an acknowledged write and, with ``has_the_split``, the split that follows it.
+    """
     cluster = scene.cluster
     cluster.crash(*scene.learners)
     disk = cluster.process(scene.c).disk
@@ -352,7 +362,8 @@ def lose_with_an_unconfirmed_end(scene, *, has_the_split):
     cluster.write(scene.low, b"later")
     cluster.run(seconds=0.05)
     scene.lose(scene.c)
-    # Only the log was written. A child, a map and a flushed state would each show that the entries are committed.
+    # Simulate a disk on which only the log was written. A child replica, a new map or a flushed state would each prove
+    # that the entries are committed.
     log = disk.store.logs[PARENT]
     log.hard_state = before.logs[PARENT].hard_state
     disk.store.logs, disk.store.states, disk.store.replicas = {PARENT: log}, before.states, before.replicas

@@ -36,7 +36,7 @@ def start(client, functions, seconds=60):
 
 
 def finish(cluster, transactions):
-    """Commits per simulated millisecond."""
+    """Run until all ``transactions`` have ended, and return the number of commits per simulated millisecond."""
     began_ms = cluster.now_ms
     cluster.run_until(lambda: all(each.run.committed or each.error for each in transactions), seconds_max=61)
     return sum(each.run.committed for each in transactions) / (cluster.now_ms - began_ms)

@@ -1,4 +1,4 @@
-"""One seed, one trace: whatever the process and whatever its hash seed."""
+"""A seed always produces the same trace, in any process and with any ``PYTHONHASHSEED``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A majority is lost for good among other faults, and survivors crash while it is recovered."""
+"""A majority is lost permanently after other faults, and survivors crash during the recovery."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 
 
-def test_a_lost_majority_comes_back() -> None:
+def test_a_cluster_is_recovered_after_losing_its_majority() -> None:
     report = simulate(SimulationOptions(seed=0, seconds=1.0, faults=False, disaster=True))
     assert any(kind.startswith("recovery") for kind in report.faults_by_kind)
     assert report.checked["replicas_compared"] == 6

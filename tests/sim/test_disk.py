@@ -1,4 +1,4 @@
-"""The simulated disk: what is on it when, what a crash leaves of it, and how it breaks."""
+"""The simulated disk: when writes become durable, what survives a crash, and how the disk fails."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SHARD_MAP = ShardMap.bootstrap(b"c" * 16, (HostAddress(1, "h1:1"),), 1)
 
 
 class DiskBench:
-    """A disk of one shard whose completions are kept."""
+    """A simulated disk with one shard, and a record of its completions."""
 
     def __init__(self, seed: int = 1) -> None:
         self.agenda = Agenda()
@@ -37,7 +37,7 @@ class DiskBench:
         self.disk.on_event = lambda *event: self.events.append(event)
 
     def append(self, number: int) -> None:
-        """The log batch of turn ``number`` appends the entry of that index."""
+        """Submit a log batch for turn ``number`` that appends the entry with index ``number``."""
         entry = encode_entry(1, number, 1, EntryKind.NOOP, 0)
         self.disk.submit_log(number, LogBatch((LogWrite(1, 0, entries=(entry,)),)))
 
@@ -70,7 +70,7 @@ def test_batches_that_wait_share_one_commit() -> None:
 
 
 def failed(bench: DiskBench) -> DiskBench:
-    """Batch 1 is on the disk, batch 2 is not, and the kernel shows both."""
+    """Crash with batch 1 durable and batch 2 in flight. The page cache shows both, even if batch 2 is lost."""
     bench.append(1)
     bench.agenda.run_until(10_000)
     bench.append(2)
@@ -82,12 +82,12 @@ def lost_batch() -> DiskBench:
     return next(bench for seed in range(20) if failed(bench := DiskBench(seed)).last_index == 1)
 
 
-def test_a_start_recovers_what_the_disk_holds_and_not_what_the_kernel_remembers() -> None:
+def test_a_start_recovers_what_is_on_disk_and_not_what_is_in_the_page_cache() -> None:
     bench = lost_batch()
     assert len(bench.disk.open_store().recover().shards[0].log.terms) == 1
 
 
-def test_who_believes_the_kernel_loses_all_that_came_since() -> None:
+def test_a_recovery_that_trusts_the_page_cache_loses_all_later_writes() -> None:
     bench = lost_batch()
     assert len(bench.store.recover().shards[0].log.terms) == 2
     bench.append(3)
@@ -97,8 +97,8 @@ def test_who_believes_the_kernel_loses_all_that_came_since() -> None:
     assert bench.last_index == 1
 
 
-def test_a_crash_keeps_any_number_of_the_first_batches_and_tells_nobody() -> None:
-    """Batch 1 is at work, and 2 to 4 would have shared a commit: what is kept of them may be torn from the rest."""
+def test_a_crash_preserves_any_prefix_of_the_batches_and_reports_no_completion() -> None:
+    """Batch 1 is being written, and batches 2 to 4 would share one commit. A crash may persist only part of it."""
     kept = set()
     for seed in range(60):
         bench = DiskBench(seed)
@@ -127,7 +127,7 @@ def test_a_disk_that_hangs_finishes_nothing_until_it_is_released() -> None:
     assert (bench.committed, bench.last_index) == ([(1,), (2,)], 2)
 
 
-def test_a_disk_that_hangs_does_so_for_the_next_process_too() -> None:
+def test_a_hung_disk_stays_hung_after_a_process_crash() -> None:
     bench = DiskBench()
     bench.disk.hang(log=True, state=True)
     bench.append(1)
@@ -142,7 +142,7 @@ def test_a_disk_that_hangs_does_so_for_the_next_process_too() -> None:
     assert (bench.committed, bench.events) == ([(last_index + 1,)], [(StateFlushed, 0)])
 
 
-def test_an_entry_with_a_flipped_bit_is_not_read_and_no_process_starts_from_it() -> None:
+def test_an_entry_with_a_flipped_bit_fails_reads_and_recovery() -> None:
     bench = DiskBench()
     for number in (1, 2, 3):
         bench.append(number)
@@ -158,7 +158,7 @@ def test_an_entry_with_a_flipped_bit_is_not_read_and_no_process_starts_from_it()
     assert len(store.recover().shards[0].log.terms) == 3
 
 
-def test_a_value_with_a_flipped_bit_is_not_read_nor_copied() -> None:
+def test_a_value_with_a_flipped_bit_fails_reads_and_snapshots() -> None:
     store = DiskBench().store
     for key in (b"a", b"b"):
         store.states[1].items[key] = Stored(1, b"v")
@@ -172,7 +172,7 @@ def test_a_value_with_a_flipped_bit_is_not_read_nor_copied() -> None:
     assert scanned(store, 1) == [(b"a", Stored(1, b"v")), (b"b", Stored(1, b"v"))]
 
 
-def test_a_flush_does_not_hold_up_the_log() -> None:
+def test_a_flush_does_not_delay_the_log() -> None:
     bench = DiskBench()
     bench.flush(0)
     bench.append(1)
@@ -182,7 +182,7 @@ def test_a_flush_does_not_hold_up_the_log() -> None:
     assert bench.events == [(StateFlushed, 0)]
 
 
-def test_a_copy_is_installed_state_first_and_then_the_log_behind_what_was_submitted() -> None:
+def test_a_snapshot_install_writes_the_state_and_resets_the_log_after_pending_writes() -> None:
     source, bench = DiskBench(), DiskBench()
     for number in (1, 2):
         source.append(number)
@@ -201,8 +201,10 @@ def test_a_copy_is_installed_state_first_and_then_the_log_behind_what_was_submit
     assert bench.store.logs[1].first_index == index + 1
 
 
-def test_a_crash_may_fall_between_the_halves_of_an_install() -> None:
-    """The state is the snapshot's, the log is not; recovery repairs that (docs/protocol.md, "Snapshot transfers")."""
+def test_a_crash_can_occur_between_the_two_steps_of_a_snapshot_install() -> None:
+    """Recovery repairs a log that was not reset after the state was installed (docs/protocol.md, "Snapshot
+    transfers").
+    """
     seen = set()
     for seed in range(60):
         source, bench = DiskBench(), DiskBench(seed)

@@ -1,4 +1,4 @@
-"""Seeds that found a cluster among crashes and then empty any subset of its disks."""
+"""Simulations that found a cluster while hosts crash, and then empty a random subset of its disks."""
 
 import pytest
 

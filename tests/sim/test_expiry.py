@@ -1,4 +1,4 @@
-"""Stories about the log's time, keys that expire, and locks."""
+"""Scenarios for log time, expiring keys and locks."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def expiry_ms(cluster: Cluster) -> float:
 
 
 @pytest.mark.parametrize("hosts", [1, 3])
-def test_a_key_expires_on_time_in_a_shard_at_rest(hosts: int) -> None:
+def test_a_key_expires_on_time_in_a_quiescent_shard(hosts: int) -> None:
     cluster, began_ms = with_a_key(5_000, hosts)
     assert 4_995 <= expiry_ms(cluster) - began_ms < 5_100
 
@@ -51,7 +51,7 @@ def test_elections_do_not_stop_the_time_of_an_idle_shard() -> None:
 
 
 @pytest.mark.parametrize("hosts", [1, 3])
-def test_no_time_passes_while_all_hosts_stand_still(hosts: int) -> None:
+def test_log_time_does_not_advance_while_all_hosts_are_paused(hosts: int) -> None:
     cluster, began_ms = with_a_key(5_000, hosts)
     cluster.run(seconds=2)
     for process in cluster.world.voters():
@@ -83,7 +83,7 @@ def test_expiry_is_refused_below_its_feature_level_and_fails_no_other_write() ->
     assert plain.error is None
 
 
-def test_a_plain_put_does_not_wait_with_one_that_waits_for_the_feature_level() -> None:
+def test_a_plain_put_is_not_blocked_by_a_put_that_waits_for_the_feature_level() -> None:
     cluster = Cluster(hosts=3, shards=1)
     for host in (1, 2, 3):
         cluster.crash(host)
@@ -111,7 +111,7 @@ def claim_of(cluster: Cluster, ttl_ms: int) -> Claim:
 
 
 @pytest.mark.parametrize("phase_seconds", [0.1, 0.9, 1.6])
-def test_a_lease_of_five_seconds_outlives_a_leader_that_falls_silent(phase_seconds: float) -> None:
+def test_a_lock_with_a_ttl_of_five_seconds_survives_an_unresponsive_leader(phase_seconds: float) -> None:
     cluster = Cluster(shards=1)
     cluster.write(b"key", b"")
     claim = claim_of(cluster, 5_000)
@@ -121,7 +121,7 @@ def test_a_lease_of_five_seconds_outlives_a_leader_that_falls_silent(phase_secon
     assert claim.holds(cluster.client().clock.now_us())
 
 
-def test_a_holder_that_is_cut_off_loses_and_a_waiter_gets_in_line_again() -> None:
+def test_a_partitioned_holder_loses_the_lock_and_a_waiter_queues_again() -> None:
     cluster = Cluster(shards=1)
     cluster.write(b"key", b"")
     holder, waiter = claim_of(cluster, 1_000), claim_of(cluster, 1_000)
@@ -136,7 +136,7 @@ def test_a_holder_that_is_cut_off_loses_and_a_waiter_gets_in_line_again() -> Non
     assert waiter.key != first_key
 
 
-def test_keeps_pass_the_writes_that_wait() -> None:
+def test_lock_renewals_overtake_queued_writes() -> None:
     cluster = Cluster(shards=1, router=RouterLimits(batch_operations_max=1))  # So that the writes form a backlog.
     cluster.write(b"key", b"")
     claim, client = claim_of(cluster, 150), cluster.client()
@@ -150,6 +150,6 @@ def test_keeps_pass_the_writes_that_wait() -> None:
 
 @pytest.mark.seeds
 @pytest.mark.parametrize("seed", range(8))
-def test_locks_keep_their_promises_among_faults(seed: int) -> None:
+def test_lock_guarantees_hold_under_faults(seed: int) -> None:
     report = simulate(SimulationOptions(seed=seed, seconds=6.0, locks=True))
     assert report.checked["locks_taken"] + report.checked["keys_expired"] > 0

@@ -1,4 +1,4 @@
-"""Each kind of fault does what its name says, and a host that takes it badly is found out."""
+"""Each kind of fault has its intended effect, and the simulator detects a host that mishandles it."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ def crashes(cluster: Cluster, point: Point) -> int:
 
 @pytest.mark.parametrize("point", [point for point in Point if point not in SNAPSHOT_POINTS])
 @pytest.mark.parametrize("times", [1, 3])
-def test_a_process_crashes_between_any_two_steps_and_comes_back(point: Point, times: int) -> None:
+def test_a_process_recovers_from_a_crash_at_any_crash_point(point: Point, times: int) -> None:
     cluster = Cluster(config=SMALL_LOG)
     leader = cluster.elect()
-    # A leader persists for itself and answers clients; what rests on a commit leaves from a follower.
+    # ``PROMISED`` needs a message that waits for a log write, such as the acknowledgement of a follower.
     host = cluster.followers()[0] if point is Point.PROMISED else leader
     cluster.process(host).crash_point = CrashPoint(point, times, 700_000)
     fill(cluster, 30)
@@ -55,13 +55,14 @@ def test_a_process_crashes_between_any_two_steps_and_comes_back(point: Point, ti
 
 
 @pytest.mark.parametrize("point", SNAPSHOT_POINTS)
-def test_a_process_crashes_in_the_middle_of_a_copy(point: Point) -> None:
+def test_a_process_recovers_from_a_crash_during_a_snapshot_transfer(point: Point) -> None:
     cluster = Cluster(config=SMALL_LOG)
     cluster.elect()
     behind = cluster.followers()[0]
     cluster.isolate(behind)
     fill(cluster, 80)
-    source = next(host for host in cluster.followers() if host != behind)  # A leader has a follower send it.
+    # The leader delegates the snapshot transfer to this follower.
+    source = next(host for host in cluster.followers() if host != behind)
     host = source if point is Point.SPOOLED else behind
     cluster.process(host).crash_point = CrashPoint(point, 1, 700_000)
     cluster.world.uncut(list(cluster.world.network.cut))
@@ -94,8 +95,8 @@ def test_a_leader_whose_disk_hangs_is_replaced_and_follows_again_when_it_is_rele
     assert cluster.get_everywhere(b"k") == b"v"
 
 
-def test_a_hanging_disk_ends_the_office_of_idle_groups_too() -> None:
-    """One shard writes and finds out; the other is at rest, and nobody would look at its disk until a client does."""
+def test_a_hung_disk_also_ends_the_leadership_of_quiescent_groups() -> None:
+    """A busy shard detects the hung disk. A quiescent shard writes nothing, and would not detect it on its own."""
     busy, idle = 1, 4
     cluster = Cluster(shards=4)
     leader = cluster.elect(busy)
@@ -118,12 +119,12 @@ def test_a_hanging_disk_ends_the_office_of_idle_groups_too() -> None:
 
 
 def key_in(cluster: Cluster, shard: ShardId) -> bytes:
-    """A key of that shard."""
+    """Return a key that belongs to ``shard``."""
     keys = (b"%d" % number for number in range(10_000))
     return next(key for key in keys if cluster.world.shard_map.locate(key)[0].shard == shard)
 
 
-def test_a_follower_whose_disk_hangs_disturbs_nobody() -> None:
+def test_a_follower_whose_disk_hangs_causes_no_election() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     hang(cluster, cluster.followers()[0])
@@ -135,7 +136,7 @@ def test_a_follower_whose_disk_hangs_disturbs_nobody() -> None:
 
 
 @pytest.mark.replaces_code
-def test_a_leader_that_stays_in_office_with_a_disk_that_hangs_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_leader_that_keeps_leading_with_a_hung_disk_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Group, "disk_is_stalled", False)
     cluster = Cluster()
     hang(cluster, cluster.elect())
@@ -145,7 +146,7 @@ def test_a_leader_that_stays_in_office_with_a_disk_that_hangs_is_noticed(monkeyp
 
 
 @pytest.mark.replaces_code
-def test_a_host_that_campaigns_with_a_disk_that_hangs_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_host_that_campaigns_with_a_hung_disk_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Group, "disk_is_stalled", False)
     cluster = Cluster()
     leader = cluster.elect()
@@ -168,10 +169,10 @@ def test_no_process_starts_on_a_disk_that_hangs() -> None:
     cluster.settle()
 
 
-# Disks that changed a byte.
+# Disk corruption.
 
 
-def test_a_host_that_meets_a_damaged_entry_stops_and_stays_down_until_its_disk_is_mended() -> None:
+def test_a_host_with_a_corrupt_entry_stays_down_until_its_disk_is_repaired() -> None:
     cluster = Cluster()
     fill(cluster, 5)
     follower = cluster.followers()[0]
@@ -186,7 +187,7 @@ def test_a_host_that_meets_a_damaged_entry_stops_and_stays_down_until_its_disk_i
     cluster.settle()
 
 
-def test_a_host_that_meets_a_damaged_value_while_it_serves_stops() -> None:
+def test_a_host_stops_when_it_reads_a_corrupt_value() -> None:
     cluster = Cluster(config=SMALL_LOG)
     cluster.write(b"k", b"v")
     leader = cluster.elect()
@@ -199,7 +200,7 @@ def test_a_host_that_meets_a_damaged_value_while_it_serves_stops() -> None:
 
 
 @pytest.mark.replaces_code
-def test_a_change_that_no_checksum_notices_is_noticed_by_what_is_applied(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corruption_that_passes_the_checksum_is_detected_by_the_applied_hash(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(config=HostConfig(limits=Limits(flush_age_ms_max=60_000)))
     fill(cluster, 5)
     follower = cluster.followers()[0]
@@ -224,11 +225,11 @@ def test_a_store_that_fails_without_a_damaged_disk_is_a_bug() -> None:
         cluster.world.disk_failed(cluster.process(cluster.elect()), StorageError("a gap"))
 
 
-# Disks of another time.
+# Outdated and emptied disks.
 
 
 def an_old_copy(cluster: Cluster, host: HostId) -> SimStore:
-    """A copy of the host's disk from before its present start, which everybody else has met."""
+    """Return a copy of the host's disk, after restarting the host so that all peers know a later incarnation."""
     copy = cluster.process(host).disk.store.old_copy()
     cluster.crash(host)
     cluster.restart(host)
@@ -242,7 +243,7 @@ def an_empty_disk(cluster: Cluster, host: HostId) -> SimStore:
 
 
 @pytest.mark.parametrize("make", [an_old_copy, an_empty_disk])
-def test_a_host_on_another_disk_than_its_newest_is_refused_and_stays_out(make: Make) -> None:
+def test_a_host_on_an_outdated_or_empty_disk_is_refused_permanently(make: Make) -> None:
     cluster = Cluster()
     fill(cluster, 5)
     follower = cluster.followers()[0]
@@ -262,7 +263,9 @@ def test_a_host_on_another_disk_than_its_newest_is_refused_and_stays_out(make: M
 
 @pytest.mark.replaces_code
 @pytest.mark.parametrize("make", [an_old_copy, an_empty_disk])
-def test_a_host_that_is_let_in_on_another_disk_is_noticed(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_host_that_is_admitted_with_an_outdated_or_empty_disk_is_detected(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(KnownIncarnations, "meet", lambda met, host, start: False)
     cluster = Cluster()
     follower = cluster.followers()[0]
@@ -272,7 +275,7 @@ def test_a_host_that_is_let_in_on_another_disk_is_noticed(make: Make, monkeypatc
         cluster.run(seconds=1)
 
 
-def test_a_host_that_is_refused_on_its_newest_disk_is_noticed() -> None:
+def test_a_host_that_is_refused_on_its_newest_disk_is_detected() -> None:
     cluster = Cluster()
     follower = next(host for host in cluster.followers() if host != cluster.elect())
     cluster.crash(follower)
@@ -283,7 +286,7 @@ def test_a_host_that_is_refused_on_its_newest_disk_is_noticed() -> None:
         cluster.run(seconds=1)
 
 
-def test_everybody_remembers_whom_it_met_over_its_own_restarts() -> None:
+def test_hosts_remember_the_incarnations_of_peers_across_restarts() -> None:
     cluster = Cluster()
     cluster.settle()
     cluster.run(seconds=1)

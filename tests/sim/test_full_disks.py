@@ -1,4 +1,4 @@
-"""Disks that run low: others lead, the log gives way, deletes make room, and nobody ends."""
+"""Low disk space: leadership moves to other hosts, logs are compacted, deletes free space, and no process exits."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SHARDS = (1, 2, 3)
 
 
 def leave(cluster: Cluster, host: HostId, room_bytes: int) -> None:
-    """Let logs and states on a host's disk grow by so much more."""
+    """Set the size of a host's disk so that its logs and states can grow by only ``free_bytes`` more."""
     process = cluster.process(host)
     store = process.disk.store
     store.size_bytes = 0
@@ -37,7 +37,7 @@ def leaders(cluster: Cluster) -> set[HostId | None]:
     return {cluster.leader(shard) for shard in SHARDS}
 
 
-def test_a_host_with_little_room_leads_nothing_until_it_has_some_again() -> None:
+def test_a_host_with_low_disk_space_leads_no_shard_until_space_is_freed() -> None:
     cluster = Cluster(shards=3, config=SMALL)
     cluster.run_until(lambda: leaders(cluster) == {1, 2, 3})
     leave(cluster, 3, 15_000)
@@ -47,14 +47,14 @@ def test_a_host_with_little_room_leads_nothing_until_it_has_some_again() -> None
         cluster.write(b"key-%d" % number, b"value")
         assert cluster.now_ms - began_ms < 100
         assert leaders(cluster) == {1, 2}
-    leave(cluster, 3, 22_000)  # More than at which it ran low, and not enough to count on.
+    leave(cluster, 3, 22_000)  # Above the low-space threshold, but not by ``disk_regained_bytes``.
     cluster.run(seconds=2)
     assert leaders(cluster) == {1, 2}
     cluster.world.make_room(cluster.process(3))
     cluster.run_until(lambda: leaders(cluster) == {1, 2, 3})
 
 
-def test_idle_groups_rest_while_their_preferred_leader_has_no_room() -> None:
+def test_idle_groups_become_quiescent_while_their_preferred_leader_lacks_disk_space() -> None:
     cluster = Cluster(shards=3, config=SMALL)
     cluster.run_until(lambda: leaders(cluster) == {1, 2, 3})
     for host in (1, 2, 3):
@@ -78,7 +78,7 @@ def test_the_log_alone_never_fills_a_disk() -> None:
         cluster.write(b"key-%d" % (number % 5), b"." * 500)
 
 
-def test_deletes_make_room_where_no_host_has_any() -> None:
+def test_deletes_free_disk_space_when_all_hosts_are_low_on_it() -> None:
     cluster = Cluster(config=attrs.evolve(SMALL, limits=attrs.evolve(LIMITS, log_bytes_max=4_000)))
     cluster.elect()
     keys = [b"key-%d" % number for number in range(60)]
@@ -98,7 +98,7 @@ def test_deletes_make_room_where_no_host_has_any() -> None:
     cluster.write(b"more", b"." * 1_000)
 
 
-def test_disks_that_run_full_break_no_promise() -> None:
+def test_invariants_hold_when_disks_fill_up() -> None:
     for seed in (8, 12):
         world = SimulationOptions(seed=seed, seconds=8.0, kinds=("shrink disk", "crash any", "isolate"))
         assert simulate(world).faults_by_kind["shrink disk"] > 0

@@ -1,4 +1,4 @@
-"""Stories of a read tree that heals itself (docs/protocol.md, "The read tree")."""
+"""Scenarios in which the read tree heals itself (docs/protocol.md, "The read tree")."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ from shardraft.types import HostId
 from tests.sim.cluster import Cluster
 
 BRANCHES = {101: (1, 2), 102: (2, 1), 103: (101, 102), 104: (102, 101), 105: (103, 104)}
-"""Two learners in the first tier, two in the second, and a leaf, each with its parents."""
+"""The configured parents of each learner: two learners in the first tier, two in the second, and one leaf."""
 SHORT_LOGS = {"log_bytes_max": 4_000, "flush_age_ms_max": 50}
 
 
 class Story(Cluster):
-    """Learners with the given parents, which start once there is some data. Host 3 leads."""
+    """A cluster with some data, led by host 3. Its learners have the ``given`` parents, and are down until
+    ``begin``.
+    """
 
     def __init__(self, given: dict[HostId, tuple[HostId, ...]], raft: RaftConfig | None = None, **limits: int) -> None:
         config = HostConfig(raft=raft or RaftConfig(), limits=Limits(**limits))
@@ -53,7 +55,7 @@ class Story(Cluster):
         return self.world.is_caught_up(self.process(learner))
 
     def copies_of(self, host: HostId) -> list[int]:
-        """From now on, the connections on which ``host`` sent a whole copy."""
+        """Return a list that collects the connections on which ``host`` completes a snapshot transfer from now on."""
         sent: list[int] = []
         feed = self.host(host).tree.feed
         finished = feed.snapshot_finished
@@ -62,7 +64,7 @@ class Story(Cluster):
 
 
 @pytest.mark.parametrize(("fault", "seconds"), [("dead", 0.2), ("silent", 1.2), ("cut off", 1.5)])
-def test_a_bad_parent_is_left_and_the_grandchildren_stay(fault: str, seconds: float) -> None:
+def test_a_learner_leaves_a_failed_parent_and_keeps_its_own_children(fault: str, seconds: float) -> None:
     story = Story(BRANCHES).begin()
     links = list(story.world.parents[105].edges)
     if fault == "dead":
@@ -79,7 +81,7 @@ def test_a_bad_parent_is_left_and_the_grandchildren_stay(fault: str, seconds: fl
     assert list(story.world.parents[105].edges) == links
 
 
-def test_a_silent_parent_is_left_although_nobody_reads() -> None:
+def test_a_learner_leaves_an_unresponsive_parent_even_without_reads() -> None:
     story = Story(BRANCHES).begin()
     story.isolate(101)
     story.run(seconds=1.2)
@@ -96,7 +98,7 @@ def test_only_the_first_tier_leaves_a_voter_that_is_cut_off() -> None:
     assert story.has_all(105)
 
 
-def test_an_election_moves_nobody() -> None:
+def test_an_election_causes_no_change_of_parent() -> None:
     story = Story(BRANCHES).begin()
     before = story.parents()
     story.isolate(3)
@@ -105,7 +107,7 @@ def test_an_election_moves_nobody() -> None:
     assert story.parents() == before
 
 
-def test_a_backup_that_only_holds_a_younger_proof_is_no_better() -> None:
+def test_a_learner_does_not_switch_to_a_standby_parent_only_for_a_newer_proof() -> None:
     story = Story({101: (1, 2)}).begin()
     read_at(story.process(2), 0)
     story.run(seconds=0.1)
@@ -116,18 +118,18 @@ def test_a_backup_that_only_holds_a_younger_proof_is_no_better() -> None:
     assert story.parents() == {101: 1}
 
 
-def test_a_parent_whose_disk_hangs_is_left() -> None:
+def test_a_learner_leaves_a_parent_whose_disk_hangs() -> None:
     story = Story(BRANCHES, RaftConfig(in_flight_messages_max=4)).begin()
     before = story.parents()
     story.process(1).disk.hang(log=True, state=True)
-    for _ in range(10):  # What fits the leader's window is passed on from memory.
+    for _ in range(10):  # Exceed the leader's window: the parent forwards entries within it from memory.
         story.write(b"k", b"new")
     story.read_for(3)
     assert story.parents() == before | {101: 2}
     assert story.has_all(105)
 
 
-def test_a_backup_that_does_not_answer_holds_nobody_up() -> None:
+def test_an_unresponsive_standby_parent_does_not_delay_failover() -> None:
     story = Story({101: (1,), 102: (1,), 103: (1,), 104: (101, 102, 103)}).begin()
     story.isolate(102)
     story.crash(101)
@@ -135,7 +137,7 @@ def test_a_backup_that_does_not_answer_holds_nobody_up() -> None:
     assert story.parents()[104] == 103
 
 
-def test_an_ancestor_stands_in_until_the_only_parent_is_back() -> None:
+def test_a_learner_follows_an_ancestor_until_its_only_parent_is_back() -> None:
     story = Story({101: (1,), 102: (101,), 103: (102,), 104: (103,)}).begin()
     story.crash(102)
     story.run(seconds=0.2)
@@ -147,7 +149,7 @@ def test_an_ancestor_stands_in_until_the_only_parent_is_back() -> None:
     assert len(story.world.parents[103].edges) == 1
 
 
-def test_nobody_returns_to_a_parent_that_is_still_cut_off() -> None:
+def test_a_learner_does_not_return_to_a_parent_that_is_still_partitioned() -> None:
     story = Story({101: (1,)}).begin()
     story.world.cut(both_ways([1], [2, 3]))
     story.read_for(1.5)
@@ -156,7 +158,7 @@ def test_nobody_returns_to_a_parent_that_is_still_cut_off() -> None:
         assert story.parents()[101] != 1
 
 
-def test_after_a_start_the_voters_are_spared_for_a_while() -> None:
+def test_a_restarted_learner_waits_before_it_falls_back_to_the_voters() -> None:
     story = Story({101: (1,), 102: (101,)}, parent_search_ms_max=3_000).begin()
     story.crash(101, 102)
     story.restart(102)
@@ -183,7 +185,7 @@ def test_a_host_with_two_names_gets_one_link() -> None:
     assert list(story.world.parents[101].edges) == links
 
 
-def test_a_leader_keeps_few_children_but_all_that_have_no_other_parent() -> None:
+def test_a_leader_sheds_its_children_except_those_without_another_parent() -> None:
     story = Story(dict.fromkeys(range(101, 107), (3, 1)) | {107: (3,)}, leader_children_max=0).begin()
     assert set(story.parents().values()) == {3}
     for number in range(110):
@@ -201,7 +203,7 @@ def test_learners_of_a_follower_do_not_wait_for_a_piggyback() -> None:
         story.run_until(lambda: story.has_all(101), seconds_max=0.01)
 
 
-def test_a_full_parent_passes_learners_on_to_its_children() -> None:
+def test_a_full_parent_refers_learners_to_its_children() -> None:
     story = Story(dict.fromkeys(range(101, 111), (1,)), children_max=2, guests_max=2).begin()
     assert max(Counter(story.parents().values()).values()) == 2
     assert len(story.host(1).tree.learner_addresses()) == 10
@@ -209,7 +211,7 @@ def test_a_full_parent_passes_learners_on_to_its_children() -> None:
 
 @pytest.mark.replaces_code
 @pytest.mark.parametrize(("learners", "referrals", "copies"), [(100, 2, 1), (5, 0, 5)])
-def test_cold_learners_copy_from_each_other(learners: int, referrals: int, copies: int) -> None:
+def test_new_learners_get_snapshots_from_each_other(learners: int, referrals: int, copies: int) -> None:
     story = Story(dict.fromkeys(range(101, 101 + learners), (1,)), snapshot_referrals_max=referrals, **SHORT_LOGS)
     sent = story.copies_of(1)
     story.begin()
@@ -224,7 +226,7 @@ def test_siblings_that_cannot_reach_each_other_are_served_by_their_parent() -> N
     assert story.begin().get_everywhere(b"k0") == b"v" * 500
 
 
-def test_a_slow_sibling_holds_the_others_up_for_a_limited_time() -> None:
+def test_a_slow_snapshot_transfer_delays_a_sibling_only_for_a_limited_time() -> None:
     story = Story({101: (1,), 102: (1,)}, snapshot_queue_ms_max=1_000, **SHORT_LOGS)
     story.world.network.special[1, 101] = LinkQuality(bytes_per_second=1_000)
     story.restart(101)

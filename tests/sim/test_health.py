@@ -113,7 +113,7 @@ def test_a_diverged_voter_is_not_ready_and_counts_as_missing():
     assert {finding.code for finding in health(cluster).findings} == {"diverged", "replicas-missing"}
 
 
-def test_a_follower_whose_disk_hangs_does_not_count_although_it_barely_lags():
+def test_a_follower_whose_disk_hangs_is_unhealthy_although_it_barely_lags():
     cluster = Cluster()
     cluster.settle()
     follower = cluster.leader() % 3 + 1
@@ -128,7 +128,7 @@ def test_a_follower_whose_disk_hangs_does_not_count_although_it_barely_lags():
     cluster.run_until(lambda: health(cluster).verdict == "healthy")
 
 
-def test_a_refusal_counts_only_while_nobody_accepts_the_process():
+def test_a_refusal_makes_a_process_unready_only_while_no_peer_accepts_it():
     cluster = Cluster(hosts=1, learners=(1,))
     await_ready(cluster, 101)
     for node in (1, 101):
@@ -170,7 +170,7 @@ def test_watches_survive_an_operators_compactions(seed):
 
 @pytest.mark.seeds
 @pytest.mark.parametrize("seed", range(6))
-def test_readiness_is_truthful_among_faults(seed):
+def test_readiness_is_reported_correctly_under_faults(seed):
     checked = simulate(SimulationOptions(seed=seed, probes=True, spares=seed % 2, seconds=8)).checked
     assert checked["probes_ready"]
     assert checked["probes_not_ready"]

@@ -1,4 +1,4 @@
-"""Every invariant is shown to notice: what it forbids is done once, on purpose."""
+"""Each test violates one invariant on purpose, and checks that the simulator detects the violation."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.sim.cluster import Cluster
 
 @pytest.fixture
 def cluster() -> Cluster:
-    """Three hosts, one shard, one learner, and a few writes that everybody has."""
+    """Three hosts, one shard, one learner, and a few writes that every replica has applied."""
     cluster = Cluster(learners=(1,))
     for number in range(4):
         cluster.write(b"k%d" % number, b"v%d" % number)
@@ -46,7 +46,7 @@ def cluster() -> Cluster:
 
 @pytest.fixture
 def flushed() -> Cluster:
-    """Three hosts with what was written on their disks, as state, and nothing under way."""
+    """Three hosts that have flushed a few writes to their state, with nothing in flight."""
     cluster = Cluster(config=HostConfig(limits=Limits(flush_age_ms_max=50)))
     for number in range(4):
         cluster.write(b"k%d" % number, b"v%d" % number)
@@ -54,7 +54,7 @@ def flushed() -> Cluster:
     return cluster
 
 
-# What lies on disks.
+# Data on disk.
 
 
 def test_a_second_vote_in_a_term_is_noticed(cluster: Cluster) -> None:
@@ -64,7 +64,7 @@ def test_a_second_vote_in_a_term_is_noticed(cluster: Cluster) -> None:
         cluster.world.invariants.check_written(1, LogWrite(1, 0, hard_state=other), is_learner=False)
 
 
-def test_a_term_that_goes_back_is_noticed(cluster: Cluster) -> None:
+def test_a_decreasing_term_is_noticed(cluster: Cluster) -> None:
     with pytest.raises(SimulationFailure, match="hard state"):
         cluster.world.invariants.check_written(1, LogWrite(1, 0, hard_state=HardState(0, 0, 99)), is_learner=False)
 
@@ -78,7 +78,7 @@ def test_a_disk_that_forgets_a_vote_is_noticed(cluster: Cluster) -> None:
         cluster.restart(leader)
 
 
-def test_a_term_that_nobody_campaigned_in_is_noticed(cluster: Cluster) -> None:
+def test_a_term_without_a_candidate_is_noticed(cluster: Cluster) -> None:
     with pytest.raises(SimulationFailure, match="nobody campaigned in"):
         cluster.world.invariants.check_written(1, LogWrite(1, 0, hard_state=HardState(9, 0, 99)), is_learner=False)
 
@@ -97,7 +97,7 @@ def test_a_flush_of_other_keys_than_were_committed_is_noticed(flushed: Cluster) 
         store.commit_state(StateBatch(99, (MachineImage(state, {min(store.states[1].items): None}),)))
 
 
-def test_a_flush_that_took_other_revisions_is_noticed(flushed: Cluster) -> None:
+def test_a_flush_with_a_wrong_revision_is_noticed(flushed: Cluster) -> None:
     store = flushed.world.invariants.stores[1]
     state = attrs.evolve(store.states[1].state, revision=9)
     with pytest.raises(SimulationFailure, match=r"flushed state: .*its revision is 9"):
@@ -118,7 +118,7 @@ def test_two_entries_of_one_index_and_term_are_noticed(cluster: Cluster) -> None
         cluster.world.invariants.check_written(1, LogWrite(1, 0, entries=(forged,)), is_learner=False)
 
 
-def test_an_entry_after_another_one_than_elsewhere_is_noticed(cluster: Cluster) -> None:
+def test_an_entry_with_different_predecessors_in_two_logs_is_noticed(cluster: Cluster) -> None:
     invariants = cluster.world.invariants
     entry = encode_entry(1, 9, 4, EntryKind.NOOP, 0)
     for host, term in ((1, 3), (2, 2)):
@@ -133,7 +133,7 @@ def test_an_entry_after_another_one_than_elsewhere_is_noticed(cluster: Cluster) 
 
 @pytest.mark.replaces_code
 def test_a_commit_that_is_not_on_a_majoritys_disks_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Disks that say done and wrote nothing."""
+    """The disks of hosts 2 and 3 report success without writing the entries."""
 
     def lose(self: SimStore, batches: list[LogBatch]) -> None:
         for batch in batches:
@@ -149,7 +149,7 @@ def test_a_commit_that_is_not_on_a_majoritys_disks_is_noticed(monkeypatch: pytes
         cluster.write(b"k", b"v")
 
 
-# What leaves a host.
+# Messages that a host sends.
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ def test_a_commit_that_is_not_on_a_majoritys_disks_is_noticed(monkeypatch: pytes
         AppendEntriesReply(1, 1, 2, 3, True, 1_000),
     ],
 )
-def test_a_promise_that_is_not_on_the_disk_is_noticed(cluster: Cluster, message: Any) -> None:
+def test_a_vote_or_acknowledgement_that_is_not_durable_is_noticed(cluster: Cluster, message: Any) -> None:
     """Host 2 voted for host 1 in term 1 and has a few entries."""
     term = cluster.world.invariants.stores[2].logs[1].hard_state
     assert term.current_term == 1
@@ -170,7 +170,7 @@ def test_a_promise_that_is_not_on_the_disk_is_noticed(cluster: Cluster, message:
 
 
 @pytest.mark.replaces_code
-def test_a_host_that_promises_too_early_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_host_that_votes_before_persisting_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     take = Voter._take
 
     def too_early(self: Voter, ready: Ready) -> Any:
@@ -182,7 +182,7 @@ def test_a_host_that_promises_too_early_is_noticed(monkeypatch: pytest.MonkeyPat
         Cluster().elect()
 
 
-def test_a_pre_vote_by_a_voter_that_hears_its_leader_is_noticed(cluster: Cluster) -> None:
+def test_a_pre_vote_granted_by_a_voter_with_a_live_leader_is_noticed(cluster: Cluster) -> None:
     leader = cluster.elect()
     voter, asker = cluster.followers()
     host, pre_votes = cluster.host(voter), cluster.world.invariants.pre_votes
@@ -206,12 +206,12 @@ def test_a_voter_may_grant_a_pre_vote_after_a_higher_term_in_the_same_frame(clus
     assert pre_votes.asked == {(1, asker): False}
 
 
-# Who leads.
+# Leadership.
 
 
 @pytest.mark.replaces_code
 def test_a_late_leader_may_lack_the_entries_of_later_terms(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its votes arrive after a pause, during which another leader has committed entries."""
+    """A candidate's votes can arrive after a pause, during which another leader has committed entries."""
     late, successor = cluster.followers()
     invariants, term = cluster.world.invariants, cluster.term(late)
     cluster.isolate(late)
@@ -252,20 +252,20 @@ def test_votes_for_logs_that_are_behind_are_noticed(monkeypatch: pytest.MonkeyPa
         return cluster.elect()
 
     with pytest.raises(SimulationFailure, match="leader completeness"):
-        _ = [elect_whoever_is_behind(seed) for seed in range(20)]  # Who is elected is left to chance.
+        _ = [elect_whoever_is_behind(seed) for seed in range(20)]  # The winner of the election is random.
 
 
-# What hosts know.
+# The state of replicas.
 
 
-def test_replicas_that_applied_different_things_are_noticed(cluster: Cluster) -> None:
+def test_replicas_that_applied_different_entries_are_noticed(cluster: Cluster) -> None:
     cluster.host(cluster.followers()[0]).voters[1].machine.applied_hash ^= 1
     cluster.put(b"k", b"v")
     with pytest.raises(SimulationFailure, match="state machine safety"):
         cluster.run(seconds=1)
 
 
-def test_a_commit_index_that_goes_back_is_noticed(cluster: Cluster) -> None:
+def test_a_decreasing_commit_index_is_noticed(cluster: Cluster) -> None:
     process = cluster.process(cluster.followers()[0])
     cluster.host(process.node).voters[1].raft.commit_index -= 1
     with pytest.raises(SimulationFailure, match="went from"):
@@ -285,7 +285,7 @@ def test_another_entry_committed_at_an_index_is_noticed(cluster: Cluster) -> Non
 
 
 @pytest.mark.replaces_code
-def test_a_learner_that_holds_what_is_not_committed_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_learner_with_an_uncommitted_entry_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     def too_much(self: Tree, voter: Voter) -> None:
         if self.feed.holds(voter.shard):
             self.feed.committed(voter.shard, voter.log.last_index)
@@ -315,10 +315,10 @@ def test_an_operation_that_applies_twice_is_noticed(monkeypatch: pytest.MonkeyPa
         cluster.wait(write)
 
 
-# What clients are told.
+# Results that clients receive.
 
 
-def test_an_acknowledgement_of_what_is_not_committed_is_noticed(cluster: Cluster) -> None:
+def test_an_acknowledgement_of_an_uncommitted_write_is_noticed(cluster: Cluster) -> None:
     cluster.world.judge.write_was_told(b"k1", 2, b"v1")
     for revision, value in ((2, b"other"), (3, b"v1"), (9, b"v1"), (2, None)):
         with pytest.raises(SimulationFailure, match="not committed"):
@@ -343,7 +343,7 @@ def test_contents_that_differ_at_the_end_are_noticed(cluster: Cluster) -> None:
         cluster.world.invariants.check_contents(process)
 
 
-# The whole run.
+# Checks of the entire run.
 
 
 def test_a_cluster_that_does_not_recover_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -356,7 +356,7 @@ def test_a_cluster_that_does_not_recover_is_noticed(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.replaces_code
-def test_a_crash_of_the_program_is_a_failure_with_its_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unexpected_exception_is_a_failure_with_a_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
     def bug(self: RaftLog, entry: Any) -> None:
         raise KeyError("a bug")
 
@@ -370,7 +370,7 @@ def test_a_crash_of_the_program_is_a_failure_with_its_replay_command(monkeypatch
 
 
 @pytest.mark.replaces_code
-def test_a_linearizable_read_that_misses_what_was_committed_before_it_is_noticed(
+def test_a_linearizable_read_that_misses_an_earlier_commit_is_noticed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A deposed leader that answers without proving that it still leads (thesis 6.4)."""
@@ -388,7 +388,7 @@ def test_a_linearizable_read_that_misses_what_was_committed_before_it_is_noticed
         cluster.wait(stale)
 
 
-def test_a_write_that_was_called_certainly_not_applied_and_was_is_noticed() -> None:
+def test_an_applied_write_that_was_reported_as_not_applied_is_noticed() -> None:
     simulation = Simulation(SimulationOptions(seed=1, seconds=2, faults=False))
     simulation.world.start()
     simulation.world.run(2)

@@ -1,4 +1,4 @@
-"""The faults that look for leaders bring about what they are made for, and leases are seen to exclude each other."""
+"""Faults that target leaders produce the intended situations, and the simulator detects overlapping leader leases."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ WITH_LEASES = HostConfig(raft=RaftConfig(lease_ms=400))
 
 
 def log_events_of(kind: str, *, hosts: int = 3, spares: int = 0, seed: int = 1) -> list[str]:
-    """What is told of a world that has faults of one kind only, and keeps every promise."""
+    """Run a simulation with only one kind of fault, and return its trace lines without their times."""
     lines: list[str] = []
     world = SimulationOptions(seed=seed, hosts=hosts, spares=spares, shards=1, learners=(), seconds=10.0, kinds=(kind,))
     Simulation(world, lines.append).run()
@@ -26,14 +26,14 @@ def place_of(start: str, log_events: list[str], first: int = 0) -> int:
     return next(place for place, note in enumerate(log_events) if place >= first and note.startswith(start))
 
 
-def test_a_leader_that_falls_silent_is_found_dead_when_another_leads() -> None:
+def test_a_silenced_leader_is_replaced_before_it_is_reconnected() -> None:
     log_events = log_events_of("silence leader")
     silenced = place_of("silence 1", log_events)
     elected = min(place_of(f"{host} leads", log_events, silenced) for host in (2, 3))
     assert elected < place_of("uncut 1>", log_events, silenced)
 
 
-def test_followers_start_over_in_no_time_and_the_preferred_leader_is_one_of_them() -> None:
+def test_restart_followers_restarts_the_preferred_leader_while_another_host_leads() -> None:
     log_events = log_events_of("restart followers")
     moved = next(
         place for place, note in enumerate(log_events) if "is to lead, and the others are to start over" in note
@@ -44,7 +44,7 @@ def test_followers_start_over_in_no_time_and_the_preferred_leader_is_one_of_them
     assert place_of(f"cut {leader} off", log_events, moved) < place_of("start 1", log_events, moved)
 
 
-def test_a_leader_keeps_one_follower_which_its_successor_is_cut_off_from_for_a_moment() -> None:
+def test_keep_one_follower_cuts_the_next_leader_off_from_that_follower() -> None:
     log_events = log_events_of("keep one follower", hosts=5)
     kept = {note.split()[-1] for note in log_events if " keeps " in note}
     interrupted = [note.split() for note in log_events if note.startswith("interrupt ")]
@@ -76,7 +76,7 @@ def test_two_voters_change_at_once() -> None:
     assert any("voters_outgoing=[1 2 3]" in note for note in log_events), "that takes a joint configuration"
 
 
-def test_no_change_of_several_is_begun_that_the_leader_refuses() -> None:
+def test_change_several_returns_false_when_the_leader_rejects_the_change() -> None:
     cluster = Cluster(spares=2)
     cluster.settle()
     operator = cluster.world.operator
@@ -88,7 +88,7 @@ def test_no_change_of_several_is_begun_that_the_leader_refuses() -> None:
 
 
 @pytest.mark.parametrize("kind", ["silence leader", "restart followers", "keep one follower", "bring back leader"])
-def test_a_leader_without_followers_is_let_be(kind: str) -> None:
+def test_leader_faults_are_not_injected_into_a_cluster_of_one_host(kind: str) -> None:
     options = SimulationOptions(seed=3, hosts=1, shards=1, learners=(), seconds=4.0, kinds=(kind,))
     assert Simulation(options).run().faults_by_kind == {}
 
@@ -97,7 +97,7 @@ def test_a_leader_without_followers_is_let_be(kind: str) -> None:
 
 
 def depose(cluster: Cluster) -> None:
-    """Cut the leader off, and let others elect another while it still takes itself for the leader."""
+    """Partition the leader, so that the other hosts elect a new leader while it still considers itself the leader."""
     leader = cluster.elect()
     cluster.write(b"k", b"v")
     for other in cluster.followers():

@@ -1,4 +1,4 @@
-"""Stories about learners whose parents lose what they follow (docs/protocol.md, "The read tree")."""
+"""Scenarios in which a learner's parent does not have a shard any more (docs/protocol.md, "The read tree")."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ LEAVES_SECONDS = Limits().parent_lacks_ms_max / 1000
 
 
 def parent_of(cluster: Cluster, learner: HostId) -> HostId:
-    """The parent of a learner, once it follows all shards."""
+    """Run until the learner follows all shards, and return its parent."""
 
     def follows() -> bool:
         below = cluster.host(learner).tree.learner
@@ -35,7 +35,6 @@ def test_a_shard_moves_off_the_parent_and_the_learners_follow_it() -> None:
 
 
 def test_a_dead_parent_is_replaced_and_the_learners_follow() -> None:
-    """An operator's bad night."""
     cluster = Cluster(spares=1, learners=(2,))
     cluster.write(b"k", b"1")
     cluster.settle()
@@ -49,7 +48,7 @@ def test_a_dead_parent_is_replaced_and_the_learners_follow() -> None:
     assert cluster.get_everywhere(b"k") == b"2"
 
 
-def test_where_no_host_holds_all_shards_a_learner_follows_several_at_once() -> None:
+def test_a_learner_follows_several_parents_if_no_host_has_all_shards() -> None:
     cluster = Cluster(shards=3, spares=3, learners=(1,))
     for shard, leaves in ((1, 1), (2, 2), (3, 3)):
         cluster.elect(shard)
@@ -62,8 +61,8 @@ def test_where_no_host_holds_all_shards_a_learner_follows_several_at_once() -> N
     assert [cluster.get_everywhere(key) for key in keys] == [b"v"] * len(keys)
 
 
-def test_a_replica_made_in_vain_feeds_no_learner() -> None:
-    """The newcomer was about to join, and that was given up while it was cut off: it never hears of it."""
+def test_a_replica_whose_addition_was_cancelled_feeds_no_learner() -> None:
+    """Host 4 is removed while it is joining and partitioned, so it never learns of its removal."""
     config = HostConfig(limits=Limits(log_bytes_max=4_000, flush_age_ms_max=100))
     cluster = Cluster(spares=1, learners=(1,), config=config)
     cluster.elect()

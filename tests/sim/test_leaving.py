@@ -1,4 +1,4 @@
-"""Stories of leaders that leave office, come back to it, or hold a lease on it."""
+"""Scenarios in which leaders transfer their leadership, regain it, or hold a leader lease."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.sim.cluster import Cluster
 
 LEASES = HostConfig(raft=RaftConfig(lease_ms=400))
 TRANSFER_MS_MAX = 50
-"""A handover is a round to the target and an election: far below an election timeout, which no story here waits for."""
+"""A leadership transfer takes one round trip to the target and an election, which is far below an election timeout."""
 
 
 def test_a_write_after_a_leader_was_asked_to_stop_waits_for_no_election_timeout() -> None:
@@ -24,7 +24,7 @@ def test_a_write_after_a_leader_was_asked_to_stop_waits_for_no_election_timeout(
     assert cluster.write(b"k", b"after") == 2
 
 
-def test_a_leader_that_stops_hands_over_to_somebody_alive() -> None:
+def test_a_stopping_leader_transfers_leadership_to_a_live_follower() -> None:
     cluster = Cluster(hosts=5)
     leader = cluster.elect()
     cluster.write(b"k", b"v")
@@ -37,7 +37,7 @@ def test_a_leader_that_stops_hands_over_to_somebody_alive() -> None:
     assert cluster.elect_other_than(leader) not in dead
 
 
-def test_a_leader_that_is_cut_off_gives_the_handover_up() -> None:
+def test_a_partitioned_leader_abandons_the_leadership_transfer() -> None:
     cluster = Cluster(hosts=3)
     leader = cluster.elect()
     cluster.write(b"k", b"v")
@@ -63,7 +63,7 @@ def test_the_preferred_host_leads_again_once_it_is_back() -> None:
     assert {shard: cluster.elect(shard) for shard in preferred} == preferred
 
 
-def test_under_a_lease_a_leader_that_is_cut_off_answers_until_it_ends_and_then_no_more() -> None:
+def test_a_partitioned_leader_serves_reads_only_until_its_lease_ends() -> None:
     cluster = Cluster(hosts=3, config=LEASES)
     leader = cluster.elect()
     cluster.write(b"k", b"old")
@@ -80,7 +80,7 @@ def test_under_a_lease_a_leader_that_is_cut_off_answers_until_it_ends_and_then_n
     assert late.error is not None
 
 
-def test_without_a_lease_a_leader_that_is_cut_off_answers_nothing() -> None:
+def test_without_a_lease_a_partitioned_leader_serves_no_reads() -> None:
     cluster = Cluster(hosts=3)
     leader = cluster.elect()
     cluster.write(b"k", b"old")

@@ -1,4 +1,4 @@
-"""The linearizability checker: named histories, brute force, and speed."""
+"""The linearizability checker: known histories, comparison with a brute-force checker, and the size of its search."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_an_illegal_history_is_refused_with_a_reason(name: str) -> None:
     assert finding.reason
 
 
-def test_keys_are_judged_alone_and_the_bad_one_is_named() -> None:
+def test_keys_are_checked_independently_and_the_violating_key_is_reported() -> None:
     good = [attrs.evolve(operation, key=b"good") for operation in GOOD["a read sees the write before it"]]
     bad = [attrs.evolve(operation, key=b"wrong") for operation in BAD["a stale read"]]
     assert check(good).good
@@ -124,14 +124,16 @@ LOST, REFUSED = 13, 13
 
 
 def lost_writes() -> list[Operation]:
-    """Puts, puts if absent and deletes of unknown outcome, all under way at once."""
+    """Return concurrent puts, puts if absent and deletes, all with an unknown outcome."""
     puts = [put(f"p{number}", number, None) for number in range(LOST)]
     puts += [put(f"a{number}", number, None, if_revision=ABSENT) for number in range(LOST)]
     return puts + [delete(number, None) for number in range(LOST)]
 
 
 def refused_beside_each_other() -> list[Operation]:
-    """Each was refused since it found another value that nobody was told of."""
+    """Return concurrent conditional puts that each conflict with a different revision, which no other result
+    reports.
+    """
     return [refused(f"r{number}", 50, 100, 1000 + 4 * number, if_revision=1) for number in range(REFUSED)]
 
 
@@ -149,11 +151,11 @@ HARD = {
         500,
     ),
 }
-"""What is under way beside the refused puts, and how many configurations explain the first that returns, at most."""
+"""Operations that are concurrent with the conflicting puts, and a limit on the checker's configurations."""
 
 
 @pytest.mark.parametrize("name", HARD)
-def test_lost_writes_beside_refused_ones_have_few_explanations(name: str) -> None:
+def test_unknown_writes_concurrent_with_conflicts_need_few_configurations(name: str) -> None:
     beside, configurations_max = HARD[name]
     history = beside + refused_beside_each_other()
     assert check_key(history, configurations_max).verdict is Verdict.LINEARIZABLE
@@ -161,21 +163,21 @@ def test_lost_writes_beside_refused_ones_have_few_explanations(name: str) -> Non
     assert check_key([*history, again], configurations_max).verdict is Verdict.VIOLATION
 
 
-def test_too_many_explanations_are_undecided_and_no_success() -> None:
+def test_exceeding_the_configuration_limit_is_undecided_and_not_a_success() -> None:
     finding = check_key(lost_writes() + refused_beside_each_other(), configurations_max=50)
     assert finding.verdict is Verdict.UNDECIDED
     assert not finding.good
 
 
-# A naive checker: every order that time allows, and every revision that a write of unknown outcome might have had.
+# A naive checker. It tries every order that real time allows, and every revision for a write with an unknown outcome.
 
 REVISIONS = range(1, 12)
 Register = tuple[int, int, bytes | None]
-"""The last revision, that of the value (0: absent), the value."""
+"""The last revision assigned, the revision of the current value (0 if the key is absent), and the value."""
 
 
 def after(operation: Operation, revision: int, register: Register) -> Register | None:
-    """The register after an operation whose revision this is; None when it cannot come next."""
+    """Return the register after ``operation`` takes effect at ``revision``, or None if the operation cannot be next."""
     last, state, value = register
     holds = operation.condition in (ANY_REVISION, state)
     if operation.kind is OperationKind.GET:
@@ -195,7 +197,7 @@ def naive_check(history: list[Operation]) -> bool:
 
     def can_end(left: frozenset[int], register: Register) -> bool:
         if all(history[number].returned is None for number in left):
-            return True  # They never took effect.
+            return True  # The remaining operations have unknown outcomes, and need not take effect.
         if (left, register) in dead_ends:
             return False
         returned = min(operation.returned for number in left if (operation := history[number]).returned is not None)
@@ -214,7 +216,7 @@ def naive_check(history: list[Operation]) -> bool:
 
 
 def random_history(random: Random) -> list[Operation]:
-    """A real run of a register with a few clients, of which then, often, something is changed."""
+    """Return a valid history of concurrent operations on one register, often with a few random mutations."""
     history: list[Operation] = []
     last, state, value = 0, 0, None
     clock = 0
@@ -274,7 +276,7 @@ def _change_something(history: list[Operation], random: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_it_agrees_with_a_naive_checker(seed: int) -> None:
+def test_the_checker_agrees_with_a_naive_checker(seed: int) -> None:
     random = Random(seed)
     verdicts = {True: 0, False: 0}
     for _ in range(250):

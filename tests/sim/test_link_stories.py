@@ -1,4 +1,4 @@
-"""Links that are slow, and connections that something in between has forgotten: everybody finds everybody again."""
+"""Hosts and learners recover from slow links, and from connections that the network drops silently."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def narrow(cluster: Cluster, directions: list[Direction], bytes_per_second: int)
 
 @pytest.mark.parametrize("log_bytes_max", [80_000, 1 << 20], ids=["by copies", "by entries"])
 def test_a_learner_catches_up_over_a_slow_link_while_its_shard_takes_other_writes(log_bytes_max: int) -> None:
-    """Each value takes a second to arrive, as long as a parent may be silent, and a chunk of a copy may take two."""
+    """A value takes one second to arrive, which is the timeout for a silent parent. A snapshot chunk may take two."""
     limits = Limits(log_bytes_max=log_bytes_max, flush_age_ms_max=100)
     cluster = Cluster(learners=(1,), config=HostConfig(limits=limits), seed=4)
     cluster.elect()
@@ -44,7 +44,7 @@ def test_a_learner_catches_up_over_a_slow_link_while_its_shard_takes_other_write
     assert (cluster.world.snapshots_installed > 0) is (log_bytes_max == 80_000)
 
 
-def test_a_large_value_is_committed_where_it_takes_longer_than_an_election() -> None:
+def test_a_large_value_commits_although_sending_it_outlasts_an_election_timeout() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     term = cluster.term(leader)
@@ -55,7 +55,7 @@ def test_a_large_value_is_committed_where_it_takes_longer_than_an_election() -> 
     assert cluster.term(leader) == term
 
 
-def test_hosts_connect_anew_when_their_connections_are_forgotten() -> None:
+def test_hosts_reconnect_when_their_connections_are_dropped_silently() -> None:
     cluster = Cluster(learners=(1,))
     cluster.elect()
     cluster.write(b"k", b"before")
@@ -68,7 +68,7 @@ def test_hosts_connect_anew_when_their_connections_are_forgotten() -> None:
     assert cluster.get_everywhere(b"k") == b"after"
 
 
-def test_a_learner_that_hears_its_parent_and_is_not_heard_finds_another_connection() -> None:
+def test_a_learner_reconnects_when_only_its_messages_to_the_parent_are_lost() -> None:
     cluster = Cluster(learners=(1,), config=HostConfig(limits=Limits(feed_bytes_in_flight_max=10_000)))
     cluster.elect()
     cluster.write(b"k", b"before")
@@ -87,7 +87,7 @@ def test_worlds_with_bad_links_recover(seed: int, kinds: tuple[str, ...]) -> Non
     assert set(kinds) <= set(report.faults_by_kind)
 
 
-def test_these_faults_are_left_to_the_worlds_that_name_them() -> None:
+def test_link_faults_are_injected_only_when_kinds_names_them() -> None:
     faults = Simulation(SimulationOptions(seed=1)).faults
     assert tuple(map(name_of, LinkFaults(faults).kinds)) == LINKS
     assert set(LINKS).isdisjoint(map(name_of, faults.kinds()))

@@ -49,7 +49,7 @@ def test_an_idle_replica_stays_fresh_with_six_polls_a_second_beside_a_watch():
     assert take(cluster, watcher, 1) == [(b"other/a", b"1")]
 
 
-def test_it_reloads_after_an_outage_that_outlasts_the_history():
+def test_a_replica_reloads_after_an_outage_that_outlasts_the_history():
     cluster = Cluster(config=SHORT_LOG)
     cluster.write(b"w/a", b"1")
     client = cluster.world.add_client(RouterLimits())
@@ -83,7 +83,7 @@ def test_failing_over_to_a_lagging_host_does_not_publish_part_of_a_batch():
     cluster.run_until(lambda: len(replica.store.values) == 100)
 
 
-def test_it_opens_from_a_learner_while_the_voters_drop_all_packets():
+def test_a_replica_opens_from_a_learner_while_the_voters_drop_all_packets():
     cluster = Cluster(learners=(1,))
     cluster.write(b"w/a", b"1")
     cluster.settle()
@@ -97,7 +97,7 @@ def test_it_opens_from_a_learner_while_the_voters_drop_all_packets():
     cluster.run_until(lambda: is_local(client, replica))
 
 
-def test_foreign_tokens_and_those_from_before_a_recovery_are_left_to_hosts():
+def test_foreign_tokens_and_tokens_from_before_a_recovery_are_not_served_locally():
     cluster = Cluster()
     cluster.write(b"w/a", b"1")
     world, client = cluster.world, cluster.client()

@@ -1,4 +1,4 @@
-"""What locks cost in simulated time and requests, and how the leader's index of lock queues behaves at its limits."""
+"""The cost of locks in simulated time and requests, and the leader's index of lock queues at its limits."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ def started(hosts=1, **options):
 
 
 def claim(client, give_up_us=NEVER_US, lock=b"lock", name=b"", served=None):
-    """With ``served``, the claim appends itself to that list and releases the lock as soon as it has it."""
+    """Start a lock claim. With ``served``, the claim appends itself to that list and releases the lock once
+    acquired.
+    """
 
     def changed():
         if served is not None and made.is_acquired and not made.is_ended:
@@ -65,7 +67,7 @@ def test_a_free_lock_takes_one_round_trip(give_up_us):
 
 
 @pytest.mark.parametrize(("count", "routers"), [(10, 10), (100, 100), (400, 4)])
-def test_a_handover_takes_one_write_and_at_most_one_query_for_any_queue_length(count, routers):
+def test_passing_a_lock_on_takes_one_write_and_at_most_one_query_for_any_queue_length(count, routers):
     cluster, served = started(), []
     holder = hold(cluster)
     claims = queue_up(cluster, count, routers, served)
@@ -79,7 +81,7 @@ def test_a_handover_takes_one_write_and_at_most_one_query_for_any_queue_length(c
 
 
 @pytest.mark.parametrize("is_old_host", [False, True])
-def test_a_try_fails_only_because_of_a_claim_that_gets_the_lock(is_old_host):
+def test_a_try_lock_fails_only_because_of_a_claim_that_gets_the_lock(is_old_host):
     cluster, served, claims = started(), [], []
     if is_old_host:
         refuse_lock_requests(cluster.host(1))
@@ -93,7 +95,7 @@ def test_a_try_fails_only_because_of_a_claim_that_gets_the_lock(is_old_host):
     assert blamed <= {each.fencing for each in served}
 
 
-def test_a_try_does_not_wait_for_a_fast_queue():
+def test_a_try_lock_does_not_wait_for_a_fast_queue():
     cluster, served = started(), []
     holder = hold(cluster)
     queue_up(cluster, 100, 2, served)

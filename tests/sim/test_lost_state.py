@@ -1,4 +1,4 @@
-"""A host whose disk lost something, and that everybody lets in all the same (docs/protocol.md, "Lost state")."""
+"""A host whose disk lost data, but which its peers admit anyway (docs/protocol.md, "Lost state")."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.sim.test_faults import SMALL_LOG, Make, fill
 
 
 def an_old_copy(cluster: Cluster, host: HostId) -> SimStore:
-    """A copy of the host's disk; more is acknowledged since, in the same term."""
+    """Return a copy of the host's disk, after the host has acknowledged further entries in the same term."""
     copy = cluster.process(host).disk.store.old_copy()
     fill(cluster, 3)
     cluster.settle()
@@ -34,13 +34,13 @@ def said() -> list[str]:
 
 @pytest.fixture(autouse=True)
 def everybody_is_let_in(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody looks at the start that another's disk shows."""
+    """Disable the check of a peer's incarnation, so that a host with an outdated disk can connect."""
     monkeypatch.setattr(PeerLinks, "_greet", lambda links, host, judge: True)
 
 
 @pytest.fixture
 def cluster(said: list[str]) -> Cluster:
-    """Three hosts and a spare one, and a few writes that everybody has."""
+    """Three hosts, a spare host, and a few writes that every replica has applied."""
     cluster = Cluster(spares=1, listener=said.append)
     fill(cluster, 3)
     cluster.settle()
@@ -69,8 +69,8 @@ def test_a_replica_that_lacks_what_it_acknowledged_stops_and_is_replaced(
     assert astray not in cluster.members()
 
 
-def test_an_accusation_of_a_host_on_its_newest_disk_is_noticed(cluster: Cluster) -> None:
-    """The disk says that everything is durable, and forgets the last entries."""
+def test_lost_state_on_a_host_with_its_newest_disk_fails_the_simulation(cluster: Cluster) -> None:
+    """The disk reports that everything is durable, but loses the last entries."""
     astray = cluster.followers()[0]
     store = cluster.process(astray).disk.store
     earlier = store.logs[1].copy()
@@ -85,7 +85,7 @@ def test_an_accusation_of_a_host_on_its_newest_disk_is_noticed(cluster: Cluster)
         cluster.run(seconds=1)
 
 
-def test_a_copy_that_ends_after_its_replica_stopped_is_served_to_nobody() -> None:
+def test_a_snapshot_that_is_installed_after_its_replica_stopped_is_not_served() -> None:
     cluster = Cluster(config=SMALL_LOG)
     leader, astray = cluster.elect(), cluster.followers()[0]
     cluster.crash(astray)
@@ -95,7 +95,7 @@ def test_a_copy_that_ends_after_its_replica_stopped_is_served_to_nobody() -> Non
     cluster.restart(astray)
     voter = cluster.host(astray).voters[1]
     cluster.run_until(lambda: voter.installing)
-    process.impersonates = True  # As far as the world knows, its disk may lack anything.
+    process.impersonates = True  # Makes the simulator's checks tolerate lost data on this host.
     raft = voter.raft
     lost = Heartbeat(1, raft.term, raft.leader, raft.replica, raft.log.last_index + 1, 10**6)
     process.take(PeerFrameReceived, leader, (lost,))

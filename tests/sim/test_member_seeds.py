@@ -1,4 +1,4 @@
-"""Seeds in which an operator changes the voters of every shard while everything breaks (section 6; thesis 4)."""
+"""Simulations in which an operator changes the voters of every shard during faults (section 6; thesis 4)."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from tests.sim.test_seeds import must_have_been_tested
 SEEDS = 24
 SEEDS_PER_TEST = 4
 CHANGES_MIN = 4
-"""So many configurations are committed in four seeds at the very least; it is about thirty."""
+"""Minimum number of configurations that four seeds must commit together. The usual number is about thirty."""
 
 
 def simulation(seed: int, *, seconds: float = 20.0) -> Simulation:
-    """Three voter hosts and two more that hold nothing at first; in every second world, a learner below a learner."""
+    """Three voter hosts and two spare hosts. Odd seeds also have two tiers with one learner each."""
     learners = (1, 1) if seed % 2 else ()
     return Simulation(SimulationOptions(seed=seed, hosts=3, spares=2, learners=learners, seconds=seconds))
 
 
 @pytest.mark.seeds
 @pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_PER_TEST))
-def test_groups_whose_members_change_keep_every_promise(first: int) -> None:
+def test_invariants_hold_while_members_change(first: int) -> None:
     changes = 0
     for seed in range(first, first + SEEDS_PER_TEST):
         world = simulation(seed)
@@ -36,13 +36,13 @@ def test_groups_whose_members_change_keep_every_promise(first: int) -> None:
     assert changes >= CHANGES_MIN
 
 
-def test_the_members_of_a_group_are_those_that_the_committed_entries_say() -> None:
+def test_the_initial_committed_configurations_exclude_the_spare_hosts() -> None:
     world = simulation(3).world
     assert {len(world.invariants.members.committed(shard.shard).voters) for shard in world.shard_map.shards} == {3}
     assert [process.node for process in world.voters()] == [1, 2, 3, 4, 5]
 
 
-def test_every_world_with_spares_may_see_every_kind_of_change() -> None:
+def test_membership_faults_are_enabled_only_in_worlds_with_spares() -> None:
     world = simulation(1)
     names = {kind.__name__ for kind in MemberFaults(world.faults, world.faults.leaders).kinds}
     assert names <= {kind.__name__ for kind in world.faults.kinds()}
@@ -51,7 +51,7 @@ def test_every_world_with_spares_may_see_every_kind_of_change() -> None:
 
 
 @pytest.mark.parametrize("kind", MOVES)
-def test_everybody_finds_everybody_again_after_voters_moved_unheard(kind: str) -> None:
+def test_the_cluster_recovers_after_voters_move_while_a_host_is_partitioned(kind: str) -> None:
     for kinds in ((kind,), (*MOVES, *MEANWHILE, "transfer leadership")):
         options = SimulationOptions(seed=MOVES.index(kind), spares=3, learners=(), seconds=10.0, kinds=kinds)
         report = Simulation(options).run()
@@ -59,7 +59,7 @@ def test_everybody_finds_everybody_again_after_voters_moved_unheard(kind: str) -
         assert len(kinds) > 1 or report.faults_by_kind[kind] > 0
 
 
-def test_stories_are_left_to_the_worlds_that_name_them() -> None:
+def test_move_faults_are_injected_only_when_kinds_names_them() -> None:
     faults = simulation(1).faults
     assert tuple(map(name_of, faults.moves.kinds)) == MOVES
     assert set(MOVES).isdisjoint(map(name_of, faults.kinds()))
@@ -72,12 +72,12 @@ def test_one_seed_gives_one_trace() -> None:
 MISTYPED = SimulationOptions(seed=3, hosts=3, spares=2, seconds=5.0, kinds=("mistype place",))
 
 
-def test_an_operator_who_mistypes_addresses_is_refused_and_harms_nobody() -> None:
+def test_mistyped_addresses_are_rejected_without_harm() -> None:
     assert Simulation(MISTYPED).run().faults_by_kind["mistype place"] > 0
 
 
 @pytest.mark.replaces_code
-def test_a_host_that_takes_a_mistyped_address_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_host_that_accepts_a_mistyped_address_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     def of_any_text(_kind: type[Endpoint], text: str) -> Endpoint:
         return Endpoint(text, 1)
 

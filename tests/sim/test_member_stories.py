@@ -1,4 +1,4 @@
-"""Stories about members who come and go (section 6; thesis 4): the words in quotes are the paper's."""
+"""Scenarios of membership changes (section 6; thesis 4). Quotations are from the Raft paper."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def a_follower(cluster: Cluster) -> HostId:
     return cluster.followers()[0]
 
 
-def test_a_voter_is_added_while_the_shard_goes_on_serving() -> None:
-    """ "the cluster to continue operating normally during the configuration change" (section 6)."""
+def test_a_voter_is_added_while_the_shard_keeps_serving() -> None:
+    """A change allows "the cluster to continue operating normally during the configuration change" (section 6)."""
     cluster = Cluster(spares=1)
     assert cluster.write(b"before", b"1") == 1
     request = cluster.ask_members(add=4)
@@ -41,9 +41,11 @@ def test_a_voter_is_added_while_the_shard_goes_on_serving() -> None:
     assert cluster.get_everywhere(b"during-19") == b"v"
 
 
-def test_a_new_server_catches_up_before_it_counts() -> None:
-    """ "a new phase ... in which the new servers join the cluster as non-voting members": what it lacks, it
-    gets as a copy, and until then a majority is one of the old voters."""
+def test_a_new_server_catches_up_before_it_becomes_a_voter() -> None:
+    """Section 6 has "a new phase ... in which the new servers join the cluster as non-voting members".
+
+    The new server catches up with a snapshot. Until then, a quorum is a majority of the old voters.
+    """
     cluster = Cluster(spares=1, config=SMALL_LOG)
     fill(cluster, 60)
     cluster.isolate(4)
@@ -60,8 +62,8 @@ def test_a_new_server_catches_up_before_it_counts() -> None:
     assert cluster.get_everywhere(b"k") == b"v"
 
 
-def test_a_leader_that_is_removed_steps_down_once_that_is_committed_and_is_gone() -> None:
-    """ "the leader steps down (returns to follower state) once it has committed the Cnew log entry"."""
+def test_a_removed_leader_steps_down_after_the_commit_and_deletes_its_replica() -> None:
+    """Section 6: "the leader steps down (returns to follower state) once it has committed the Cnew log entry"."""
     cluster = Cluster()
     cluster.write(b"k", b"v")
     leader = cluster.elect()
@@ -85,8 +87,8 @@ def test_a_leader_replaces_itself() -> None:
     assert cluster.get_everywhere(b"k") == b"v"
 
 
-def test_a_dead_host_is_replaced_and_another_may_die_after_that() -> None:
-    """The shard had two of three voters left; with the new one it bears a loss again."""
+def test_a_dead_host_is_replaced_and_the_shard_then_survives_another_crash() -> None:
+    """The shard has two of three voters left. With the new voter it tolerates one failure again."""
     cluster = Cluster(spares=1)
     dead = a_follower(cluster)
     cluster.write(b"k", b"v")
@@ -97,8 +99,8 @@ def test_a_dead_host_is_replaced_and_another_may_die_after_that() -> None:
     assert cluster.write(b"k", b"w") == 2
 
 
-def test_a_removed_host_that_returns_disturbs_nobody_and_its_replica_goes() -> None:
-    """ "removed servers (those not in Cnew) can disrupt the cluster": not this one."""
+def test_a_removed_host_that_returns_causes_no_election_and_deletes_its_replica() -> None:
+    """Section 6 warns that "removed servers (those not in Cnew) can disrupt the cluster". That must not happen."""
     cluster = Cluster(spares=1, config=SMALL_LOG)
     gone = a_follower(cluster)
     fill(cluster, 5)
@@ -115,8 +117,10 @@ def test_a_removed_host_that_returns_disturbs_nobody_and_its_replica_goes() -> N
     assert cluster.write(b"k", b"v")
 
 
-def test_a_removed_host_is_told_although_its_own_configuration_lacks_the_leader() -> None:
-    """It goes by a configuration that was never committed, and so never asks the leader, who would tell it."""
+def test_a_removed_host_is_notified_although_its_own_configuration_lacks_the_leader() -> None:
+    """The removed host uses an uncommitted configuration without the current leader, so it never contacts that
+    leader.
+    """
     cluster = Cluster(spares=1)
     cluster.change_members(add=4)
     gone = cluster.elect()
@@ -137,7 +141,7 @@ def test_a_removed_host_is_told_although_its_own_configuration_lacks_the_leader(
     assert gone not in cluster.holders()
 
 
-def test_a_host_comes_back_as_another_replica_of_the_shard() -> None:
+def test_a_host_that_is_added_again_gets_a_new_replica_id() -> None:
     cluster = Cluster(spares=1)
     host = a_follower(cluster)
     cluster.change_members(add=4, remove=host)
@@ -163,7 +167,7 @@ def test_another_change_is_refused_while_one_is_in_flight() -> None:
     assert cluster.members() == [1, 2, 3, 4, 5]
 
 
-def test_a_change_that_cannot_come_to_its_end_is_given_up() -> None:
+def test_a_change_that_cannot_finish_can_be_cancelled() -> None:
     cluster = Cluster(spares=2)
     cluster.elect()
     cluster.crash(4)
@@ -176,8 +180,8 @@ def test_a_change_that_cannot_come_to_its_end_is_given_up() -> None:
     assert cluster.members() == [1, 2, 3, 5]
 
 
-def test_a_change_goes_on_under_the_next_leader() -> None:
-    """ "All there is to know about a change lies in the log": the leader that began it dies before its end."""
+def test_a_change_continues_under_the_next_leader() -> None:
+    """The leader that began the change crashes. The log has all that the next leader needs to finish the change."""
     cluster = Cluster(spares=1)
     leader = cluster.elect()
     cluster.isolate(4)
@@ -190,9 +194,11 @@ def test_a_change_goes_on_under_the_next_leader() -> None:
     assert cluster.members() == [1, 2, 3, 4]
 
 
-def test_a_configuration_that_was_never_committed_is_taken_back() -> None:
-    """ "a server always uses the latest configuration in its log, regardless of whether the entry is committed":
-    the next leader's log does not have it."""
+def test_an_uncommitted_configuration_is_reverted() -> None:
+    """The isolated leader uses a new configuration at once, and reverts it when the next leader overwrites the entry.
+
+    Section 6: "a server always uses the latest configuration in its log, regardless of whether the entry is committed".
+    """
     cluster = Cluster(spares=1)
     cluster.write(b"j", b"v")
     leader = cluster.elect()
@@ -208,7 +214,7 @@ def test_a_configuration_that_was_never_committed_is_taken_back() -> None:
     assert cluster.host(leader).voters[1].raft.membership.replica_on(4) == 0
 
 
-def test_what_makes_no_sense_is_refused() -> None:
+def test_removing_the_only_voter_is_refused() -> None:
     cluster = Cluster(hosts=1)
     cluster.elect()
     assert isinstance(error_of(cluster, cluster.ask_members(remove=1)), InvalidArgument)

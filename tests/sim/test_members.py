@@ -1,4 +1,4 @@
-"""What must hold of members and majorities is shown to be noticed when it does not: each mistake is made once."""
+"""The simulator detects violations of the invariants on members and majorities. The tests inject each on purpose."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.sim.cluster import Cluster
 
 @pytest.fixture
 def cluster() -> Cluster:
-    """Three hosts and a spare one, one shard, and a write that everybody has."""
+    """Three hosts, a spare host, one shard, and a write that every replica has applied."""
     cluster = Cluster(spares=1)
     cluster.write(b"k", b"v")
     cluster.settle()
@@ -28,7 +28,7 @@ def cluster() -> Cluster:
 
 
 def leave_an_entry(cluster: Cluster, host: HostId, term: Term) -> Index:
-    """As if ``host`` had led in ``term`` for a moment: its log goes on with an entry that nobody else has."""
+    """Append an entry that no other host has, as if ``host`` had briefly led in ``term``. Returns the entry's index."""
     log = cluster.world.invariants.stores[host].logs[1]
     index = log.last_index + 1
     log.write(LogWrite(1, 0, entries=(encode_entry(1, index, term, EntryKind.NOOP, 0),)))
@@ -36,7 +36,7 @@ def leave_an_entry(cluster: Cluster, host: HostId, term: Term) -> Index:
 
 
 def test_a_commit_that_a_host_with_a_later_term_could_undo_is_noticed(cluster: Cluster) -> None:
-    """Figure 8, before it comes to (d1)."""
+    """The situation in Figure 8 of the paper, before step (d1) overwrites the entry."""
     behind = cluster.followers()[0]
     cluster.isolate(behind)
     index = leave_an_entry(cluster, behind, term=9)
@@ -44,7 +44,7 @@ def test_a_commit_that_a_host_with_a_later_term_could_undo_is_noticed(cluster: C
         cluster.write(b"k", b"w")
 
 
-def test_a_host_that_is_merely_behind_is_no_danger(cluster: Cluster) -> None:
+def test_a_host_that_is_merely_behind_is_no_violation(cluster: Cluster) -> None:
     behind = cluster.followers()[0]
     cluster.isolate(behind)
     leave_an_entry(cluster, behind, term=1)
@@ -55,7 +55,7 @@ def test_a_host_that_is_merely_behind_is_no_danger(cluster: Cluster) -> None:
 def test_a_majority_of_one_half_of_a_joint_configuration_is_noticed(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Those who are left go by the former configuration, and are a majority of it."""
+    """The hosts that lack the entry still use the former configuration, and form a majority of it."""
 
     def of_one_half(
         voters: tuple[ReplicaId, ...], _outgoing: tuple[ReplicaId, ...], reached: Mapping[ReplicaId, int]
@@ -70,7 +70,7 @@ def test_a_majority_of_one_half_of_a_joint_configuration_is_noticed(
         cluster.change_members(add=4, remove=cluster.followers()[0])
 
 
-def test_a_replica_that_goes_by_another_configuration_is_noticed(cluster: Cluster) -> None:
+def test_a_replica_that_uses_a_wrong_configuration_is_noticed(cluster: Cluster) -> None:
     cluster.change_members(add=4)
     cluster.settle()
     cluster.host(4).voters[1].raft.configurations = Configurations(0, UNKNOWN)
@@ -80,7 +80,7 @@ def test_a_replica_that_goes_by_another_configuration_is_noticed(cluster: Cluste
 
 
 def lines_of(kind: str, *, spares: int = 0) -> list[str]:
-    """What is told of a world that has faults of one kind only."""
+    """Run a simulation with only one kind of fault, and return the trace lines that report an isolated host."""
     lines: list[str] = []
     options = SimulationOptions(seed=1, spares=spares, learners=(), seconds=10.0, kinds=(kind,))
     Simulation(options, lines.append).run()

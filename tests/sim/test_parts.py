@@ -1,4 +1,4 @@
-"""The parts of the simulated world, each by itself: time, network, codec, oracle, trace."""
+"""Unit tests of the simulator's parts: time, network, codec, oracle and trace."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SHARD_MAP = ShardMap.bootstrap(b"c" * 16, (HostAddress(1, "h1:1"),), 1)
 # Time.
 
 
-def test_things_happen_in_the_order_of_their_times_and_then_of_their_making() -> None:
+def test_events_run_in_time_order_and_then_in_scheduling_order() -> None:
     agenda = Agenda()
     happened: list[Any] = []
     for time_us, name in ((30, "c"), (10, "a"), (30, "d"), (20, "b"), (99, "late")):
@@ -39,7 +39,7 @@ def test_things_happen_in_the_order_of_their_times_and_then_of_their_making() ->
     assert agenda.now_us == 50
 
 
-def test_what_is_put_on_the_agenda_meanwhile_happens_too() -> None:
+def test_an_event_that_another_event_schedules_also_runs() -> None:
     agenda = Agenda()
     happened: list[Any] = []
     agenda.at(10, lambda: agenda.after(5, happened.append, agenda.now_us))
@@ -56,7 +56,7 @@ def test_a_draw_takes_the_same_numbers_in_the_same_order_as_randrange(between: t
 
 
 @pytest.mark.parametrize("drift_ppm", [-1_000, 0, 1_000])
-def test_a_clock_runs_fast_or_slow_and_tells_when_it_will_show_a_time(drift_ppm: int) -> None:
+def test_a_drifting_clock_converts_its_time_to_world_time(drift_ppm: int) -> None:
     agenda = Agenda()
     clock = DriftingClock(agenda, 123_456, drift_ppm)
     agenda.run_until(10_000_000)
@@ -86,7 +86,7 @@ def test_a_good_network_delivers_every_frame_once() -> None:
     assert got != list(range(200)), "but not in order"
 
 
-def test_a_bad_network_loses_and_doubles_frames() -> None:
+def test_a_bad_network_loses_and_duplicates_frames() -> None:
     agenda, net = network()
     net.quality = LinkQuality(loss=0.2, doubling=0.2, late=0.2)
     got: list[int] = []
@@ -98,7 +98,7 @@ def test_a_bad_network_loses_and_doubles_frames() -> None:
     assert net.frames_lost == 1_000 - len(set(got))
 
 
-def test_a_cut_is_of_one_direction_and_catches_what_is_on_its_way() -> None:
+def test_a_cut_affects_one_direction_and_drops_frames_in_flight() -> None:
     agenda, net = network()
     got: list[str] = []
     net.send_frame(1, 2, got.append, "on its way")
@@ -110,7 +110,7 @@ def test_a_cut_is_of_one_direction_and_catches_what_is_on_its_way() -> None:
 
 
 class StreamBench:
-    """A stream between nodes 1 and 2; what each end hears is kept."""
+    """A stream between nodes 1 and 2, with a record of what each end receives."""
 
     def __init__(self, seed: int = 1) -> None:
         self.agenda, self.network = network(seed)
@@ -182,7 +182,7 @@ def test_a_batch_is_decoded_as_it_was_encoded(batch: Batch) -> None:
 
 
 @pytest.mark.parametrize("batch", BATCHES)
-def test_a_batch_that_was_cut_or_lengthened_is_malformed(batch: Batch) -> None:
+def test_a_truncated_or_extended_batch_is_malformed(batch: Batch) -> None:
     codec = PlainCodec()
     encoded = codec.encode_batch(batch)
     for malformed in [encoded[:size] for size in range(len(encoded))] + [encoded + b"x"]:
@@ -227,7 +227,7 @@ def test_the_oracle_counts_operations_and_keeps_every_version() -> None:
     assert sorted(oracle.values()) == [b"1", b"2", b"3"]
 
 
-def test_the_oracle_applies_an_operation_once_however_it_comes_back() -> None:
+def test_the_oracle_applies_a_retried_operation_only_once() -> None:
     bench = OracleBench()
     bench.apply(1, put(b"a", b"1"), put(b"b", b"2"))
     bench.apply(0, put(b"c", b"3"))
@@ -245,7 +245,7 @@ def test_the_oracle_refuses_what_the_session_table_must_refuse() -> None:
     assert list(bench.oracle.ordered()) == [(b"a", 1, b"2")]
 
 
-def test_the_oracle_applies_an_atomic_batch_whole_or_not_at_all() -> None:
+def test_the_oracle_applies_an_atomic_batch_completely_or_not_at_all() -> None:
     bench = OracleBench()
     bench.apply(0, put(b"a", b"1"), put(b"b", b"2", 7), atomic=True)
     bench.apply(1, put(b"a", b"3"), put(b"b", b"4", ABSENT), atomic=True)
@@ -255,7 +255,7 @@ def test_the_oracle_applies_an_atomic_batch_whole_or_not_at_all() -> None:
 # The trace.
 
 
-def test_equal_records_have_equal_hashes_and_any_difference_shows() -> None:
+def test_equal_traces_have_equal_hashes_and_different_traces_do_not() -> None:
     def digest(*events: object) -> str:
         trace = Trace()
         for event in events:
@@ -275,7 +275,7 @@ def test_equal_records_have_equal_hashes_and_any_difference_shows() -> None:
     }) == 4  # fmt: skip
 
 
-def test_a_record_holds_numbers_and_bytes_whatever_it_is_made_of() -> None:
+def test_flatten_reduces_a_value_to_numbers_and_bytes() -> None:
     assert flatten(HardState(1, 2, 3))[1:] == (1, 2, 3)
     assert flatten([b"k", None, "text", True]) == (b"k", None, b"text", 1)
     assert flatten(NotLeader(applied="unknown")) == (1, b"unknown")

@@ -1,4 +1,4 @@
-"""The real stewards in simulated clusters: stories, and seeds under all faults."""
+"""The real placement coordinators in simulated clusters: scenarios, and seeds under all faults."""
 
 from __future__ import annotations
 
@@ -53,11 +53,11 @@ def survey(world: World, host: int) -> HostReport:
 
 
 @pytest.mark.parametrize(("seed", "hosts"), [(0, 3), (3, 1), (6, 5)])
-def test_the_planner_falls_silent_with_everything_even(seed: int, hosts: int) -> None:
+def test_the_planner_converges_to_a_balanced_placement(seed: int, hosts: int) -> None:
     simulate(SimulationOptions(seed=seed, hosts=hosts, spares=2, shards=3, learners=(1,), seconds=10.0, planner=True))
 
 
-def test_the_planner_splits_among_faults_and_falls_silent() -> None:
+def test_the_planner_splits_shards_under_faults_and_converges() -> None:
     options = SimulationOptions(seed=24, spares=2, shards=1, learners=(1,), seconds=6.0, planner=True, splits=True)
     assert simulate(options).faults_by_kind["planned: split"] > 0
 
@@ -74,7 +74,7 @@ def test_other_shards_heal_when_the_first_has_lost_its_majority() -> None:
     assert all(hosts == {1, 2, 3, 4, 5} - lost for hosts in healed)
 
 
-def test_an_absence_that_one_host_heard_of_outlasts_restarts_and_then_ends() -> None:
+def test_a_maintenance_mark_sent_to_one_host_survives_restarts_and_then_expires() -> None:
     world = grown(spares=1, shards=1)
     before = holders(world)
     away, told = sorted(before[0])[:2]
@@ -89,7 +89,7 @@ def test_an_absence_that_one_host_heard_of_outlasts_restarts_and_then_ends() -> 
     assert holders(world) == [{1, 2, 3, 4} - {away}]
 
 
-def test_a_map_that_is_told_makes_no_voter_and_a_foreign_one_is_refused() -> None:
+def test_a_pushed_map_creates_no_voter_and_a_foreign_map_is_refused() -> None:
     world = Cluster(spares=1).world
     shard = attrs.evolve(world.shard_map.shards[0], membership=Membership.of({1: 1, 2: 2, 4: 4}), membership_index=9)
     assert not isinstance(ask(world, 4, PushMapRequest(0, attrs.evolve(world.shard_map, shards=(shard,)))), ErrorReply)
@@ -97,7 +97,7 @@ def test_a_map_that_is_told_makes_no_voter_and_a_foreign_one_is_refused() -> Non
     assert isinstance(ask(world, 4, PushMapRequest(0, attrs.evolve(world.shard_map, cluster_id=bytes(16)))), ErrorReply)
 
 
-def test_a_cluster_at_rest_is_surveyed_twice_a_minute() -> None:
+def test_an_idle_cluster_is_polled_for_host_reports_twice_a_minute() -> None:
     lines: list[str] = []
     options = SimulationOptions(seed=0, learners=(), planner=True, config=HostConfig(), shards=3)
     world = World(attrs.evolve(options, workload=WorkloadOptions(clients=0)), lines.append)

@@ -1,4 +1,4 @@
-"""Stories about idle groups: what a dead host of many shards costs the others, and its return."""
+"""Scenarios with many quiescent groups: the elections that a host's crash and restart cause."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_host_that_dies_and_returns_costs_one_election_per_shard_that_it_led()
     cluster.run_until(lambda: set(cluster.host(dead).leads()) == led and everybody_rests(cluster))
 
 
-def test_a_leader_that_is_cut_off_while_its_groups_rest_is_replaced_and_follows() -> None:
+def test_a_partitioned_leader_of_quiescent_groups_is_replaced_and_becomes_a_follower() -> None:
     cluster = settled_cluster()
     cut = cluster.elect()
     led = set(cluster.host(cut).leads())

@@ -1,4 +1,4 @@
-"""Ages, bounds and tokens hold under faults, as judged by an observer who knows the true time."""
+"""Ages, age bounds and causal tokens are correct under faults, when checked against the simulation's world time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ KINDS = ("pause", "worsen network", "slow link", "crash leader", "isolate", "cra
 
 
 @pytest.mark.seeds
-def test_readers_that_hop_between_replicas_are_told_the_truth() -> None:
+def test_readers_that_switch_between_replicas_get_correct_ages_and_causality() -> None:
     checked: Counter[str] = Counter()
     for seed in range(12):
         options = SimulationOptions(

@@ -1,4 +1,4 @@
-"""Every world in which a promise was broken once keeps it now."""
+"""Every simulation that is saved as a regression passes, and the soak run generates and saves simulations correctly."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_a_world_that_failed_once_passes(path: Path) -> None:
 
 
 @pytest.mark.parametrize("only", [None, (), (3, 17)])
-def test_a_world_comes_back_from_its_file(tmp_path: Path, only: tuple[int, ...] | None) -> None:
+def test_saved_options_are_loaded_unchanged(tmp_path: Path, only: tuple[int, ...] | None) -> None:
     options = SimulationOptions(
         seed=9,
         hosts=5,
@@ -38,7 +38,7 @@ def test_a_world_comes_back_from_its_file(tmp_path: Path, only: tuple[int, ...] 
     assert load(save(options, "two leaders\nand more", tmp_path)) == options
 
 
-def test_a_soak_varies_its_worlds_and_a_seed_is_always_the_same_one() -> None:
+def test_a_soak_varies_its_options_and_a_seed_always_gives_the_same_options() -> None:
     worlds = [world_of(seed) for seed in range(60)]
     assert worlds == [world_of(seed) for seed in range(60)]
     assert {world.hosts for world in worlds} == {1, 3, 5}
@@ -58,7 +58,7 @@ def test_the_replay_command_and_the_file_of_any_world_give_the_same_options(tmp_
         assert load(save(world, "a reason", tmp_path)) == world
 
 
-def test_a_soak_counts_and_keeps_what_fails(tmp_path: Path) -> None:
+def test_a_soak_counts_and_saves_failures(tmp_path: Path) -> None:
     soak = Soak(tmp_path, print)
     soak.heard(world_of(1), None)
     soak.heard(world_of(2), (world_of(2), "two leaders in term 3"))
@@ -67,6 +67,6 @@ def test_a_soak_counts_and_keeps_what_fails(tmp_path: Path) -> None:
     assert load(path) == world_of(2)
 
 
-def test_every_world_of_a_soak_can_begin() -> None:
+def test_every_world_of_a_soak_can_be_constructed() -> None:
     for seed in range(40):
         assert Simulation(world_of(seed)).world.processes

@@ -1,4 +1,4 @@
-"""Emptied hosts that cannot reach everybody (docs/protocol.md, "Rejoining")."""
+"""Hosts with emptied disks that rejoin while some peers are unreachable (docs/protocol.md, "Rejoining")."""
 
 from random import Random
 
@@ -32,7 +32,7 @@ def change_shard_2(hosts, **change):
 
 
 @pytest.mark.parametrize("held_shard_2", [False, True])
-def test_a_host_rejoins_while_a_shard_that_seems_to_lie_elsewhere_is_down(held_shard_2):
+def test_a_host_rejoins_while_a_shard_that_the_map_assigns_to_other_hosts_is_down(held_shard_2):
     hosts = hosts_of(7, 2)  # Shard 1 is on hosts 1 to 3, and shard 2 on hosts 4 to 6.
     hosts.policy = attrs.evolve(hosts.policy, may_rejoin=True)
     run(hosts, *hosts.processes)

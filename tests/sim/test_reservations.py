@@ -25,7 +25,7 @@ def routers(cluster, count):
 
 
 def repeat(client, function, times, done):
-    """One call at a time, as a worker process makes them."""
+    """Run ``function`` as ``times`` transactions, one at a time, as a worker process would."""
 
     def steps():
         for _ in range(times):
@@ -39,7 +39,7 @@ def repeat(client, function, times, done):
 
 
 def cost_per_commit(cluster, function, contenders, times):
-    """Requests and simulated milliseconds, on a cluster with one host."""
+    """Return the requests and the simulated milliseconds per commit, on a cluster with one host."""
     counters, done = cluster.host(1).outbox.counters, []
     before, began_ms = counters.read_requests + counters.write_requests, cluster.now_ms
     for client in routers(cluster, contenders):
@@ -100,7 +100,7 @@ def test_the_queue_survives_a_change_of_leader():
 
 
 class Leader:
-    """A host's queues, with one ticket per connection."""
+    """A host's reservation queues, with one ticket per connection."""
 
     def __init__(self, cluster):
         self.queues = cluster.host(1).reservations
@@ -113,7 +113,7 @@ class Leader:
         return [ticket.connection for ticket in self.queues._tickets.values() if ticket.is_granted]
 
 
-def test_the_oldest_goes_first_and_readers_share(cluster):
+def test_the_oldest_request_is_granted_first_and_readers_share_a_key(cluster):
     leader = Leader(cluster)
     leader.ask(101, writes=(b"a",))
     leader.ask(102, writes=(b"a", b"b"), age_ms=5)

@@ -82,7 +82,7 @@ def test_a_blocked_key_delays_no_other_key(cluster):
         ]
 
     blocked = []
-    for _ in range(20):  # More than the session's window, and than the requests that may be in flight.
+    for _ in range(20):  # More calls than fit in the session's window or the limit on requests in flight.
         blocked += calls_for(stuck)
         free, began_ms = calls_for(key_in(cluster, 2, b"free")), cluster.now_ms
         client.pump()
@@ -109,7 +109,7 @@ def test_work_per_commit_does_not_grow_with_the_number_of_routers(cluster):
     assert sum(int(cluster.read(key)) for key in accounts) == 0
 
 
-def test_large_transactions_finish_while_small_ones_go_on(cluster):
+def test_large_transactions_finish_while_small_transactions_continue(cluster):
     size, workers = 60, 6
     accounts, random, pairs, done = [b"account/%d" % number for number in range(size)], Random(1), {}, []
     for client in routers(cluster, workers):
@@ -124,7 +124,7 @@ def test_large_transactions_finish_while_small_ones_go_on(cluster):
     assert sum(int(audit.run.workspace.value_of(key)) for key in accounts) == 0
 
 
-def test_keys_that_are_never_absent_together_are_never_seen_so(cluster):
+def test_two_keys_that_are_never_both_absent_are_never_read_as_both_absent(cluster):
     here, there = key_in(cluster, 1), key_in(cluster, 2)
     cluster.write(there, b"")
     core, seen = cluster.client().core, []
@@ -141,7 +141,7 @@ def test_keys_that_are_never_absent_together_are_never_seen_so(cluster):
 
 
 def test_a_map_of_one_shard_does_not_rule_out_transactions_across_shards():
-    """Other routers may know of a split that this one has had no reason to notice."""
+    """Other routers may know of a split that this router has not learned of yet."""
     cluster = Cluster(hosts=1, splits=True)
     cluster.settle()
     client = cluster.client()
@@ -167,7 +167,7 @@ def test_slow_commits_cause_no_extra_attempts():
 
 
 def slow_snapshot_read(seconds):
-    """A router that has just sent a snapshot read of four shards, which the hosts need about ``seconds`` for."""
+    """Start a snapshot read of four shards that takes about ``seconds``. Returns the cluster and the call."""
     cluster = Cluster(hosts=1, shards=4, router=RouterLimits(silence_ms_max=100, unanswered_ms_max=200))
     cluster.settle()
     keys, client = [key_in(cluster, shard) for shard in (1, 2, 3, 4)], cluster.client()

@@ -1,4 +1,4 @@
-"""Two hundred seeds of fourteen simulated seconds each: faults, then healing, and every promise kept."""
+"""Two hundred seeds of fourteen simulated seconds each: all invariants must hold during faults and after healing."""
 
 from __future__ import annotations
 
@@ -17,14 +17,16 @@ SEEDS = 200
 SEEDS_PER_TEST = 5
 ELECTION_TIMEOUT_MS = 1_000
 AROUND_SNAPSHOTS = ("crash in copy", "wipe disk", "isolate", "crash learner")
-"""Little else happens where these are the only kinds of faults, so that crashes often meet a copy half way."""
+"""With only these kinds of faults, crashes often occur in the middle of a snapshot transfer."""
 SNAPSHOT_SEEDS = range(6, 20)
 
 REQUIRED_CHECKS = ("elections", "entries_matched", "commits", "applied", "hard_states", "operations_linearized")
 
 
 def must_have_been_tested(report: Report) -> None:
-    """A run in which nothing broke or nothing was written proves nothing."""
+    """Assert that a run had faults, writes, reads and checks, since it proves nothing otherwise, and recovered
+    in time.
+    """
     assert report.faults > 0
     assert report.acknowledged > 100
     assert report.reads > 10
@@ -35,7 +37,7 @@ def must_have_been_tested(report: Report) -> None:
 
 @pytest.fixture
 def kinds_seen(tmp_path_factory: pytest.TempPathFactory, worker_id: str) -> Path:
-    """Where the tests of this run write down which faults occurred, whichever process they run in."""
+    """The directory in which the tests of this run record the faults that occurred, shared by all pytest workers."""
     base = tmp_path_factory.getbasetemp()
     directory = (base if worker_id == "master" else base.parent) / "kinds_of_faults"
     directory.mkdir(exist_ok=True)
@@ -43,7 +45,9 @@ def kinds_seen(tmp_path_factory: pytest.TempPathFactory, worker_id: str) -> Path
 
 
 def every_kind() -> set[str]:
-    """What the seeds must have met: each kind of fault, and each thing that depends on where it meets the hosts."""
+    """Return what the seeds must cover together: every kind of fault, and every event that depends on a fault's
+    timing.
+    """
     world = World(SimulationOptions(seed=0))
     return {name_of(fault) for fault in Faults(world).kinds()} | set(HAPPENINGS) | {"loss", "doubling", "late frames"}
 
@@ -55,7 +59,7 @@ def kinds_in(report: Report) -> set[str]:
 
 @pytest.mark.seeds
 @pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_PER_TEST))
-def test_seeds_keep_every_promise_and_together_meet_every_kind_of_fault(first: int, kinds_seen: Path) -> None:
+def test_invariants_hold_and_the_seeds_together_cover_every_kind_of_fault(first: int, kinds_seen: Path) -> None:
     kinds: set[str] = set()
     for seed in range(first, first + SEEDS_PER_TEST):
         report = run_seed(seed, seconds=14.0)
@@ -66,18 +70,18 @@ def test_seeds_keep_every_promise_and_together_meet_every_kind_of_fault(first: i
     unfinished = kinds_seen / f"{first}.unfinished"
     unfinished.write_text(json.dumps(sorted(kinds)))
     unfinished.rename(kinds_seen / f"from-{first}.json")
-    # Whoever comes last finds what all the others wrote, and sees whether anything is missing.
+    # The test that finishes last sees the files of all the other tests, and checks that no kind is missing.
     written = [json.loads(path.read_text()) for path in sorted(kinds_seen.glob("from-*.json"))]
     if len(written) == SEEDS // SEEDS_PER_TEST:
         missing = every_kind().difference(*written)
         assert not missing, "no seed met these faults"
 
 
-def test_five_voters_keep_every_promise() -> None:
+def test_invariants_hold_with_five_voters() -> None:
     for seed in range(3):
         must_have_been_tested(run_seed(seed, hosts=5, shards=3, learners=(2, 2), seconds=10.0))
 
 
-def test_a_single_voter_keeps_every_promise() -> None:
+def test_invariants_hold_with_a_single_voter() -> None:
     for seed in range(3):
         assert run_seed(seed, hosts=1, shards=1, learners=(1,), seconds=10.0).acknowledged > 0

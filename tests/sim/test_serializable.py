@@ -9,7 +9,10 @@ from shardraft.sim.checks.serializable import Transaction, find_cycle
 
 
 def transaction(text, began=0, ended=100):
-    """``rx0 wy1`` reads version 0 of x and writes version 1 of y. ``rx02`` reads version 0 or 2."""
+    """Parse a transaction: ``rx0 wy1`` reads version 0 of x and writes version 1 of y.
+
+    ``rx02`` reads version 0 or 2.
+    """
     words = [(word[0], word[1].encode(), [int(digit) for digit in word[2:]]) for word in text.split()]
     reads = {key: versions for kind, key, versions in words if kind == "r"}
     return Transaction(text, began, ended, reads, {key: versions[0] for kind, key, versions in words if kind == "w"})
@@ -81,7 +84,7 @@ def random_history(random):
     return items
 
 
-def test_it_agrees_with_trying_every_order():
+def test_the_checker_agrees_with_trying_every_serial_order():
     verdicts = []
     for seed in range(400):
         items = random_history(Random(seed))

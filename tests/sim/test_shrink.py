@@ -1,4 +1,4 @@
-"""A seed that breaks a promise is shrunk to the faults that it takes, and a fault is the same without the others."""
+"""A failing seed is shrunk to the faults that the failure needs. Omitting faults does not change the remaining ones."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Plant = Callable[..., None]
 
 @pytest.fixture
 def plant(monkeypatch: pytest.MonkeyPatch) -> Plant:
-    """Plant a bug: a promise is broken whenever all of these faults strike."""
+    """Return a function that plants a bug: a simulation fails whenever all the given faults were injected."""
 
     def planted(*needed: int) -> None:
         judge = Simulation._judge
@@ -35,7 +35,7 @@ def plant(monkeypatch: pytest.MonkeyPatch) -> Plant:
 
 
 @pytest.mark.replaces_code
-def test_what_is_left_is_what_it_takes(plant: Plant) -> None:
+def test_shrinking_leaves_only_the_faults_that_the_failure_needs(plant: Plant) -> None:
     plant(2, 4)
     heard: list[tuple[int, int]] = []
     shrunk = shrink(OPTIONS, lambda runs, left: heard.append((runs, left)))
@@ -48,7 +48,7 @@ def test_what_is_left_is_what_it_takes(plant: Plant) -> None:
 
 
 @pytest.mark.replaces_code
-def test_a_promise_that_breaks_without_any_fault_needs_none(plant: Plant) -> None:
+def test_a_failure_that_needs_no_fault_is_shrunk_to_no_faults(plant: Plant) -> None:
     plant()
     shrunk = shrink(OPTIONS)
     assert shrunk is not None
@@ -56,12 +56,12 @@ def test_a_promise_that_breaks_without_any_fault_needs_none(plant: Plant) -> Non
     assert shrunk.options.replay.endswith(" --only-faults none")
 
 
-def test_a_seed_that_keeps_every_promise_is_not_shrunk() -> None:
+def test_a_passing_seed_is_not_shrunk() -> None:
     assert shrink(attrs.evolve(OPTIONS, seconds=2.0)) is None
 
 
 @pytest.mark.replaces_code
-def test_the_search_ends_after_so_many_worlds(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrinking_stops_at_the_limit_on_runs(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shrinking, "RUNS_MAX", 3)
     plant(2, 4)
     shrunk = shrink(OPTIONS)
@@ -70,12 +70,12 @@ def test_the_search_ends_after_so_many_worlds(plant: Plant, monkeypatch: pytest.
     assert {2, 4} <= set(shrunk.options.only_faults or ())
 
 
-def test_all_faults_by_their_numbers_are_the_same_world() -> None:
+def test_selecting_all_faults_by_number_gives_the_same_trace() -> None:
     options = attrs.evolve(OPTIONS, seconds=3.0)
     assert simulate(attrs.evolve(options, only_faults=tuple(range(1, 200)))).trace_hash == simulate(options).trace_hash
 
 
-def test_a_fault_is_what_it_was_without_the_others() -> None:
+def test_a_fault_is_unchanged_when_other_faults_are_omitted() -> None:
     def told(only: tuple[int, ...] | None) -> list[str]:
         lines: list[str] = []
         simulate(attrs.evolve(OPTIONS, only_faults=only), listener=lines.append)
@@ -86,7 +86,7 @@ def test_a_fault_is_what_it_was_without_the_others() -> None:
     assert told((1, 3)) == [everything[0], everything[2]]
 
 
-def test_listening_changes_nothing() -> None:
+def test_a_trace_listener_does_not_change_the_simulation() -> None:
     options = attrs.evolve(OPTIONS, seconds=2.0)
     lines: list[str] = []
     assert simulate(options, listener=lines.append).trace_hash == simulate(options).trace_hash

@@ -1,4 +1,4 @@
-"""Worlds in which copies often find no room: nobody ends, and once there is room everybody catches up."""
+"""Snapshot transfers often run out of disk space: no process exits, and all replicas catch up once there is space."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MANY_COPIES = HostConfig(
 KINDS = ("small disk", "crash any", "crash learner", "cut learner", "isolate")
 
 
-def test_copies_without_room_break_no_promise() -> None:
+def test_invariants_hold_when_snapshots_run_out_of_disk_space() -> None:
     heard: Counter[str] = Counter()
 
     def hear(line: str) -> None:

@@ -1,4 +1,4 @@
-"""Stories of full copies: on bad links, under writers that do not wait, from sources that fail."""
+"""Scenarios of snapshot transfers: over slow links, during continuous writes, and from senders that fail."""
 
 from __future__ import annotations
 
@@ -12,17 +12,19 @@ from shardraft.types import HostId
 from tests.sim.cluster import Cluster
 
 WRITES_WHILE_AWAY = 500
-"""About 100 KB of log, three times what is held for a follower that is away in these stories."""
+"""About 100 KB of log, three times as much as these scenarios retain for a follower that is down."""
 
 
 def config_of(**limits: int) -> HostConfig:
-    """Logs of 3 KB, held up to 30 KB, and two seconds for the copy of 300 keys."""
+    """Return a configuration with logs of 3 KB, retained up to 30 KB, where a snapshot of 300 keys takes two
+    seconds.
+    """
     chosen = {"log_bytes_max": 3_000, "log_held_bytes_max": 30_000, "snapshot_bytes_per_second_max": 20_000, **limits}
     return HostConfig(limits=Limits(flush_age_ms_max=100, **chosen))
 
 
 class Story:
-    """A cluster with a writer that never waits for anybody but the leader."""
+    """A cluster with a writer that does not wait for lagging replicas."""
 
     def __init__(self, seed: int = 1, *, hosts: int = 3, learners: tuple[int, ...] = (), **limits: int) -> None:
         self.cluster = Cluster(hosts=hosts, seed=seed, learners=learners, config=config_of(**limits))
@@ -30,7 +32,7 @@ class Story:
         self.leader = self.cluster.elect()
 
     def write(self, count: int) -> None:
-        """So many writes of a hundred bytes to three hundred keys, one after the other."""
+        """Do ``count`` sequential writes of 100 bytes, cycling through 300 keys."""
         for _ in range(count):
             self.written += 1
             call = self.cluster.put(b"key-%d" % (self.written % 300), b"." * 100)
@@ -45,14 +47,14 @@ class Story:
             self.write(1)
 
     def fall_behind(self, behind: HostId) -> None:
-        """``behind`` is away for so long that what it lacks is gone."""
+        """Crash ``behind``, write until the entries that it lacks are compacted, and restart it."""
         self.cluster.settle()
         self.cluster.crash(behind)
         self.write(WRITES_WHILE_AWAY)
         self.cluster.restart(behind)
 
     def has_caught_up(self, node: HostId) -> bool:
-        """Whether ``node`` has, but for the last few, all entries that are committed."""
+        """Returns whether ``node`` has applied all committed entries, except at most the last five."""
         replica = self.cluster.host(node).replicas[1]
         return replica.machine.last_applied >= self.cluster.world.invariants.commit_index(1) - 5
 
@@ -66,8 +68,8 @@ class Story:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_follower_under_a_fast_writer_needs_one_copy_and_then_lives_on_the_log(seed: int) -> None:
-    """While the copy is on its way a hundred times the log's limit is written; no second one is needed for it."""
+def test_a_follower_under_a_fast_writer_needs_one_snapshot_and_then_only_the_log(seed: int) -> None:
+    """Many times the log's limit is written during the snapshot transfer, yet no second snapshot is needed."""
     story = Story(seed)
     behind = story.cluster.followers()[0]
     story.fall_behind(behind)
@@ -78,7 +80,7 @@ def test_a_follower_under_a_fast_writer_needs_one_copy_and_then_lives_on_the_log
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_learner_under_a_fast_writer_needs_one_copy_and_then_lives_on_the_log(seed: int) -> None:
+def test_a_learner_under_a_fast_writer_needs_one_snapshot_and_then_only_the_log(seed: int) -> None:
     story = Story(seed, learners=(1,))
     (learner,) = story.cluster.learners()
     story.fall_behind(learner)
@@ -88,8 +90,8 @@ def test_a_learner_under_a_fast_writer_needs_one_copy_and_then_lives_on_the_log(
     assert story.snapshots_installed == 1
 
 
-def test_a_follower_that_is_away_for_a_moment_needs_no_copy() -> None:
-    """Ten times the log's limit is written meanwhile."""
+def test_a_follower_that_is_down_briefly_needs_no_snapshot() -> None:
+    """About ten times the log's limit is written while the follower is down."""
     story = Story()
     behind = story.cluster.followers()[0]
     story.cluster.crash(behind)
@@ -110,7 +112,7 @@ def test_a_dead_follower_does_not_pin_the_log() -> None:
     assert log.log_bytes <= 3_000
 
 
-def test_the_leader_takes_over_when_the_follower_that_sends_a_copy_dies() -> None:
+def test_the_leader_takes_over_when_the_follower_that_sends_a_snapshot_dies() -> None:
     story = Story(snapshot_bytes_per_second_max=5_000, snapshot_order_ms_max=1_000)
     behind, source = story.cluster.followers()
     story.fall_behind(behind)

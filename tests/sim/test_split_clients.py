@@ -1,4 +1,4 @@
-"""What routers do when a shard is split under them, with real hosts in the simulator."""
+"""How routers behave when a shard that they use is split, with real hosts in the simulator."""
 
 import pytest
 
@@ -36,7 +36,7 @@ class Scene(Cluster):
         return next(key for key in keys if KeyRange(start, end).holds(self.world.shard_map.routing_key(key)))
 
     def router(self, **limits):
-        """A client that has the present map, and is connected to all voter hosts."""
+        """Return a new client that has the current map and is connected to all voter hosts."""
         client = self.world.add_client(RouterLimits(**limits))
         client.pump()
         self.run(seconds=0.1)
@@ -59,7 +59,9 @@ class Scene(Cluster):
         return self.finish(client, client.core.read(key, policy, self.deadline(client)))
 
     def delay(self, client, seconds, *, replies):
-        """What is sent in the next 100 ms hangs in its connection."""
+        """Delay by ``seconds`` the client's requests, or with ``replies`` its replies, that are sent in the next 100
+        ms.
+        """
         for host in self.members():
             direction = (host, client.node) if replies else (client.node, host)
             self.world.network.special[direction] = LinkQuality(delay_us=int(seconds * 1e6))
@@ -137,7 +139,7 @@ def test_splits_in_a_row_pause_a_writer_only_briefly(scene):
 # Reads and tokens.
 
 
-def test_a_scan_that_is_cut_off_at_a_new_boundary_is_sent_elsewhere(scene):
+def test_a_scan_that_starts_beyond_a_new_boundary_fails_with_wrong_shard(scene):
     scene.split(1, MIDDLE)
     reply = scene.ask(
         scene.leader(), lambda n: ScanRequest(n, 1, 2, 1000, Consistency.STALE, THREE_QUARTERS, MIDDLE, 1)
@@ -156,7 +158,7 @@ def test_a_later_token_is_not_answered_by_a_parent_that_missed_the_split(scene):
     token = scene.client().core.token(CAUSAL, [scene.high])
     assert reader.core.shard_map.epoch == 1
     assert scene.read_with(reader, scene.high, decode_token(token)).values == [b"new"]
-    # This is what a router of 0.1.0 would send.
+    # Send the request that a router of 0.1.0 would send.
     keys = [scene.world.shard_map.routing_key(scene.high)]
     reply = scene.ask(scene.far, lambda n: ReadRequest(n, 1, 1, 1000, Consistency.AT_LEAST, keys))
     assert isinstance(reply.error, TooStale | NotYet)
@@ -190,7 +192,7 @@ def test_a_token_of_an_earlier_epoch_costs_one_linearizable_read(scene):
 # Watches.
 
 
-def test_watches_go_on_at_the_highest_tier_and_resume_from_before_two_splits(scene):
+def test_watches_continue_at_the_highest_tier_and_resume_from_before_two_splits(scene):
     client = scene.router()
     watcher = client.core.watches.open(KeyRange(), lambda: None)
     client.pump()
@@ -239,7 +241,7 @@ def claim(scene, client, ttl_ms=60_000):
     return made
 
 
-def test_a_lock_stays_held_and_its_waiter_is_told_at_once(scene):
+def test_a_lock_stays_held_across_a_split_and_its_waiter_is_notified_at_once(scene):
     first, second = scene.router(), scene.router(watch_hold_ms=30_000)
     holder, waiter = claim(scene, first, ttl_ms=900), claim(scene, second)
     fencing = waiter.fencing
@@ -253,7 +255,10 @@ def test_a_lock_stays_held_and_its_waiter_is_told_at_once(scene):
 
 
 def release_while_the_write_hangs(scene, client, holder, write):
-    """The write is cancelled on its way to the child, and arrives there two seconds later."""
+    """Cancel ``write`` while it is in flight to the child, and release the lock.
+
+    The write arrives two seconds later.
+    """
     sent = client._send
 
     def delay_at_the_child(endpoint, request):
@@ -271,7 +276,7 @@ def release_while_the_write_hangs(scene, client, holder, write):
     scene.run(seconds=3)
 
 
-def test_a_write_from_before_the_split_cannot_land_after_the_release(scene):
+def test_a_write_from_before_the_split_cannot_apply_after_the_release(scene):
     client, key = scene.router(silence_ms_max=200), scene.high + b"/data"
     holder = claim(scene, client)
     scene.split(1, MIDDLE)
@@ -281,7 +286,7 @@ def test_a_write_from_before_the_split_cannot_land_after_the_release(scene):
     assert scene.versions(key) == []
 
 
-def test_a_write_that_is_retried_at_the_parent_after_the_split_cannot_land_after_the_release(scene):
+def test_a_write_retried_at_the_parent_after_the_split_cannot_apply_after_the_release(scene):
     client, key, leader = scene.router(silence_ms_max=1000), scene.high + b"/data", scene.leader()
     holder, keys = claim(scene, client), (scene.world.shard_map.routing_key(key),)
     # A reservation blocks the write. The refusal arrives after the new map, and the retry gets a new sequence number.

@@ -65,7 +65,7 @@ def test_a_split_that_no_survivor_knows_to_be_committed_is_undone():
     assert scene.cluster.read(scene.high) == b"later"
 
 
-def test_a_healthy_shard_does_not_split_behind_the_recovery_when_its_hosts_forget_the_hold():
+def test_a_healthy_shard_does_not_split_during_a_recovery_when_its_hosts_lose_the_hold():
     cluster = Cluster(spares=2, shards=2, splits=True)
     cluster.settle()
     world, lost = cluster.world, [4, 5]
@@ -106,7 +106,7 @@ def test_a_child_without_data_is_recovered_from_the_log_of_its_parent(has_the_sp
     assert scene.values() == (b"later" if has_the_split else b"low", b"later")
 
 
-def test_a_learner_knows_the_split_and_the_host_does_not():
+def test_recovery_uses_a_learner_that_has_the_split_when_the_host_does_not():
     scene = Rescue()
     scene.cluster.isolate(scene.c)
     scene.split()
@@ -117,7 +117,7 @@ def test_a_learner_knows_the_split_and_the_host_does_not():
     assert scene.values() == (b"low", b"later")
 
 
-def test_a_learner_that_was_down_gives_up_a_shard_whose_split_is_undone():
+def test_a_learner_that_was_down_deletes_a_shard_whose_split_is_undone():
     scene = Rescue()
     scene.cluster.isolate(scene.c)
     scene.split()
@@ -156,7 +156,7 @@ def test_a_transaction_with_a_shard_whose_split_is_undone_releases_its_keys(is_c
     assert scene.cluster.read(scene.low) == (b"part" if is_coordinator else b"later")
 
 
-def test_a_backup_knows_the_split_and_the_host_does_not():
+def test_recovery_uses_a_backup_that_has_the_split_when_the_host_does_not():
     scene = Rescue()
     scene.cluster.crash(scene.c)
     scene.split()
@@ -181,7 +181,7 @@ def test_a_backup_from_before_the_split_serves_both_halves():
     assert scene.values() == (b"low", b"later")
 
 
-def test_keys_given_up_in_a_split_that_no_map_has_get_a_shard():
+def test_keys_moved_by_a_split_that_no_map_records_get_a_new_shard():
     scene = Rescue()
     backup, store = scene.back_up(), scene.cluster.process(scene.c).disk.store
     unsplit = store.shard_map
@@ -189,7 +189,7 @@ def test_keys_given_up_in_a_split_that_no_map_has_get_a_shard():
     scene.cluster.settle()
     scene.cluster.run(seconds=1)
     scene.lose(scene.c, *scene.learners)
-    # As if the host had got past the split by a snapshot, and had heard nothing else.
+    # Simulate a host that got past the split with a snapshot of the parent, and received nothing else about it.
     store.shard_map = unsplit
     del store.states[CHILD], store.logs[CHILD], store.replicas[CHILD]
     parent = store.states[PARENT]

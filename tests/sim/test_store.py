@@ -1,4 +1,4 @@
-"""The simulated disk keeps the Store contract, like the real one."""
+"""The simulated store satisfies the ``Store`` contract, like the real store."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from tests.contracts.store_suite import CHUNK_BYTES, CLUSTER, HOST, StoreContrac
 
 
 class SimulatedStores:
-    """Stores whose disk outlives them: a crash takes only what is not on it."""
+    """Creates simulated stores for the contract tests.
+
+    A crash loses only the data that is not on the simulated disk.
+    """
 
     def make_store(self) -> Store:
         return SimStore(CLUSTER, HOST, chunk_bytes=CHUNK_BYTES)

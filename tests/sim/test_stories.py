@@ -1,4 +1,4 @@
-"""Short stories about a whole cluster: what a person who runs one relies on."""
+"""Short scenarios that test the guarantees of an entire cluster on which operators rely."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ SMALL_LOG = HostConfig(limits=Limits(log_bytes_max=3_000, log_held_bytes_max=6_0
 
 
 def fill(cluster: Cluster, count: int, *, first: int = 0, via: HostId | None = None) -> None:
-    """Write ``count`` keys of a hundred bytes, one after the other: as many log entries."""
+    """Write ``count`` keys of 100 bytes sequentially, so that each write is one log entry."""
     for number in range(first, first + count):
         call = cluster.put(b"filler-%d" % number, b"." * 100, via=via)
         cluster.wait(call)
         assert call.error is None
 
 
-def test_a_shard_full_of_sessions_makes_room_and_a_client_that_slept_goes_on_in_a_new_one() -> None:
-    """Programs that come and go, each with a session of its own, beside one that sleeps meanwhile."""
+def test_a_full_session_table_evicts_an_idle_session_and_its_client_opens_a_new_one() -> None:
+    """Short-lived clients each open a session, while one long-lived client stays idle."""
     limits = Limits(sessions_max=4, session_idle_ms_min=60_100)
     cluster = Cluster(config=HostConfig(limits=limits))
     leader = cluster.elect()
@@ -102,8 +102,8 @@ def test_an_isolated_leader_steps_down_within_two_election_timeouts() -> None:
     assert not cluster.leads(leader)
 
 
-def test_a_host_that_was_isolated_disturbs_nobody_when_it_comes_back() -> None:
-    """Pre-vote (thesis 9.6): it asked in vain and raised no term."""
+def test_an_isolated_host_causes_no_election_when_it_reconnects() -> None:
+    """Pre-vote (thesis 9.6): the isolated host's pre-votes fail, so it never increments its term."""
     cluster = Cluster()
     leader = cluster.elect()
     cluster.run(seconds=1)
@@ -119,7 +119,7 @@ def test_a_host_that_was_isolated_disturbs_nobody_when_it_comes_back() -> None:
     assert cluster.term(leader) == term
 
 
-def test_a_follower_that_hears_nothing_does_not_depose_a_leader_that_others_hear() -> None:
+def test_a_follower_that_receives_nothing_does_not_depose_a_healthy_leader() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.run(seconds=1)
@@ -133,7 +133,7 @@ def test_a_follower_that_hears_nothing_does_not_depose_a_leader_that_others_hear
     cluster.write(b"k", b"v")
 
 
-def test_a_leader_that_nobody_hears_is_replaced() -> None:
+def test_a_leader_whose_outgoing_messages_are_lost_is_replaced() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.run(seconds=1)
@@ -144,7 +144,7 @@ def test_a_leader_that_nobody_hears_is_replaced() -> None:
     cluster.write(b"k", b"v")
 
 
-def test_a_leader_that_hears_nobody_steps_down_and_another_takes_over() -> None:
+def test_a_leader_that_receives_nothing_steps_down_and_is_replaced() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.run(seconds=1)
@@ -154,8 +154,8 @@ def test_a_leader_that_hears_nobody_steps_down_and_another_takes_over() -> None:
     cluster.write(b"k", b"v")
 
 
-def test_three_hosts_in_a_row_keep_one_leader() -> None:
-    """Partial connectivity: two hosts cannot reach each other, both reach the third, and writes go on."""
+def test_a_partial_partition_of_three_hosts_keeps_one_leader() -> None:
+    """Two hosts cannot reach each other, but both reach the third, so writes continue."""
     cluster = Cluster()
     leader = cluster.elect()
     cluster.run(seconds=1)
@@ -168,7 +168,9 @@ def test_three_hosts_in_a_row_keep_one_leader() -> None:
 
 
 def test_when_the_leaders_process_dies_its_followers_elect_at_once() -> None:
-    """Its connections close: they need not wait for the timer (docs/protocol.md, "Early pre-votes")."""
+    """The leader's connections close, so followers need not wait for a timeout (docs/protocol.md, "Early
+    pre-votes").
+    """
     cluster = Cluster()
     leader = cluster.elect()
     cluster.run(seconds=1)
@@ -178,7 +180,7 @@ def test_when_the_leaders_process_dies_its_followers_elect_at_once() -> None:
     assert cluster.now_ms - died_ms < 150
 
 
-def test_a_leader_whose_disk_hangs_does_not_stay_in_office() -> None:
+def test_a_leader_whose_disk_hangs_is_replaced() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.run(seconds=1)
@@ -189,7 +191,7 @@ def test_a_leader_whose_disk_hangs_does_not_stay_in_office() -> None:
     assert write.error is None
 
 
-def test_what_was_acknowledged_survives_a_crash_of_all_hosts_at_once() -> None:
+def test_acknowledged_writes_survive_a_crash_of_all_hosts_at_once() -> None:
     cluster = Cluster(shards=2)
     cluster.elect(1)
     cluster.elect(2)
@@ -218,8 +220,8 @@ def test_a_write_in_flight_when_its_leader_dies_is_retried_and_applies_once() ->
     assert cluster.write(b"next", b"3") == 3
 
 
-def test_a_retry_is_recognised_by_a_leader_that_got_its_state_as_a_copy() -> None:
-    """Sessions are part of the copy. Who succeeds the leader is left to chance, so several seeds tell it."""
+def test_a_retry_is_deduplicated_by_a_leader_that_got_its_state_from_a_snapshot() -> None:
+    """A snapshot includes the sessions. The next leader is random, so the test tries several seeds."""
     successors = [retry_after_a_snapshot(seed) for seed in range(10)]
     assert any(behind == successor for behind, successor in successors)
 
@@ -258,7 +260,7 @@ def test_a_learner_resumes_from_its_own_index_after_its_restart() -> None:
     assert cluster.get_everywhere(b"filler-39") == b"." * 100
 
 
-def test_a_learner_goes_on_when_its_parent_dies() -> None:
+def test_a_learner_keeps_replicating_when_its_parent_dies() -> None:
     cluster = Cluster(learners=(1,))
     (learner,) = cluster.learners()
     cluster.settle()
@@ -285,7 +287,7 @@ def test_a_second_tier_learner_is_fed_without_its_only_parent_and_keeps_serving(
     assert cluster.get_everywhere(b"k") == b"new"
 
 
-def test_a_learner_gets_a_copy_when_the_entries_it_needs_are_compacted() -> None:
+def test_a_learner_gets_a_snapshot_when_the_entries_it_needs_are_compacted() -> None:
     cluster = Cluster(learners=(1,), config=SMALL_LOG)
     (learner,) = cluster.learners()
     cluster.write(b"k", b"v")
@@ -299,7 +301,7 @@ def test_a_learner_gets_a_copy_when_the_entries_it_needs_are_compacted() -> None
     assert cluster.get_everywhere(b"filler-79") == b"." * 100
 
 
-def test_a_follower_gets_a_copy_when_the_entries_it_needs_are_compacted() -> None:
+def test_a_follower_gets_a_snapshot_when_the_entries_it_needs_are_compacted() -> None:
     cluster = Cluster(config=SMALL_LOG)
     cluster.elect()
     behind = cluster.followers()[0]
@@ -311,7 +313,7 @@ def test_a_follower_gets_a_copy_when_the_entries_it_needs_are_compacted() -> Non
     assert cluster.get_everywhere(b"filler-79") == b"." * 100
 
 
-def test_a_copy_survives_the_death_of_the_leader_that_sends_it() -> None:
+def test_a_follower_catches_up_although_the_leader_dies_during_a_snapshot_transfer() -> None:
     cluster = Cluster(config=SMALL_LOG)
     cluster.elect()
     behind = cluster.followers()[0]
@@ -339,8 +341,8 @@ def test_the_log_is_compacted_at_its_limit_and_never_past_what_is_flushed() -> N
         assert log.first_index - 1 <= flushed(cluster, node)
 
 
-def test_a_copy_is_installed_behind_log_writes_that_wait_for_a_slow_disk() -> None:
-    """At the in-flight limit writes wait in the host; the log must not be reset before they are there."""
+def test_a_snapshot_is_installed_after_log_writes_that_wait_for_a_slow_disk() -> None:
+    """At the in-flight limit, log writes queue in the host. The log must not be reset before they reach the disk."""
     config = HostConfig(
         raft=RaftConfig(append_entries_max=1, in_flight_messages_max=4),
         limits=Limits(log_bytes_max=3_000, log_held_bytes_max=6_000, flush_age_ms_max=100, turns_in_flight_max=1),
@@ -362,7 +364,7 @@ def test_a_copy_is_installed_behind_log_writes_that_wait_for_a_slow_disk() -> No
         assert cluster.get_everywhere(b"filler-179") == b"." * 100
 
 
-def test_a_split_of_five_hosts_leaves_the_majority_working() -> None:
+def test_a_partition_of_five_hosts_leaves_the_majority_working() -> None:
     cluster = Cluster(hosts=5)
     leader = cluster.elect()
     cluster.run(seconds=1)
@@ -380,7 +382,7 @@ def test_a_split_of_five_hosts_leaves_the_majority_working() -> None:
     assert cluster.get_everywhere(b"k") == b"kept"
 
 
-def test_a_copy_that_is_damaged_at_its_source_is_made_anew() -> None:
+def test_a_snapshot_that_is_corrupt_at_its_source_is_created_again() -> None:
     cluster = Cluster(learners=(1,), config=SMALL_LOG)
     (learner,) = cluster.learners()
     cluster.settle()

@@ -1,7 +1,8 @@
-"""Simulated hosts and learners are upgraded one by one while everything else breaks, and some go back.
+"""Simulated hosts and learners are upgraded one by one during faults, and some are downgraded again.
 
-A program never hears from a host that uses a level which it does not know, and nothing of a level lies in a directory
-that an older program could start from. When all is healed, the level has risen everywhere.
+A process must never receive a message from a host that uses a feature level which the process does not support. No data
+of a feature level may be stored in a directory that an older version could open. After healing, every process must have
+reached the new level.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ SEEDS = 8
 
 
 @pytest.mark.seeds
-def test_a_feature_level_rises_among_faults_and_harms_nobody() -> None:
+def test_the_feature_level_rises_safely_under_faults() -> None:
     seen: set[str] = set()
     for seed in range(SEEDS):
         report = simulate(SimulationOptions(seed=seed, spares=2 * (seed % 2), seconds=8.0, upgrades=True))
@@ -25,7 +26,6 @@ def test_a_feature_level_rises_among_faults_and_harms_nobody() -> None:
     assert {UPGRADED, TAKEN_BACK, FENCED} <= seen
 
 
-def test_worlds_of_one_program_are_as_they_were() -> None:
-    """Only a world that asks for upgrades draws any."""
+def test_no_upgrade_faults_are_injected_without_the_upgrades_option() -> None:
     report = simulate(SimulationOptions(seed=1, seconds=2.0))
     assert not {UPGRADED, TAKEN_BACK, FENCED} & set(report.faults_by_kind)

@@ -1,4 +1,4 @@
-"""Watches and scans on simulated hosts: what they cost, where they go, and how they end."""
+"""Watches and scans on simulated hosts: their cost, their choice of replica, and their errors."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def cut_logs(cluster: Cluster) -> None:
 
 
 def requests_to(cluster: Cluster, node: int, kind: type) -> list[Any]:
-    """Those that arrive from now on."""
+    """Return a list that collects the requests of type ``kind`` that ``node`` receives from now on."""
     seen: list[Any] = []
     steps = cluster.host(node)._steps
     step = steps[RequestReceived]
@@ -118,7 +118,7 @@ def test_a_watch_leaves_a_replica_that_is_cut_off_and_comes_back_later() -> None
     assert cluster.client().given_up == 0
 
 
-def test_a_watch_raises_after_its_outage_and_a_patient_one_goes_on() -> None:
+def test_a_watch_fails_after_its_outage_limit_and_a_watch_without_a_limit_continues() -> None:
     cluster = Cluster()
     hasty, patient = watch(cluster, outage_us_max=5_000_000), watch(cluster)
     cluster.run(seconds=10)
@@ -144,7 +144,7 @@ def test_a_token_outlives_a_restart_of_all_hosts_after_a_flush() -> None:
     assert take(cluster, watch(cluster, token=token), 2) == [(b"w/a", b"1"), (b"w/a", None)]
 
 
-def test_a_token_that_is_too_old_raises_and_harms_no_other() -> None:
+def test_a_token_that_is_too_old_raises_and_does_not_affect_other_watches() -> None:
     cluster = Cluster(config=SHORT_LOG)
     old = token_of_now(cluster)
     cut_logs(cluster)
@@ -155,7 +155,7 @@ def test_a_token_that_is_too_old_raises_and_harms_no_other() -> None:
     assert take(cluster, young, 1) == [(b"w/a", b"1")]
 
 
-def test_a_watch_that_waits_below_an_installed_copy_raises() -> None:
+def test_a_watch_whose_position_precedes_an_installed_snapshot_raises() -> None:
     cluster = Cluster(learners=(1,), config=SHORT_LOG, router=RouterLimits(watch_hold_ms=8_000))
     cluster.settle()
     watcher = watch(cluster)
@@ -175,7 +175,7 @@ def test_a_token_of_another_cluster_is_refused() -> None:
     assert "another cluster" in str(error)
 
 
-def test_a_slow_consumer_holds_up_nobody_and_misses_nothing() -> None:
+def test_a_slow_consumer_delays_no_other_watch_and_misses_no_change() -> None:
     cluster = Cluster(hosts=1, router=RouterLimits(watch_backlog_bytes_max=1_000))
     slow, quick = watch(cluster), watch(cluster)
     cluster.run(seconds=6)
@@ -187,7 +187,7 @@ def test_a_slow_consumer_holds_up_nobody_and_misses_nothing() -> None:
     assert take(cluster, slow, 20) == [(b"w/a", b"%d" % number) for number in range(20)]
 
 
-def test_follow_tells_the_differences_when_history_is_gone() -> None:
+def test_follow_reports_the_differences_when_history_is_compacted() -> None:
     cluster = Cluster(hosts=1, config=SHORT_LOG, router=RouterLimits(watch_backlog_bytes_max=1))
     cluster.wait(cluster.put(b"w/gone", b"0"), cluster.put(b"w/same", b"0"))
     follower = watch(cluster, follows=True)
@@ -201,7 +201,7 @@ def test_follow_tells_the_differences_when_history_is_gone() -> None:
     assert take(cluster, follower, 1) == [(b"w/next", b"")]
 
 
-def test_history_ends_where_its_notes_no_longer_fit() -> None:
+def test_history_is_truncated_at_history_bytes_max() -> None:
     cluster = Cluster(hosts=1, config=HostConfig(limits=Limits(history_bytes_max=1_000)))
     for _ in range(20):
         cluster.wait(cluster.delete(b"absent"))
@@ -211,7 +211,7 @@ def test_history_ends_where_its_notes_no_longer_fit() -> None:
 def test_a_flush_keeps_only_the_newest_history() -> None:
     cluster = Cluster(hosts=1, config=HostConfig(limits=Limits(flush_age_ms_max=20)))
     client = cluster.client()
-    for wave in range(2):  # The names that each expiry ends take 80 KB.
+    for wave in range(2):  # The keys that each wave's expiry deletes take 80 KB of history.
         keys = [b"%d%400d" % (wave, number) for number in range(200)]
         written = client.core.put_many(keys, [b""] * 200, client.clock.now_us() + 10_000_000, 1)
         client.pump()
@@ -244,7 +244,7 @@ def test_a_refused_watch_raises_although_another_of_its_router_is_served() -> No
     assert take(cluster, served, 1) == [(b"w/a", b"")]
 
 
-def test_additions_that_wait_together_are_one_write() -> None:
+def test_concurrent_additions_are_combined_into_one_write() -> None:
     cluster = Cluster(hosts=1)
     client = cluster.client()
     calls = [client.core.additions.add(b"n", 2, 0, client.clock.now_us() + 10_000_000) for _ in range(200)]

@@ -1,7 +1,8 @@
 """Interleavings of two-phase commit that random faults rarely produce.
 
-Each scenario ends with the checks of ``--transactions``. ``test_transactions`` runs them on the product, and
-``tests/planted`` on copies with a mistake, so this file imports nothing from ``tests``.
+Each scenario ends with the checks of ``--transactions``. ``test_transactions`` runs them on the real source tree.
+``tests/planted`` runs them on patched trees with a bug, which contain no tests, so this file imports nothing from
+``tests``.
 """
 
 from functools import partial
@@ -80,7 +81,7 @@ class Scene:
         self.world.leader_of(message.shard).take(PeerFrameReceived, message.from_host, (message,))
 
     def bystander(self):
-        """A host that follows in both shards."""
+        """Return a host that is a follower in both shards."""
         return self.cluster.followers(1)[0]
 
     def compact(self, host):
@@ -91,7 +92,7 @@ class Scene:
         )
 
     def isolate_at_first_apply(self):
-        """Followers then never hear what the coordinator did in the turn that sent the ``Apply``."""
+        """Isolate the coordinator when it sends ``Apply``, so that its followers receive nothing of that turn."""
         leader = self.cluster.leader(1)
 
         def isolate(message, send):
@@ -234,7 +235,7 @@ def delayed_write_arrives_after_its_retry_was_refused(scene):
     scene.wait(scene.write(scene.b, client=client))
     scene.dropped = {Apply}
     scene.write(scene.a, scene.b)
-    scene.world.run(1.2)  # From now on the hold is old enough for immediate refusals.
+    scene.world.run(1.2)  # Let the hold become so old that writes are rejected immediately.
     scene.world.network.special[client.node, PARTICIPANT_HOST] = LinkQuality(delay_us=2_500_000)
     delayed = scene.write(scene.b, client=client, seconds=1.8)
     scene.world.network.special.clear()
@@ -256,7 +257,7 @@ def coordinator_is_isolated_as_it_sends_apply(scene):
 
 
 def outdated_conflict(scene):
-    """Returns a call, and an undelivered vote against it. Its condition has become true since."""
+    """Return a call and an undelivered vote against it, for a condition that was false then and is true now."""
     scene.wait(scene.write(scene.b))
     scene.dropped = {Vote}
     call = scene.write(scene.a, scene.b, conditions={scene.b: ABSENT})
@@ -318,7 +319,7 @@ def repeat_steps(scene, steps):
 
 
 def finished_transaction(scene):
-    """Returns its ``Prepare`` and ``Apply``, once both shards have forgotten it."""
+    """Run a transaction until both shards have discarded its state. Returns its ``Prepare`` and ``Apply`` messages."""
     scene.wait(scene.write(scene.a, scene.b))
     scene.cluster.run_until(lambda: not scene.world.unfinished_transactions())
     return [scene.first(Prepare), scene.first(Apply)]
@@ -331,7 +332,7 @@ def steps_are_repeated_after_the_end(scene):
 
 @scenario
 def coordinator_lists_a_finished_transaction_again(scene):
-    """These are the messages of a coordinator that lost its ``End`` entry in a forced recovery."""
+    """Replay the messages of a coordinator that lost its ``End`` entry in a forced recovery."""
     steps = finished_transaction(scene)
     scene.sent, scene.dropped = [], {OpenList}
     scene.write(scene.a, scene.b)
@@ -397,7 +398,9 @@ def backup_meets_a_half_applied_transaction(scene):
 
 @scenario
 def pause_of_a_backup_expires(scene):
-    """The operator is so far away that the pause ends after the shards were read, but before they are pinned."""
+    """The backup's link is so slow that its pause of transactions ends after it read the shards but before it pins
+    them.
+    """
     finished_transaction(scene)
     backups = BackupOperator(scene.world, scene.history)
     backups.begin()
@@ -413,7 +416,9 @@ def pause_of_a_backup_expires(scene):
 
 
 def split_before(scene, step):
-    """Shard 2 is asked to give ``b`` to a child while the transaction waits for ``step``."""
+    """Request a split of shard 2 that moves key ``b`` to a child, while a transaction waits for the message
+    ``step``.
+    """
     cluster = scene.cluster
     scene.dropped.add(step)
     call = scene.write(scene.a, scene.b)
