@@ -1,8 +1,8 @@
-"""``make planted-bugs``: plant every known mistake in a copy of the product, and let the simulator find it.
+"""``make planted-bugs``: plant each known bug in a copy of the source tree, and check that the simulator finds it.
 
-For each bug it tells the seed that found it and what the simulator said. That seed passes in the product as
-it is. Ends with code 1 when a bug hides for ``SEEDS_MAX`` seeds. The seeds that find are kept in
-``caught.json``, where the tests look first.
+For each bug, prints the seed that found it and the simulator's failure message. That seed must pass without the bug.
+Exits with code 1 if a bug is not found within ``SEEDS_MAX`` seeds. The seeds that find bugs are saved in
+``caught.json``, and the tests try those seeds first.
 """
 
 from __future__ import annotations
@@ -25,43 +25,45 @@ from tests.planted.patches import DIRECTORY, ROOMS, TREE, PlantedBug, apply, pla
 
 SEEDS_MAX = 500
 SAID_MAX = 110
-"""Letters of what the simulator said that the list shows."""
+"""Number of characters of the simulator's failure message that the report shows."""
 
 WORLD = ("hosts", "spares", "shards", "learners", "seconds", "kinds", "only_faults", *feature_flags())
-"""What a bug's World line may say."""
+"""The simulation options that a patch's ``World`` line may set."""
 
 KEPT = DIRECTORY / "caught.json"
 
 
 @attrs.frozen
 class Found:
-    """What came of a search: the first seed that failed as expected and the simulator's words, or None twice.
-
-    ``passed``: how many seeds noticed nothing. ``other``: the first failure that is not this mistake.
-    """
+    """The result of a search for one bug."""
 
     seed: int | None
+    """The first seed that failed in the expected way, or None if no seed did."""
     reason: str | None
+    """The simulator's failure message for ``seed``, or None if no seed found the bug."""
     passed: int
+    """Number of seeds that passed."""
     other: str | None
+    """The first failure that does not match the bug, or None."""
 
 
 @contextlib.contextmanager
 def planted(bug: PlantedBug) -> Iterator[Path]:
-    """A copy of the product with ``bug`` in it, for as long as the block lasts. Raises ``PatchRefused``."""
+    """Yield the path of a temporary copy of the source tree with ``bug`` applied. Raises ``PatchRefused``."""
     with tempfile.TemporaryDirectory(prefix="planted-") as name:
         tree = Path(name).resolve()
         for room in ROOMS:
             shutil.copytree(TREE / room, tree / room)
         for path in apply(bug, tree):
-            # Compiled code is known by its source's time and size, which a patch may leave as they are.
+            # Python validates cached bytecode by the source's modification time and size, which a patch may leave
+            # unchanged.
             for compiled in (path.parent / "__pycache__").glob(f"{path.stem}.*.pyc"):
                 compiled.unlink()
         yield tree
 
 
 def search(bug: PlantedBug, tree: Path, seeds: Sequence[int], processes: int = 1) -> Found:
-    """Simulate ``seeds`` in order, with the product in ``tree``, until one of them finds ``bug``."""
+    """Simulate ``seeds`` in order, with the source code in ``tree``, until a seed finds ``bug``."""
     world = attrs.asdict(bug.options(0))
     order = {
         "tree": str(tree),
@@ -79,13 +81,13 @@ def search(bug: PlantedBug, tree: Path, seeds: Sequence[int], processes: int = 1
 
 
 def passes(bug: PlantedBug, seed: int) -> bool:
-    """Whether the product as it is keeps every promise in the world that finds ``bug``."""
+    """Returns whether the simulation that finds ``bug`` passes with the unpatched source tree."""
     found = search(bug, TREE, [seed])
     return found.passed == 1
 
 
 def find(bug: PlantedBug, kept: int | None, seeds_max: int = SEEDS_MAX, processes: int = 1) -> Found:
-    """Look for ``bug``: at the kept seed first, then from 0 on."""
+    """Search for ``bug``: first with the saved seed, if there is one, and then with the seeds from 0 upward."""
     with planted(bug) as tree:
         if kept is not None:
             found = search(bug, tree, [kept])
@@ -95,18 +97,18 @@ def find(bug: PlantedBug, kept: int | None, seeds_max: int = SEEDS_MAX, processe
 
 
 def load() -> dict[str, int]:
-    """The kept seed of each bug that was ever caught."""
+    """Return the saved seed of each bug that was found before, by bug name."""
     kept: dict[str, int] = json.loads(KEPT.read_text()) if KEPT.exists() else {}
     return kept
 
 
 def save(kept: dict[str, int]) -> None:
-    """Keep these seeds."""
+    """Write the seed of each bug to ``caught.json``."""
     KEPT.write_text(json.dumps(dict(sorted(kept.items())), indent=2) + "\n")
 
 
 class Finding:
-    """The list as it grows."""
+    """Searches for one bug after another, prints the results, and records the bugs that are not found."""
 
     def __init__(self, processes: int, seeds_max: int, afresh: bool) -> None:
         self.hidden: list[str] = []
@@ -116,7 +118,7 @@ class Finding:
         self._kept = load()
 
     def look_for(self, bug: PlantedBug) -> None:
-        """One line of the list, or several when there is something to complain about."""
+        """Search for ``bug`` and print one line with the result, and another if an unrelated failure occurred."""
         kept = None if self._afresh else self._kept.get(bug.name)
         found = find(bug, kept, self._seeds_max, self._processes)
         if found.other is not None:

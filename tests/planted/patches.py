@@ -1,4 +1,4 @@
-"""A planted bug is a file: a few lines that say what it breaks, then a unified diff against the tree.
+"""A planted bug is a file with a few header lines that describe the bug, followed by a unified diff.
 
 ::
 
@@ -11,17 +11,17 @@
     +++ b/shardraft/raft/follower.py
     @@ ...
 
-*Caught by* holds parts of the sentences with which the simulator may refuse it: anything else that happens
-in the patched world is an accident of the patch and proves nothing. *World* is optional: options of
-``shardraft sim``. With the two or three kinds of faults that a mistake takes, what is rare becomes frequent.
-For an interleaving that stays rare, *Scenario* replaces it: a name from ``tests/sim/*_scenarios.py``.
+*Caught by* lists substrings of the failure messages that count as finding the bug. Any other failure is a side effect
+of the patch, and proves nothing. *World* is optional, and has options of ``shardraft sim``. Selecting only the two or
+three kinds of faults that a bug needs makes a rare failure frequent. For an interleaving that is still rare, *Scenario*
+replaces *World*, and names a scenario from ``tests/sim/*_scenarios.py``.
 
-A mistake of design may be planted in the simulator's oracle as well. Comparing replicas with the oracle then shows
-nothing, and the checks of what clients saw must find it.
+A design bug may be planted in the simulator's oracle as well. Comparing replicas with the oracle then shows nothing, so
+the checks of the clients' results must find the bug.
 
-The diff is applied by its text alone, whatever its line numbers: the lines that a hunk expects must stand
-in their file exactly once. So it survives changes elsewhere in the file, and fails loudly when its own
-place has changed.
+The diff is applied by matching its text, and its line numbers are ignored: the lines that a hunk expects must occur
+exactly once in their file. A patch therefore survives changes elsewhere in the file, and is rejected when its own lines
+have changed.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ from shardraft.sim.options import SimulationOptions, feature_flags
 DIRECTORY = Path(__file__).parent
 TREE = DIRECTORY.parents[1]
 ROOMS = ("shardraft", "router")
-"""What a patch may change, and what a patched tree holds."""
+"""The top-level directories that a patch may change, and that are copied into a patched tree."""
 
 _FIELDS = ("Mistake", "Breaks", "Caught by", "World", "Scenario")
 
 
 class PatchRefused(Exception):
-    """A file is no planted bug, or the tree is not the one that it was made for."""
+    """A patch file is malformed, or does not apply to the source tree."""
 
 
 @attrs.frozen
 class Hunk:
-    """In the file at ``path`` the lines ``before``, wherever they stand, become ``after``."""
+    """Replaces the lines ``before`` with ``after``, wherever they occur in the file at ``path``."""
 
     path: str
     before: tuple[str, ...]
@@ -56,22 +56,24 @@ class Hunk:
 
 @attrs.frozen
 class PlantedBug:
-    """One known mistake. ``caught_by``: parts of what the simulator may say of it; ``world``: which one shows it."""
+    """One known bug, parsed from its patch file."""
 
     name: str
     mistake: str
     breaks: str
     caught_by: tuple[str, ...]
+    """Substrings of the simulator's failure messages that count as finding this bug."""
     world: str
+    """The ``shardraft sim`` options of a simulation that exposes this bug."""
     hunks: tuple[Hunk, ...]
     scenario: str = ""
 
     def recognizes(self, reason: str) -> bool:
-        """Whether a failure for that reason is this mistake, found."""
+        """Returns whether a simulation that failed with ``reason`` has found this bug."""
         return any(part in reason for part in self.caught_by)
 
     def options(self, seed: int) -> SimulationOptions:
-        """The world of ``seed``. Raises ``PatchRefused``."""
+        """Return the simulation options for ``seed``. Raises ``PatchRefused`` if ``world`` has an unknown option."""
         words = shlex.split(self.world)
         given: dict[str, object] = {}
         for option, value in zip(words[::2], words[1::2], strict=True):
@@ -94,12 +96,12 @@ class PlantedBug:
 
 
 def planted_bugs() -> list[PlantedBug]:
-    """All of them, in the order of their names."""
+    """Return all planted bugs, sorted by name."""
     return [read(path) for path in sorted(DIRECTORY.glob("*.patch"))]
 
 
 def read(path: Path) -> PlantedBug:
-    """The bug in a file. Raises ``PatchRefused``."""
+    """Parse a patch file. Raises ``PatchRefused`` if it is malformed."""
     header, mark, diff = path.read_text().partition("\n--- ")
     said = dict.fromkeys(_FIELDS, "")
     for line in header.splitlines():
@@ -141,7 +143,7 @@ def _hunks(diff: str) -> tuple[Hunk, ...]:
 
 
 def apply(bug: PlantedBug, tree: Path) -> list[Path]:
-    """Plant ``bug`` in the files below ``tree``; the files that it changed. Raises ``PatchRefused``."""
+    """Apply ``bug`` to the files below ``tree``, and return the changed files. Raises ``PatchRefused``."""
     changed: dict[Path, None] = {}
     for hunk in bug.hunks:
         path = tree / hunk.path

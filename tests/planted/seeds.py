@@ -1,8 +1,8 @@
-"""Runs in a tree of its own, patched or not: simulates seeds in order and says which is the first to fail.
+"""Simulates seeds in order in a given source tree, patched or not, and reports the first seed that finds a bug.
 
-``finder`` starts it as a program, with that tree on PYTHONPATH. It imports nothing but the simulator.
-It prints one line of JSON: the seed that failed as expected and why, how many passed, and the first
-failure of another kind, if there was one.
+``finder`` starts this module as a subprocess, with that tree on PYTHONPATH, so it imports nothing from ``tests``. It
+prints one line of JSON: the seed that failed as expected and its failure message, the number of seeds that passed, and
+the first unexpected failure, if there was one.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SCENARIO_FILES = sorted((Path(__file__).parents[1] / "sim").glob("*_scenarios.py
 
 
 def run(scenario: str, world: dict[str, Any]) -> str | None:
-    """Why that world failed, or None."""
+    """Run one simulation or scenario. Returns its failure message, or None if it passed."""
     try:
         if scenario:
             files = [runpy.run_path(str(path))["SCENARIOS"] for path in SCENARIO_FILES]
@@ -38,7 +38,7 @@ def run(scenario: str, world: dict[str, Any]) -> str | None:
 
 
 def results(order: dict[str, Any]) -> Iterator[str | None]:
-    """The result of each seed, in order."""
+    """Yield the failure message of each seed in order, or None for a seed that passes."""
     worlds = [{**order["world"], "seed": seed} for seed in order["seeds"]]
     if order["processes"] == 1:
         yield from map(partial(run, order["scenario"]), worlds)
@@ -48,7 +48,7 @@ def results(order: dict[str, Any]) -> Iterator[str | None]:
 
 
 def search(order: dict[str, Any]) -> dict[str, Any]:
-    """What came of the order."""
+    """Run seeds until one finds the bug, and return the fields of ``finder.Found``."""
     told: dict[str, Any] = {"seed": None, "reason": None, "passed": 0, "other": None}
     for seed, reason in zip(order["seeds"], results(order), strict=True):
         if reason is None:

@@ -1,4 +1,4 @@
-"""Every known mistake has a patch that still fits the product, and the simulator finds it."""
+"""Every known bug has a patch that still applies to the source tree, and the simulator finds the bug."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ BUGS = planted_bugs()
 NAMES = [bug.name for bug in BUGS]
 
 SEEDS_TRIED = 40
-"""After a change of the simulator each seed is another world; most bugs are found within a few."""
+"""Number of seeds to try when the saved seed does not find a bug.
+
+A change to the simulator changes the run of every seed, but most bugs are found within a few seeds.
+"""
 
 KNOWN = {
     "readiness": ["ready-before-caught-up"],
@@ -201,15 +204,15 @@ KNOWN = {
         "first-address-kept-forever",
     ),
 }
-"""Mistakes against docs/protocol.md, and those that Raft's papers and other programs' histories warn of."""
+"""The planted bugs by area: violations of docs/protocol.md, and bugs known from Raft's papers and other systems."""
 
 
-def test_every_known_mistake_is_planted() -> None:
+def test_every_known_bug_is_planted() -> None:
     assert sorted(NAMES) == sorted(name for names in KNOWN.values() for name in names)
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=NAMES)
-def test_the_patch_still_fits_the_product(bug: PlantedBug, tmp_path: Path) -> None:
+def test_the_patch_still_applies(bug: PlantedBug, tmp_path: Path) -> None:
     for path in {hunk.path for hunk in bug.hunks}:
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(TREE / path, tmp_path / path)
@@ -221,7 +224,7 @@ def test_the_patch_still_fits_the_product(bug: PlantedBug, tmp_path: Path) -> No
 
 @pytest.mark.planted
 @pytest.mark.parametrize("bug", BUGS, ids=NAMES)
-def test_the_simulator_finds_it(bug: PlantedBug) -> None:
+def test_the_simulator_finds_the_bug(bug: PlantedBug) -> None:
     found = find(bug, load().get(bug.name), SEEDS_TRIED)
     assert found.seed is not None, (
         f"{bug.name} hides from its kept seed and from {SEEDS_TRIED} others; what they see instead: {found.other};"
@@ -229,11 +232,11 @@ def test_the_simulator_finds_it(bug: PlantedBug) -> None:
     )
 
 
-# What the tool itself must not get wrong.
+# Tests of the patching and search tools.
 
 
 def harmless(old: str, new: str) -> PlantedBug:
-    """A patch of one line that no world can mind."""
+    """Return a planted bug that replaces one line of ``raft/membership.py`` and does not violate election safety."""
     hunk = Hunk("shardraft/raft/membership.py", (old,), (new,))
     return PlantedBug("harmless", "none.", "nothing.", ("election safety",), "--shards 1 --seconds 1", (hunk,))
 
@@ -260,14 +263,14 @@ def test_a_patch_for_other_lines_is_refused(tmp_path: Path) -> None:
     ],
     ids=["nothing catches it", "nothing is changed", "an unknown line"],
 )
-def test_a_file_that_does_not_say_what_it_is_is_refused(text: str, tmp_path: Path) -> None:
+def test_a_malformed_patch_file_is_refused(text: str, tmp_path: Path) -> None:
     path = tmp_path / "some.patch"
     path.write_text(text)
     with pytest.raises(PatchRefused):
         read(path)
 
 
-def test_a_bug_names_the_world_that_shows_it() -> None:
+def test_the_world_line_is_parsed_into_simulation_options() -> None:
     bug = attrs.evolve(harmless(DOCSTRING, ""), world='--spares 2 --learners 0 --kinds "add member,crash leader"')
     options = bug.options(7)
     assert options == SimulationOptions(seed=7, spares=2, learners=(), kinds=("add member", "crash leader"))
@@ -280,7 +283,7 @@ def test_a_patch_that_breaks_nothing_is_not_found() -> None:
     assert (found.seed, found.passed, found.other) == (None, 2, None)
 
 
-def test_a_crash_is_not_a_find() -> None:
+def test_an_unrelated_exception_does_not_count_as_finding_the_bug() -> None:
     line = "    quorum = len(voters) // 2 + 1"
     found = find(harmless(line, "    quorum = voters.nothing"), None, seeds_max=1)
     assert (found.seed, found.passed) == (None, 0)
