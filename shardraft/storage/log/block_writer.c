@@ -1,11 +1,10 @@
-/* Writes blocks on threads of its own that never need the interpreter: see block_writer.pyi for what it promises.
+/* Writes log blocks on native threads that never take the GIL. block_writer.pyi and writers.py describe the interface.
 
-   A block is handed over whole, and only its end comes back, through a file descriptor that the loop polls anyway. So
-   a synced write costs the loop no wait for the interpreter's lock, and the writer none either
-   (docs/storage.md, "The log").
+   The caller submits a complete block, and learns of its completion through an eventfd that the main loop polls anyway.
+   So neither the loop nor the writer waits for the GIL because of a synced write (docs/storage.md, "The log").
 
-   Everything under `mutex` belongs to nobody else. `parts` keeps the bytes of a write alive and is touched only by
-   threads that hold the interpreter's lock: `write` and `take_finished`. */
+   `mutex` protects the counters and flags in `Shared`, and the result of each write. `parts` keeps the bytes of a write
+   alive, and is accessed only with the GIL held: in `write`, `take_finished` and the destructor. */
 
 #define PY_SSIZE_T_CLEAN
 #define _GNU_SOURCE
@@ -33,13 +32,15 @@ typedef struct {
     int error;
 } Write;
 
-/* What the threads share with the object. It outlives the object as long as a thread hangs in a write. */
+/* The state that the writer threads share with the Python object. It outlives the object if a thread hangs in a
+   write. */
 typedef struct {
     pthread_mutex_t mutex;
     pthread_cond_t work;
     pthread_cond_t ended;
     Write writes[WRITES_MAX];
-    /* Counts of all writes ever: handed over, begun by a thread, and taken when they were finished. */
+    /* The total numbers of writes submitted, started by a thread, and returned by `take_finished`.
+       Invariant: taken <= begun <= given <= taken + WRITES_MAX. Write number n uses writes[n % WRITES_MAX]. */
     uint64_t given;
     uint64_t begun;
     uint64_t taken;
@@ -96,7 +97,7 @@ static void *run(void *argument) {
         pthread_mutex_lock(&shared->mutex);
         write->error = error;
         write->is_finished = 1;
-        /* One that is finished before an older one is taken along when that one is. */
+        /* Signal only for the oldest write. A write that finishes earlier is collected together with the oldest. */
         if (number == shared->taken && eventfd_write(shared->event, 1) != 0)
             abort();
     }
@@ -107,7 +108,7 @@ static void *run(void *argument) {
 }
 
 static int start_threads(Shared *shared, int threads) {
-    /* Signals are for the interpreter's main thread, whose wait they are to end. */
+    /* Block all signals in the new threads: a signal must interrupt the wait of Python's main thread. */
     sigset_t all, before;
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
@@ -195,7 +196,7 @@ static PyObject *writer_write(BlockWriter *self, PyObject *args) {
         PyErr_SetString(PyExc_RuntimeError, is_full ? "too many writes are in flight" : "the writer was stopped");
         return NULL;
     }
-    /* No thread looks at it before `given` is raised. */
+    /* No writer thread reads this slot until `given` is incremented, so it can be filled without the mutex. */
     Write *write = &shared->writes[shared->given % WRITES_MAX];
     if (fill(write, parts) < 0)
         return NULL;
@@ -240,7 +241,7 @@ static PyObject *writer_take_finished(BlockWriter *self, PyObject *unused) {
     return taken;
 }
 
-/* Whether all threads ended within so many seconds. Called with or without the interpreter's lock. */
+/* Stop the threads. Returns whether all of them exited within `seconds`. May be called with or without the GIL. */
 static int end_threads(Shared *shared, double seconds) {
     struct timespec until;
     clock_gettime(CLOCK_MONOTONIC, &until);
@@ -273,7 +274,7 @@ static PyObject *writer_stop(BlockWriter *self, PyObject *args) {
 
 static void writer_dealloc(BlockWriter *self) {
     Shared *shared = self->shared;
-    /* A thread that hangs in a write still reads what it writes, so that is never given back. */
+    /* A thread that hangs in a write still uses the shared state and the buffers, so in that case they are leaked. */
     if (shared != NULL && end_threads(shared, 0.1)) {
         for (int i = 0; i < WRITES_MAX; i++)
             Py_XDECREF(shared->writes[i].parts);

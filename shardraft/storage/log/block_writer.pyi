@@ -1,10 +1,10 @@
-"""The writer of blocks whose threads never need the interpreter; in compiled trees only (``writers`` chooses)."""
+"""The block writer whose threads never take the GIL. Only compiled builds have it; ``writers`` chooses."""
 
 class BlockWriter:
-    """``writers.Writer``, in C.
+    """``writers.Writer``, implemented in C.
 
-    At most 16 writes may be under way, there are at most as many threads, and a write has at most 4 parts. Raises
-    ``RuntimeError`` for one write too many, and for one after ``stop``.
+    The limits are 16 writes in flight, 16 threads, and 4 parts per write. ``write`` raises ``RuntimeError`` if 16
+    writes are already in flight, or after ``stop``.
     """
 
     def __new__(cls, threads: int) -> BlockWriter: ...

@@ -1,32 +1,31 @@
-"""How a commit lies in the log: one block of items, written and synced at once. Bytes only; knows no files.
+"""The on-disk format of a log block: the items of one commit, written and synced together. This module does no I/O.
 
-Everything is little-endian. A block::
+All integers are little-endian. A block is::
 
     0xB1 u8 | format u8 | in_flight u16 | segment u32 | number u32 | body_bytes u32 | checksum u32
     | body | body_checksum u32 | 0xE1 u8
 
-The first checksum is CRC-32 over the header before it, so that the length of a block can be trusted when its body
-cannot. No block begins or ends with a zero, which is what was not written yet. ``number`` counts the blocks of a
-segment from 0, and ``in_flight`` how many right before this one were not known to be durable when it was made
-(docs/storage.md, "Torn blocks"; 0 before there was that). The body is a sequence of items, each::
+``checksum`` is the CRC-32 of the header fields before it, so a block's length can be trusted even if its body is
+damaged. Unwritten parts of a segment read as zeros, so a block neither begins nor ends with a zero byte.
+``BlockHeader`` describes the header fields. The body is a sequence of items, each::
 
     kind u8 | 0 u8 | 0 u16 | content_bytes u32 | content
 
-    1 entry        the encoded entry (``raft.entry``), which follows the log of its shard
+    1 entry        an encoded entry (``raft.entry``), appended to the log of its shard
     2 hard state   shard u32 | voted_for u32 | current_term u64 | commit_index u64
-    3 truncation   shard u32 | index u64: the entries from there are gone
-    4 base         shard u32 | base record (``layout``): the entries up to there are gone
-    5 reset        shard u32 | base record: all entries are gone, the next one follows it
-    6 removal      shard u32: nothing is known of the shard any more
-    7 moved entry  an entry that the log has, from now on here
-    8 gone         segment u32: nothing in it is needed any more
-    9 seal         segment u32: the next segment; nothing follows here
-    16 head        cluster id 16 bytes | host u32 | segment_bytes u32 | blocks of the segment before u32
-                   | segments that are there, u32 each
-    17 standing    shard u32 | last u64 | base record: of each shard that has a log when a segment begins
+    3 truncation   shard u32 | index u64: drops the entries at that index and above
+    4 base         shard u32 | base record (``layout``): drops the entries up to and including the base
+    5 reset        shard u32 | base record: drops all entries; the next entry follows the base
+    6 removal      shard u32: drops the shard's entries, base and hard state
+    7 moved entry  an entry that is already in the log, and is read from this block from here on
+    8 release      segment u32: that segment is not needed, and may be deleted once this block is durable
+    9 seal         segment u32: the number of the next segment; this is the last block of its segment
+    16 head        cluster id 16 bytes | host u32 | segment_bytes u32 | blocks in the previous segment u32
+                   | numbers of the existing earlier segments, u32 each
+    17 bounds      shard u32 | last index u64 | base record: the extent of a shard's log when the segment starts
 
-The first block of a segment is its head: one item 16, and for each shard an item 17 and one of kind 2. So no earlier
-segment is needed but for the entries in it.
+The first block of a segment is its *head*: one head item, then a bounds item and a hard state for each shard. So an
+earlier segment is needed only for the entries that it contains.
 """
 
 from __future__ import annotations
@@ -50,14 +49,14 @@ _TRAILER: Final = struct.Struct("<IB")
 _ITEM: Final = struct.Struct("<BBHI")
 BLOCK_HEADER_BYTES: Final = _CHECKED_HEADER.size + _CHECKSUM.size
 BLOCK_EXTRA_BYTES: Final = BLOCK_HEADER_BYTES + _TRAILER.size
-"""What a block has besides its body."""
+"""The size of a block's header and trailer together."""
 ITEM_HEADER_BYTES: Final = _ITEM.size
 BODY_BYTES_MAX: Final = 1 << 30
-"""A turn's batch is much smaller: what the shards of a host may have waiting is limited. More is a caller's bug."""
+"""Exceeding this is a bug in the caller: a host limits its pending writes, so a turn's batch is much smaller."""
 
 
 class ItemKind(IntEnum):
-    """What an item says. Numbers are never reused; a kind that is not known is a newer version's."""
+    """The type of an item in a block. Values are never reused, so an unknown kind was written by a newer version."""
 
     ENTRY = 1
     HARD_STATE = 2
@@ -73,30 +72,31 @@ class ItemKind(IntEnum):
 
 
 SEAL_BYTES: Final = BLOCK_EXTRA_BYTES + ITEM_HEADER_BYTES + 4
-"""The last block of a segment, for which room is kept."""
+"""The size of the seal block that ends a segment. Every segment reserves this much space for it."""
 
 
 class Block:
-    """A block that is being made: items in the order in which they take effect."""
+    """A block under construction. Its items take effect in the order in which they are added."""
 
     __slots__ = ("_parts", "block_bytes")
 
     def __init__(self) -> None:
         self._parts: list[bytes] = []
         self.block_bytes = BLOCK_EXTRA_BYTES
+        """The encoded size of the block so far, including header and trailer."""
 
     def __bool__(self) -> bool:
         return bool(self._parts)
 
     def add(self, kind: int, content: bytes) -> None:
         content_bytes = len(content)
-        # What ``_ITEM`` would pack, as one number: each entry of each commit has one.
+        # The same bytes as ``_ITEM.pack``, built from one integer because this runs for every entry.
         self._parts.append((content_bytes << 32 | kind).to_bytes(ITEM_HEADER_BYTES, "little"))
         self._parts.append(content)
         self.block_bytes += ITEM_HEADER_BYTES + content_bytes
 
     def encode(self, segment: int, number: int, in_flight: int = 0) -> tuple[bytes, bytes, bytes]:
-        """Header, body, and what stands behind it."""
+        """Return the block's header, body and trailer."""
         body = b"".join(self._parts)
         assert len(body) <= BODY_BYTES_MAX, "a commit is no larger than what may wait"
         checked = _CHECKED_HEADER.pack(_BEGIN, FORMAT_VERSION, in_flight, segment, number, len(body))
@@ -105,16 +105,24 @@ class Block:
 
 @attrs.frozen(slots=True)
 class BlockHeader:
-    """What stands before a body."""
+    """The decoded header of a block."""
 
     segment: int
     number: int
+    """The position of the block in its segment, counted from 0."""
     body_bytes: int
     in_flight: int
+    """How many immediately preceding blocks were not yet known to be durable when this block was built.
+
+    All blocks before those were durable (docs/storage.md, "Torn blocks"). Versions without this field wrote 0.
+    """
 
 
 def read_header(content: bytes, at: int) -> BlockHeader | None:
-    """The header at ``at``; None where none is, or a damaged one. Raises ``StorageError`` for a newer format."""
+    """Decode the header at offset ``at``. Returns None if it is absent or damaged.
+
+    Raises ``StorageError`` for a newer format.
+    """
     if at + BLOCK_HEADER_BYTES > len(content):
         return None
     begin, version, in_flight, segment, number, body_bytes = _CHECKED_HEADER.unpack_from(content, at)
@@ -130,7 +138,7 @@ def read_header(content: bytes, at: int) -> BlockHeader | None:
 
 
 def read_body(content: bytes, at: int, header: BlockHeader) -> bytes | None:
-    """The body behind the header at ``at``; None when it is not whole, or damaged."""
+    """Return the body of the block that starts at offset ``at``, or None if it is incomplete or damaged."""
     begin = at + BLOCK_HEADER_BYTES
     end = begin + header.body_bytes
     if end + _TRAILER.size > len(content):
@@ -140,10 +148,10 @@ def read_body(content: bytes, at: int, header: BlockHeader) -> bytes | None:
 
 
 def shows_durable(content: bytes, at: int, segment: int, number: int) -> bool:
-    """Whether a header behind shows that block ``number`` of ``segment``, which begins at ``at``, was durable then.
+    """Returns whether a later header proves that block ``number`` of ``segment``, at offset ``at``, had become durable.
 
-    As long as headers are whole each says where the next one is. Behind one that is not it is searched for, and what
-    entries hold is taken for one if it looks like it.
+    Each intact header gives the offset of the next one. After a damaged header the rest of the segment is searched byte
+    by byte, so a payload that imitates a header of this segment is mistaken for one.
     """
 
     def shows(header: BlockHeader) -> bool:
@@ -166,7 +174,7 @@ def shows_durable(content: bytes, at: int, segment: int, number: int) -> bool:
 
 
 def items(body: bytes) -> Iterator[tuple[int, int, int]]:
-    """The items of a body that was verified: kind, and where in the body its content begins and ends."""
+    """Yield the kind of each item in a verified body, with the start and end offsets of its content in the body."""
     at = 0
     while at < len(body):
         kind, _, _, content_bytes = _ITEM.unpack_from(body, at)

@@ -1,4 +1,4 @@
-"""The host's own monotonic time, which also runs while a machine is suspended."""
+"""The host's monotonic clock, which keeps running while the machine is suspended."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Final
 from shardraft.platform.clock import now_ns
 
 _NANOSECONDS: Final = now_ns
-"""Compiled code finds a name of its own faster than another module's."""
+"""A local alias, because compiled code looks up its own module's names faster than another module's."""
 
 
 def now_us() -> int:
-    """Microseconds since boot; comparable within one machine's boot only, and never sent to another."""
+    """Return monotonic time in microseconds. Values are comparable only within one boot, and are never sent."""
     nanoseconds: int = _NANOSECONDS()
     return nanoseconds // 1000

@@ -1,10 +1,11 @@
-"""Commits of the log: batches into blocks on the loop, several blocks with the writer at a time.
+"""Group commit: joins the log batches of turns into blocks on the main loop, and passes the blocks to the writer.
 
-See docs/storage.md, "The log".
+A block is started at once if none is in flight, and otherwise half a millisecond after the previous one. Batches that
+arrive meanwhile share the next block. So the cost per batch falls as load rises, and a slow disk delays only the writes
+(docs/storage.md, "The log").
 
-A block is begun when none is under way, or half a millisecond after the one before; what comes meanwhile is joined, so
-cost per batch falls as load rises, and a slow disk delays what is written and nothing else. What may take long or
-needs the log to itself is a job of the log's thread, while no block is under way. This module is compiled.
+Work that may be slow or needs exclusive access to the log runs as a job on the log thread, while no block is in flight.
+This module is compiled.
 """
 
 from __future__ import annotations
@@ -22,17 +23,25 @@ from shardraft.storage.log.writers import WRITES_MAX, Writer
 from shardraft.types import NEVER_US
 
 SPACING_US: Final = 500
-"""Blocks that are under way together were begun so far apart: a disk whose syncs are quicker gets one at a time."""
+"""The minimum interval between the starts of overlapping block writes.
+
+A disk that syncs faster than this has only one block in flight at a time.
+"""
 LEARNER_LINGER_US: Final = 3_000
-"""A learner's batch waits so long for others. No answer rests on it, and a sync at once would compete with the reads
-and the children that wait for its entries."""
+"""How long a learner delays a batch, to join it with later ones.
+
+No reply depends on a learner's log being durable, and an immediate sync would compete with the reads and the children
+that are waiting for the new entries.
+"""
 
 Job = Callable[[], Callable[[], None]]
-"""Runs on the log's thread; what it returns runs on the loop."""
+"""A function that runs on the log thread, and returns a callback that then runs on the main loop."""
 
 
 class LogStore(Protocol):
-    """What a store of blocks offers (``storage.log.log``)."""
+    """The methods of the store that ``LogCommits`` uses. ``storage.log.log.SegmentedLog`` implements and documents
+    them.
+    """
 
     def begin_commit(self, batches: list[LogBatch]) -> PlacedBlock | None: ...
 
@@ -48,7 +57,7 @@ class LogStore(Protocol):
 
 
 class _Waiting:
-    """A batch of a turn, or a job of the log's thread, in the order in which they came."""
+    """A queued request: the batch of turn ``number`` or, if ``job`` is set, a job for the log thread."""
 
     def __init__(self, number: int, batch: LogBatch, job: Job | None) -> None:
         self.number = number
@@ -57,7 +66,7 @@ class _Waiting:
 
 
 class _InFlightBlock:
-    """A block that the writer has, and the turns whose batches are in it."""
+    """A block that was passed to the writer, and the numbers of the turns that are durable once the block is."""
 
     def __init__(self, placed: PlacedBlock, numbers: list[int]) -> None:
         self.placed = placed
@@ -65,11 +74,11 @@ class _InFlightBlock:
 
 
 class LogCommits:
-    """The one owner of what waits for the log; all of it runs on the loop.
+    """Schedules all writes to the log. Every method runs on the main loop.
 
-    ``on_committed`` hears which turns are durable, in order. ``on_failure`` hears why nothing is written any
-    more; no further block is begun then. ``to_thread`` has a job run on the log's thread. A batch waits at least
-    ``linger_us``, or joins one that waits.
+    ``on_committed`` receives the numbers of the turns that have become durable, in order. ``on_failure`` receives the
+    first error, after which no block is started. ``to_thread`` runs a job on the log thread. A batch that finds the
+    queue empty is delayed by ``linger_us``, and later batches join it without extending the delay.
     """
 
     def __init__(
@@ -83,7 +92,7 @@ class LogCommits:
         linger_us: int = 0,
     ) -> None:
         self.due_us = NEVER_US
-        """When ``go_on`` is to be called, if nothing else happens before."""
+        """When the caller must next call ``advance``; ``NEVER_US`` if no timer is needed."""
         self._store = store
         self._writer = writer
         self._to_thread = to_thread
@@ -91,37 +100,44 @@ class LogCommits:
         self._on_failure = on_failure
         self._clock = clock
         self._waiting: deque[_Waiting] = deque()
+        """The batches and jobs that have not been started, in arrival order."""
         self._in_flight: deque[_InFlightBlock] = deque()
+        """The blocks that the writer has not reported yet, oldest first; at most ``WRITES_MAX``."""
         self._linger_us = linger_us
         self._lingers_until_us = 0
         self._begun_us = 0
+        """When the latest block was passed to the writer."""
         self._is_thread_at_work = False
+        """Whether an exclusive job is running on the log thread. While one is, no block is in flight or started."""
         self._is_for_thread = False
-        """What waits first cannot be begun on the loop."""
+        """Whether the batches at the front of the queue must be committed on the log thread, once no block is in
+        flight.
+        """
         self._is_preparing = False
+        """Whether a step of ``prepare_log`` is running on the log thread. Unlike a job, it may overlap with blocks."""
         self._has_failed = False
 
     def commit(self, number: int, batch: LogBatch) -> None:
-        """Commit the batch of a turn."""
+        """Queue the batch of turn ``number``. ``on_committed`` is called with that number once the batch is durable."""
         if self._linger_us and not self._waiting:
             self._lingers_until_us = self._clock() + self._linger_us
         self._waiting.append(_Waiting(number, batch, None))
         self.go_on()
 
     def submit(self, job: Job) -> None:
-        """Run ``job`` on the log's thread, alone, after every batch that was committed before."""
+        """Run ``job`` on the log thread with exclusive access to the log, once all earlier batches are durable."""
         self._waiting.append(_Waiting(0, _NO_BATCH, job))
         self.go_on()
 
     def hear(self) -> None:
-        """Take in which blocks are durable by now."""
+        """Collect the writer's finished writes, report the turns that are durable, and start queued work."""
         finished = self._writer.take_finished()
         if finished and not self._has_failed:
             self._end(finished)
             self.go_on()
 
     def go_on(self) -> None:
-        """Begin what may be begun now."""
+        """Start as many of the queued batches and jobs as is allowed now, and update ``due_us``."""
         self.due_us = NEVER_US
         while self._waiting and not self._is_thread_at_work and not self._has_failed:
             if self._linger_us and self._clock() < self._lingers_until_us:
@@ -135,11 +151,15 @@ class LogCommits:
                 self._begin()
         is_idle = not self._in_flight and not self._is_thread_at_work and not self._has_failed
         if is_idle and self._store.has_unneeded_log():
-            # What nobody needs is deleted once a block says so, and none may come for long.
+            # An unneeded segment is deleted only after a block has released it, and an idle host may write no block for
+            # a long time. So write one for the purpose.
             self._begin_block([], [])
 
     def _may_follow(self) -> bool:
-        """Whether what waits first may be begun although blocks are under way."""
+        """Returns whether the front of the queue may be started while blocks are in flight.
+
+        Sets ``due_us`` if the only obstacle is ``SPACING_US``.
+        """
         if self._is_for_thread or self._waiting[0].job is not None or len(self._in_flight) >= WRITES_MAX:
             return False
         due_us = self._begun_us + SPACING_US
@@ -149,7 +169,7 @@ class LogCommits:
         return True
 
     def _begin(self) -> None:
-        """Begin a block of all batches that wait, or leave them for the thread."""
+        """Commit the queued batches that precede the first queued job."""
         numbers: list[int] = []
         batches: list[LogBatch] = []
         for waiting in self._waiting:
@@ -165,13 +185,17 @@ class LogCommits:
         self._begin_block(numbers, batches)
 
     def _begin_block(self, numbers: list[int], batches: list[LogBatch]) -> None:
+        """Pass the batches to the writer as one block.
+
+        If the store cannot build that block on the main loop, commit them on the log thread once no block is in flight.
+        """
         placed: PlacedBlock | None = None
         try:
             if not self._is_for_thread:
                 placed = self._store.begin_commit(batches)
             if placed is not None:
                 self._writer.write(placed.fd, placed.parts, placed.at)
-        except Exception as error:  # Whatever it is, the process must not go on.
+        except Exception as error:  # Any error here must stop the process.
             self._fail(error)
             return
         if placed is not None:
@@ -189,7 +213,7 @@ class LogCommits:
             self._waiting.popleft()
 
     def _pass(self, numbers: list[int]) -> None:
-        """These wrote nothing, and are durable when what came before them is."""
+        """Report turns that wrote nothing. To keep the order, they wait for the blocks that are already in flight."""
         if self._in_flight:
             self._in_flight[-1].numbers += numbers
         else:
@@ -201,7 +225,7 @@ class LogCommits:
         self._work(_job_of(lambda: store.commit_log(batches), lambda: on_committed(numbers)))
 
     def _prepare(self) -> None:
-        """Have the thread get on with what commits will need later, a piece at a time beside them."""
+        """Run the store's next background step on the log thread, if any. Commits continue meanwhile."""
         work = None if self._is_preparing or self._has_failed else self._store.prepare_log()
         if work is None:
             return
@@ -218,7 +242,7 @@ class LogCommits:
         self._work(job)
 
     def _work(self, job: Job) -> None:
-        """Have the thread do a job; nothing else is begun before its end came back."""
+        """Run a job on the log thread, and start nothing else until its callback has run on the main loop."""
         self._is_thread_at_work = True
 
         def alone() -> Callable[[], None]:
@@ -235,6 +259,10 @@ class LogCommits:
         self._to_thread(alone)
 
     def _end(self, errors: list[int]) -> None:
+        """Process the results of the oldest writes in flight: 0 or an ``errno`` each.
+
+        No block from the first failed write on is reported as durable, even if its own write succeeded.
+        """
         durable: list[int] = []
         for error in errors:
             if error:
@@ -244,7 +272,7 @@ class LogCommits:
             durable += block.numbers
             try:
                 rest = self._store.end_commit(block.placed)
-            except Exception as failure:  # The thread met a disk that failed, and this block was durable before.
+            except Exception as failure:  # A write on the log thread has failed. This block is still durable.
                 self._fail(failure)
                 break
             if rest is not None:
@@ -258,7 +286,7 @@ class LogCommits:
 
 
 def _job_of(work: Callable[[], None], end: Callable[[], None]) -> Job:
-    """Does ``work`` on the thread, then ``end`` on the loop."""
+    """Return a job that runs ``work`` on the log thread, and then ``end`` on the main loop."""
 
     def job() -> Callable[[], None]:
         work()
@@ -268,7 +296,7 @@ def _job_of(work: Callable[[], None], end: Callable[[], None]) -> Job:
 
 
 def nothing() -> None:
-    """What is to be done at the end of a job that nobody waits for."""
+    """The callback of a job whose completion needs no action."""
 
 
 _NO_BATCH: Final = LogBatch()

@@ -1,9 +1,12 @@
-"""The log: entries, hard states and bases of all shards of a host, in segments that are only appended to.
+"""``SegmentedLog``: the entries, hard states and compaction bases of all shards of a host, in append-only segments.
 
-All batches that wait are written as one block with one sync, several blocks at a time (docs/storage.md, "The log").
-Compaction moves a *base*, which makes entries gone; a segment is deleted once no log needs an entry in it. Shards that
-write little would keep segments of those that write much, so while segments hold much more than the entries there are,
-what is left in the oldest is moved to the newest, a bounded part with each commit (docs/storage.md, "The log").
+All pending batches are written as one block with one sync, and several blocks may be in flight (docs/storage.md, "The
+log"). Compaction advances a shard's *base* and drops the entries up to it. A segment is deleted once no shard needs an
+entry in it.
+
+A shard that rarely writes could keep old segments alive that are mostly filled with compacted entries of busy shards.
+So while the segments are much larger than the live entries, each commit moves a bounded number of live entries from the
+oldest segment to the newest.
 """
 
 from __future__ import annotations
@@ -42,15 +45,15 @@ from shardraft.types import Identity, Index, ShardId, Term
 from shardraft.wire.stored import decode_identity, encode_identity
 
 BLOCK_BYTES_MAX: Final = 64 << 20
-"""A commit of more bytes of entries is written as several blocks, each of whole batches and each with a sync."""
+"""A commit with more entry bytes than this is split between batches into several blocks, each with its own sync."""
 LOOP_BLOCK_BYTES_MAX: Final = 1 << 20
-"""A commit of more bytes of entries is not begun on the loop, where it would take more than a millisecond."""
+"""A commit with more entry bytes than this runs on the log thread: it would block the main loop for over 1 ms."""
 _IDENTITY_NAME: Final = "identity"
 
 
 @attrs.frozen(slots=True)
 class StoredLog:
-    """One shard's log as it was found."""
+    """One shard's log as recovered from disk."""
 
     hard_state: HardState
     summary: LogSummary
@@ -58,7 +61,7 @@ class StoredLog:
 
 @attrs.frozen(slots=True, eq=False)
 class _OpenLog:
-    """What there is once a log was recovered."""
+    """The state of a ``SegmentedLog`` that exists only between ``recover`` and ``close``."""
 
     segments: Segments
     logs: ShardLogs
@@ -68,28 +71,30 @@ class _OpenLog:
 class SegmentedLog:
     """The log of all shards of a host.
 
-    Several threads use it, one at a time: ``begin_commit`` and ``end_commit`` on the loop, with blocks under way
-    between; ``commit``, ``reset`` and ``remove`` on the log's thread, while none is. ``read_entries`` may be called on
-    any.
+    Two threads commit to it, but never at the same time. The main loop calls ``begin_commit`` and ``end_commit``, and a
+    block is in flight between the two calls. The log thread calls ``commit``, ``reset`` and ``remove``, only while no
+    block is in flight. Any thread may call ``read_entries``.
 
-    After the first write that failed every later one is refused with the same error: after a failed sync a later one
-    says that all is well (fsyncgate).
+    After a write has failed, every later write raises the same error. A retry would be unsafe, because a sync that
+    follows a failed one can report success although the data was lost ("fsyncgate").
     """
 
     def __init__(self, path: Path) -> None:
-        """``path`` is the directory, of which nothing is read yet."""
+        """``path`` is the log's directory. Nothing is read yet."""
         self.path = path
         self._found: FoundLog | None = None
+        """The result of ``inspect``, until ``recover`` consumes it."""
         self._open: _OpenLog | None = None
         self._failure: str | None = None
+        """The error message of a failed write. Never cleared, not even by ``recover``."""
         self._lock = threading.Lock()
-        """Held while entries are read and while what is remembered of them changes, never for a write."""
+        """Held while entries are read and while the in-memory index changes; never held during a disk write."""
 
-    # Whose it is
+    # Identity
 
     @classmethod
     def create(cls, path: Path, identity: Identity) -> None:
-        """Make an empty log in an empty directory, durably. Raises ``OSError``."""
+        """Durably create an empty log in an empty directory. Raises ``OSError``."""
         Segments.create(path, identity)
         replace_file(path / _IDENTITY_NAME, encode_format(b"log") + encode_identity(identity))
 
@@ -122,10 +127,13 @@ class SegmentedLog:
         except StorageError as error:
             raise StorageError(f"{self.path / _IDENTITY_NAME}, {what}: {error}") from error
 
-    # Start
+    # Recovery
 
     def inspect(self) -> None:
-        """Read and verify all of it, and write nothing. Raises ``StorageError``. What was read is for ``recover``."""
+        """Read and verify the whole log without writing to it, and save the result for ``recover``.
+
+        Raises ``StorageError``.
+        """
         identity = self.read_identity()
         try:
             self._found = read_log(self.path, identity.cluster_id, identity.host)
@@ -133,7 +141,10 @@ class SegmentedLog:
             raise self._unreadable(error) from error
 
     def recover(self) -> dict[ShardId, StoredLog]:
-        """Every log as it was found, with what a crash left cleared away. Raises ``StorageError``."""
+        """Repair what a crash left behind, open the log for writing, and return the log of each shard.
+
+        Raises ``StorageError``.
+        """
         if self._failure is not None:
             raise StorageError(self._failure)
         self.close()
@@ -152,12 +163,16 @@ class SegmentedLog:
     # Writing
 
     def begin_commit(self, batches: Sequence[LogBatch]) -> PlacedBlock | None:
-        """The batches as one block, to be written at its place by the caller, who then says ``end_commit``, in order.
+        """Build one block from the batches, and assign its offset. Raises ``StorageError``.
 
-        None when they need ``commit``: they are large, the newest segment has no room, or entries are to be moved.
-        Others may be begun before it is durable, at most ``BLOCKS_IN_FLIGHT_MAX`` together. What it says is remembered
-        at once: nobody asks for an entry that is not known to be durable (``raft.log``), and it moves none. Raises
-        ``StorageError``.
+        The caller writes the block, and calls ``end_commit`` once it is durable, in the order of the ``begin_commit``
+        calls. At most ``BLOCKS_IN_FLIGHT_MAX`` blocks may be in flight.
+
+        Returns None if the caller must use ``commit`` instead: the batches are large, they do not fit in the newest
+        segment, or entries are due to be moved.
+
+        The in-memory index is updated at once, before the block is written. That is safe because Raft reads an entry
+        from the store only after it is durable (``raft.log``), and because this block moves no entries.
         """
         there = self._writable()
         if there.mover.is_due or sum([bytes_of(batch) for batch in batches]) > LOOP_BLOCK_BYTES_MAX:
@@ -176,7 +191,11 @@ class SegmentedLog:
         return placed
 
     def end_commit(self, placed: PlacedBlock) -> Callable[[], None] | None:
-        """A block that was begun is durable. What is to be done on the log's thread then, if anything is."""
+        """Record that a block from ``begin_commit`` is durable.
+
+        Returns a function for the log thread that deletes the segments which the block released, or None if there are
+        none.
+        """
         gone = self._landed(self._writable(), placed)
         if not gone:
             return None
@@ -191,13 +210,14 @@ class SegmentedLog:
         return remove
 
     def has_unneeded(self) -> bool:
-        """Whether a commit, even of nothing, lets files be deleted."""
+        """Returns whether the next commit, even an empty one, allows segments to be deleted."""
         return self._open is not None and self._failure is None and self._open.segments.has_unneeded
 
     def prepare(self) -> Callable[[], None] | None:
-        """What can be done on the log's thread for the segments, a few milliseconds of it, if anything is left.
+        """Return the next background step for the log thread, or None if there is none.
 
-        It may run beside blocks that are under way; asked for again when it was done.
+        A step seals the previous segment or writes a piece of the spare segment, and takes a few milliseconds. It may
+        run while blocks are in flight. Call this method again after each step.
         """
         if self._open is None or self._failure is not None:
             return None
@@ -213,11 +233,14 @@ class SegmentedLog:
             raise self._failed(error) from error
 
     def fail_commit(self, error: OSError) -> StorageError:
-        """A block that was begun could not be written: nothing may be written any more. What to say of it."""
+        """Record that writing a block from ``begin_commit`` failed, and return the error to report.
+
+        All later writes are refused.
+        """
         return self._failed(error)
 
     def commit(self, batches: Sequence[LogBatch]) -> None:
-        """Write the batches in order, in one block, or in several when they are large. Raises ``StorageError``."""
+        """Durably write the batches in order: as one block, or several if they are large. Raises ``StorageError``."""
         there = self._writable()
         waiting: list[LogBatch] = []
         waiting_bytes = 0
@@ -241,9 +264,9 @@ class SegmentedLog:
         there.mover.moved()
 
     def reset(self, shard: ShardId, index: Index, term: Term) -> HardState:
-        """Make the log empty behind (``index``, ``term``), in one block; the hard state that stands then.
+        """Drop all entries of a shard and set its base to (``index``, ``term``), atomically and durably.
 
-        That is the one before, but for ``commit_index``, which becomes ``index``.
+        Returns the new hard state, which has the same term and vote, and ``index`` as its ``commit_index``.
         """
         there = self._writable()
         log = there.logs.logs.get(shard)
@@ -256,7 +279,7 @@ class SegmentedLog:
         return hard_state
 
     def remove(self, shard: ShardId) -> None:
-        """Forget everything of a log whose replica was removed, in one block."""
+        """Drop the entries, base and hard state of a shard whose replica was removed, atomically and durably."""
         block = Block()
         block.add(ItemKind.REMOVAL, shard_item(shard))
         self._write(self._writable(), block)
@@ -268,13 +291,13 @@ class SegmentedLog:
         return self._open
 
     def _write(self, there: _OpenLog, block: Block) -> None:
-        """Write a block on the log's thread, durably."""
+        """Write and sync a block on the log thread, and then delete the segments that it released."""
         if not block and not there.segments.has_unneeded:
             return
         try:
             placed = there.segments.place(block, there.logs)
             there.segments.write(placed, there.logs)
-            # Only now: somebody may ask for an entry that is moved at any time.
+            # Update the index only after the write: another thread may read a moved entry at any time.
             self._take(there, placed)
             for one in self._landed(there, placed):
                 one.remove()
@@ -296,9 +319,9 @@ class SegmentedLog:
     # Reading
 
     def read_entries(self, shard: ShardId, low: Index, high: Index, bytes_max: int) -> list[bytes]:
-        """Encoded entries from ``low``, without ``high``: at least one, at most ``bytes_max`` bytes.
+        """Return the encoded entries in [``low``, ``high``), up to ``bytes_max`` bytes but at least one entry.
 
-        Raises ``StorageError`` for an entry that the log does not hold, or that the disk changed.
+        Raises ``StorageError`` for an entry that is not in the log, or is corrupt on disk.
         """
         entries: list[bytes] = []
         with self._lock:
@@ -328,14 +351,14 @@ class SegmentedLog:
 
     @property
     def held_bytes(self) -> int:
-        """What the log's files take on the disk."""
+        """The total size of the log's segments on disk."""
         return 0 if self._open is None else self._open.segments.held_bytes
 
     def _unreadable(self, error: OSError) -> StorageError:
         return StorageError(f"{self.path} cannot be read ({error}): check the disk, then start the host again")
 
     def close(self) -> None:
-        """Give the files back; ``recover`` opens them again."""
+        """Close the log's files. ``recover`` opens them again."""
         with self._lock:
             if self._open is not None:
                 self._open.segments.close()

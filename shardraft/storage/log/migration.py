@@ -1,7 +1,8 @@
-"""Takes over a log that an earlier 0.1.0 kept in an LMDB environment: once, at start, before anything else is read.
+"""Converts a log from the LMDB format of early 0.1.0 builds into segments, at startup and before the log is read.
 
-The new log is made beside the old one and takes its place by two renames; whatever a crash leaves, the next start
-finishes or begins again. Nothing of the old log goes before the new one is durable.
+The new log is built in ``log.new``. Two renames then turn ``log`` into ``log.former``, and ``log.new`` into ``log``.
+After a crash at any point, the next start finishes or restarts the conversion. The old log is deleted only after the
+new one is durable.
 """
 
 from __future__ import annotations
@@ -27,15 +28,15 @@ from shardraft.types import Identity, Index, ShardId
 from shardraft.wire.stored import decode_hard_state, decode_identity
 
 PART_BYTES: Final = 4 << 20
-"""Entries that are written to the new log at a time, bytes, and one entry more."""
+"""How many bytes of entries one commit copies to the new log. The last entry may exceed the limit."""
 _SHARD_KEY: Final = struct.Struct(">I")
 _ENTRY_KEY: Final = struct.Struct(">IQ")
 
 
 def take_over(places: DataDirectory, current: Identity) -> None:
-    """Make the log of ``places``, whose identity file says ``current``, one of segments if it is not.
+    """Convert the data directory's log to segments if it is still in LMDB, or finish an interrupted conversion.
 
-    Raises ``StorageError``, and ``OSError``.
+    ``current`` is the content of the directory's identity file. Raises ``StorageError`` or ``OSError``.
     """
     new, former = places.log.with_name("log.new"), places.log.with_name("log.former")
     if not places.log.exists() and former.exists() and new.exists():
@@ -45,7 +46,7 @@ def take_over(places: DataDirectory, current: Identity) -> None:
         try:
             _convert(places, current, new)
         except (OSError, StorageError):
-            shutil.rmtree(new, ignore_errors=True)  # It may hold the room that the disk lacks.
+            shutil.rmtree(new, ignore_errors=True)  # The disk may be full, so free the space of the partial log.
             raise
         places.log.rename(former)
         _put_in_place(places.log, new)
@@ -84,10 +85,10 @@ def _convert(places: DataDirectory, current: Identity, new: Path) -> None:
 
 
 class FormerLog:
-    """A log in LMDB, which is read and never written."""
+    """Read-only access to a log in the old LMDB format."""
 
     def __init__(self, path: Path, environment: lmdb.Environment, transaction: lmdb.Transaction[bytes]) -> None:
-        """Raises ``StorageError`` unless it is the log of a host."""
+        """Raises ``StorageError`` unless the environment contains a host's log in a supported format."""
         self.path = path
         self._environment = environment
         self._transaction = transaction
@@ -116,7 +117,7 @@ class FormerLog:
 def _in_parts(
     records: Iterable[tuple[bytes, bytes]], bases: dict[ShardId, Index]
 ) -> Iterator[tuple[ShardId, tuple[Entry, ...]]]:
-    """The entries that are not compacted, of one shard at a time."""
+    """Yield the uncompacted entries in parts of about ``PART_BYTES``, each part from a single shard."""
     part: list[Entry] = []
     part_bytes = of = 0
     for key, encoded in records:

@@ -1,7 +1,7 @@
-"""One file of the log: made at its full size, then written block by block, each synced as it is written.
+"""One file of the log: preallocated at its full size, then written block by block with synced writes.
 
-A file of its full size makes a sync one write: nothing but the block itself has to reach the disk. What was not
-written yet is zeros, by which a block that a crash tore is told from one that the disk damaged (``log.start``).
+The file's size never changes, so a sync has to persist only the block itself. Unwritten parts read as zeros, which lets
+recovery distinguish a block that a crash tore from one that the disk corrupted (``log.start``).
 """
 
 from __future__ import annotations
@@ -23,48 +23,62 @@ from shardraft.storage.log.shard_logs import shard_item
 _NAME: Final = re.compile(r"segment-(\d{8,10})")
 SEGMENT_NUMBER_MAX: Final = 2**32 - 1
 BLOCKS_IN_FLIGHT_MAX: Final = 16
-"""Blocks of a segment that are placed and not known to be durable; who has more waits, and joins them into one."""
+"""The most blocks of a segment that may be placed but not yet durable. Further batches wait, and share a block."""
 
 PIECE_BYTES: Final = 1 << 20
-"""Zeros that are written and synced at a time: some milliseconds of a disk."""
+"""How many zeros one step writes to the spare segment and syncs. That occupies the disk for a few milliseconds."""
 WRITE_BYTES: Final = 32 << 10
-"""Zeros in one call. What a call writes lies together in memory from then on, and Linux counts all of that as written
-(in ``/proc/<pid>/io``) for each byte that is changed in it; a megabyte at a time, each commit counted as one."""
+"""How many zeros one system call writes.
+
+The page cache keeps the data of one call as a unit, and Linux accounts the whole unit as written (in
+``/proc/<pid>/io``) when one byte of it changes. With calls of 1 MiB, every commit would be accounted as 1 MiB.
+"""
 BYTES_PER_SECOND_MAX: Final = 16 << 20
-"""Of a log that grows faster every byte counts, and its large blocks gain little; the room for it is only reserved."""
+"""If the log grows faster than this, spare segments are only allocated, and not filled with zeros.
+
+Such a log needs the disk's bandwidth, and its large blocks gain little from the zeros.
+"""
 _SPARE_NAME: Final = "spare"
 
 
 class Spare:
-    """A segment of zeros that is made before it is needed, piece by piece, beside the commits.
+    """The next segment, created in advance while commits continue.
 
-    So a commit that needs a new segment waits for one synced write, its own. A file system remembers of reserved room
-    that nothing was written to it, and a synced write has to change that in its journal too. Where zeros were written a
-    sync is one write. They are written a piece at a time, so that no commit waits for more than one of them
-    (docs/storage.md, "The log"). If anything goes wrong with it, there is none.
+    With a spare, a commit that starts a new segment waits only for its own synced write. The spare is filled with zeros
+    because a file system marks preallocated space as unwritten, so the first synced write there would also have to
+    commit the journal. The zeros are written in pieces, so that a commit waits for at most one piece (docs/storage.md,
+    "The log"). On any I/O error the spare is discarded.
 
-    It gets its name as soon as it is whole; a start deletes a last segment that nothing was written to. ``begin`` may
-    be called on any thread while ``go_on`` and ``take`` are not at work, which belong to one.
+    The file gets its segment name as soon as it is complete. That is safe because recovery deletes a last segment that
+    has no head block.
+
+    ``write_piece`` and ``take`` must be called on one thread. Any thread may call ``begin`` while neither is running.
     """
 
     def __init__(self, directory: Path, clock: Callable[[], float] = time.monotonic) -> None:
         self._path = directory / _SPARE_NAME
-        """Where it is made."""
+        """The path of the file while it is incomplete."""
         self._becomes = self._path
+        """The path of the file once it is complete; equal to ``_path`` while there is no spare."""
         self._clock = clock
         self._begun_at = clock()
         self._wanted_bytes = 0
+        """The size of the requested spare; 0 if none is requested."""
         self._made_bytes = 0
+        """How much of the spare is durable. Reaches ``_wanted_bytes`` only after the rename is durable too."""
         self._is_filled = False
         self.remove()
 
     @property
     def is_being_made(self) -> bool:
-        """Whether ``go_on`` has something to do."""
+        """Whether a spare was requested and is not complete yet."""
         return self._made_bytes < self._wanted_bytes
 
     def begin(self, segment_bytes: int, becomes: Path) -> None:
-        """A segment of that size was begun, and so will the next be, at ``becomes``: want that."""
+        """Request a spare of ``segment_bytes``, to be named ``final_path``. Called whenever a new segment is started.
+
+        The time since the previous call gives the log's growth rate, which decides whether zeros are written.
+        """
         assert self._wanted_bytes == 0, "the one before was taken or removed"
         seconds, self._begun_at = self._clock() - self._begun_at, self._clock()
         self._wanted_bytes = segment_bytes
@@ -72,7 +86,7 @@ class Spare:
         self._becomes = becomes
 
     def go_on(self) -> None:
-        """Make the next piece, durably, if one is wanted."""
+        """Write and sync the next piece of the spare, if one is requested. Rename the file after the last piece."""
         if not self.is_being_made:
             return
         try:
@@ -82,7 +96,7 @@ class Spare:
                 sync_directory(self._becomes.parent)
             self._made_bytes = made_bytes
         except OSError:
-            self.remove()  # A full disk, most likely: the log needs that room more.
+            self.remove()  # The disk is most likely full, and commits need the space more.
 
     def _make_piece(self) -> int:
         fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -102,7 +116,10 @@ class Spare:
             os.close(fd)
 
     def take(self, bytes_min: int) -> bool:
-        """Whether it is whole and has room for so much; it is the caller's then, under its name."""
+        """Hand the spare over to the caller, if it is complete and has at least ``bytes_min`` bytes.
+
+        Returns whether it was handed over. The file then already has its segment name.
+        """
         if self._made_bytes == 0 or self.is_being_made or self._made_bytes < bytes_min:
             return False
         self._wanted_bytes = self._made_bytes = 0
@@ -110,14 +127,14 @@ class Spare:
         return True
 
     def remove(self) -> None:
-        """Delete what there is of it."""
+        """Delete the spare, complete or not, and cancel the request for it."""
         self._wanted_bytes = self._made_bytes = 0
         becomes, self._becomes = self._becomes, self._path
         try:
             self._path.unlink(missing_ok=True)
             becomes.unlink(missing_ok=True)
         except OSError:
-            pass  # It is in nobody's way: a start deletes it, and the next one is written over it.
+            pass  # A leftover file is harmless: recovery deletes it, and the next spare overwrites it.
 
 
 def segment_path(directory: Path, number: int) -> Path:
@@ -125,16 +142,19 @@ def segment_path(directory: Path, number: int) -> Path:
 
 
 def segment_numbers(directory: Path) -> list[int]:
-    """The segments that a directory holds, ascending."""
+    """Return the numbers of the segments in a directory, in ascending order."""
     found = (_NAME.fullmatch(path.name) for path in directory.iterdir())
     return sorted(int(match[1]) for match in found if match is not None)
 
 
 def write_all(fd: int, parts: tuple[bytes, ...], at: int) -> None:
-    """Write the parts one behind the other from ``at``. Raises ``OSError``."""
+    """Write the parts consecutively from offset ``at``. Raises ``OSError``.
+
+    They are durable on return if ``fd`` was opened with ``O_DSYNC``.
+    """
     written = files.write_parts(fd, parts, at)
     if written < sum(map(len, parts)):
-        # A disk that takes only a part, because it is full, mostly says so when the rest is written.
+        # A full disk causes a short write, and usually reports the error only when the remainder is written.
         rest = memoryview(b"".join(parts))
         while rest := rest[written:]:
             at += written
@@ -144,22 +164,23 @@ def write_all(fd: int, parts: tuple[bytes, ...], at: int) -> None:
 
 @attrs.frozen(slots=True, eq=False)
 class PlacedBlock:
-    """A block that has its place at ``at`` in a segment: what is to be written there, and durable before it counts.
-
-    ``fd`` is for it alone while it is under way. ``parts`` are its header, its body, and what stands behind it;
-    ``gone`` the segments that it calls gone; ``head`` the first block of a new segment, which is written with it.
-    """
+    """An encoded block with its assigned offset in a segment. The block is not necessarily written yet."""
 
     segment: Segment
     fd: int
+    """The descriptor to write it with. No other block in flight uses the same one."""
     at: int
+    """The offset of the block in the segment."""
     parts: tuple[bytes, bytes, bytes]
+    """The header, body and trailer."""
     gone: tuple[int, ...] = ()
+    """The numbers of the segments that this block releases. They may be deleted only once it is durable."""
     head: PlacedBlock | None = None
+    """The head block, if this block starts a new segment. Both are written with one call."""
 
     @property
     def begin(self) -> int:
-        """Where its body begins."""
+        """The offset of the block's body in the segment."""
         return self.at + BLOCK_HEADER_BYTES
 
     @property
@@ -168,41 +189,42 @@ class PlacedBlock:
 
 
 class Segment:
-    """A segment, which ``read`` opens when it was closed.
+    """One segment file. ``read`` reopens the file if it was closed.
 
-    ``end`` is where the next block begins, ``blocks`` its number, ``free_bytes`` what fits.
+    Appending a block takes three steps: ``place`` assigns its offset, ``write`` or a ``Writer`` writes it, and
+    ``mark_durable`` records the result. Several blocks may be in flight after ``prepare`` has been called.
 
-    A block is placed, then written, here or by whoever writes its ``parts``, several at a time; those that were placed
-    and did not land yet are ``in_flight``. ``prepare`` comes before more than one is.
-
-    Each of them is written through an open file of its own: the kernel tells of a page that it could not write once
-    to every open file, whichever of several writes is at fault.
+    Each block in flight uses a separately opened file. Linux reports a writeback error only once per open file,
+    whichever write caused it, so with a shared file a failed write could appear to succeed.
     """
 
     __slots__ = ("_fds", "blocks", "end", "in_flight", "number", "path", "segment_bytes")
 
     def __init__(self, path: Path, number: int, end: int, blocks: int) -> None:
-        """Open a segment whose blocks were read. Raises ``OSError``."""
+        """Open a segment file that has ``blocks`` valid blocks, which end at offset ``end``. Raises ``OSError``."""
         self.path = path
         self.number = number
         self.end = end
+        """The offset of the next block. Blocks in flight are included."""
         self.blocks = blocks
+        """The number of blocks placed so far, which is also the next block's number."""
         self.in_flight = 0
+        """How many of the last blocks are placed but not yet marked durable; at most one per open file."""
         self._fds = [self._open()]
         self.segment_bytes = os.fstat(self._fds[0]).st_size
 
     def _open(self) -> int:
-        # What a write returns for is on the disk, and one call is cheaper than two.
+        # With O_DSYNC a write is durable when it returns, which is cheaper than a write and a separate sync.
         return os.open(self.path, os.O_RDWR | os.O_DSYNC | os.O_CLOEXEC)
 
     def prepare(self) -> None:
-        """Let several blocks be under way. Raises ``OSError``."""
+        """Open the file once for each block that may be in flight. Raises ``OSError``."""
         while len(self._fds) < BLOCKS_IN_FLIGHT_MAX:
             self._fds.append(self._open())
 
     @classmethod
     def create(cls, directory: Path, number: int, segment_bytes: int) -> Segment:
-        """Make a segment of zeros. Raises ``OSError``, for one when the disk has no room for all of it."""
+        """Durably create a preallocated segment that reads as zeros. Raises ``OSError``, for example on a full disk."""
         assert number <= SEGMENT_NUMBER_MAX, "a segment a second would take a century"
         path = segment_path(directory, number)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -216,9 +238,12 @@ class Segment:
 
     @classmethod
     def following(cls, directory: Path, number: int, segment_bytes: int, bytes_min: int, spare: Spare) -> Segment:
-        """The spare one, if it has room for ``bytes_min``, else a new one. Raises ``OSError``."""
+        """Open the spare as segment ``number`` if it is complete and has ``bytes_min`` bytes, or else create a segment.
+
+        Raises ``OSError``.
+        """
         if not spare.take(bytes_min):
-            spare.remove()  # The room that it has may be all there is.
+            spare.remove()  # The new segment may need the disk space that the spare occupies.
             return cls.create(directory, number, segment_bytes)
         return cls(segment_path(directory, number), number, 0, 0)
 
@@ -228,7 +253,7 @@ class Segment:
         return self.segment_bytes - self.end - SEAL_BYTES
 
     def place(self, block: Block, gone: tuple[int, ...] = (), head: PlacedBlock | None = None) -> PlacedBlock:
-        """Give a block the next place; ``landed`` when it is durable."""
+        """Encode a block and assign it the next offset. The caller must call ``mark_durable`` once it is durable."""
         assert self.in_flight < len(self._fds), "a block under way has an open file of its own"
         fd = self._fds[self.blocks % len(self._fds)]
         placed = PlacedBlock(self, fd, self.end, block.encode(self.number, self.blocks, self.in_flight), gone, head)
@@ -238,24 +263,24 @@ class Segment:
         return placed
 
     def write(self, placed: PlacedBlock) -> None:
-        """Write a block that was placed; it is durable on return. Raises ``OSError``."""
+        """Write a placed block, together with its head block if any. It is durable on return. Raises ``OSError``."""
         if placed.head is None:
             self._write(placed.parts, placed.at, placed.fd)
         else:
             self._write((*placed.head.parts, *placed.parts), placed.head.at, placed.fd)
 
     def landed(self, placed: PlacedBlock) -> None:
-        """The block that was placed longest ago is durable, and those before it are."""
+        """Record that the oldest block in flight is durable, and its head block if any. Call in order of placement."""
         self.in_flight -= 1 if placed.head is None else 2
 
     def append(self, block: Block) -> None:
-        """Write a block; it is durable on return. Raises ``OSError``."""
+        """Place and write a block. It is durable on return. Raises ``OSError``."""
         placed = self.place(block)
         self.write(placed)
         self.landed(placed)
 
     def seal(self, following: int) -> None:
-        """Say that nothing follows here, but in ``following``, which is there."""
+        """Append the seal, which ends this segment and names the next one, ``following``. That segment must exist."""
         block = Block()
         block.add(ItemKind.SEAL, shard_item(following))
         self.append(block)
@@ -263,25 +288,25 @@ class Segment:
             os.close(self._fds.pop())
 
     def write_again(self, begin: int) -> None:
-        """Write what was read from ``begin`` to the end of the last block, so that it is on the disk for certain."""
+        """Rewrite and sync the blocks from offset ``begin`` on, in case they are only in the page cache."""
         self._write((self.read(begin, self.end - begin),), begin, self._fds[0])
         files.sync(self._fds[0])
 
     def clear(self, end: int) -> None:
-        """Zeros, durable, from the end of the last block to ``end``: what a crash left of one that was torn."""
+        """Erase the remains of torn blocks: durably write zeros from the end of the last valid block to ``end``."""
         self._write((bytes(end - self.end),), self.end, self._fds[0])
 
     def _write(self, parts: tuple[bytes, ...], at: int, fd: int) -> None:
         write_all(fd, parts, at)
 
     def read(self, offset: int, size: int) -> bytes:
-        """What lies there; shorter at the end of the file. Raises ``OSError``."""
+        """Read ``size`` bytes at ``offset``, or fewer at the end of the file. Raises ``OSError``."""
         if not self._fds:
             self._fds.append(self._open())
         return os.pread(self._fds[0], size, offset)
 
     def remove(self) -> None:
-        """Close and delete it."""
+        """Close and delete the file."""
         self.close()
         self.path.unlink()
 

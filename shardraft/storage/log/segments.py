@@ -1,4 +1,9 @@
-"""The segments of a log: which there are, where the next block goes, and which are needed no more."""
+"""The set of a log's segments: starting new segments, deleting unneeded ones, and moving entries out of old ones.
+
+A segment is deleted in three steps. It becomes *unneeded* when no shard needs an entry in it. The next block *releases*
+it with a ``RELEASE`` item. Once that block is durable, the file is deleted. So recovery can distinguish a segment that
+was deleted on purpose from one that was lost.
+"""
 
 from __future__ import annotations
 
@@ -18,55 +23,62 @@ from shardraft.types import Identity, Index, ShardId
 
 SEGMENT_BYTES_MIN: Final = 1 << 20
 SEGMENT_BYTES_MAX: Final = 64 << 20
-"""A block that is larger gets a segment of its own size."""
+"""The maximum size of a segment, except that a larger block gets a segment that is just large enough for it."""
 SEGMENT_SHARE_OF_LOG: Final = 8
-"""A segment has so much of the bytes of all entries, within its bounds: a small log stays small on the disk."""
+"""A new segment's size is the live entry bytes divided by this, within the limits above, so a small log stays small."""
 HELD_BYTES_OF_LIVE: Final = 2
-"""Segments may hold so many times the bytes of all entries, and ``HELD_BYTES_SPARE``, before entries are moved."""
+"""Entries are moved while the segments exceed this multiple of the live entry bytes, plus ``HELD_BYTES_SPARE``."""
 HELD_BYTES_SPARE: Final = 8 << 20
 READ_OPEN_MAX: Final = 8
-"""Segments behind the newest that are open at a time, since somebody reads what lies there: a log has hundreds, and a
-host that runs out of open files ends."""
+"""How many older segments stay open for reading.
+
+A log may have hundreds of segments, and a host that runs out of file descriptors exits.
+"""
 _GONE_BYTES: Final = ITEM_HEADER_BYTES + 4
 _BLOCKS_OF_A_BEGINNING: Final = 2
-"""A segment's head and the block for which it was begun are written together."""
+"""The number of blocks in a segment's first write: the head, and the block that needed the new segment."""
 
 MOVED_BYTES_MAX: Final = 256 << 10
-"""Entries that one commit moves, bytes, and one entry more, or a quarter of the commit if that is more."""
+"""How many bytes of entries one commit may move, or a quarter of the commit's own size if that is more.
+
+The last moved entry may exceed the limit.
+"""
 MOVED_ENTRIES_MAX: Final = 256
-"""Entries that one commit moves: about half a millisecond of work."""
+"""How many entries one commit may move. That takes about half a millisecond."""
 SHARE_OF_A_COMMIT: Final = 4
+"""A large commit may move its own size divided by this."""
 SEGMENTS_EMPTIED_MAX: Final = 8
-"""Segments that one commit may finish, where little is left in each."""
+"""How many segments one commit may empty. This limit matters when each has few live entries."""
 
 Left = tuple[ShardId, Index]
 
 
 class Segments:
-    """The segments, ascending; blocks go to the last.
+    """The segments of a log, in ascending order. Blocks are appended to the newest.
 
-    All of it but ``read`` belongs to one thread at a time. Every method that writes raises ``OSError``, after which
-    nothing more may be written.
+    Any thread may call ``read``, and the log thread may call ``seal`` while the main loop places blocks. The other
+    methods are used by one thread at a time. Every method that writes may raise ``OSError``, and nothing may be written
+    after that.
     """
 
     def __init__(self, directory: Path, identity: Identity, found: FoundLog) -> None:
-        """Open what a start found, and clear away what a crash left."""
+        """Open the segments that ``read_log`` found, and repair what a crash left behind."""
         self._directory = directory
         self._identity = identity
         self._segments: dict[int, Segment] = {}
         self.held_bytes = 0
-        """What the segments take on the disk."""
+        """The total size of the segments on disk, without the spare."""
         self.spare = Spare(directory)
         self._unneeded: list[int] = []
-        """What the next block may call gone."""
+        """The segments that the next block will release. Never includes the newest."""
         self._called_gone: set[int] = set()
-        """What blocks that are under way call gone."""
+        """The segments that blocks in flight release. Their files must stay until those blocks are durable."""
         self._unsealed: Segment | None = None
-        """The one before the newest, as long as it does not say that it ends."""
+        """The segment before the newest, until its seal is written."""
         self._reading = threading.Lock()
-        """Held while a segment is read, and while one that may be read is closed."""
+        """Held while a segment is read, and while a segment that readers can reach is closed or dropped."""
         self._read_lately: dict[int, None] = {}
-        """Those behind the newest that are open, the one that was read last at the end."""
+        """The older segments that are open for reading, least recently read first; at most ``READ_OPEN_MAX``."""
         last_numbers = {one.number for one in found.segments[-2:]}
         try:
             for one in found.segments:
@@ -87,10 +99,11 @@ class Segments:
         self.held_bytes += segment.segment_bytes
 
     def _clear_away(self, found: FoundLog) -> None:
-        """Make sure that what was read is on the disk, and nothing else.
+        """Make the disk match what recovery read: erase torn blocks, rewrite the last blocks, and delete leftovers.
 
-        After a sync that failed the kernel shows what it could not write, and calls it clean. A start has it forget
-        that (``inspection``), but it keeps what another process maps. So what was written last is written again.
+        After a failed sync, the page cache still returns the data that was not written, and marks those pages clean.
+        Startup evicts the files from the cache (``inspection``), but pages that another process has mapped stay. So the
+        blocks that may never have reached the disk are written again. The previous segment is sealed if it was not yet.
         """
         newest = found.segments[-1]
         if newest.torn_end > newest.end:
@@ -110,7 +123,7 @@ class Segments:
 
     @staticmethod
     def create(directory: Path, identity: Identity) -> None:
-        """Make the first segment of a log that has nothing in it."""
+        """Durably create the first segment of an empty log."""
         first = Segment.create(directory, 1, SEGMENT_BYTES_MIN)
         head = SegmentHead(identity.cluster_id, identity.host, first.segment_bytes, 0, ())
         first.append(_head_block(head, ShardLogs()))
@@ -118,18 +131,19 @@ class Segments:
 
     @property
     def has_unneeded(self) -> bool:
-        """Whether the next block will let segments be deleted."""
+        """Whether the next block will release segments for deletion."""
         return bool(self._unneeded)
 
     def has_room(self, block: Block) -> bool:
-        """Whether the newest segment has room for a block, so that ``place`` makes none."""
+        """Returns whether the block, with the ``RELEASE`` items that ``place`` adds, fits in the newest segment."""
         return block.block_bytes + _GONE_BYTES * len(self._unneeded) <= self._newest.free_bytes
 
     def place(self, block: Block, logs: ShardLogs) -> PlacedBlock:
-        """Give a block the next place, in a new segment when the newest has no room; ``landed`` when it is durable.
+        """Add a ``RELEASE`` item for each unneeded segment to the block, and assign the block's offset.
 
-        ``logs`` are as they are without the block: a new segment begins with them. A new one is made only
-        while no block is under way.
+        If the block does not fit, a new segment is started, which is allowed only while no block is in flight. ``logs``
+        must not include the block yet, because the new segment's head records their state before it. The caller must
+        call ``mark_durable`` once the block is durable.
         """
         has_room = self.has_room(block)
         for number in self._unneeded:
@@ -146,21 +160,22 @@ class Segments:
         return placed
 
     def write(self, placed: PlacedBlock, logs: ShardLogs) -> None:
-        """Write a block that was placed and that has no other under way before it; it is durable on return."""
+        """Write a placed block, which is durable on return. No earlier block may be in flight."""
         placed.segment.write(placed)
         if placed.head is not None:
-            logs.has_freed = True  # Nothing but the newest segment may be kept although nothing needs it.
+            logs.has_freed = True  # The previous segment may be unneeded, and was kept only for being the newest.
 
     @property
     def is_to_be_sealed(self) -> bool:
-        """Whether ``seal`` has something to do."""
+        """Whether the segment before the newest still lacks its seal."""
         return self._unsealed is not None
 
     def seal(self) -> None:
-        """Have the segment before the newest say that it ends, and where the log goes on.
+        """Seal the segment before the newest, if it is not sealed yet. This may run while blocks are in flight.
 
-        It may run beside blocks that are under way. Until then a start would not notice that the newest is missing,
-        which takes a crash in these milliseconds and a disk that loses a file; so no commit waits for it.
+        The seal names the next segment, so until it is written, recovery would not notice that the newest segment is
+        missing. That would take both a crash within these few milliseconds and a disk that loses a file, so commits do
+        not wait for the seal.
         """
         unsealed = self._unsealed
         if unsealed is not None:
@@ -170,7 +185,10 @@ class Segments:
                 unsealed.close()
 
     def _begin(self, block_bytes: int, logs: ShardLogs) -> PlacedBlock:
-        """Go on in a new segment; its head, which is to be written with the block for which it is made."""
+        """Start a new segment that fits a block of ``block_bytes``.
+
+        Returns its placed head block, which the caller must write together with that block.
+        """
         head = SegmentHead(
             self._identity.cluster_id, self._identity.host, 0, self._newest.blocks, tuple(self._segments)
         )
@@ -186,9 +204,9 @@ class Segments:
         return segment.place(_head_block(attrs.evolve(head, segment_bytes=segment.segment_bytes), logs))
 
     def landed(self, placed: PlacedBlock, logs: ShardLogs) -> list[Segment]:
-        """A block is durable, and so are those that were placed before it. The segments that may be removed.
+        """Record that the oldest block in flight is durable, and check whether more segments have become unneeded.
 
-        They are what it called gone; and this sees which ones the next may call so.
+        Returns the segments that the block released. The caller deletes their files.
         """
         placed.segment.landed(placed)
         with self._reading:
@@ -211,7 +229,10 @@ class Segments:
         self._unneeded = [number for number in self._segments if number not in passing and not logs.is_needed(number)]
 
     def to_be_emptied(self, live_bytes: int, emptied: list[int]) -> int | None:
-        """The oldest segment whose entries are to be moved, when segments hold too much; not one of ``emptied``."""
+        """Return the oldest segment whose live entries should be moved, or None if the log is small enough.
+
+        Segments that are unneeded, released or in ``emptied`` are treated as deleted. The newest is never chosen.
+        """
         bound_bytes = HELD_BYTES_OF_LIVE * live_bytes + HELD_BYTES_SPARE
         if self.held_bytes <= bound_bytes:
             return None
@@ -221,11 +242,11 @@ class Segments:
         return min(candidates) if candidates and held_bytes > bound_bytes else None
 
     def may_be_emptied(self, number: int) -> bool:
-        """Whether a segment is there and still needed."""
+        """Returns whether a segment exists, and is neither unneeded nor released."""
         return number in self._segments and number not in self._unneeded and number not in self._called_gone
 
     def read(self, number: int, offset: int, size: int) -> bytes:
-        """What lies there. Raises ``OSError``."""
+        """Read ``size`` bytes at ``offset`` of segment ``number``. Raises ``OSError``."""
         with self._reading:
             segment = self._segments[number]
             if segment is not self._newest and segment is not self._unsealed:
@@ -233,7 +254,7 @@ class Segments:
             return segment.read(offset, size)
 
     def _keep_open(self, number: int) -> None:
-        """A segment behind the newest is about to be read: close the one whose last read is the longest ago."""
+        """Mark an older segment as most recently read. At ``READ_OPEN_MAX``, close the least recently read one."""
         self._read_lately.pop(number, None)
         if len(self._read_lately) == READ_OPEN_MAX:
             longest_ago = next(iter(self._read_lately))
@@ -258,7 +279,10 @@ def _head_block(head: SegmentHead, logs: ShardLogs) -> Block:
 
 
 class Mover:
-    """Where moving stands. ``add_moves`` before anything else is in a block, ``moved`` when the block is durable."""
+    """Moves live entries from old segments into new blocks, so that the old segments can be deleted.
+
+    Call ``add_moves`` while a block is still empty, and ``finish_moves`` once that block is durable.
+    """
 
     def __init__(self, logs: ShardLogs, segments: Segments) -> None:
         self._logs = logs
@@ -266,26 +290,29 @@ class Mover:
         self._number = 0
         """The segment that is being emptied; 0 for none."""
         self._left: Iterator[Left] = iter(())
+        """The live entries of that segment that have not been added to a block yet."""
         self._has_added = False
+        """Whether entries were added to a block that is not known to be durable."""
         self._emptied: list[int] = []
+        """The segments that have no live entries once the current block is durable."""
 
     @property
     def is_due(self) -> bool:
-        """Whether the next commit has something to move."""
+        """Whether the next commit must call ``add_moves``."""
         if self._number or self._emptied:
             return True
         return self._segments.to_be_emptied(self._logs.live_bytes, []) is not None
 
     def add_moves(self, block: Block, commit_bytes: int) -> None:
-        """Add the next entries of the segments that are to be emptied, if any are, for a commit of that size.
+        """Add the next live entries of old segments to the block, within the limits for a commit of ``commit_bytes``.
 
-        They come first, since what the block says besides may truncate them. Raises ``StorageError`` for a damaged
-        one, and ``OSError``.
+        Moved entries must come first in the block, because its other items may truncate them. Raises ``StorageError``
+        for a corrupt entry, and ``OSError``.
         """
         bytes_left = max(MOVED_BYTES_MAX, commit_bytes // SHARE_OF_A_COMMIT)
         entries_left = MOVED_ENTRIES_MAX
         if self._has_added or self._emptied:
-            # The block before was never written: begin this segment again.
+            # The previous block was never written, so its entries were not moved. Start the segment again.
             self._has_added = False
             self._emptied.clear()
             self._number = 0
@@ -299,7 +326,7 @@ class Mover:
                 entries_left -= 1
 
     def _choose(self) -> bool:
-        """Go on with a segment, or choose the next; False when none is to be emptied."""
+        """Continue with the current segment, or choose the next one. Returns False if no segment needs emptying."""
         if self._number and self._segments.may_be_emptied(self._number):
             return True
         number = self._segments.to_be_emptied(self._logs.live_bytes, self._emptied)
@@ -311,7 +338,7 @@ class Mover:
         return True
 
     def _add(self, block: Block, shard: ShardId, index: Index) -> int:
-        """Add an entry; its bytes."""
+        """Read and verify an entry, and add it to the block as a moved entry. Returns its size."""
         log = self._logs.logs[shard]
         offset = index - log.base - 1
         encoded = self._segments.read(self._number, log.positions[offset] & OFFSET_MASK, log.sizes[offset])
@@ -321,7 +348,7 @@ class Mover:
         return len(encoded)
 
     def moved(self) -> None:
-        """What was added is durable and took effect."""
+        """Record that the block from ``add_moves`` is durable and applied, so the emptied segments are unneeded."""
         self._has_added = False
         for number in self._emptied:
             self._logs.forget_segment(number)

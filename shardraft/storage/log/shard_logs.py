@@ -1,8 +1,8 @@
-"""Where the entries of each shard lie, and what else its log says; in memory only.
+"""The in-memory index of the log: each shard's base and hard state, and the location of each of its entries.
 
-``ShardLogs.take`` says what a block means. A commit has it take each block, and a start all blocks there are,
-so that what is remembered is what would be found. Most blocks hold entries and hard states alone: of these a commit
-takes the writes that they were made of, which comes to the same.
+``ShardLogs.apply_block`` defines the effect of a block. Commits and recovery both use it, so the index always equals
+what recovery would rebuild from the same blocks. Most blocks contain only entries and hard states. For those a commit
+uses ``ShardLogs.apply_appends``, which has the same effect and does not parse the block.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from shardraft.storage.log.blocks import ITEM_HEADER_BYTES, Block, ItemKind, ite
 from shardraft.types import Index, ShardId, Term
 
 SEGMENT_SHIFT: Final = 32
-"""A position is the number of a segment, shifted by this, and the offset in it where an encoded entry begins."""
+"""A *position* locates an encoded entry: ``segment number << SEGMENT_SHIFT | offset in the segment``."""
 OFFSET_MASK: Final = (1 << SEGMENT_SHIFT) - 1
 
 _SHARD: Final = struct.Struct("<I")
@@ -38,7 +38,7 @@ truncation_item = _TRUNCATION.pack
 
 
 def base_item(shard: ShardId, index: Index, term: Term) -> bytes:
-    """The content of a base and of a reset."""
+    """Encode the content of a ``BASE`` or ``RESET`` item."""
     return _SHARD.pack(shard) + encode_base(index, term)
 
 
@@ -47,20 +47,26 @@ def hard_state_item(shard: ShardId, hard_state: HardState) -> bytes:
 
 
 class ShardLog:
-    """One shard's log: entries from ``base`` + 1 to ``last``, each with its position, size and term.
+    """One shard's log: the entries from ``base + 1`` to ``last``.
 
-    A position of 0 is not known yet, which is so only while a start reads the segments: an entry that was moved is
-    met behind those that follow it. ``live_bytes`` are the encoded bytes of all entries.
+    ``positions``, ``sizes`` and ``terms`` have the same length, and entry ``index`` is at ``index - base - 1`` in each.
     """
 
     __slots__ = ("base", "base_term", "hard_state", "live_bytes", "positions", "sizes", "terms")
 
     def __init__(self) -> None:
         self.base: Index = 0
+        """The index of the last compacted entry; 0 if there is none."""
         self.base_term: Term = 0
         self.live_bytes = 0
+        """The encoded size of all entries: the sum of ``sizes``."""
         self.hard_state = HardState()
         self.positions = array("Q")
+        """Where each entry is stored (see ``SEGMENT_SHIFT``).
+
+        0 means unknown, and occurs only during recovery, which reads a moved entry later than the entries that follow
+        it.
+        """
         self.sizes = array("I")
         self.terms = array("Q")
 
@@ -90,7 +96,7 @@ class ShardLog:
         if gone <= 0:
             return
         self.live_bytes -= sum(self.sizes[:gone])
-        # New arrays, because a shorter array keeps the room of the longer one.
+        # Slice into new arrays, because an array that is shortened in place keeps its memory.
         self.positions, self.sizes, self.terms = self.positions[gone:], self.sizes[gone:], self.terms[gone:]
         self.base, self.base_term = index, term
 
@@ -99,7 +105,10 @@ class ShardLog:
         self.base, self.base_term = index, term
 
     def stand(self, index: Index, term: Term, last: Index) -> None:
-        """What a segment's head says: the log goes from ``index`` to ``last``, wherever its entries lie."""
+        """Apply a ``BOUNDS`` item of a segment's head: the base is (``index``, ``term``), and the log ends at ``last``.
+
+        Entries in that range that have not been read yet get position 0.
+        """
         if index < self.base:
             self.reset(index, term)
         self.compact(index, term)
@@ -109,7 +118,7 @@ class ShardLog:
             column.frombytes(bytes(column.itemsize * (last - index - len(column))))
 
     def lies_in(self, index: Index, segment: int) -> bool:
-        """Whether the log has an entry at ``index`` and it lies in ``segment``."""
+        """Returns whether the log has an entry at ``index`` that is stored in ``segment``."""
         offset = index - self.base - 1
         return 0 <= offset < len(self.positions) and self.positions[offset] >> SEGMENT_SHIFT == segment
 
@@ -118,29 +127,30 @@ class ShardLog:
 
 
 class ShardLogs:
-    """The logs of all shards of a host, by shard, and which entries each segment was given.
-
-    ``has_freed`` is set by blocks that may have left a segment without an entry that a log still has.
-    """
+    """The logs of all shards of a host, and the index ranges that were written to each segment."""
 
     def __init__(self) -> None:
         self.logs: dict[ShardId, ShardLog] = {}
         self.live_bytes = 0
-        """The encoded bytes of all entries of all logs."""
+        """The encoded size of the entries of all shards."""
         self.has_freed = False
+        """Whether a segment may have become unneeded since ``Segments`` last checked. ``Segments`` clears it."""
         self._runs: dict[int, dict[ShardId, list[list[Index]]]] = {}
-        """Of each segment and shard the first and last index of entries that were written one after the other."""
+        """For each segment and shard, the [first, last] ranges of the indexes that were written there.
+
+        They cover every live entry in the segment, and may also cover entries that were dropped or moved since.
+        """
         self._needing: dict[int, ShardId] = {}
-        """Of each segment a shard that needed it when that was last looked for."""
+        """For each segment, the shard that needed it at the last check. ``is_needed`` tries that shard first."""
 
     def last(self, shard: ShardId) -> Index:
         log = self.logs.get(shard)
         return 0 if log is None else log.last
 
     def take(self, segment: int, begin: int, body: bytes) -> None:
-        """Let the items of a block take effect, whose body begins at ``begin`` in ``segment``.
+        """Apply the items of a block whose body starts at offset ``begin`` of ``segment``.
 
-        Raises ``StorageError`` for an item that does not fit what was before.
+        Raises ``StorageError`` for an entry that does not follow its shard's last entry, or an item of unknown kind.
         """
         for kind, start, end in items(body):
             if kind == ItemKind.ENTRY:
@@ -152,7 +162,9 @@ class ShardLogs:
                 self._take_other(kind, segment, begin, body, start, end)
 
     def take_appended(self, segment: int, begin: int, writes: Sequence[LogWrite]) -> None:
-        """The same for a block of nothing but the entries of ``writes``, in their order, and then their hard states."""
+        """Like ``apply_block``, for a block with only the entries of ``writes``, in order, and then their hard
+        states.
+        """
         position = segment << SEGMENT_SHIFT | begin
         for write in writes:
             if write.hard_state is not None:
@@ -187,7 +199,7 @@ class ShardLogs:
 
     def _take_other(self, kind: int, segment: int, begin: int, body: bytes, start: int, end: int) -> None:
         if kind in _OF_SEGMENTS:
-            return  # Heard by those who read segments (``log.start``).
+            return  # These describe segments and not shards; ``log.start`` handles them.
         if kind == ItemKind.MOVED_ENTRY:
             self._take_moved(segment, begin + start, body, start, end)
         elif kind in _OF_A_LOG:
@@ -221,12 +233,15 @@ class ShardLogs:
         return log
 
     def forget_absent(self, shards: set[ShardId]) -> None:
-        """Keep these only: others were removed by blocks that are gone."""
+        """Drop all logs except those of ``shards``, the shards that a segment's head lists.
+
+        The others were removed, and the segment with their ``REMOVAL`` item has been deleted.
+        """
         for shard in self.logs.keys() - shards:
             self.live_bytes -= self.logs.pop(shard).live_bytes
 
     def add_standing(self, block: Block) -> None:
-        """Say in the head of a segment how each log stands."""
+        """Add the bounds and the hard state of every shard to the head block of a new segment."""
         for shard, log in sorted(self.logs.items()):
             standing = _STANDING.pack(shard, log.last) + encode_base(log.base, log.base_term)
             block.add(ItemKind.STANDING, standing)
@@ -235,7 +250,7 @@ class ShardLogs:
     # Which segments are needed
 
     def _hold(self, segment: int, shard: ShardId, first: Index, last: Index) -> None:
-        """Entries ``first`` to ``last`` lie in ``segment``."""
+        """Record that the entries ``first`` to ``last`` of ``shard`` were written to ``segment``."""
         shards = self._runs.get(segment)
         if shards is None:
             shards = self._runs[segment] = {}
@@ -248,7 +263,10 @@ class ShardLogs:
             runs.append([first, last])
 
     def hold_what_is_there(self) -> None:
-        """Know exactly what each segment is needed for; blocks that were read also spoke of what is gone or moved."""
+        """Rebuild the ranges from the live entries, after recovery.
+
+        The blocks that recovery applied also recorded ranges for entries that were later dropped or moved.
+        """
         self._runs.clear()
         self._needing.clear()
         for shard, log in sorted(self.logs.items()):
@@ -256,7 +274,11 @@ class ShardLogs:
                 self._hold(position >> SEGMENT_SHIFT, shard, index, index)
 
     def is_needed(self, segment: int) -> bool:
-        """Whether an entry that a log still has may lie in ``segment``."""
+        """Returns whether ``segment`` may contain a live entry.
+
+        The answer is conservative: a truncated or moved entry still counts until its shard's base reaches its index, or
+        ``forget_segment`` is called.
+        """
         shards = self._runs.get(segment, {})
         needing = self._needing.get(segment)
         if needing is not None and needing in shards and self._needs(needing, shards[needing]):
@@ -272,7 +294,7 @@ class ShardLogs:
         return log is not None and any(last > log.base for _, last in runs)
 
     def left_in(self, segment: int) -> Iterator[tuple[ShardId, Index]]:
-        """The entries in ``segment`` that logs still have. Blocks may be taken while it is gone through."""
+        """Yield the shard and index of each live entry in ``segment``. Blocks may be applied during the iteration."""
         for shard, runs in list(self._runs.get(segment, {}).items()):
             for first, last in runs:
                 for index in range(first, last + 1):
@@ -283,21 +305,22 @@ class ShardLogs:
                         yield shard, index
 
     def forget_segment(self, segment: int) -> None:
-        """Nothing in it is needed any more."""
+        """Drop the ranges of a segment that has no live entries, so that ``is_needed`` returns False for it."""
         self._runs.pop(segment, None)
         self._needing.pop(segment, None)
         self.has_freed = True
 
 
 def bytes_of(batch: LogBatch) -> int:
-    """The encoded bytes of the entries of a batch."""
+    """Return the encoded size of a batch's entries."""
     return sum([len(entry.encoded) for write in batch.writes for entry in write.entries])
 
 
 def add_batches(block: Block, logs: ShardLogs, batches: Sequence[LogBatch]) -> bool:
-    """Add the items of the batches of one commit; asserts that they fit what is there and each other.
+    """Add the items of one commit's batches to the block. Asserts that they are consistent with ``logs`` and each
+    other.
 
-    True when these are only entries and hard states, so that ``ShardLogs.take_appended`` may take the batches.
+    Returns whether the items are only entries and hard states, in which case ``ShardLogs.apply_appends`` may be used.
     """
     making = _Making(block, logs)
     for batch in batches:
@@ -307,13 +330,16 @@ def add_batches(block: Block, logs: ShardLogs, batches: Sequence[LogBatch]) -> b
 
 
 class _Making:
-    """Where the logs that are written to will stand."""
+    """Turns batches into the items of a block, without changing the in-memory index."""
 
     def __init__(self, block: Block, logs: ShardLogs) -> None:
         self._block = block
         self._logs = logs
         self.only_appends = True
         self._lasts: dict[ShardId, Index] = {}
+        """The last index of each shard after the items added so far; only for shards that they append to or
+        truncate.
+        """
         self._hard_states: dict[ShardId, HardState] = {}
 
     def add(self, batch: LogBatch) -> None:
@@ -328,7 +354,7 @@ class _Making:
             self._compact(shard, index, term)
 
     def end(self) -> None:
-        """Add what only the last batch says."""
+        """Add the latest hard state of each shard. Earlier ones in the same block are not written."""
         for shard, hard_state in self._hard_states.items():
             self._block.add(ItemKind.HARD_STATE, hard_state_item(shard, hard_state))
 

@@ -1,18 +1,19 @@
-"""Reads the log at start: every block of every segment is verified, and what a crash left over is told apart.
+"""Reads the log at startup: verifies every block of every segment, and distinguishes crash leftovers from corruption.
 
-What may be found after a crash, and nothing else:
+A crash can leave only the following (docs/storage.md, "Torn blocks"):
 
-- Last blocks of the newest segment that were not written whole, or whose predecessor was not. Several may have been
-  under way, and each says how many were before it, so a block of which a later one says that it was durable was never
-  torn (docs/storage.md, "Torn blocks"). Nobody was told of the others. A segment is zeros before it is written and
-  disks write sectors whole, so a torn block misses a sector, which is zeros, or its end. A block that misses nothing
-  and does not match its checksum was written and then damaged; it may have been acknowledged (as etcd tells them apart,
-  ``wal/decoder.go``).
-- A newest segment without its first block: it was made and nothing was written to it.
-- A segment before the newest without a seal, or with a torn one: it is sealed once the newest is durable.
-- Segments that a block calls gone.
+- Torn blocks at the end of the newest segment, and intact blocks after a torn one. Blocks are reported as durable in
+  order, so none of these was acknowledged, and they are dropped.
+- A newest segment without an intact head block: the file was created, but its first write did not complete.
+- A missing or torn seal in the segment before the newest, which is sealed only after the newest one's head is durable.
+- Segments that a block has released, but that were not deleted yet.
 
-Everything else is damage, and a host does not start from it.
+Anything else is corruption, and the host refuses to start.
+
+A segment reads as zeros until it is written, and disks write sectors atomically. So a torn block has a sector of zeros,
+or lacks its end. A block that shows neither sign but fails its checksum was written completely and corrupted later, and
+may have been acknowledged (etcd makes the same distinction in ``wal/decoder.go``). Each header also records how many
+earlier blocks were still in flight, and a block that a later header shows as durable cannot be torn.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ from shardraft.storage.log.shard_logs import ShardLogs
 from shardraft.types import Index, ShardId
 
 SECTOR_BYTES: Final = 512
-"""What a disk writes whole, at least; those that write more at a time lose more at a time."""
+"""The smallest unit that a disk writes atomically. A disk with larger sectors loses multiples of this."""
 _NUMBER: Final = struct.Struct("<I")
 _HEAD: Final = struct.Struct("<16sIII")
 _ZEROS: Final = bytes(SECTOR_BYTES)
@@ -52,14 +53,16 @@ _ZEROS: Final = bytes(SECTOR_BYTES)
 
 @attrs.frozen(slots=True)
 class SegmentHead:
-    """What the first block of a segment says of the segments."""
+    """The content of the ``HEAD`` item in a segment's first block."""
 
     cluster_id: bytes
     host: int
     segment_bytes: int
+    """The size of this segment's file, which lets recovery detect truncation."""
     blocks_before: int
-    """How many blocks the segment before this one had when this one was made."""
+    """How many blocks the previous segment has, not counting its seal."""
     present: tuple[int, ...]
+    """The numbers of the earlier segments that existed when this segment was started."""
 
 
 def encode_head(head: SegmentHead) -> bytes:
@@ -75,39 +78,46 @@ def _decode_head(content: bytes) -> SegmentHead:
 
 @attrs.frozen(slots=True)
 class FoundSegment:
-    """A segment whose blocks were all verified: they end at ``end``.
-
-    Those from ``last_begin`` on are not known to have been durable, the last one among them. ``torn_end`` is where the
-    remains of torn blocks end, or ``end``.
-    """
+    """A segment whose blocks were all verified at startup."""
 
     number: int
     path: Path
     end: int
+    """The offset at which the last valid block ends."""
     last_begin: int
+    """The offset from which blocks are not known to have been durable.
+
+    These are the last valid block, and the blocks that were in flight when it was built.
+    """
     blocks: int
     torn_end: int
+    """The offset at which the remains of torn blocks end; equal to ``end`` if there are none."""
     is_sealed: bool
 
 
 @attrs.frozen(slots=True)
 class FoundLog:
-    """The segments that are there, ascending, and the logs in them; ``leftovers`` are files that may be deleted."""
+    """The result of ``read_log``: the log's segments in ascending order, and the shards' logs in them."""
 
     segments: tuple[FoundSegment, ...]
     logs: ShardLogs
     leftovers: tuple[Path, ...]
+    """The segment files that are not part of the log, and may be deleted."""
 
 
 def read_log(directory: Path, cluster_id: bytes, host: int) -> FoundLog:
-    """Read all of a log. Writes nothing. Raises ``StorageError``, and ``OSError`` when the disk does not answer."""
+    """Read and verify the whole log, without writing anything.
+
+    Raises ``StorageError`` for a corrupt or foreign log, and ``OSError`` if a read fails.
+    """
     numbers = segment_numbers(directory)
     leftovers: list[Path] = []
     if len(numbers) > 1 and not _has_head(segment_path(directory, numbers[-1])):
         leftovers.append(segment_path(directory, numbers.pop()))
     if not numbers:
         raise StorageError(f"{directory} holds no segment of a log, its contents were lost: {REPLACE_HOST}")
-    # The newest says which others belong to the log, so it is read twice: what is left of the others need not be whole.
+    # The newest segment is read twice. The first pass finds which other segments belong to the log, because released
+    # ones need not be intact and must not be read.
     newest = _SegmentReader(directory, numbers[-1], ShardLogs(), newest=numbers[-1])
     newest.read()
     present = _check_present(directory, newest, numbers)
@@ -139,7 +149,10 @@ def _header_at(path: Path, content: bytes, at: int, number: int) -> BlockHeader 
 
 
 def _check_present(directory: Path, newest: _SegmentReader, numbers: list[int]) -> list[int]:
-    """The segments that belong to the log, ascending, by what its newest one says."""
+    """Return the numbers of the log's segments in ascending order, according to the newest segment.
+
+    Raises ``StorageError`` if one of them is not in ``numbers``.
+    """
     present = {*newest.head.present, newest.number} - newest.gone
     if newest.following is not None:
         present.add(newest.following)
@@ -151,6 +164,7 @@ def _check_present(directory: Path, newest: _SegmentReader, numbers: list[int]) 
 
 
 def _check_blocks(readers: list[_SegmentReader]) -> None:
+    """Check that each segment has as many blocks as the head of its immediate successor records."""
     for before, reader in pairwise(readers):
         if before.number == reader.number - 1 and before.blocks - before.is_sealed != reader.head.blocks_before:
             raise StorageError(
@@ -167,7 +181,11 @@ def _check_owner(directory: Path, head: SegmentHead, cluster_id: bytes, host: in
 
 
 def _check_whole(directory: Path, logs: ShardLogs) -> None:
-    """Only now: while segments are read, what the blocks of deleted ones said is not known yet."""
+    """Check that every live entry was found, and that terms never decrease.
+
+    This must run after all segments are read. Until then the index may have gaps for entries in deleted segments, which
+    a later block moves or drops.
+    """
     for shard, log in sorted(logs.logs.items()):
         before = log.base_term
         for index, (position, term) in enumerate(zip(log.positions, log.terms, strict=True), log.base + 1):
@@ -180,7 +198,7 @@ def _check_whole(directory: Path, logs: ShardLogs) -> None:
 
 
 class _SegmentReader:
-    """Takes the blocks of one segment in order."""
+    """Verifies the blocks of one segment, and applies them to ``logs`` in order."""
 
     def __init__(self, directory: Path, number: int, logs: ShardLogs, *, newest: int) -> None:
         self.path = segment_path(directory, number)
@@ -195,6 +213,7 @@ class _SegmentReader:
         self.blocks = 0
         self.gone: set[int] = set()
         self.following: int | None = None
+        """The number of the next segment, from this segment's seal; None if no seal was read."""
         self.head = SegmentHead(b"", 0, 0, 0, ())
 
     @property
@@ -265,7 +284,7 @@ class _SegmentReader:
         verify_entry(self.path, shard, index, encoded)
 
     def _check_torn(self, rest: bytes) -> None:
-        """Raises ``StorageError`` unless ``rest``, which follows the last whole block, is one that a crash tore."""
+        """Raise ``StorageError`` unless a crash can explain ``rest``, the data after the last valid block."""
         if self.is_sealed or self.number < self._newest - 1:
             raise self._damaged("and it was intact when the next segment was started")
         if self.number < self._newest and len(rest) > SEAL_BYTES:
@@ -281,7 +300,7 @@ class _SegmentReader:
             raise self._damaged("which a crash cannot cause")
 
     def _misses_a_sector(self, end: int) -> bool:
-        """Whether some sector of what lies between the last block and ``end`` was never written."""
+        """Returns whether, in some sector, all bytes between the last valid block and offset ``end`` are zeros."""
         at = self._end
         while at < end:
             sector_end = (at // SECTOR_BYTES + 1) * SECTOR_BYTES
@@ -295,7 +314,7 @@ class _SegmentReader:
 
 
 def verify_entry(path: Path, shard: ShardId, index: Index, encoded: bytes) -> None:
-    """Raises ``StorageError`` unless these are the bytes of that entry."""
+    """Raise ``StorageError`` unless ``encoded`` is an intact entry of ``shard`` at ``index``."""
     where = f"{path}: the entry of shard {shard} at {index}"
     try:
         entry = decode_entry(encoded, shard)

@@ -1,7 +1,7 @@
-"""Who writes the blocks of the log, several at a time: in C where that was compiled, else with threads of Python.
+"""Writers that write several log blocks concurrently: in C in a compiled build, and otherwise with Python threads.
 
-Either has the same face, ``Writer``, and passes the same tests. The one in C never needs the interpreter's lock, for
-which the loop and a thread of Python wait for each other (docs/storage.md, "The log").
+Both implement ``Writer`` and pass the same tests. The C writer never takes the GIL, so it and the main loop never wait
+for each other (docs/storage.md, "The log").
 """
 
 from __future__ import annotations
@@ -19,34 +19,37 @@ from shardraft.storage.log.segment import BLOCKS_IN_FLIGHT_MAX, write_all
 try:
     from shardraft.storage.log.block_writer import BlockWriter as _CompiledWriter
 except ModuleNotFoundError:
-    _CompiledWriter = None  # type: ignore[assignment,misc]  # A source tree has none.
+    _CompiledWriter = None  # type: ignore[assignment,misc]  # Only compiled builds have it.
 
 WRITES_MAX: Final = BLOCKS_IN_FLIGHT_MAX
-"""Writes that may be under way at a time; whoever has more joins them into one."""
+"""The most writes that may be in flight. A caller with more data must wait, and join it into one write."""
 
 
 class Writer(Protocol):
-    """Writes what it is given to files that are opened with ``O_DSYNC``, so that what is written is durable."""
+    """Writes asynchronously to files that were opened with ``O_DSYNC``, so a successful write is durable."""
 
     def fileno(self) -> int:
-        """Readable, for epoll, when ``take_finished`` has something."""
+        """Return a descriptor for epoll that is readable when ``take_finished`` has results."""
         ...
 
     def write(self, fd: int, parts: tuple[bytes, ...], at: int, /) -> None:
-        """Have the parts written one behind the other from ``at``; at most ``WRITES_MAX`` may be under way."""
+        """Start writing the parts consecutively from offset ``at``. At most ``WRITES_MAX`` writes may be in flight."""
         ...
 
     def take_finished(self) -> list[int]:
-        """Of each write that was finished and has none before it that was not, in order: 0, or its ``errno``."""
+        """Return the results of finished writes in submission order: 0 for success, or an ``errno``.
+
+        A result is withheld until all earlier writes have finished.
+        """
         ...
 
     def stop(self, seconds: float, /) -> bool:
-        """Let what was given be finished and end the threads; False when one still hangs after so many ``seconds``."""
+        """Finish the submitted writes and stop the threads. Returns False if a thread still runs after ``seconds``."""
         ...
 
 
 class _Write:
-    """One that is under way; ``error`` is None until it is finished."""
+    """A write in flight. ``error`` is None until it finishes, and then 0 or an ``errno``."""
 
     def __init__(self, fd: int, parts: tuple[bytes, ...], at: int) -> None:
         self.fd = fd
@@ -56,7 +59,7 @@ class _Write:
 
 
 class ThreadsWriter:
-    """``Writer`` with threads of Python."""
+    """The ``Writer`` that uses Python threads."""
 
     def __init__(self, threads: int) -> None:
         self._event = Waker()
@@ -78,7 +81,7 @@ class ThreadsWriter:
         self._given.put(write)
 
     def take_finished(self) -> list[int]:
-        self._event.clear()  # A write that finishes from here on sets it again.
+        self._event.clear()  # Clear first: a write that finishes after this point sets the event again.
         taken = []
         while self._in_flight and (error := self._in_flight[0].error) is not None:
             self._in_flight.popleft()
@@ -108,5 +111,5 @@ class ThreadsWriter:
 
 
 def make_writer() -> Writer:
-    """The best one that there is."""
+    """Return the C writer if it was compiled, and otherwise the Python writer."""
     return ThreadsWriter(WRITES_MAX) if _CompiledWriter is None else _CompiledWriter(WRITES_MAX)
