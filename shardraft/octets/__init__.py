@@ -1,6 +1,9 @@
-"""Work on many byte strings at once: columns packed and taken apart, records made, sorted and merged, checksums.
+"""Bulk operations on byte strings: packing and unpacking columns, building, sorting and merging records, checksums.
 
-What this room does: for each operation of a batch, in one call for all of them, what would be a dozen calls into the
-interpreter's library, in C where that was compiled and else in Python, behind the same names (``functions``). What it
-never does: know what the bytes are for, keep any of them, or read a clock, a file or a socket.
+Each function does in one call what would otherwise take many Python calls for every operation of a batch. The functions
+never interpret keys or values, keep no state, and use no clock, file or socket.
+
+- ``plain``: the Python implementation, which is also the specification. Start reading here.
+- ``native``: the C implementation, in compiled builds only.
+- ``functions``: exports the C functions if they are available, and otherwise the Python ones. Import from here.
 """

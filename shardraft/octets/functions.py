@@ -1,4 +1,4 @@
-"""The functions of this room: those in C where they were compiled, else those in Python. Both pass the same tests."""
+"""Exports the C functions if they were compiled, and otherwise their Python equivalents. Both pass the same tests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ try:
         take_columns,
         unpack_items,
     )
-except ModuleNotFoundError:  # A source tree has none; those that are there and cannot be loaded are an error.
+except ModuleNotFoundError:  # A source tree has no C module. One that exists but fails to load is an error.
     from shardraft.octets.plain import (
         are_within,
         crc32,

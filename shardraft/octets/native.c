@@ -1,8 +1,8 @@
-/* The functions of plain.py, which says what each means, in C: records, messages, leaves, and digests.
+/* The C implementation of plain.py, which specifies each function: records, messages, leaves and digests.
 
-   A sequence is read where no object is made that could wake the collector, so no Python code runs, and nobody changes
-   it, meanwhile; what is read while objects are made is held by tuples. All numbers are little-endian, and so is every
-   machine that this works on (see `module_exec`). */
+   While a mutable sequence is read, no object is allocated that could trigger the garbage collector. So no Python code
+   runs, and nothing can change the sequence. Functions that allocate such objects while they read use tuples instead.
+   All integers are little-endian, and the module loads only on little-endian machines (see `module_exec`). */
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
@@ -28,10 +28,10 @@ static int compare(const char *one, size_t one_size, const char *other, size_t o
 
 #define RECORD_HEADER_BYTES 12
 #define MIX_PRIME 0x100000001B3u
-/* What takes longer, some microseconds, lets other threads have the interpreter. */
+/* A checksum of this many bytes or more takes several microseconds, and releases the GIL. */
 #define ALONE_BYTES_MAX (1 << 16)
 
-/* CRC-32 with the polynomial of zlib, reflected. `crc` is the state between bytes: the complement of what is told. */
+/* CRC-32 with zlib's polynomial, reflected. `crc` is the running state, which is the complement of the checksum. */
 
 static uint32_t crc_table[8][256];
 
@@ -66,9 +66,9 @@ static uint32_t crc_by_table(uint32_t crc, const unsigned char *data, size_t siz
 #include <immintrin.h>
 
 /* Folding with carry-less multiplication (V. Gopal et al., "Fast CRC Computation for Generic Polynomials Using
-   PCLMULQDQ Instruction", Intel 2009): 16 bytes that lie `distance` ahead count as much as their product with
-   x^distance modulo the polynomial. The constants are these powers for 64, 16 and 8 bytes, and those of Barrett's
-   reduction, all reflected. */
+   PCLMULQDQ Instruction", Intel 2009): 16 bytes are folded onto the data `distance` bits later by multiplying them with
+   x^distance modulo the polynomial. The constants are those powers for 64, 16 and 8 bytes, and the constants of the
+   Barrett reduction, all reflected. */
 
 static int can_fold;
 
@@ -78,7 +78,7 @@ __attribute__((target("pclmul,sse4.1"))) static __m128i fold(__m128i part, __m12
     return _mm_xor_si128(_mm_xor_si128(low, high), next);
 }
 
-/* Of 16 bytes or a multiple of them. */
+/* `size` must be a positive multiple of 16. */
 __attribute__((target("pclmul,sse4.1"))) static uint32_t crc_by_folding(uint32_t crc, const unsigned char *data,
                                                                         size_t size) {
     const __m128i by_64 = _mm_set_epi64x(0x01c6e41596, 0x0154442bd4);
@@ -122,7 +122,7 @@ static uint32_t crc_over(uint32_t crc, const void *bytes, size_t size) {
     return crc_by_table(crc, data, size);
 }
 
-/* The same; what is large is summed while other threads run, so nobody may change it. */
+/* Like `crc_over`, but releases the GIL for large inputs, so other threads must not modify the data. */
 static uint32_t crc_over_any(uint32_t crc, const void *bytes, size_t size) {
     if (size < ALONE_BYTES_MAX)
         return crc_over(crc, bytes, size);
@@ -209,7 +209,7 @@ static int put_record(PyObject *held, PyObject *key, PyObject *value, uint64_t n
     PyObject *record = make_record(key, number, value);
     if (record == NULL)
         return -1;
-    /* Most keys are new, and to fetch a slot of a large table from memory is what this costs most: once, therefore. */
+    /* The cache miss in a large table dominates the cost. Most keys are new, so insert them with a single lookup. */
     PyObject *before = PyDict_SetDefault(held, key, record);
     int error = before == NULL ? -1 : 0;
     if (before == record) {
@@ -228,8 +228,8 @@ static int put_record(PyObject *held, PyObject *key, PyObject *value, uint64_t n
     return error;
 }
 
-/* Whether both columns are of one length and of bytes alone: no subclass, which might compare itself in Python while
-   they are read. */
+/* Returns whether both columns have the same length and contain only exact `bytes`; if not, sets an exception. A
+   subclass is rejected because its comparison could run Python code while the columns are read. */
 static int are_columns(PyObject *keys, PyObject *values) {
     Py_ssize_t places = PySequence_Fast_GET_SIZE(keys);
     if (places != PySequence_Fast_GET_SIZE(values)) {
@@ -302,7 +302,7 @@ static PyObject *octets_is_all(PyObject *module, PyObject *const *args, Py_ssize
     }
     const unsigned char *data = (const unsigned char *)PyBytes_AS_STRING(args[0]);
     Py_ssize_t size = PyBytes_GET_SIZE(args[0]);
-    /* All are alike when the first one is this byte, and each other one is as the one before. */
+    /* All bytes match if the first one does, and each of the others equals its predecessor. */
     return PyBool_FromLong(size == 0 || (data[0] == byte && memcmp(data, data + 1, (size_t)size - 1) == 0));
 }
 
@@ -367,7 +367,7 @@ static PyObject *octets_are_within(PyObject *module, PyObject *const *args, Py_s
     return PyBool_FromLong(is_within);
 }
 
-/* MESSAGES whose fields are byte strings, and lists of these. */
+/* MESSAGES: Cap'n Proto messages whose fields are byte strings or lists of byte strings. */
 
 #define IN_BYTES 2
 #define OF_POINTERS 6
@@ -383,8 +383,8 @@ static int are_arguments(const char *name, Py_ssize_t count, Py_ssize_t expected
     return 0;
 }
 
-/* The bytes of an item, which need not be `bytes`; -1 with an exception when it has none. Of other types none is taken
-   that might say so in Python. */
+/* Returns the size of a `bytes`, `bytearray` or `memoryview`, or -1 with an exception set. Other types are rejected
+   because getting their buffer could run Python code. */
 static Py_ssize_t size_of(PyObject *item) {
     if (PyBytes_CheckExact(item))
         return PyBytes_GET_SIZE(item);
@@ -400,7 +400,8 @@ static Py_ssize_t size_of(PyObject *item) {
     return size;
 }
 
-/* How many words a list takes, -1 with an exception when no pointer can say that. */
+/* Returns the encoded size of a list in words, or -1 with an exception set if an item is invalid or a pointer would
+   overflow. */
 static Py_ssize_t words_of(PyObject **items, Py_ssize_t count) {
     Py_ssize_t words = count;
     for (Py_ssize_t i = 0; i < count; i++) {
@@ -462,8 +463,8 @@ static PyObject *octets_pack_items(PyObject *module, PyObject *given) {
     return packed;
 }
 
-/* Appends the items of the list whose pointers begin at a byte, if all is as it must be; where it ends, -1 when it is
-   not, -2 with an exception. */
+/* Appends the items of the list whose pointers start at byte `at`. Returns the offset at which the list ends, -1 for an
+   unexpected layout, or -2 with an exception set. */
 static Py_ssize_t append_items(const char *message, Py_ssize_t size, Py_ssize_t at, Py_ssize_t count, PyObject *items) {
     if (at < 0 || count < 0 || count > ITEMS_MAX || at > size || 8 * count > size - at)
         return -1;
@@ -507,9 +508,9 @@ static PyObject *octets_unpack_items(PyObject *module, PyObject *const *args, Py
     return PyLong_FromSsize_t(end < 0 ? -1 : end / 8 - 1);
 }
 
-/* Messages whose fields are byte strings. */
+/* Whole messages, with one column per field. */
 
-/* How many words a column takes, -1 with an exception when it is none. */
+/* Returns the encoded size of a column in words, or a negative number with an exception set if it is invalid. */
 static Py_ssize_t column_words(PyObject *column) {
     if (PyList_CheckExact(column) || PyTuple_CheckExact(column))
         return words_of(PySequence_Fast_ITEMS(column), PySequence_Fast_GET_SIZE(column));
@@ -520,7 +521,7 @@ static Py_ssize_t column_words(PyObject *column) {
     return words_of(&column, 1) - 1;
 }
 
-/* Writes a column that begins at a word, and the pointer to it from the one at `place`. */
+/* Writes a column at offset `word`, and the pointer to it at offset `place`. Both are in words from `fields`. */
 static int write_column(PyObject *column, char *fields, Py_ssize_t place, Py_ssize_t word, Py_ssize_t words) {
     char *begin = fields + 8 * word;
     int is_data = PyBytes_CheckExact(column);
@@ -583,8 +584,8 @@ static PyObject *octets_pack_columns(PyObject *module, PyObject *const *args, Py
     return message;
 }
 
-/* The field whose pointer lies at a byte, or NULL, with an exception or because it has another layout. `left` is how
-   many bytes all fields may still take. */
+/* Decodes the field whose pointer is at byte `at`; a negative `at` means that the field is absent. Returns NULL on an
+   error, or without an exception for an unexpected layout. `left` is the byte budget that remains for all fields. */
 static PyObject *take_column(const char *message, Py_ssize_t size, Py_ssize_t at, int kind, Py_ssize_t *left) {
     uint64_t pointer = 0;
     if (at >= 0)
@@ -661,13 +662,13 @@ static PyObject *octets_take_columns(PyObject *module, PyObject *const *args, Py
     return columns;
 }
 
-/* LEAVES: rows sorted, packed into leaves, found in them and merged. A leaf comes from a disk, so nothing that it says
-   is believed before it was held against the leaf's size. */
+/* LEAVES: sorting rows, packing them into leaves, and searching and merging leaves. A leaf is read from disk and may be
+   corrupt, so every count and offset in it is checked against its size. */
 
 #define COUNT_BYTES 4
 #define ENDS_BYTES 8
 #define LEAF_BYTES_MAX (1u << 31)
-/* Sorting so many keys takes some tens of microseconds; while more are sorted, others have the interpreter. */
+/* Sorting this many keys takes tens of microseconds. Sorting more releases the GIL. */
 #define ALONE_KEYS_MAX 256
 
 typedef struct {
@@ -682,7 +683,7 @@ static void write_u32(char *to, size_t number) {
 
 /* Sorting */
 
-/* A key, with its first eight bytes as a number that orders as they do: few comparisons have to look at more. */
+/* A key, with its first eight bytes as a big-endian integer. Most comparisons need only that integer. */
 typedef struct {
     uint64_t head;
     const char *key;
@@ -745,7 +746,8 @@ typedef struct {
     Py_ssize_t count;
 } Rows;
 
-/* The row with this number in the order, without its prefix; -1 when it is none. */
+/* Gets the row at position `number` of the sort order, without the key prefix. Returns -1 with an exception set if the
+   row is invalid. */
 static int row_at(const Rows *rows, Py_ssize_t number, Row *row) {
     uint32_t place = read_u32(rows->places + 4 * number);
     PyObject *key = place < rows->count ? PyTuple_GET_ITEM(rows->keys, place) : Py_None;
@@ -762,7 +764,8 @@ static int row_at(const Rows *rows, Py_ssize_t number, Row *row) {
     return 0;
 }
 
-/* Where the leaf ends that begins with the row `start`, and its size; -1 when that cannot be told. */
+/* Returns the position after the last row of the leaf that begins with row `start`, and stores the leaf's size in
+   `size`. Returns -1 with an exception set on an error. */
 static Py_ssize_t measure_leaf(const Rows *rows, Py_ssize_t start, size_t bytes_max, size_t *size) {
     size_t prefix_size = (size_t)PyBytes_GET_SIZE(rows->prefix);
     Py_ssize_t end = start;
@@ -784,7 +787,7 @@ static Py_ssize_t measure_leaf(const Rows *rows, Py_ssize_t start, size_t bytes_
     return end;
 }
 
-/* The leaf of the rows from `start` to `end`, behind the key of its last one. */
+/* Builds the leaf of the rows from `start` up to `end`, and returns the tuple (last key, leaf). */
 static PyObject *make_leaf(const Rows *rows, Py_ssize_t start, Py_ssize_t end, size_t size) {
     PyObject *leaf = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)size);
     if (leaf == NULL)
@@ -795,7 +798,7 @@ static PyObject *make_leaf(const Rows *rows, Py_ssize_t start, Py_ssize_t end, s
     write_u32(PyBytes_AS_STRING(leaf), (size_t)(end - start));
     for (Py_ssize_t number = start; number < end; number++, ends += ENDS_BYTES) {
         Row row = {"", "", 0, 0};
-        row_at(rows, number, &row); /* It was measured, so there is one. */
+        row_at(rows, number, &row); /* Cannot fail: `measure_leaf` has checked this row. */
         last = at;
         memcpy(at, PyBytes_AS_STRING(rows->prefix), prefix_size);
         memcpy(at + prefix_size, row.key, row.key_size);
@@ -839,13 +842,13 @@ static PyObject *octets_pack_leaves(PyObject *module, PyObject *args) {
 
 /* Reading */
 
-/* How many rows a leaf has; 0 when it is none. */
+/* Returns the number of rows in a leaf, or 0 if the leaf is malformed. */
 static uint32_t count_rows(const Py_buffer *leaf) {
     uint32_t count = leaf->len >= COUNT_BYTES ? read_u32(leaf->buf) : 0;
     return (size_t)count <= ((size_t)leaf->len - COUNT_BYTES) / ENDS_BYTES ? count : 0;
 }
 
-/* A row of a leaf that has so many; -1 when its ends are not in the leaf. */
+/* Reads row `number` of a leaf with `count` rows. Returns -1 if the row's offsets are out of order or out of bounds. */
 static int read_row(const Py_buffer *leaf, uint32_t count, uint32_t number, Row *row) {
     const char *ends = (const char *)leaf->buf + COUNT_BYTES + ENDS_BYTES * (size_t)number;
     const char *content = (const char *)leaf->buf + COUNT_BYTES + ENDS_BYTES * (size_t)count;
@@ -895,7 +898,7 @@ static PyObject *octets_find_row(PyObject *module, PyObject *const *args, Py_ssi
 
 /* Merging */
 
-/* The leaves of one run, and the row that comes next; there is none when `leaves` is NULL. */
+/* A cursor over the leaves of one run. `row` is the current row, and `leaves` is NULL once the run is exhausted. */
 typedef struct {
     PyObject *leaves;
     Py_ssize_t next_leaf;
@@ -910,7 +913,7 @@ static void close_leaf(Source *source) {
     source->count = 0;
 }
 
-/* Go on to the next row; -1 when there is something else than a leaf. */
+/* Moves to the next row. Returns -1 with an exception set for a malformed leaf. */
 static int advance(Source *source) {
     source->number++;
     while (source->number >= source->count) {
@@ -950,7 +953,7 @@ static int begin(Source *source, PyObject *leaves, PyObject *after) {
     return 0;
 }
 
-/* The source whose row comes next: that of the least key, and of equal ones the first. */
+/* Returns the source with the smallest current key, the first one on a tie, or NULL if all are exhausted. */
 static Source *least_of(Source *sources, Py_ssize_t count) {
     Source *least = NULL;
     for (Source *source = sources; source < sources + count; source++)
@@ -971,7 +974,7 @@ static int append_row(PyObject *rows, const Row *row) {
     return error ? -1 : 0;
 }
 
-/* Append the rows of the merge; -1 after an error. */
+/* Appends the merged rows to `rows`. Returns -1 with an exception set on an error. */
 static int merge(Source *sources, Py_ssize_t count, PyObject *end, Py_ssize_t rows_max, Py_ssize_t left, PyObject *rows) {
     size_t end_size = (size_t)PyBytes_GET_SIZE(end);
     Source *least;
@@ -982,7 +985,7 @@ static int merge(Source *sources, Py_ssize_t count, PyObject *end, Py_ssize_t ro
         if (append_row(rows, &row) < 0)
             return -1;
         left -= (Py_ssize_t)(row.key_size + row.record_size);
-        /* The others first: the key lies in the leaf of the least. */
+        /* Advance the other sources first: `row.key` points into the leaf of `least`, which advancing may release. */
         for (Source *source = sources; source < sources + count; source++)
             if (source != least && source->leaves != NULL &&
                 compare(source->row.key, source->row.key_size, row.key, row.key_size) == 0 && advance(source) < 0)
@@ -1013,7 +1016,8 @@ static PyObject *octets_merge_leaves(PyObject *module, PyObject *args) {
     return rows != NULL || PyErr_Occurred() ? rows : PyErr_NoMemory();
 }
 
-/* DIGESTS of rows, in memory or on a page of LMDB. A page comes from a disk, so nothing that it says is believed. */
+/* DIGESTS of rows, in memory or in an LMDB page. A page is read from disk and may be corrupt, so every offset and size
+   in it is checked. */
 
 #define PAGE_HEADER_BYTES 16
 #define PAGE_ROW_BYTES 8
@@ -1064,7 +1068,7 @@ static PyObject *octets_digest_page(PyObject *module, PyObject *given) {
     size_t lower = read_u16(page + 12), upper = read_u16(page + 14), end = (size_t)size;
     if (lower % 2 || upper % 2 || lower <= PAGE_HEADER_BYTES || lower > upper || upper >= end)
         Py_RETURN_NONE;
-    /* Instead of sorting: each row must be named by an offset, and there must be no more offsets than rows. */
+    /* This avoids sorting the offsets: an offset must point to each row, and there must be as many offsets as rows. */
     unsigned char is_named[(UINT16_MAX + 1) / 8] = {0};
     for (size_t at = PAGE_HEADER_BYTES; at < lower; at += 2)
         is_named[read_u16(page + at) / 8] |= 1u << read_u16(page + at) % 8;

@@ -1,4 +1,4 @@
-"""Functions of ``plain``, in C; in compiled trees only (``functions`` chooses)."""
+"""The functions of ``plain``, implemented in C. Only compiled builds have them; ``functions`` chooses."""
 
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,8 @@
-"""The functions of this room in Python: what each of them means.
+"""The Python implementation of this package's functions, which also specifies the C implementation.
 
-Sizes are in words of 8 bytes, as Cap'n Proto counts. A pointer is two 32-bit halves: how many words lie between it and
-its target, and its kind; then what the target is.
+The message functions use Cap'n Proto's encoding, and measure offsets in words of 8 bytes. A pointer has two 32-bit
+halves. The first holds its kind and the distance in words to its target; the second holds the target's element type and
+length.
 """
 
 from __future__ import annotations
@@ -17,22 +18,22 @@ from typing import Any, Final
 
 IN_BYTES: Final = 2
 OF_POINTERS: Final = 6
-"""What the items of a list are: of bytes (``Data``), or of pointers to bytes (``List(Data)``)."""
+"""Cap'n Proto's element types of a list: bytes (``Data``), and pointers, here to bytes (``List(Data)``)."""
 OF_OTHERS: Final = 0
-"""A field that is neither."""
+"""The kind of a field that is neither ``Data`` nor ``List(Data)``."""
 ITEMS_MAX: Final = 65_535
-"""Items of one list or column of operations: numbers of operations are 16 bits wide where they are stored."""
+"""The most items in one list or column of operations, because an operation's index is stored in 16 bits."""
 RECORD_HEADER_BYTES: Final = 12
-"""What stands before the value of a record: its checksum u32 and its number u64."""
+"""The size of the header before a record's value: checksum u32 and number u64."""
 DIGEST_OF_A_ROW: Final = 1 << 64
-"""What a row adds to a digest beside its checksum: so one number holds both count and sum."""
+"""Each row adds this and its checksum to a digest, so one integer holds both the row count and the checksum sum."""
 _TABLE: Final = struct.Struct("<2I 2I")
-"""Segment table; root pointer."""
+"""The start of a single-segment message: the segment table and the root pointer."""
 _POINTER: Final = struct.Struct("<iI")
 _LIST: Final = 1
 _BYTES_POINTER: Final = IN_BYTES << 32 | _LIST
 _SIZE_BITS: Final = 35
-"""A pointer to bytes as one number: their size lies above the kind of the list, which lies above the offset."""
+"""The shift of the length in a 64-bit list pointer. The element type, offset and pointer kind are in the bits below."""
 _BELOW_SIZE: Final = (1 << _SIZE_BITS) - 1
 _PADDING: Final = tuple(bytes(count) for count in range(8))
 _RECORD: Final = struct.Struct("<IQ")
@@ -46,14 +47,14 @@ _PAGE: Final = struct.Struct("<12xHH")
 _PAGE_ROW: Final = struct.Struct("<IHH4s")
 _LEAF_BYTES_MAX: Final = (1 << 31) - 1
 _MIX_PRIME: Final = 0x100000001B3
-"""That of the 64-bit FNV hash."""
+"""The prime of the 64-bit FNV hash."""
 assert _RECORD.size == RECORD_HEADER_BYTES
 
 
 def crc32(data: bytes | bytearray | memoryview, value: int = 0, start: int = 0, /) -> int:
-    """CRC-32 as in zlib (RFC 1952, section 8) of what ``data`` has from its byte ``start`` on, going on from ``value``.
+    """Return zlib's CRC-32 (RFC 1952, section 8) of ``data`` from byte ``start`` on, continuing from ``value``.
 
-    Raises ``ValueError`` when it has no such byte and does not end there.
+    Raises ``ValueError`` if ``start`` is negative or greater than the size of ``data``.
     """
     if start == 0 and type(data) is bytes:
         return zlib.crc32(data, value)
@@ -64,9 +65,9 @@ def crc32(data: bytes | bytearray | memoryview, value: int = 0, start: int = 0, 
 
 
 def tag_crc16(key: bytes, /) -> int:
-    """CRC-16 (XMODEM, initial value 0) of a key's tag: what stands between its first ``{`` and the next ``}``.
+    """Return the CRC-16 (XMODEM, initial value 0) of a key's tag: the bytes between its first ``{`` and the next ``}``.
 
-    Without one, or with nothing between, it is of the whole key.
+    If the tag is absent or empty, the whole key is used.
     """
     opening = key.find(b"{")
     if opening >= 0:
@@ -77,17 +78,17 @@ def tag_crc16(key: bytes, /) -> int:
 
 
 def mix(value: int, number: int, /) -> int:
-    """The rolling hash of 64 bits that follows ``value`` when ``number``, one of 64 bits, is added to what it is of."""
+    """Return the 64-bit rolling hash that results from adding the 64-bit ``number`` to the hash ``value``."""
     if not (0 <= value <= _NUMBER_MAX and 0 <= number <= _NUMBER_MAX):
         raise OverflowError("a rolling hash is made of numbers of 64 bits")
     return (value * _MIX_PRIME + number + 1) & _NUMBER_MAX
 
 
 def pack_items(items: Sequence[Any], /) -> bytes:
-    """The target of a pointer to a ``List(Data)``: the items' pointers and then their bytes, in whole words.
+    """Encode the content of a ``List(Data)``: a pointer per item, then the items' bytes, each padded to whole words.
 
-    Raises ``TypeError`` for an item that is neither ``bytes`` nor ``bytearray`` nor ``memoryview``, and
-    ``OverflowError`` for what no pointer can say: an item of half a gibibyte, or a list of two.
+    Raises ``TypeError`` for an item that is not ``bytes``, ``bytearray`` or ``memoryview``. Raises ``OverflowError`` if
+    a pointer cannot represent an item's size (512 MiB or more) or its offset (4 GiB or more).
     """
     between = len(items) - 1
     pointers: list[int] = []
@@ -108,10 +109,11 @@ def pack_items(items: Sequence[Any], /) -> bytes:
 
 
 def unpack_items(message: bytes, start: int, count: int, items: list[Any], /) -> int:
-    """Append the items of the ``List(Data)`` that begins at a word of a message's segment; the word after it.
+    """Append to ``items`` the ``count`` items of the ``List(Data)`` that starts at word ``start`` of the segment.
 
-    Each item must begin where the one before ended, so that what is read is no more than what was sent; -1 when one
-    does not, when they are more than ``ITEMS_MAX``, and when they are not all in the message.
+    Returns the index of the word after the list. Returns -1 if ``count`` exceeds ``ITEMS_MAX``, an item is outside the
+    message, or an item does not start where the previous one ended. The last rule ensures that the decoded items are no
+    larger than the message.
     """
     begin = 8 + 8 * (start + count)
     if start < 0 or not 0 <= count <= ITEMS_MAX or begin > len(message):
@@ -119,7 +121,7 @@ def unpack_items(message: bytes, start: int, count: int, items: list[Any], /) ->
     pointers: tuple[int, ...] = struct.unpack_from(f"<{count}Q", message, 8 + 8 * start)
     expected = _BYTES_POINTER | (count - 1) << 2
     for pointer in pointers:
-        # What the pointer says beyond where its target must begin is the size, in its upper bits.
+        # A valid pointer differs from the expected one only by the size in its upper bits.
         rest = pointer - expected
         size = rest >> _SIZE_BITS
         end = begin + size
@@ -133,10 +135,11 @@ def unpack_items(message: bytes, start: int, count: int, items: list[Any], /) ->
 
 
 def pack_columns(fields: int, columns: dict[int, Any], /) -> bytes:
-    """A framed message of one segment whose root has so many pointers and nothing else.
+    """Encode a framed single-segment message whose root struct has ``fields`` pointers and no data section.
 
-    ``columns`` has the fields that are set, by their places: ``bytes``, or a list or tuple of byte strings. They lie in
-    the message in its order. Raises as ``pack_items`` does, and ``ValueError`` for a place that there is not.
+    ``columns`` maps the pointer index of each field that is set to its value: ``bytes``, or a list or tuple of byte
+    strings. The values are laid out in the dictionary's order. Raises the errors of ``pack_items``, and ``ValueError``
+    for an index that is out of range.
     """
     pointers = [0] * fields
     parts: list[bytes] = []
@@ -157,13 +160,13 @@ def pack_columns(fields: int, columns: dict[int, Any], /) -> bytes:
 
 
 def take_columns(message: bytes, kinds: bytes, start: int = 0, /) -> tuple[Any, ...] | None:
-    """The fields of one framed message whose root has pointers of these ``kinds``; None for any other layout.
+    """Decode the framed message ``message[start:]``, whose root struct has pointers of the given ``kinds``.
 
-    It goes from the byte ``start`` to the end of what is given.
+    Returns a value per kind: ``bytes`` for ``IN_BYTES``, a list of ``bytes`` for ``OF_POINTERS``, and otherwise None.
+    An unset field is empty, and fields beyond ``kinds`` are ignored.
 
-    A field of bytes is ``bytes``, one of pointers a list of them, any other None. What is not set is empty; fields
-    behind those that are known are passed over. All fields together may take as many bytes as the message has, so that
-    pointers to one place cannot make a small message large.
+    Returns None for any other layout, and if the fields together are larger than the message. So pointers that share a
+    target cannot expand a small message into a large result.
     """
     if type(message) is not bytes or type(kinds) is not bytes:
         raise TypeError("a message is bytes, and so are the kinds of its fields")
@@ -192,7 +195,7 @@ def take_columns(message: bytes, kinds: bytes, start: int = 0, /) -> tuple[Any, 
 
 
 def _take_column(message: bytes, at: int, pointers_end: int, kind: int) -> tuple[Any, int] | None:
-    """The field whose pointer lies at a byte, and of how many bytes it is."""
+    """Return the value and size of the field whose pointer is at byte ``at``, or None for an unexpected layout."""
     offset, target = _POINTER.unpack_from(message, at) if at < pointers_end else (0, 0)
     items: list[bytes] = []
     if offset == 0 and target == 0:
@@ -212,11 +215,15 @@ def _take_column(message: bytes, at: int, pointers_end: int, kind: int) -> tuple
 def put_records(
     held: dict[bytes, bytes | None], keys: Sequence[bytes], values: Sequence[bytes], first_number: int, /
 ) -> tuple[int, int]:
-    """Put a record of each value under its key; how many keys ``held`` has more, and how many bytes of both.
+    """Store a record of each value under its key in ``buffer``.
 
-    A record is checksum u32 | number u64 | value, little-endian, where numbers are consecutive from ``first_number``
-    up and the checksum is CRC-32 over key, number and value. Raises ``ValueError`` for columns of different lengths,
-    ``TypeError`` for what is not ``bytes``, ``OverflowError`` for a number of over 64 bits; then nothing was changed.
+    Returns by how many keys ``buffer`` grew, and by how many bytes of keys and records.
+
+    A record is ``checksum u32 | number u64 | value``, little-endian. The numbers are consecutive from ``first_number``,
+    and the checksum is the CRC-32 of key, number and value.
+
+    Raises ``ValueError`` if ``keys`` and ``values`` differ in length, ``TypeError`` for an item that is not ``bytes``,
+    and ``OverflowError`` for a number beyond 64 bits. In those cases ``buffer`` is unchanged.
     """
     if len(keys) != len(values):
         raise ValueError(f"{len(keys)} keys have {len(values)} values")
@@ -243,7 +250,7 @@ def _bytes_of(records: dict[bytes, bytes | None]) -> int:
 
 
 def open_record(key: bytes, record: bytes, /) -> tuple[int, bytes] | None:
-    """The number and the value in a record of ``put_records``; None when it is not one of ``key``, or was changed."""
+    """Return the number and value of a record from ``put_records``; None if it is corrupt or belongs to another key."""
     if type(key) is not bytes or type(record) is not bytes:
         raise TypeError("key and record are bytes")
     if len(record) < RECORD_HEADER_BYTES:
@@ -255,23 +262,23 @@ def open_record(key: bytes, record: bytes, /) -> tuple[int, bytes] | None:
 
 
 def is_all(data: bytes, byte: int, /) -> bool:
-    """Whether ``data`` has no byte but this one."""
+    """Returns whether every byte of ``data`` equals ``byte``."""
     return data.count(byte) == len(data)
 
 
 def measure(items: Sequence[bytes], /) -> tuple[int, int, int]:
-    """The shortest and the longest size among ``items``, at least one, and their sum."""
+    """Return the minimum, maximum and total size of ``items``, which must not be empty."""
     sizes = [len(item) for item in items]
     return min(sizes), max(sizes), sum(sizes)
 
 
 def are_within(keys: Sequence[bytes], start: bytes, end: bytes, /) -> bool:
-    """Whether all ``keys``, at least one, lie in [``start``, ``end``); an empty ``end`` means no end."""
+    """Returns whether all ``keys`` (at least one) are in [``start``, ``end``). An empty ``end`` means unbounded."""
     return start <= min(keys) and (not end or max(keys) < end)
 
 
 def sort_places(keys: tuple[bytes, ...], /) -> bytes:
-    """The places of ``keys`` in their ascending order, each as u32 of this machine, for ``pack_leaves``."""
+    """Return the indexes of ``keys`` in ascending key order, as an array of native u32, for ``pack_leaves``."""
     if type(keys) is not tuple or not {*map(type, keys)} <= {bytes}:
         raise TypeError("sort_places takes a tuple of byte strings")
     return array("I", sorted(range(len(keys)), key=keys.__getitem__)).tobytes()
@@ -287,15 +294,18 @@ def pack_leaves(
     bytes_max: int,
     /,
 ) -> tuple[int, list[tuple[bytes, bytes]]]:
-    """The next leaves of the rows that ``places`` orders: where to go on, and each leaf behind the key of its last row.
+    """Pack rows into leaves in the order of ``indexes`` (from ``sort_places``), beginning at position ``start`` in it.
 
-    A row is a key behind ``prefix`` and its record, empty for None. A leaf has one row, or as many as take no more than
-    ``leaf_bytes_max``; the last leaf is the one with which all take ``bytes_max`` or more. Little-endian::
+    Returns the position at which to continue, and a (last key, leaf) pair for each leaf. Packing stops once the leaves
+    total ``bytes_max`` or more.
 
-        rows u32 | for each: key_end u32, record_end u32, from the first key on | for each: key, record
+    A row is ``prefix`` plus a key, and that key's record, which is empty for None. A leaf holds as many rows as fit in
+    ``leaf_bytes_max``, but at least one. Its layout is little-endian, with offsets relative to the first key::
 
-    Raises ``ValueError`` for columns of different lengths, ``TypeError`` for what is not ``bytes``, ``OverflowError``
-    for a row of 2 GiB.
+        rows u32 | for each row: key_end u32, record_end u32 | for each row: key, record
+
+    Raises ``ValueError`` for columns of different lengths, ``TypeError`` for a key or record that is not ``bytes``, and
+    ``OverflowError`` for a row of 2 GiB or more.
     """
     if len(records) != len(keys) or len(places) != 4 * len(keys) or start < 0:
         raise ValueError("each key has a record and a place in the order")
@@ -323,19 +333,22 @@ def pack_leaves(
 
 
 def find_row(leaf: bytes | memoryview, key: bytes, /) -> bytes | None:
-    """The record of ``key`` in a leaf, None where it has none. Raises ``ValueError`` for what is no leaf."""
+    """Return the record of ``key`` in a leaf, or None if it is absent. Raises ``ValueError`` for a malformed leaf."""
     row = first_row(bytes(leaf), key)
     return row[1] if row is not None and row[0] == key else None
 
 
 def first_row(leaf: bytes, key: bytes, /) -> tuple[bytes, bytes] | None:
-    """The first row of a leaf from ``key`` on, if any. Raises as ``find_row``. There is none in C."""
+    """Return the first row of a leaf whose key is at least ``key``, or None if there is no such row.
+
+    Raises ``ValueError`` for a malformed leaf. This function has no C implementation.
+    """
     count, content = _measure_leaf(leaf)
     low, high = 0, count
     row = None
     while low < high:
         middle = (low + high) // 2
-        # A row begins where the one before it ended, and that end stands right before its own two.
+        # A row begins at the previous row's record_end, which is stored just before this row's two offsets.
         begin, key_end, end = _ROW.unpack_from(leaf, _ENDS.size * middle)
         if middle == 0:
             begin = 0
@@ -354,10 +367,10 @@ def first_row(leaf: bytes, key: bytes, /) -> tuple[bytes, bytes] | None:
 def merge_leaves(
     runs: tuple[tuple[bytes | memoryview, ...], ...], after: bytes, end: bytes, rows_max: int, bytes_max: int, /
 ) -> list[tuple[bytes, bytes]]:
-    """The rows above ``after`` in the leaves of several runs, ascending; of equal keys the row of the first run.
+    """Merge the leaves of several runs, and return the rows with keys above ``after`` in ascending order.
 
-    They go up to the key ``end``, or to the last one where that is empty, and are at most ``rows_max``; the last one is
-    the one with which all have ``bytes_max`` or more. Raises ``ValueError`` for what is no leaf.
+    If several runs have a key, the first run wins. The merge stops after the key ``end`` unless that is empty, after
+    ``rows_max`` rows, or once the rows total ``bytes_max`` or more. Raises ``ValueError`` for a malformed leaf.
     """
     rows: list[tuple[bytes, bytes]] = []
     sources = [(row for leaf in leaves for row in _rows_in(bytes(leaf))) for leaves in runs]
@@ -372,7 +385,7 @@ def merge_leaves(
 
 
 def _measure_leaf(leaf: bytes) -> tuple[int, int]:
-    """How many rows it has, and where their bytes begin."""
+    """Return a leaf's row count and the offset of its first key. Raises ``ValueError`` for a malformed leaf."""
     count = _HALF.unpack_from(leaf)[0] if len(leaf) >= _HALF.size else 0
     content = _HALF.size + _ENDS.size * count
     if count == 0 or content > len(leaf):
@@ -391,20 +404,24 @@ def _rows_in(leaf: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def digest_rows(rows: Sequence[tuple[bytes, bytes | memoryview]], /) -> int:
-    """The sum, over all records that begin with a checksum u32, of that checksum and ``DIGEST_OF_A_ROW``."""
+    """Return the digest of rows: the sum of each record's leading u32 checksum plus ``DIGEST_OF_A_ROW``.
+
+    Records that are too short to have a checksum are skipped.
+    """
     checksums = [_HALF.unpack_from(record)[0] for _, record in rows if len(record) >= _CHECKSUM_BYTES]
     total: int = sum(checksums)
     return len(checksums) * DIGEST_OF_A_ROW + total
 
 
 def digest_page(page: bytes, /) -> tuple[bytes, int] | None:
-    """The four bytes that all keys of an ordinary leaf page of LMDB begin with, and ``digest_rows`` of its rows.
+    """Return the four-byte prefix that all keys of an ordinary LMDB leaf page share, and ``digest_rows`` of its rows.
 
-    Ordinary: it has rows, they fill it without gap or overlap, none has flags, and keys and records have four bytes or
-    more. None for any other bytes. Little-endian, and each row begins at an even offset::
+    A page is ordinary if it has rows, they fill its end without gaps or overlaps, none has flags, all keys share the
+    prefix, and all keys and records have at least four bytes. Returns None for anything else. The layout is
+    little-endian, and each row starts at an even offset::
 
-        12 bytes | end of the offsets u16 | start of the rows u16 | for each row: offset u16 | free |
-        for each row: bytes of the record u32, flags u16, bytes of the key u16, key, record
+        12 bytes | end of the offsets u16 | start of the rows u16 | for each row: offset u16 | free space |
+        for each row: record size u32, flags u16, key size u16, key, record
     """
     try:
         lower, end = _PAGE.unpack_from(page)
