@@ -1,5 +1,17 @@
 """Operating system differences: Linux's fast calls, with fallbacks for macOS and, for the client, Windows.
 
 Features are detected by name where possible, because some Python builds and libraries (conda-forge, eventlet) lack them
-on Linux too. That also lets tests/platform exercise the fallbacks on Linux. ``files`` needs a POSIX system.
+on Linux too. That also lets tests/platform exercise the fallbacks on Linux. This package imports nothing else from
+shardraft, and pure code must not import it.
+
+The modules are independent of each other. For durability, start with ``files``.
+
+- ``clock``: a monotonic clock that includes suspension, and the CPU time of threads.
+- ``files``: syncs, preallocation, page cache eviction and the limit on open files. Needs a POSIX system.
+- ``polling``: eventfd, poll and epoll, or portable substitutes.
+- ``process_groups``: runs a command so that it can be stopped together with its descendants.
+- ``processes``: fork hooks, and the environment for child processes.
+- ``signals``: fast replacement of Python's signal handlers.
+- ``tcp``: TCP options and queries that not every system has.
+- ``working_directory``: calls a library although the working directory is deleted or inaccessible.
 """

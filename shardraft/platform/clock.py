@@ -1,4 +1,4 @@
-"""A monotonic clock that keeps running while the machine is suspended, as leases and proved ages require."""
+"""A monotonic clock that keeps running while the machine is suspended, as leases and freshness proofs require."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ def flush_drive_cache(descriptor: int) -> None:
 
 
 def flush_drive_cache_at(path: Path) -> None:
-    """``flush_drive_cache`` for files that a library has synced."""
+    """Call ``flush_drive_cache`` on a file that a library has synced through its own descriptor."""
     if _FULL_SYNC is not None:
         descriptor = os.open(path, os.O_RDONLY)
         try:
@@ -42,7 +42,7 @@ def flush_drive_cache_at(path: Path) -> None:
 
 
 def write_parts(descriptor: int, parts: tuple[bytes, ...], offset: int) -> int:
-    """``os.pwritev``, which builds of Python for macOS 10 lack."""
+    """Write like ``os.pwritev``, which Python builds for macOS 10 lack. Returns the number of bytes written."""
     if hasattr(os, "pwritev"):
         return os.pwritev(descriptor, parts, offset)
     return os.pwrite(descriptor, b"".join(parts), offset)
@@ -63,12 +63,12 @@ def drop_cached_pages(descriptor: int) -> None:
 
 
 def raise_open_files_limit(wanted: int) -> int:
-    """Raise the soft limit towards ``wanted``. Returns how many of that number may be opened."""
+    """Raise the soft limit on open files towards ``wanted``. Returns the resulting limit, capped at ``wanted``."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return wanted
     allowed = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-    if sys.platform == "darwin":  # It reports no hard limit, but may reject more than this.
+    if sys.platform == "darwin":  # macOS reports no hard limit, but may reject a value above OPEN_MAX.
         allowed = max(soft, min(allowed, _MACOS_OPEN_MAX))
     resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
     return allowed

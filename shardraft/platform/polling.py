@@ -104,19 +104,22 @@ class _SelectPoll:
 
 
 def new_poll() -> Poll:
-    """A poll for one wait. Looked up on each call, because gevent replaces ``select.poll`` and eventlet removes it."""
+    """Return a poll object for one wait.
+
+    ``select.poll`` is looked up on each call, because gevent replaces it and eventlet removes it.
+    """
     poll: Poll = getattr(select, "poll", _SelectPoll)()
     return poll
 
 
 def unpatched(module: ModuleType, name: str) -> Any:
-    """A standard library function as it was before gevent patched it, so that it never switches greenlets."""
+    """Return a standard library function as it was before gevent patched it, so that it never switches greenlets."""
     monkey = sys.modules.get("gevent.monkey")
     return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)
 
 
 def new_immediate_poll() -> Poll:
-    """A poll to use with a timeout of 0. The one from gevent switches greenlets even then."""
+    """Return a poll object for use with a timeout of 0. gevent's poll would switch greenlets even then."""
     poll: Poll = unpatched(select, "poll")() if hasattr(select, "poll") else _SelectPoll()
     return poll
 
@@ -136,7 +139,7 @@ class Epoll(Protocol):
 
 
 class _SelectorEpoll:
-    """Uses kqueue on macOS."""
+    """A substitute for epoll, built on ``selectors``, which uses kqueue on macOS."""
 
     def __init__(self) -> None:
         self._selector: Any = selectors.DefaultSelector()
@@ -152,7 +155,7 @@ class _SelectorEpoll:
 
 
 def new_epoll() -> Epoll:
-    """A long-lived poll for ``READABLE`` and ``PEER_CLOSED``."""
+    """Return a long-lived poll object that supports ``READABLE`` and ``PEER_CLOSED``."""
     if sys.platform == "linux" and hasattr(select, "epoll") and hasattr(select, "EPOLLRDHUP"):
         return select.epoll()
     return _SelectorEpoll()

@@ -22,7 +22,7 @@ class ProcessGroup:
         self._process = process
 
     def wait(self, seconds: float) -> int | None:
-        """The command's exit code as a shell reports it, or None if it still runs after ``seconds``."""
+        """Wait for the command. Returns its exit code as a shell reports it, or None if it outlasts ``seconds``."""
         try:
             code = self._process.wait(seconds)
         except subprocess.TimeoutExpired:
@@ -30,11 +30,11 @@ class ProcessGroup:
         return code if code >= 0 else 128 - code
 
     def is_running(self) -> bool:
-        """Whether any of its processes is left."""
+        """Returns whether any process of the group still exists."""
         return self._process.poll() is None or (sys.platform != "win32" and self.send(0))
 
     def send(self, number: int) -> bool:
-        """Send a signal to all its processes. False if there was none to receive it."""
+        """Send a signal to all processes of the group. Returns False if no process could receive it."""
         try:
             if sys.platform == "win32":
                 self._process.terminate()
@@ -53,14 +53,15 @@ class ProcessGroup:
 def run_group(command: Sequence[str], environment: Mapping[str, str]) -> Iterator[ProcessGroup]:
     """Start ``command`` in its own session, and forward this process's signals to it.
 
-    It is killed if the block raises or this process dies.
+    The command's process group is killed if the ``with`` block raises or this process dies.
     """
     group: ProcessGroup | None = None
     early_signals: list[int] = []
     with ExitStack() as stack:
         announce = None
         if sys.platform != "win32":
-            # Both come first: the command already runs before ``Popen`` returns, and must never be left behind.
+            # Set up signal forwarding and the watchdog first: the command is running before ``Popen`` returns, and must
+            # never be orphaned.
             _forward_signals(lambda number: group.send(number) if group else early_signals.append(number), stack)
             announce = stack.enter_context(_watchdog())
         process = subprocess.Popen(
@@ -68,7 +69,7 @@ def run_group(command: Sequence[str], environment: Mapping[str, str]) -> Iterato
             env=environment,
             start_new_session=True,
             close_fds=False,
-            preexec_fn=announce,  # It takes no lock, so other threads do not matter.
+            preexec_fn=announce,  # The function takes no lock, so it is safe although other threads exist.
         )
         group = ProcessGroup(process)
         try:
@@ -82,7 +83,10 @@ def run_group(command: Sequence[str], environment: Mapping[str, str]) -> Iterato
 
 @contextmanager
 def _watchdog() -> Iterator[Callable[[], object]]:
-    """Yields the function that a group's leader calls, to be killed if this process dies inside the block."""
+    """Start a watchdog that kills a process group if this process dies inside the ``with`` block.
+
+    Yields the function that the group's leader calls to register itself.
+    """
     script, silent = ["/bin/sh", "-c", _WATCHDOG], subprocess.DEVNULL
     with subprocess.Popen(script, stdin=subprocess.PIPE, stdout=silent, stderr=silent, start_new_session=True) as shell:
         assert shell.stdin is not None
@@ -99,5 +103,5 @@ def _forward_signals(forward: Callable[[int], object], stack: ExitStack) -> None
     handlers["SIGTSTP"] = lambda *_: None  # Ctrl-Z would suspend only this process, and leave the command unsupervised.
     for name, handler in handlers.items():
         number = getattr(signal, name)
-        if signal.getsignal(number) != signal.SIG_IGN:  # As under nohup.
+        if signal.getsignal(number) != signal.SIG_IGN:  # An ignored signal stays ignored, as under nohup.
             stack.callback(signal.signal, number, signal.signal(number, handler))

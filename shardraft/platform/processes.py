@@ -22,7 +22,7 @@ def after_fork_in_child(callback: Callable[[], object]) -> None:
 
 
 def process_exists(pid: int) -> bool:
-    """Whether a process with this id exists. POSIX only."""
+    """Returns whether a process with this id exists. POSIX only."""
     try:
         os.kill(pid, 0)
     except (ProcessLookupError, OverflowError):
@@ -33,9 +33,10 @@ def process_exists(pid: int) -> bool:
 
 
 def child_environment() -> dict[str, str]:
-    """The environment in which ``python -m shardraft`` runs this process's code, whatever the working directory holds.
+    """Return an environment in which ``python -m shardraft`` runs this process's code, in any working directory.
 
-    The child's path keeps the order of ours, so that nothing next to our packages shadows the standard library.
+    The child's module path keeps the order of ``sys.path``, so that nothing next to our packages shadows the standard
+    library.
     """
     specs = [find_spec(package) for package in ("shardraft", "shardraft_router")]
     roots = [os.path.realpath(Path(spec.origin).parents[1]) for spec in specs if spec and spec.origin]

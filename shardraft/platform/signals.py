@@ -17,16 +17,16 @@ _SAVED_ACTION: Final = ctypes.create_string_buffer(512)
 """An opaque ``struct sigaction``."""
 _FLAGS_OFFSET: Final = ctypes.sizeof(ctypes.c_void_p) + 128
 _STANDARD_ACTIONS: Final[list[bytes]] = []
-"""The signature of the action that Python installs for any handler, once it is known."""
+"""The ``_signature`` of the ``struct sigaction`` that Python installs for every handler; empty until it is known."""
 
 get_handler: Final = _SIGNAL.getsignal
 set_handler: Final = _SIGNAL.signal
 
 
 def replace_handler(number: int, handler: object) -> bool:
-    """Change only what Python calls: ``siginterrupt`` (gunicorn) and handlers written in C stay as they are.
+    """Replace a signal's Python handler, but preserve its ``sigaction``: ``siginterrupt`` (gunicorn) and C handlers.
 
-    Returns whether the signal has Python's standard action, so that the cheaper ``set_handler`` changes nothing else.
+    Returns whether the signal has Python's standard action, in which case the cheaper ``set_handler`` is equivalent.
     """
     if _SIGACTION is None:
         set_handler(number, handler)
@@ -47,5 +47,8 @@ def replace_handler(number: int, handler: object) -> bool:
 
 
 def _signature(action: bytes) -> bytes:
-    """Handler, mask and flags of a Linux ``struct sigaction``. The C library leaves the rest of the mask undefined."""
+    """Return the handler, mask and flags of a Linux ``struct sigaction``.
+
+    Only the first 8 bytes of the mask are included, because the C library leaves the rest undefined.
+    """
     return action[:16] + action[_FLAGS_OFFSET : _FLAGS_OFFSET + 4]

@@ -17,7 +17,7 @@ except ImportError:
     _HAS_IOCTL = False
 
 NO_SIGPIPE: Final[int] = getattr(socket, "MSG_NOSIGNAL", 0)
-"""A flag for ``send``."""
+"""A flag for ``send`` that suppresses SIGPIPE; 0 where the system lacks it."""
 CONNECT_STARTED: Final = (0, errno.EINPROGRESS, getattr(errno, "WSAEWOULDBLOCK", 0))
 """Results of a non-blocking ``connect_ex`` that are not failures."""
 SOCKETS_ARE_FILES: Final = sys.platform != "win32"
@@ -49,7 +49,10 @@ def tcp_info(tcp: Any, size: int) -> bytes | None:
 
 
 def is_listening(port: int) -> bool:
-    """Whether a server listens on this IPv4 loopback port. Linux tells without a connection that would be logged."""
+    """Returns whether a server listens on this IPv4 loopback port.
+
+    On Linux this reads ``/proc``, which avoids a connection that the server would log.
+    """
     try:
         rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
     except OSError:
@@ -60,7 +63,7 @@ def is_listening(port: int) -> bool:
 
 
 def unsent_bytes(descriptor: int) -> int:
-    """How many bytes written to a TCP socket are not acknowledged yet; 0 where the system does not tell."""
+    """Return how many bytes written to a TCP socket are unacknowledged; 0 if the system does not report that."""
     if sys.platform == "linux" and _HAS_IOCTL:
         try:
             return int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, b"\0\0\0\0"), sys.byteorder)

@@ -1,4 +1,4 @@
-"""Calling a library that needs a working directory, in a program whose own is deleted or inaccessible."""
+"""Calling a library that needs a working directory, when the process's own is deleted or inaccessible."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ _CLONE_FS: Final = 0x200
 
 
 def call_with_working_directory(function: Callable[[], object]) -> None:
-    """Call ``function`` where "." can be opened and named, then restore the program's state. Raises ``OSError``."""
+    """Call ``function`` with a usable working directory, then restore the original one and ``$PWD``.
+
+    Raises ``OSError`` if no usable directory can be provided.
+    """
     # Cap'n Proto prints a warning when $PWD is out of date, as it is after any os.chdir().
     pwd = os.environ.get("PWD")
     os.unsetenv("PWD")
@@ -46,7 +49,7 @@ def _call(function: Callable[[], object]) -> None:
 
 
 def _call_in_thread(function: Callable[[], object]) -> None:
-    """On Linux a thread can have its own working directory."""
+    """Call ``function`` in a new thread whose own working directory is "/". Only Linux supports that."""
     outcome: Future[object] = Future()
 
     def run() -> None:
