@@ -1,4 +1,4 @@
-"""A read of the state that the disk cannot answer ends the process with a sentence."""
+"""If the disk fails a read of the state, the process logs one error line and exits."""
 
 from __future__ import annotations
 
@@ -42,9 +42,7 @@ print("read all of it")
 
 
 @pytest.mark.parametrize(("log_format", "reader"), [("text", "main"), ("json", "thread")])
-def test_a_read_that_the_disk_cannot_answer_ends_the_process_with_a_sentence(
-    used: Path, log_format: str, reader: str
-) -> None:
+def test_a_failed_read_of_the_state_exits_with_one_error_line(used: Path, log_format: str, reader: str) -> None:
     ran = subprocess.run(
         [sys.executable, "-c", READS_WHAT_IS_GONE, str(used), log_format, reader],
         capture_output=True,

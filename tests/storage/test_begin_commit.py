@@ -1,4 +1,4 @@
-"""What may be begun on the loop, and what is left for the log's thread: what takes long or is not only an append."""
+"""``begin_commit`` accepts small commits on the main loop, and leaves slow ones to the log thread."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_a_commit_above_the_limit_is_left_for_the_thread(log: SegmentedLog, monk
     assert begin(log, 1, 100) is not None
 
 
-def test_a_commit_for_which_a_segment_must_be_made_is_left_for_the_thread(log: SegmentedLog) -> None:
+def test_a_commit_that_needs_a_new_segment_is_left_for_the_thread(log: SegmentedLog) -> None:
     commit(log, write_of(1, 1, b"x" * 900_000))
     assert begin(log, 2, 200_000) is None
     commit(log, write_of(1, 2, b"x" * 200_000))
@@ -63,8 +63,8 @@ def remembered(logs: ShardLogs) -> dict[int, Any]:
     return shards | {0: (logs.live_bytes, logs._runs)}
 
 
-def test_what_a_commit_remembers_is_what_its_block_says(log: SegmentedLog) -> None:
-    """Appended entries are taken from the writes, all else from the block; a start takes everything from blocks."""
+def test_the_index_after_commits_equals_the_index_built_from_their_blocks(log: SegmentedLog) -> None:
+    """A commit that only appends updates the index from its writes, while recovery always parses the blocks."""
     random, lasts, found = Random(1), dict.fromkeys((1, 2, 3), 0), ShardLogs()
     for turn in range(1, 60):
         batches = []

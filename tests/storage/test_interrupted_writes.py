@@ -1,4 +1,4 @@
-"""What a write leaves that was cut, refused or failed, and what the next start makes of it."""
+"""Recovery after log writes that were interrupted, refused or failed, and the moving of entries out of old segments."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ IDENTITY = Identity(CLUSTER, HOST, 1, 1)
 
 
 class Cut(BaseException):
-    """The process ends in a write."""
+    """Simulates a crash in the middle of a write."""
 
 
 def make_log(directory: Path) -> SegmentedLog:
@@ -58,7 +58,7 @@ def found_terms(directory: Path) -> int:
 
 
 def prepare(log: SegmentedLog) -> None:
-    """Do all that the log's thread does beside commits."""
+    """Run all pending background steps, as the log thread would."""
     while (job := log.prepare()) is not None:
         job()
 
@@ -69,7 +69,7 @@ def end_of(log: SegmentedLog) -> int:
 
 
 def cut_write(patch: pytest.MonkeyPatch, is_meant: Callable[[bytes], bool], kept: Callable[[int], int]) -> None:
-    """Of the first write that is meant only so many bytes as ``kept`` says, by its place, reach the disk."""
+    """Crash in the first write whose content satisfies ``is_meant``, after ``kept(offset)`` bytes were written."""
     write = Segment._write
 
     def cut(self: Segment, parts: tuple[bytes, ...], at: int, fd: int) -> None:
@@ -107,10 +107,10 @@ def test_a_seal_that_was_torn_is_written_again(tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.parametrize("kept", [1, 10, 19, 21, 60, 130])
-def test_a_write_that_was_cut_anywhere_was_never_acknowledged(
+def test_a_write_that_is_cut_at_any_byte_is_dropped_as_torn(
     log: SegmentedLog, monkeypatch: pytest.MonkeyPatch, kept: int
 ) -> None:
-    """File systems that are no disks, and limits of a process, cut inside a sector."""
+    """A write can end inside a sector on a file system without a disk, or because of a process limit."""
     commit(log, write_of(1, 1, b"x" * 100))
     with monkeypatch.context() as patch:
         cut_write(patch, lambda content: True, lambda at: kept)
@@ -120,8 +120,8 @@ def test_a_write_that_was_cut_anywhere_was_never_acknowledged(
     assert found_terms(log.path) == 1
 
 
-def test_a_lost_sector_with_whole_blocks_behind_it_is_damage(log: SegmentedLog) -> None:
-    """It is no torn block: what follows was acknowledged after it."""
+def test_a_lost_sector_followed_by_intact_blocks_is_corruption(log: SegmentedLog) -> None:
+    """The damaged block cannot be torn: the following blocks were written after it was durable."""
     ends = []
     for index in range(1, 21):
         commit(log, write_of(1, index, b"v" * 900, HardState(index, 2, index - 1)))
@@ -135,7 +135,7 @@ def test_a_lost_sector_with_whole_blocks_behind_it_is_damage(log: SegmentedLog) 
             found_terms(log.path)
 
 
-def test_a_flipped_bit_in_a_header_is_damage_whatever_zeros_follow(log: SegmentedLog) -> None:
+def test_a_flipped_bit_in_a_header_is_corruption_even_if_the_body_has_zeros(log: SegmentedLog) -> None:
     ends = []
     for index in range(1, 11):
         commit(log, write_of(1, index, bytes(1200)))
@@ -149,10 +149,8 @@ def test_a_flipped_bit_in_a_header_is_damage_whatever_zeros_follow(log: Segmente
                 found_terms(log.path)
 
 
-def test_what_a_failed_sync_left_is_written_again_before_anything_rests_on_it(
-    log: SegmentedLog, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The kernel shows what it could not write and calls it clean, so a sync of it writes nothing."""
+def test_recovery_rewrites_a_block_whose_sync_failed(log: SegmentedLog, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a failed sync the page cache has the block and marks it clean, so another sync would write nothing."""
     commit(log, write_of(1, 1, b"x" * 100))
     before = end_of(log)
     write = os.pwritev
@@ -193,14 +191,14 @@ def test_a_log_whose_write_failed_is_not_recovered_in_the_same_process(
         log.recover()
 
 
-def test_moves_of_a_commit_that_was_refused_are_made_again(log: SegmentedLog, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_moves_of_a_refused_commit_are_repeated(log: SegmentedLog, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(segments, "SEGMENT_BYTES_MIN", 2048)
     monkeypatch.setattr(segments, "HELD_BYTES_SPARE", 6144)
     last = 0
     for index in range(1, 40):
         compact = (1, index - 1) if index > 1 else None
         last = index
-        # The first segment has its full size, so it takes a while until anything is to be moved.
+        # The first segment has the default size, so it takes several commits until entries must be moved.
         commit(log, write_of(1, index, b"x" * 60_000), write_of(2, index, b"cold"), compact=compact)
         with pytest.raises(AssertionError, match="follow the log without a gap"):
             commit(log, write_of(1, index + 5, b"x"))
@@ -218,7 +216,7 @@ def held_bytes(log: SegmentedLog) -> int:
     return sum(path.stat().st_size for path in log.path.glob("segment-*"))
 
 
-def test_a_little_beside_much_does_not_keep_segments(log: SegmentedLog) -> None:
+def test_a_cold_shard_beside_a_busy_one_does_not_pin_segments(log: SegmentedLog) -> None:
     """Each segment holds one entry of a shard that is never compacted, and one of a shard that always is."""
     for index in range(1, 61):
         compact = (1, index - 1) if index > 1 else None
@@ -227,7 +225,7 @@ def test_a_little_beside_much_does_not_keep_segments(log: SegmentedLog) -> None:
     assert len(log.read_entries(2, 1, 61, 1 << 20)) == 60
 
 
-def test_a_log_that_became_small_gives_its_room_back_with_the_next_commits(log: SegmentedLog) -> None:
+def test_commits_after_a_large_compaction_free_the_disk_space(log: SegmentedLog) -> None:
     for index in range(1, 201):
         cold = (write_of(2, index // 8, b"cold"),) if index % 8 == 0 else ()
         commit(log, write_of(1, index, b"x" * 100_000), *cold)
@@ -240,7 +238,7 @@ def test_a_log_that_became_small_gives_its_room_back_with_the_next_commits(log: 
 
 
 def moved_by_each_block(patch: pytest.MonkeyPatch) -> list[list[int]]:
-    """The bytes of each entry that a block moves, for all blocks from here on."""
+    """Return a list that records, for each block written from here on, the sizes of the entries that it moves."""
     moved: list[list[int]] = []
     write = Segment.write
 
@@ -258,7 +256,7 @@ def moved_by_each_block(patch: pytest.MonkeyPatch) -> list[list[int]]:
 def test_a_commit_moves_no_more_than_its_limits(
     log: SegmentedLog, monkeypatch: pytest.MonkeyPatch, limit: str, value: int, most: int
 ) -> None:
-    """An entry has 44 bytes, so 100 are passed with the third."""
+    """A moved entry has 44 bytes, so the third one exceeds the limit of 100 bytes."""
     for index in range(1, 201):
         commit(log, write_of(1, index, b"x" * 100_000), write_of(2, index, b"cold"))
     monkeypatch.setattr(segments, limit, value)
@@ -281,8 +279,8 @@ def test_a_commit_empties_no_more_segments_than_its_limit(log: SegmentedLog, mon
         assert before - len(list(log.path.glob("segment-*"))) <= 1
 
 
-def test_what_is_moved_can_be_read_while_it_is_written(log: SegmentedLog, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A follower that lags asks for it at any time."""
+def test_entries_can_be_read_while_they_are_being_moved(log: SegmentedLog, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A lagging follower may need a moved entry at any time."""
     for index in range(1, 201):
         cold = (write_of(2, index // 8, b"cold"),) if index % 8 == 0 else ()
         commit(log, write_of(1, index, b"x" * 100_000), *cold)
@@ -305,7 +303,7 @@ def test_what_is_moved_can_be_read_while_it_is_written(log: SegmentedLog, monkey
 
 
 @pytest.mark.replaces_code
-def test_a_batch_beyond_what_may_wait_is_a_bug_and_nothing_of_it_is_written(
+def test_an_oversized_block_fails_an_assertion_and_writes_nothing(
     log: SegmentedLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     commit(log, write_of(1, 1, b"x" * 100))

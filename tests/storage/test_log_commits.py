@@ -1,4 +1,6 @@
-"""Batches become blocks: joined, apart in time, alone where they must be, reported in order, none after a failure."""
+"""``LogCommits`` joins batches into blocks, spaces them, runs jobs exclusively, reports in order and stops on
+errors.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from shardraft.storage.log.writers import WRITES_MAX
 from shardraft.types import NEVER_US
 
 MUCH = LogBatch(compactions=((9, 9, 9),))
-"""What this store leaves to the thread."""
+"""A batch that the fake store refuses on the main loop, so that it must be committed on the log thread."""
 
 
 def a_batch(number: int) -> LogBatch:
@@ -24,7 +26,7 @@ def a_batch(number: int) -> LogBatch:
 
 
 class Disk:
-    """A store, a writer and a thread that do nothing by themselves; ``did`` says what they were asked to."""
+    """A fake store, writer and log thread that the test steps by hand. ``did`` records the calls that they receive."""
 
     def __init__(self, segment: Segment) -> None:
         self.segment = segment
@@ -89,7 +91,7 @@ class Disk:
         raise AssertionError("the driver stops it")
 
     def finish(self, *errors: int) -> None:
-        """So many of the oldest writes are finished, and the loop hears it."""
+        """Finish the oldest writes with these results (0 or an errno), and notify ``LogCommits``."""
         self.in_flight -= len(errors)
         self.finished += errors
         self.commits.hear()
@@ -113,7 +115,7 @@ def test_a_block_is_begun_at_once_and_reported_when_it_is_durable(disk: Disk) ->
     assert disk.committed == [1]
 
 
-def test_batches_that_come_meanwhile_share_the_next_block(disk: Disk) -> None:
+def test_batches_that_arrive_during_a_write_share_the_next_block(disk: Disk) -> None:
     for number in range(1, 6):
         disk.commits.commit(number, a_batch(number))
     assert disk.did == ["begin 1"]
@@ -123,7 +125,7 @@ def test_batches_that_come_meanwhile_share_the_next_block(disk: Disk) -> None:
     assert disk.committed == [1, 2, 3, 4, 5]
 
 
-def test_a_disk_that_takes_long_gets_another_block_after_a_while(disk: Disk) -> None:
+def test_a_second_block_starts_after_the_spacing_while_the_first_is_in_flight(disk: Disk) -> None:
     disk.commits.commit(1, a_batch(1))
     begun_us = disk.now_us
     disk.now_us += SPACING_US - 1
@@ -138,7 +140,7 @@ def test_a_disk_that_takes_long_gets_another_block_after_a_while(disk: Disk) -> 
     assert disk.committed == [1, 2]
 
 
-def test_no_more_blocks_are_under_way_than_the_writer_takes(disk: Disk) -> None:
+def test_blocks_in_flight_never_exceed_the_writers_limit(disk: Disk) -> None:
     for number in range(1, WRITES_MAX + 4):
         disk.commits.commit(number, a_batch(number))
         disk.now_us += SPACING_US
@@ -149,7 +151,7 @@ def test_no_more_blocks_are_under_way_than_the_writer_takes(disk: Disk) -> None:
     assert disk.committed == list(range(1, WRITES_MAX + 4))
 
 
-def test_a_job_runs_alone_after_everything_before_it(disk: Disk) -> None:
+def test_a_job_runs_exclusively_after_all_earlier_batches(disk: Disk) -> None:
     disk.commits.commit(1, a_batch(1))
     disk.commits.submit(lambda: lambda: disk.did.append("job"))
     disk.commits.commit(2, a_batch(2))
@@ -164,7 +166,7 @@ def test_a_job_runs_alone_after_everything_before_it(disk: Disk) -> None:
     assert disk.committed == [1, 2]
 
 
-def test_what_cannot_be_begun_on_the_loop_is_left_for_the_thread_once_nothing_is_under_way(disk: Disk) -> None:
+def test_a_batch_refused_on_the_loop_runs_on_the_thread_once_no_block_is_in_flight(disk: Disk) -> None:
     disk.commits.commit(1, a_batch(1))
     disk.commits.commit(2, MUCH)
     disk.now_us += SPACING_US
@@ -180,7 +182,7 @@ def test_what_cannot_be_begun_on_the_loop_is_left_for_the_thread_once_nothing_is
     assert disk.committed == [1, 2, 3, 4]
 
 
-def test_a_turn_that_writes_nothing_is_durable_with_what_came_before_it(disk: Disk) -> None:
+def test_an_empty_batch_is_reported_together_with_the_preceding_block(disk: Disk) -> None:
     disk.commits.commit(1, LogBatch())
     assert disk.committed == [1]
     disk.commits.commit(2, a_batch(2))
@@ -208,7 +210,7 @@ def test_after_a_failed_write_nothing_is_reported_or_begun_any_more(disk: Disk) 
     assert len(disk.failures) == 1
 
 
-def test_a_block_that_cannot_be_made_is_fatal(disk: Disk) -> None:
+def test_an_error_while_building_a_block_is_fatal(disk: Disk) -> None:
     disk.refusal = StorageError("no")
     disk.commits.commit(1, a_batch(1))
     disk.commits.commit(2, a_batch(2))
@@ -216,7 +218,7 @@ def test_a_block_that_cannot_be_made_is_fatal(disk: Disk) -> None:
     assert disk.committed == []
 
 
-def test_a_disk_that_failed_on_the_thread_is_heard_of_once_by_whoever_waits(disk: Disk) -> None:
+def test_a_failure_on_the_log_thread_is_reported_once(disk: Disk) -> None:
     disk.commits.commit(1, a_batch(1))
     disk.commits.commit(2, a_batch(2))
     disk.end_refusal = StorageError("it cannot be deleted")
@@ -228,7 +230,7 @@ def test_a_disk_that_failed_on_the_thread_is_heard_of_once_by_whoever_waits(disk
     assert len(disk.failures) == 1
 
 
-def test_what_a_durable_block_frees_is_removed_by_the_thread_without_anybody_waiting(disk: Disk) -> None:
+def test_released_segments_are_deleted_on_the_thread_without_delaying_commits(disk: Disk) -> None:
     disk.removal = lambda: disk.did.append("removed")
     disk.commits.commit(1, a_batch(1))
     disk.commits.commit(2, a_batch(2))
@@ -238,7 +240,7 @@ def test_what_a_durable_block_frees_is_removed_by_the_thread_without_anybody_wai
     assert disk.did[-1] == "removed"
 
 
-def test_what_later_commits_need_is_made_a_piece_at_a_time_beside_others(disk: Disk) -> None:
+def test_background_steps_run_one_at_a_time_alongside_commits(disk: Disk) -> None:
     disk.preparations = ["first", "second"]
     disk.commits.commit(1, MUCH)
     disk.run_job()
@@ -250,7 +252,7 @@ def test_what_later_commits_need_is_made_a_piece_at_a_time_beside_others(disk: D
     assert disk.jobs == []
 
 
-def test_a_block_of_its_own_frees_what_nobody_needs_once_nothing_else_waits(disk: Disk) -> None:
+def test_an_idle_log_writes_an_empty_commit_to_release_unneeded_segments(disk: Disk) -> None:
     disk.commits.commit(1, a_batch(1))
     disk.is_unneeded = True
     disk.commits.commit(2, a_batch(2))
@@ -265,7 +267,7 @@ def test_a_block_of_its_own_frees_what_nobody_needs_once_nothing_else_waits(disk
     assert disk.did == ["begin 1", "begin 1", "begin 0"]
 
 
-def test_a_learners_batches_linger_and_later_ones_do_not_prolong_that(disk: Disk) -> None:
+def test_a_learners_batch_is_delayed_and_later_batches_do_not_extend_the_delay(disk: Disk) -> None:
     commits = LogCommits(disk, disk, disk.jobs.append, disk.committed.extend, disk._failed, lambda: disk.now_us, 3_000)
     disk.commits, due_us = commits, disk.now_us + 3_000
     for number in (1, 2):

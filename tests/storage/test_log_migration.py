@@ -1,4 +1,4 @@
-"""A log in an LMDB environment is taken over once, whatever crash meets it, and never lost."""
+"""A log in the old LMDB format is converted to segments once, and a crash during the conversion loses nothing."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def take_over_here(directory: Path) -> None:
 
 
 def end_at(call: int, patch: pytest.MonkeyPatch) -> None:
-    """Let the process end right before the renaming, syncing or deleting of that number."""
+    """Simulate a crash just before the rename, sync or deletion with the number ``call``, counted from 0."""
     calls = itertools.count()
 
     def counted(step: Callable[..., object]) -> Callable[..., object]:
@@ -81,20 +81,20 @@ def test_a_crash_between_any_two_steps_loses_nothing(
     assert not (directory / "log.former").exists()
 
 
-def test_a_half_made_new_log_is_made_again(directory: Path) -> None:
+def test_a_partly_converted_log_is_converted_again(directory: Path) -> None:
     (directory / "log.new").mkdir()
     (directory / "log.new" / "segment-00000001").write_bytes(b"half of it")
     assert terms(directory) == TERMS
 
 
-def test_an_old_log_is_looked_at_before_it_is_opened(directory: Path) -> None:
+def test_a_truncated_old_log_is_refused_before_lmdb_opens_it(directory: Path) -> None:
     os.truncate(directory / "log" / "data.mdb", 8192)
     with pytest.raises(StorageError, match=r"log/data.mdb was truncated"):
         take_over_here(directory)
     assert not (directory / "log.former").exists()
 
 
-def test_a_damaged_old_log_is_refused_and_stays(directory: Path) -> None:
+def test_a_damaged_old_log_is_refused_and_not_deleted(directory: Path) -> None:
     path = directory / "log" / "data.mdb"
     content = path.read_bytes()
     needle = b"\x00\x01key 1"
@@ -106,7 +106,7 @@ def test_a_damaged_old_log_is_refused_and_stays(directory: Path) -> None:
     assert not (directory / "log.new").exists()
 
 
-def test_a_log_that_does_not_belong_here_is_refused_and_stays(directory: Path) -> None:
+def test_a_log_of_an_earlier_incarnation_is_refused_and_not_deleted(directory: Path) -> None:
     places = DataDirectory(directory)
     identity = read_identity_file(places.identity)
     assert identity is not None
@@ -115,7 +115,7 @@ def test_a_log_that_does_not_belong_here_is_refused_and_stays(directory: Path) -
     assert (directory / "log" / "data.mdb").exists()
 
 
-def test_a_large_log_is_taken_over_in_parts(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_log_is_converted_in_several_commits(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(former_log, "PART_BYTES", 300)
     commits = []
     commit = SegmentedLog.commit

@@ -1,4 +1,4 @@
-"""What a crash may leave of the log is told from what the disk damaged, sector by sector."""
+"""Recovery distinguishes blocks that a crash tore from blocks that the disk corrupted, sector by sector."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from tests.contracts.store_world import CLUSTER, HOST, append, entry, read, reco
 from tests.storage.conftest import DiskWorld, segments_of, used_store
 
 LAST_BYTES = 1500
-"""The payload of the last entry: its block covers four sectors, the first and the last in part."""
+"""The payload size of the last entry. Its block spans four sectors, the first and the last only partly."""
 
 
 @pytest.fixture
 def before_and_after(disk_world: DiskWorld) -> tuple[DiskStore, bytes, bytes]:
-    """A store, and its segment without and with one more block, which has an entry at 51 and term 3."""
+    """A store, and its segment's content before and after appending a block with entry 51 of term 3."""
     store = used_store(disk_world)
     (segment,) = segments_of(store)
     before = segment.read_bytes()
@@ -33,11 +33,11 @@ def before_and_after(disk_world: DiskWorld) -> tuple[DiskStore, bytes, bytes]:
 
 
 def block_span(before: bytes, after: bytes) -> tuple[int, int]:
-    """Where the last block begins and ends."""
+    """Return the start and end offsets of the last block."""
     return len(before.rstrip(b"\0")), len(after.rstrip(b"\0"))
 
 
-def test_a_block_of_which_sectors_are_missing_was_never_acknowledged(
+def test_a_last_block_with_missing_sectors_is_dropped_as_torn(
     before_and_after: tuple[DiskStore, bytes, bytes], disk_world: DiskWorld
 ) -> None:
     store, before, after = before_and_after
@@ -66,7 +66,7 @@ def test_a_block_of_which_sectors_are_missing_was_never_acknowledged(
 
 @pytest.fixture
 def three_in_flight(disk_world: DiskWorld) -> tuple[DiskStore, bytes, list[PlacedBlock]]:
-    """A store, its segment, and three blocks that have their places in it, of which none is written."""
+    """A store, its segment's content, and three blocks that are placed in the segment but not written."""
     store = used_store(disk_world)
     (segment,) = segments_of(store)
     before = segment.read_bytes()
@@ -79,10 +79,10 @@ def three_in_flight(disk_world: DiskWorld) -> tuple[DiskStore, bytes, list[Place
     return store, before, placed
 
 
-def test_blocks_that_were_under_way_count_as_far_as_all_before_them_are_whole(
+def test_blocks_in_flight_are_recovered_up_to_the_first_torn_one(
     three_in_flight: tuple[DiskStore, bytes, list[PlacedBlock]], disk_world: DiskWorld
 ) -> None:
-    """Every combination of sectors of all three, each of which a crash may leave."""
+    """Tries every subset of the three blocks' sectors, because a crash may leave any of them."""
     store, before, placed = three_in_flight
     after = bytearray(before)
     for block in placed:
@@ -112,8 +112,8 @@ def test_blocks_that_were_under_way_count_as_far_as_all_before_them_are_whole(
         disk_world.close(once_more)
 
 
-def test_a_new_segment_and_its_first_block_count_only_together(disk_world: DiskWorld) -> None:
-    """Both are written at once: every combination of their sectors, each of which a crash may leave."""
+def test_a_torn_first_write_of_a_new_segment_is_dropped(disk_world: DiskWorld) -> None:
+    """The head and the first block are written with one call, and a crash may lose any of their sectors."""
     store = used_store(disk_world)
     append(store, LogWrite(1, 0, None, (entry(1, 51, 3, b"x" * 900_000),)))
     append(store, LogWrite(1, 0, None, (entry(1, 52, 3, b"x" * 200_000),)))
@@ -137,10 +137,10 @@ def test_a_new_segment_and_its_first_block_count_only_together(disk_world: DiskW
         disk_world.close(once_more)
 
 
-def test_a_torn_block_that_a_later_one_calls_durable_is_damage(
+def test_a_missing_block_that_a_later_header_shows_as_durable_is_corruption(
     three_in_flight: tuple[DiskStore, bytes, list[PlacedBlock]], disk_world: DiskWorld
 ) -> None:
-    """The fourth was made after the first landed, so whatever it misses, the first was whole."""
+    """The fourth block is built after the first became durable, so its header proves that the first was intact."""
     store, before, placed = three_in_flight
     store.end_commit(placed[0])
     write = LogWrite(1, 0, None, (entry(1, 54, 3, b"x"),), None)
@@ -161,10 +161,10 @@ def test_a_torn_block_that_a_later_one_calls_durable_is_damage(
             assert len(read_log(segment.parent, CLUSTER, HOST).logs.logs[1].terms) == 50 + torn
 
 
-def test_blocks_that_are_under_way_together_are_written_through_files_of_their_own(
+def test_each_block_in_flight_uses_a_separately_opened_file(
     three_in_flight: tuple[DiskStore, bytes, list[PlacedBlock]],
 ) -> None:
-    """The kernel tells an open file once that a page could not be written, whichever write through it was at fault."""
+    """Linux reports a writeback error only once per open file, whichever write caused it."""
     store, _, placed = three_in_flight
     for index in range(54, 51 + BLOCKS_IN_FLIGHT_MAX):
         block = store.begin_commit([LogBatch((LogWrite(1, 0, None, (entry(1, index, 3, b"x"),), None),))])
@@ -180,8 +180,8 @@ def test_blocks_that_are_under_way_together_are_written_through_files_of_their_o
         store.begin_commit([LogBatch((LogWrite(1, 0, None, (entry(1, 67, 3, b"x"),), None),))])
 
 
-def test_what_a_value_holds_is_not_taken_for_a_block(disk_world: DiskWorld) -> None:
-    """A torn block with another one behind it, whose entry is full of headers of blocks of this segment."""
+def test_block_headers_inside_a_value_are_not_mistaken_for_blocks(disk_world: DiskWorld) -> None:
+    """A torn block is followed by an intact one, and both contain forged block headers of this segment."""
     store = used_store(disk_world)
     (segment,) = segments_of(store)
     forged = b"".join(Block().encode(1, number)[0] for number in range(100))
@@ -198,10 +198,10 @@ def test_what_a_value_holds_is_not_taken_for_a_block(disk_world: DiskWorld) -> N
     assert len(recovered(disk_world.crash(store), 1).log.terms) == 50
 
 
-def test_a_start_writes_again_whatever_is_not_known_to_have_been_durable(
+def test_recovery_rewrites_the_blocks_that_are_not_known_to_be_durable(
     three_in_flight: tuple[DiskStore, bytes, list[PlacedBlock]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a sync that failed the kernel shows all three and calls them clean."""
+    """After a failed sync, the page cache could return all three blocks as clean although the disk lacks them."""
     store, _, placed = three_in_flight
     for block in placed:
         block.segment.write(block)
@@ -217,7 +217,7 @@ def test_a_start_writes_again_whatever_is_not_known_to_have_been_durable(
     assert (placed[0].at, placed[-1].at + sum(map(len, placed[-1].parts))) in written
 
 
-def test_a_flipped_bit_anywhere_in_a_block_is_damage_and_no_crash(
+def test_a_flipped_bit_anywhere_in_the_last_block_is_corruption_not_a_torn_write(
     before_and_after: tuple[DiskStore, bytes, bytes],
 ) -> None:
     store, before, after = before_and_after
@@ -235,7 +235,7 @@ def test_a_flipped_bit_anywhere_in_a_block_is_damage_and_no_crash(
     assert len(read_log(segment.parent, CLUSTER, HOST).logs.logs[1].terms) == 51
 
 
-def test_a_flipped_bit_in_any_earlier_block_is_damage(before_and_after: tuple[DiskStore, bytes, bytes]) -> None:
+def test_a_flipped_bit_in_any_earlier_block_is_corruption(before_and_after: tuple[DiskStore, bytes, bytes]) -> None:
     store, before, after = before_and_after
     (segment,) = segments_of(store)
     for at in range(0, block_span(before, after)[0], 37):
@@ -246,7 +246,7 @@ def test_a_flipped_bit_in_any_earlier_block_is_damage(before_and_after: tuple[Di
             read_log(segment.parent, CLUSTER, HOST)
 
 
-def test_a_segment_without_its_first_block_is_deleted_unless_another_says_that_it_is_there(
+def test_a_last_segment_without_a_head_is_deleted_unless_a_seal_names_it(
     before_and_after: tuple[DiskStore, bytes, bytes], disk_world: DiskWorld
 ) -> None:
     store, _, _ = before_and_after
@@ -279,7 +279,7 @@ def test_other_files_in_the_directory_are_left_alone(used: Path, disk_world: Dis
     assert note.read_text() == "mine"
 
 
-def test_a_segment_that_cannot_be_read_says_so(used: Path) -> None:
+def test_an_unreadable_segment_raises_a_storage_error(used: Path) -> None:
     segment = used / "log" / "segment-00000001"
     segment.unlink()
     segment.mkdir()

@@ -1,4 +1,4 @@
-"""A start believes the disk, and not what the kernel remembers of it after a sync that failed."""
+"""Startup trusts the disk and not the page cache, which may hold unwritten data after a failed sync."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from tests.storage.conftest import DiskWorld
 
 
 class ForgetfulDisk:
-    """Files show what the kernel remembers; what the disk holds is in ``held``, until the page cache lets go of them.
+    """Simulates a page cache that differs from the disk.
 
-    As in the kernel, it lets go of nothing that was not synced before.
+    The real files play the cache, and the directory ``held`` plays the disk. Evicting a file replaces its content with
+    that in ``held``. As in Linux, a file is evicted only if it was synced first.
     """
 
     def __init__(self, directory: Path, held: Path, patch: pytest.MonkeyPatch) -> None:
@@ -45,7 +46,7 @@ class ForgetfulDisk:
 def test_a_start_reads_every_file_from_the_disk(
     used: Path, disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The disk took nothing of the last start; a single file that is believed would not fit the others."""
+    """No write of the last run reached the disk, so any file read from the cache would contradict the others."""
     held = used.with_name("held")
     (used / "peers.json").write_text("held")
     shutil.copytree(used, held)
@@ -67,7 +68,7 @@ def test_a_start_reads_every_file_from_the_disk(
 
 
 @pytest.mark.parametrize("name", ["", "identity", "log", "log/segment-00000001", "state", "state/data.mdb"])
-def test_a_start_whose_sync_fails_ends_before_it_changes_anything(
+def test_a_failed_sync_at_startup_aborts_before_anything_is_changed(
     used: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     sync, identity = os.fsync, (used / "identity").read_bytes()
@@ -89,8 +90,8 @@ def test_a_start_whose_sync_fails_ends_before_it_changes_anything(
     open_store(used, cluster_id=CLUSTER, host=HOST).close()
 
 
-def test_a_lock_that_cannot_be_written_keeps_nobody_from_starting(used: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel tells of such a write, made long ago by a process that is gone, whoever syncs the file next."""
+def test_a_failed_sync_of_a_lock_file_does_not_prevent_startup(used: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Linux reports a failed write to the next process that syncs the file, even long after the writer has exited."""
     sync, locks = os.fsync, {(used / name).stat().st_ino for name in ("lock", "state/lock.mdb")}
 
     def fail(descriptor: int) -> None:

@@ -1,4 +1,4 @@
-"""Segments follow each other, are deleted and emptied, and the log is what it was told, through any crash."""
+"""Segments are started, emptied and deleted, and the log matches a model of its writes after any crash."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ IDENTITY = Identity(CLUSTER, HOST, 1, 1)
 
 @attrs.frozen
 class ModelLog:
-    """What one shard's log should be: the entries behind ``base``."""
+    """The expected log of one shard. ``entries`` start at ``base + 1``."""
 
     base: Index = 0
     base_term: Term = 0
@@ -76,7 +76,7 @@ def batch(*writes: LogWrite, compactions: tuple[tuple[ShardId, Index, Term], ...
 
 
 def fill(log: SegmentedLog, shard: ShardId, first: Index, last: Index, payload_bytes: int = 300) -> None:
-    """One entry with each commit."""
+    """Append the entries ``first`` to ``last``, one per commit."""
     for index in range(first, last + 1):
         log.commit(batch(LogWrite(shard, 0, None, (entry(shard, index, 1, b"x" * payload_bytes),))))
 
@@ -86,7 +86,7 @@ def numbers(log: SegmentedLog) -> list[int]:
 
 
 def again(log: SegmentedLog, tmp_path: Path) -> dict[ShardId, StoredLog]:
-    """What a start finds in a copy of the files as they lie there."""
+    """Recover a copy of the log's current files, and return the shards' logs."""
     target = tmp_path / "again"
     shutil.rmtree(target, ignore_errors=True)
     shutil.copytree(log.path, target)
@@ -132,7 +132,7 @@ def test_a_segment_is_deleted_once_no_log_needs_it(log: SegmentedLog, tmp_path: 
     assert again(log, tmp_path)[1].summary.first_index == 31
 
 
-def test_a_commit_of_nothing_deletes_what_nobody_needs(log: SegmentedLog, tmp_path: Path) -> None:
+def test_an_empty_commit_deletes_unneeded_segments(log: SegmentedLog, tmp_path: Path) -> None:
     fill(log, 1, 1, 30)
     log.commit(batch(compactions=((1, 30, 1),)))
     newest = numbers(log)[-1]
@@ -147,7 +147,7 @@ def test_a_commit_of_nothing_deletes_what_nobody_needs(log: SegmentedLog, tmp_pa
 
 
 def open_segments(log: SegmentedLog) -> int:
-    """How many files of this log are open, each counted once. Other tests may have left theirs open."""
+    """Count the distinct open segment files of this log. Other tests may have left their own files open."""
     links = (Path("/proc/self/fd", fd) for fd in os.listdir("/proc/self/fd"))
     return len({os.readlink(link) for link in links if link.exists() and f"{log.path}/segment-" in os.readlink(link)})
 
@@ -171,8 +171,10 @@ def test_a_long_log_has_few_files_open(log: SegmentedLog) -> None:
     assert open_segments(log) == 1
 
 
-def test_an_idle_shard_is_known_from_any_segment(log: SegmentedLog, tmp_path: Path) -> None:
-    """Its hard state was written once, long ago."""
+def test_an_idle_shards_hard_state_and_base_survive_the_deletion_of_old_segments(
+    log: SegmentedLog, tmp_path: Path
+) -> None:
+    """The hard state is committed only once, in the first segment, so each later head must repeat it."""
     log.commit(batch(LogWrite(2, 0, None, (entry(2, 1, 5),), HardState(5, 3, 1)), compactions=((2, 1, 5),)))
     fill(log, 1, 1, 30)
     log.commit(batch(compactions=((1, 30, 1),)))
@@ -181,7 +183,7 @@ def test_an_idle_shard_is_known_from_any_segment(log: SegmentedLog, tmp_path: Pa
     assert again(log, tmp_path)[2] == StoredLog(HardState(5, 3, 1), LogSummary(2, 5))
 
 
-def test_a_removed_shard_stays_removed_when_the_segment_that_says_so_is_gone(log: SegmentedLog, tmp_path: Path) -> None:
+def test_a_removed_shard_stays_removed_after_its_removal_item_is_deleted(log: SegmentedLog, tmp_path: Path) -> None:
     fill(log, 2, 1, 3, payload_bytes=10)
     fill(log, 1, 1, 1)
     log.remove(2)
@@ -191,7 +193,7 @@ def test_a_removed_shard_stays_removed_when_the_segment_that_says_so_is_gone(log
     assert 2 not in again(log, tmp_path)
 
 
-def test_what_little_a_shard_wrote_is_moved_so_that_segments_can_be_deleted(log: SegmentedLog, tmp_path: Path) -> None:
+def test_entries_of_a_cold_shard_are_moved_so_that_segments_can_be_deleted(log: SegmentedLog, tmp_path: Path) -> None:
     for index in range(1, 201):
         write = LogWrite(1, 0, None, (entry(1, index, 1, b"x" * 300),))
         cold = (LogWrite(2, 0, None, (entry(2, index // 20, 1, b"y"),)),) if index % 20 == 0 else ()
@@ -203,7 +205,7 @@ def test_what_little_a_shard_wrote_is_moved_so_that_segments_can_be_deleted(log:
     assert log.read_entries(2, 1, 11, 1 << 20) == [entry(2, index, 1, b"y").encoded for index in range(1, 11)]
 
 
-def test_a_start_in_the_middle_of_moving_goes_on_with_it(log: SegmentedLog, tmp_path: Path) -> None:
+def test_moving_entries_resumes_after_a_restart(log: SegmentedLog, tmp_path: Path) -> None:
     for index in range(1, 41):
         fill(log, 2, index, index, payload_bytes=10)
         fill(log, 1, index, index)
@@ -215,7 +217,7 @@ def test_a_start_in_the_middle_of_moving_goes_on_with_it(log: SegmentedLog, tmp_
     assert log.read_entries(2, 1, 41, 1 << 20) == [entry(2, n, 1, b"x" * 10).encoded for n in range(1, 41)]
 
 
-def test_a_segment_is_called_gone_once_however_many_blocks_are_under_way(log: SegmentedLog, tmp_path: Path) -> None:
+def test_a_segment_is_released_only_once_with_several_blocks_in_flight(log: SegmentedLog, tmp_path: Path) -> None:
     fill(log, 1, 1, 20)
     first = numbers(log)[0]
 
@@ -242,11 +244,11 @@ def test_a_segment_is_called_gone_once_however_many_blocks_are_under_way(log: Se
     assert again(log, tmp_path)[1].summary.first_index == 15
 
 
-# What is missing.
+# Missing and damaged segments.
 
 
 @pytest.mark.parametrize("lost", [0, 1, -1])
-def test_a_segment_that_is_missing_is_noticed(log: SegmentedLog, lost: int) -> None:
+def test_a_missing_segment_is_detected(log: SegmentedLog, lost: int) -> None:
     fill(log, 1, 1, 20)
     seal = log.prepare()
     assert seal is not None
@@ -257,7 +259,7 @@ def test_a_segment_that_is_missing_is_noticed(log: SegmentedLog, lost: int) -> N
         log.recover()
 
 
-def test_damage_at_the_end_of_an_older_segment_is_never_taken_for_a_torn_block(log: SegmentedLog) -> None:
+def test_damage_at_the_end_of_an_older_segment_is_not_mistaken_for_a_torn_block(log: SegmentedLog) -> None:
     fill(log, 1, 1, 20)
     path = sorted(log.path.glob("segment-*"))[0]
     content = path.read_bytes()
@@ -270,11 +272,11 @@ def test_damage_at_the_end_of_an_older_segment_is_never_taken_for_a_torn_block(l
             log.recover()
 
 
-# Everything at once.
+# Random operations and crashes.
 
 
 class Crashes:
-    """Keeps what the files were after any step of writing, as a crash there would leave them."""
+    """Copies the log's directory after random write steps, to capture what a crash at that point would leave."""
 
     def __init__(self, directory: Path, target: Path, random: Random, patch: pytest.MonkeyPatch) -> None:
         self._directory = directory
@@ -299,7 +301,7 @@ class Crashes:
 
     @contextmanager
     def met(self) -> Iterator[list[Path]]:
-        """The copies that are made while the block runs; the caller deletes them."""
+        """Yield the list of the copies made during the ``with`` block. The caller deletes them."""
         self._kept = []
         self._is_watching = True
         yield self._kept
@@ -307,7 +309,7 @@ class Crashes:
 
 
 def change(random: Random, model: Model, log: SegmentedLog) -> list[Model]:
-    """Do one thing to the log, and what it means to the model: what a crash may leave of it, all of it at last."""
+    """Apply a random operation to the log. Returns the models that a crash may leave; the last is the final one."""
     shard = random.choice(SHARDS)
     kind = random.random()
     if kind < 0.03 and shard in model:
@@ -327,7 +329,7 @@ def change(random: Random, model: Model, log: SegmentedLog) -> list[Model]:
 
 
 def prepare_something(random: Random, log: SegmentedLog) -> None:
-    """What the log's thread does beside blocks that are under way, if it comes to it now."""
+    """Run the log's next background step, with a probability of one half."""
     if random.random() < 0.5 and (job := log.prepare()) is not None:
         job()
 
@@ -341,7 +343,7 @@ def some_batches(random: Random, model: Model) -> tuple[list[LogBatch], Model]:
 
 
 def several_blocks(random: Random, model: Model, log: SegmentedLog) -> list[Model]:
-    """Blocks that are under way together and written in any order."""
+    """Begin several blocks, write them in random order, and return the model after each block."""
     placed: list[PlacedBlock] = []
     models: list[Model] = []
     for _ in range(random.randint(1, 5)):
@@ -369,7 +371,7 @@ def one_batch(random: Random, model: Model) -> tuple[LogBatch, Model]:
     compactions: list[tuple[ShardId, Index, Term]] = []
     for shard in random.sample(SHARDS, random.randint(1, len(SHARDS))):
         if shard == SHARDS[-1] and random.random() < 0.9:
-            continue  # One that writes little.
+            continue  # The last shard rarely writes.
         its = model.get(shard, ModelLog())
         truncate_from, term = None, max(its.term, 1)
         if its.entries and random.random() < 0.1:
@@ -404,7 +406,7 @@ def check_reads(log: SegmentedLog, model: Model) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_log_is_what_it_was_told_through_any_crash(
+def test_the_log_matches_its_model_after_any_crash(
     log: SegmentedLog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     random = Random(seed)

@@ -1,4 +1,4 @@
-"""A segment that is made ahead of time: zeros, whole, of the size that was asked for, and needed by nobody."""
+"""The spare segment is created in advance with the requested size and zeros, and the log also works without it."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ def spare(tmp_path: Path, clock: Clock) -> Spare:
 
 
 def begin(spare: Spare, clock: Clock, segment_bytes: int, seconds: float | None = None) -> Path:
-    """Want one that a log fills in so many seconds, by default just slowly enough for zeros; its path."""
+    """Request a spare as if the log had filled a segment in ``seconds``, and return the spare's final path.
+
+    By default the log grows just slowly enough for zeros to be written.
+    """
     clock.seconds += segment_bytes / BYTES_PER_SECOND_MAX if seconds is None else seconds
     becomes = spare._path.with_name("segment")
     spare.begin(segment_bytes, becomes)
@@ -43,7 +46,7 @@ def begin(spare: Spare, clock: Clock, segment_bytes: int, seconds: float | None 
 
 
 def make(spare: Spare) -> int:
-    """Make what is wanted; in how many pieces."""
+    """Complete the requested spare, and return how many pieces that took."""
     pieces = 0
     while spare.is_being_made:
         spare.go_on()
@@ -52,7 +55,7 @@ def make(spare: Spare) -> int:
 
 
 def has_data(path: Path) -> bool:
-    """Whether something was written to its first byte: room that is only reserved holds none."""
+    """Returns whether the file's first byte was written. Space that is only allocated is not reported as data."""
     fd = os.open(path, os.O_RDONLY)
     try:
         return os.lseek(fd, 0, os.SEEK_DATA) == 0
@@ -62,9 +65,7 @@ def has_data(path: Path) -> bool:
         os.close(fd)
 
 
-def test_it_is_made_a_piece_at_a_time_and_has_its_name_when_it_is_whole(
-    spare: Spare, clock: Clock, tmp_path: Path
-) -> None:
+def test_a_spare_is_written_in_pieces_and_renamed_when_complete(spare: Spare, clock: Clock, tmp_path: Path) -> None:
     segment = begin(spare, clock, 3 * PIECE_BYTES + 5)
     for _ in range(3):
         spare.go_on()
@@ -80,7 +81,9 @@ def test_it_is_made_a_piece_at_a_time_and_has_its_name_when_it_is_whole(
     assert [*tmp_path.iterdir()] == [segment], "whoever took it has it"
 
 
-def test_no_call_writes_much_of_it(spare: Spare, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zeros_are_written_in_small_calls_and_short_writes_are_continued(
+    spare: Spare, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     written = []
 
     def write(fd: int, zeros: bytes, at: int) -> int:
@@ -95,8 +98,8 @@ def test_no_call_writes_much_of_it(spare: Spare, clock: Clock, monkeypatch: pyte
     assert segment.read_bytes() == bytes(PIECE_BYTES + 3)
 
 
-def test_zeros_are_written_for_a_log_that_grows_slowly_only(spare: Spare, clock: Clock) -> None:
-    """They are the whole point there, and every byte counts elsewhere."""
+def test_zeros_are_written_only_for_a_log_that_grows_slowly(spare: Spare, clock: Clock) -> None:
+    """Zeros make the syncs of a slow log cheaper, while a fast log needs the disk's bandwidth."""
     segment_bytes = 2 * PIECE_BYTES
     for share, pieces in ((0.99, 1), (1.01, 2)):
         segment = begin(spare, clock, segment_bytes, share * segment_bytes / BYTES_PER_SECOND_MAX)
@@ -107,7 +110,7 @@ def test_zeros_are_written_for_a_log_that_grows_slowly_only(spare: Spare, clock:
 
 
 @pytest.mark.parametrize("step", ["pwrite", "posix_fallocate", "fsync", "rename"])
-def test_a_disk_that_refuses_leaves_none(
+def test_an_io_error_discards_the_spare(
     spare: Spare, clock: Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     def full(*_: object) -> int:
@@ -129,7 +132,7 @@ def fill(log: SegmentedLog, first: Index, last: Index) -> None:
         log.commit([LogBatch((LogWrite(1, 0, None, (entry(1, index, 1, b"x" * 100_000),)),))])
 
 
-def test_the_log_goes_on_in_the_spare_segment_and_a_start_deletes_an_unused_one(tmp_path: Path) -> None:
+def test_the_log_continues_in_the_spare_and_recovery_deletes_an_unused_one(tmp_path: Path) -> None:
     SegmentedLog.create(tmp_path, Identity(CLUSTER, HOST, 1, 1))
     log = SegmentedLog(tmp_path)
     log.recover()

@@ -1,4 +1,4 @@
-"""Writers of blocks, in Python and, where it was compiled, in C: written whole, told of in order, bounded."""
+"""The Python and C block writers write completely, report results in order, and limit the writes in flight."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def fd(tmp_path: Path) -> Iterator[int]:
 
 
 def finished(writer: Writer, count: int) -> list[int]:
-    """Wait, as a loop does, until so many writes are finished."""
+    """Wait with epoll, as the main loop does, until at least ``count`` writes have finished. Returns their results."""
     poll = select.epoll()
     poll.register(writer.fileno(), select.EPOLLIN)
     found: list[int] = []
@@ -48,14 +48,14 @@ def test_a_compiled_tree_writes_in_c() -> None:
     assert (type(make_writer()) is ThreadsWriter) is (writers._CompiledWriter is None)
 
 
-def test_parts_are_written_behind_each_other_where_they_belong(writer: Writer, fd: int) -> None:
+def test_parts_are_written_consecutively_at_the_given_offset(writer: Writer, fd: int) -> None:
     writer.write(fd, (b"head", b"body" * 1000, b"!"), 10)
     writer.write(fd, (b"next",), 5000)
     assert finished(writer, 2) == [0, 0]
     assert os.pread(fd, 6000, 0) == bytes(10) + b"head" + b"body" * 1000 + b"!" + bytes(985) + b"next"
 
 
-def test_what_is_written_is_kept_until_then_whoever_else_forgets_it(writer: Writer, fd: int) -> None:
+def test_the_writer_keeps_buffers_alive_until_they_are_written(writer: Writer, fd: int) -> None:
     for number in range(WRITES_MAX):
         writer.write(fd, (b"%08d" % number * 10_000,), number * 80_000)
     assert finished(writer, WRITES_MAX) == [0] * WRITES_MAX
@@ -63,8 +63,8 @@ def test_what_is_written_is_kept_until_then_whoever_else_forgets_it(writer: Writ
         assert os.pread(fd, 80_000, number * 80_000) == b"%08d" % number * 10_000
 
 
-def test_results_come_in_the_order_in_which_writes_were_given(writer: Writer, fd: int) -> None:
-    """A bad one is finished at once, and a large one before it takes a while."""
+def test_results_are_returned_in_submission_order(writer: Writer, fd: int) -> None:
+    """The invalid write fails at once, while the large write before it is still running."""
     for _ in range(20):
         writer.write(fd, (bytes(4 << 20),), 0)
         writer.write(-1, (b"bad",), 0)
@@ -72,11 +72,11 @@ def test_results_come_in_the_order_in_which_writes_were_given(writer: Writer, fd
         assert finished(writer, 3) == [0, errno.EBADF, 0]
 
 
-def test_nothing_is_finished_where_nothing_was_given(writer: Writer) -> None:
+def test_an_unused_writer_has_no_results(writer: Writer) -> None:
     assert writer.take_finished() == []
 
 
-def test_more_writes_than_the_limit_are_refused_until_some_were_taken(writer: Writer, fd: int) -> None:
+def test_writes_beyond_the_limit_are_refused_until_results_are_collected(writer: Writer, fd: int) -> None:
     for number in range(WRITES_MAX):
         writer.write(fd, (b"x",), number)
     with pytest.raises(RuntimeError, match="too many writes are in flight"):
@@ -86,7 +86,7 @@ def test_more_writes_than_the_limit_are_refused_until_some_were_taken(writer: Wr
     assert len(finished(writer, WRITES_MAX - taken + 1)) == WRITES_MAX - taken + 1
 
 
-def test_what_was_given_is_written_before_the_end_and_nothing_after_it(writer: Writer, fd: int) -> None:
+def test_stop_finishes_submitted_writes_and_refuses_later_ones(writer: Writer, fd: int) -> None:
     for number in range(WRITES_MAX):
         writer.write(fd, (b"%02d" % number,), 2 * number)
     assert writer.stop(STOP_SECONDS)
@@ -96,7 +96,7 @@ def test_what_was_given_is_written_before_the_end_and_nothing_after_it(writer: W
         writer.write(fd, (b"x",), 0)
 
 
-def test_a_file_that_is_full_says_so(writer: Writer) -> None:
+def test_a_write_to_a_full_device_reports_enospc(writer: Writer) -> None:
     fd = os.open("/dev/full", os.O_RDWR)
     writer.write(fd, (b"x" * 100,), 0)
     assert finished(writer, 1) == [errno.ENOSPC]
@@ -105,7 +105,7 @@ def test_a_file_that_is_full_says_so(writer: Writer) -> None:
 
 if writers._CompiledWriter is not None:
 
-    def test_the_writer_in_c_refuses_what_it_cannot_hold(fd: int) -> None:
+    def test_the_c_writer_rejects_invalid_arguments(fd: int) -> None:
         writer = make_writer()
         for parts in ((b"1",) * 5, (bytearray(b"x"),), ("x",)):
             with pytest.raises((ValueError, TypeError)):
@@ -117,7 +117,7 @@ if writers._CompiledWriter is not None:
         assert writer.stop(STOP_SECONDS)
 
 
-def test_a_thread_that_hangs_is_not_waited_for_longer_than_asked(fd: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stop_times_out_if_a_thread_hangs(fd: int, monkeypatch: pytest.MonkeyPatch) -> None:
     reader, hung = os.pipe()
     monkeypatch.setattr(writers, "write_all", lambda *_: os.read(reader, 1))
     writer = ThreadsWriter(1)
