@@ -1,1 +1,1 @@
-"""Tests of work on many byte strings at once, in Python and in C."""
+"""Tests of the bulk operations on byte strings, in Python and in C."""

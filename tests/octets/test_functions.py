@@ -1,4 +1,4 @@
-"""Both kinds of functions on columns, in Python and, where they were compiled, in C: what each promises."""
+"""The functions for checksums, records and messages behave the same in Python and, where compiled, in C."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def octets(request: pytest.FixtureRequest) -> Any:
 
 
 def message_of(fields: dict[int, bytes | list[bytes]], pointers: int = len(KINDS), data_words: int = 0) -> bytearray:
-    """A framed message of one segment whose fields lie behind each other."""
+    """Build a framed single-segment message whose fields are laid out consecutively."""
     table, content = [0] * pointers, b""
     for place, field in fields.items():
         between = pointers - place - 1 + len(content) // 8
@@ -49,13 +49,13 @@ def message_of(fields: dict[int, bytes | list[bytes]], pointers: int = len(KINDS
     return bytearray(struct.pack("<2I 2I", 0, 1 + len(body) // 8, 0, pointers << 16 | data_words) + body)
 
 
-def test_a_compiled_tree_has_them_in_c() -> None:
+def test_the_c_functions_are_exported_if_they_are_compiled() -> None:
     for name in functions.__all__:
         assert getattr(functions, name) is getattr(BOTH[-1], name)
 
 
 def chosen() -> Any:
-    """The module that chooses, run anew."""
+    """Execute ``octets.functions`` again, and return the fresh module."""
     spec = find_spec("shardraft.octets.functions")
     assert spec is not None
     assert spec.loader is not None
@@ -64,7 +64,7 @@ def chosen() -> Any:
     return module
 
 
-def test_functions_in_c_that_cannot_be_loaded_are_not_taken_for_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_broken_c_module_raises_and_a_missing_one_falls_back_to_python(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, IN_C, SimpleNamespace(**dict.fromkeys(functions.__all__, "in C")))
     assert chosen().crc32 == "in C"
     monkeypatch.setitem(sys.modules, IN_C, SimpleNamespace())
@@ -76,7 +76,7 @@ def test_functions_in_c_that_cannot_be_loaded_are_not_taken_for_none(monkeypatch
 
 @given(st.binary(max_size=400), st.integers(0, 2**32 - 1), st.integers(0, 20))
 @example(bytes(range(256)) * 300, 0, 7)
-def test_a_checksum_is_that_of_zlib(data: bytes, value: int, start: int) -> None:
+def test_crc32_matches_zlib(data: bytes, value: int, start: int) -> None:
     start = min(start, len(data))
     for octets in BOTH:
         assert octets.crc32(data) == zlib.crc32(data)
@@ -86,14 +86,14 @@ def test_a_checksum_is_that_of_zlib(data: bytes, value: int, start: int) -> None
 
 
 @pytest.mark.parametrize("start", [-1, 4])
-def test_a_checksum_begins_in_its_bytes(octets: Any, start: int) -> None:
+def test_crc32_rejects_a_start_outside_the_data(octets: Any, start: int) -> None:
     assert octets.crc32(b"abc", 9, 3) == 9
     with pytest.raises(ValueError, match="3 bytes have none from"):
         octets.crc32(b"abc", 0, start)
 
 
 @given(ITEMS, st.binary(max_size=3))
-def test_items_are_taken_apart_as_they_were_packed(items: list[bytes], before: bytes) -> None:
+def test_packed_items_round_trip(items: list[bytes], before: bytes) -> None:
     for octets in BOTH:
         packed = octets.pack_items(items)
         assert packed == plain.pack_items(tuple(map(bytearray, items)))
@@ -108,7 +108,7 @@ def test_items_are_taken_apart_as_they_were_packed(items: list[bytes], before: b
         assert octets.unpack_items(message, start, len(items) + 1, []) == -1
 
 
-def test_what_no_pointer_can_say_is_not_packed(octets: Any) -> None:
+def test_items_that_overflow_a_pointer_are_rejected(octets: Any) -> None:
     large = memoryview(bytearray(1 << 29))
     assert len(octets.pack_items([large[1:]])) == 8 + large.nbytes
     with pytest.raises(OverflowError, match="too large for a message"):
@@ -117,7 +117,7 @@ def test_what_no_pointer_can_say_is_not_packed(octets: Any) -> None:
         octets.pack_items([large[1:]] * 9)
 
 
-def test_more_items_than_may_be_are_not_taken(octets: Any) -> None:
+def test_unpacking_rejects_more_items_than_the_limit(octets: Any) -> None:
     for count, after in ((ITEMS_MAX, ITEMS_MAX), (ITEMS_MAX + 1, -1)):
         found: list[bytes] = []
         assert octets.unpack_items(bytes(8) + octets.pack_items([b""] * count), 0, count, found) == after
@@ -125,12 +125,12 @@ def test_more_items_than_may_be_are_not_taken(octets: Any) -> None:
 
 
 @pytest.mark.parametrize(("start", "count"), [(-1, 1), (-5, 0), (9, 0), (0, -1), (2**40, 1), (0, 2**40)])
-def test_a_list_that_does_not_lie_in_the_message_is_none(octets: Any, start: int, count: int) -> None:
+def test_unpacking_rejects_a_list_outside_the_message(octets: Any, start: int, count: int) -> None:
     assert octets.unpack_items(bytes(8) + octets.pack_items([b"some", b"items"]), start, count, []) == -1
 
 
 @given(st.binary(max_size=30), ITEMS, ITEMS, st.integers(0, 3), st.permutations([0, 1, 3, 4]))
-def test_fields_are_taken_in_any_order_they_lie_in(
+def test_fields_are_decoded_in_any_layout_order(
     data: bytes, items: list[bytes], others: list[bytes], data_words: int, order: list[int]
 ) -> None:
     fields: dict[int, bytes | list[bytes]] = {0: data, 1: items, 3: others, 4: b"last"}
@@ -139,12 +139,12 @@ def test_fields_are_taken_in_any_order_they_lie_in(
         assert octets.take_columns(message, KINDS) == (data, items, None, others, b"last")
 
 
-def test_what_is_not_set_is_empty_and_what_is_not_there_too(octets: Any) -> None:
+def test_unset_and_absent_fields_are_empty(octets: Any) -> None:
     assert octets.take_columns(bytes(message_of({})), KINDS) == (b"", [], None, [], b"")
     assert octets.take_columns(bytes(message_of({0: b"first"}, 1)), KINDS) == (b"first", [], None, [], b"")
 
 
-def test_fields_that_lie_in_one_place_are_taken_as_often_as_the_message_is_large(octets: Any) -> None:
+def test_fields_that_share_a_target_cannot_exceed_the_message_size(octets: Any) -> None:
     message = message_of({0: bytes(1000)})
     assert octets.take_columns(bytes(message), KINDS) is not None
     (pointer,) = struct.unpack_from("<Q", message, 16)
@@ -165,7 +165,7 @@ def test_fields_that_lie_in_one_place_are_taken_as_often_as_the_message_is_large
         struct.pack("<2I 2I", 0, 1, 0, 1),
     ],
 )
-def test_a_message_of_another_layout_is_none(octets: Any, message: bytes) -> None:
+def test_a_message_with_another_layout_decodes_to_none(octets: Any, message: bytes) -> None:
     assert octets.take_columns(message, KINDS) is None
 
 
@@ -174,7 +174,9 @@ def test_a_message_of_another_layout_is_none(octets: Any, message: bytes) -> Non
     st.binary(max_size=30),
     st.lists(st.tuples(st.integers(8, 200), st.integers(0, 255)), min_size=1, max_size=4),
 )
-def test_damaged_messages_are_taken_alike(items: list[bytes], data: bytes, damage: list[tuple[int, int]]) -> None:
+def test_python_and_c_decode_damaged_messages_identically(
+    items: list[bytes], data: bytes, damage: list[tuple[int, int]]
+) -> None:
     message = message_of({0: data, 1: items, 3: items[:2]})
     for place, byte in damage:
         message[place % len(message)] = byte
@@ -190,7 +192,7 @@ ROWS = st.lists(st.tuples(st.binary(min_size=1, max_size=3), st.binary(max_size=
 
 
 @given(ROWS, ROWS, st.integers(0, NUMBER_MAX - 20))
-def test_records_are_put_as_they_would_be_singly(
+def test_put_records_equals_putting_each_record_separately(
     before: list[tuple[bytes, bytes]], rows: list[tuple[bytes, bytes]], first: int
 ) -> None:
     keys, values = [key for key, _ in rows], tuple(value for _, value in rows)
@@ -210,7 +212,7 @@ def test_records_are_put_as_they_would_be_singly(
 
 
 @given(st.binary(max_size=20), st.binary(max_size=80), st.integers(0, NUMBER_MAX), st.data())
-def test_a_record_is_opened_as_it_was_put_and_a_changed_one_is_none(
+def test_a_record_round_trips_and_a_corrupt_one_opens_as_none(
     key: bytes, value: bytes, number: int, data: st.DataObject
 ) -> None:
     held: dict[bytes, bytes | None] = {}
@@ -226,8 +228,8 @@ def test_a_record_is_opened_as_it_was_put_and_a_changed_one_is_none(
         assert all(octets.open_record(key, record[:size]) is None for size in range(len(record)))
 
 
-def test_a_large_record_is_opened_and_a_changed_one_is_none(octets: Any) -> None:
-    """Its checksum is taken while other threads run."""
+def test_a_large_record_round_trips_and_a_corrupt_one_opens_as_none(octets: Any) -> None:
+    """The C code releases the GIL for a checksum of this size."""
     value = bytes(range(256)) * 1024
     held: dict[bytes, bytes | None] = {}
     octets.put_records(held, [b"key"], [value], 7)
@@ -251,7 +253,7 @@ def test_keys_are_within_a_range_when_each_is(keys: list[bytes], start: bytes, e
         assert octets.are_within(tuple(keys), b"", b"") is True
 
 
-def test_no_key_is_nowhere(octets: Any) -> None:
+def test_are_within_rejects_an_empty_list_of_keys(octets: Any) -> None:
     with pytest.raises(ValueError, match=r"."):
         octets.are_within([], b"", b"")
 
@@ -296,13 +298,13 @@ def test_no_key_is_nowhere(octets: Any) -> None:
         lambda octets: octets.are_within(None, b"", b""),
     ],
 )
-def test_what_is_no_bytes_is_refused(octets: Any, call: Callable[[Any], object]) -> None:
+def test_arguments_of_the_wrong_type_are_rejected(octets: Any, call: Callable[[Any], object]) -> None:
     with pytest.raises((TypeError, AttributeError)):
         call(octets)
 
 
 @pytest.mark.parametrize("first", [-1, NUMBER_MAX, NUMBER_MAX + 1])
-def test_a_number_that_no_record_can_hold_is_refused(octets: Any, first: int) -> None:
+def test_a_record_number_outside_64_bits_is_rejected(octets: Any, first: int) -> None:
     held: dict[bytes, bytes | None] = {}
     with pytest.raises(OverflowError):
         octets.put_records(held, [b"a", b"b"], [b"value", b"value"], first)
@@ -319,13 +321,13 @@ def test_columns_that_are_not_all_bytes_change_nothing(octets: Any, column: list
     assert held == {b"a": b"record"}
 
 
-def test_a_checksum_counts_bytes_whatever_a_view_counts(octets: Any) -> None:
+def test_the_start_of_crc32_is_in_bytes_for_any_memoryview_format(octets: Any) -> None:
     numbers = memoryview(b"abcdefgh").cast("I")
     assert octets.crc32(numbers, 3, 1) == zlib.crc32(b"bcdefgh", 3)
 
 
 @pytest.mark.parametrize("size", [(1 << 16) - 1, 1 << 16, 1 << 20])
-def test_a_large_checksum_is_that_of_zlib(octets: Any, size: int) -> None:
+def test_crc32_of_large_data_matches_zlib(octets: Any, size: int) -> None:
     data = bytes(range(256)) * (1 + size // 256)
     assert octets.crc32(data[: size + 3], 5, 3) == zlib.crc32(data[3 : size + 3], 5)
 
@@ -334,7 +336,7 @@ def test_a_large_checksum_is_that_of_zlib(octets: Any, size: int) -> None:
 @example(b"{user7}/name", 2**64 - 1, 2**64 - 1)
 @example(b"{}/name", 1, 0)
 @example(b"a}b{c", 0, 0)
-def test_a_key_and_a_hash_are_summed_alike(key: bytes, value: int, number: int) -> None:
+def test_tag_crc16_and_mix_match_their_definitions(key: bytes, value: int, number: int) -> None:
     for octets in BOTH:
         assert octets.tag_crc16(key) == plain.tag_crc16(key)
         assert octets.tag_crc16(b"{" + b"user7" + b"}" + key) == octets.tag_crc16(b"user7")
@@ -342,18 +344,18 @@ def test_a_key_and_a_hash_are_summed_alike(key: bytes, value: int, number: int) 
 
 
 @pytest.mark.parametrize(("value", "number"), [(-1, 0), (0, -1), (2**64, 0), (0, 2**64)])
-def test_a_rolling_hash_is_of_numbers_of_64_bits(octets: Any, value: int, number: int) -> None:
+def test_mix_rejects_numbers_outside_64_bits(octets: Any, value: int, number: int) -> None:
     with pytest.raises(OverflowError):
         octets.mix(value, number)
 
 
-def test_nothing_has_no_sizes(octets: Any) -> None:
+def test_measure_rejects_an_empty_list(octets: Any) -> None:
     with pytest.raises(ValueError, match=r"no item|empty"):
         octets.measure([])
 
 
 @given(st.lists(st.binary(max_size=30), min_size=1, max_size=9), st.binary(max_size=9), st.integers(0, 255))
-def test_columns_are_measured(items: list[bytes], data: bytes, byte: int) -> None:
+def test_measure_and_is_all_match_their_definitions(items: list[bytes], data: bytes, byte: int) -> None:
     sizes = [len(item) for item in items]
     for octets in BOTH:
         assert octets.measure(items) == octets.measure(tuple(items)) == (min(sizes), max(sizes), sum(sizes))
@@ -362,7 +364,7 @@ def test_columns_are_measured(items: list[bytes], data: bytes, byte: int) -> Non
 
 
 @given(st.binary(max_size=30), ITEMS, ITEMS, st.permutations([0, 1, 3, 4]), st.binary(max_size=9))
-def test_a_message_is_made_as_it_is_taken_apart(data: Any, items: Any, others: Any, order: Any, before: bytes) -> None:
+def test_packed_columns_round_trip(data: Any, items: Any, others: Any, order: Any, before: bytes) -> None:
     fields: dict[int, Any] = {0: data, 1: items, 3: tuple(others), 4: b"last"}
     columns = {place: fields[place] for place in order}
     for octets in BOTH:
@@ -373,12 +375,12 @@ def test_a_message_is_made_as_it_is_taken_apart(data: Any, items: Any, others: A
 
 
 @pytest.mark.parametrize("start", [-1, 17])
-def test_a_message_begins_in_its_bytes(octets: Any, start: int) -> None:
+def test_take_columns_rejects_a_start_outside_the_data(octets: Any, start: int) -> None:
     with pytest.raises(ValueError, match="16 bytes have none from"):
         octets.take_columns(bytes(16), KINDS, start)
 
 
-def test_columns_that_no_message_can_hold_are_refused(octets: Any) -> None:
+def test_pack_columns_rejects_unknown_fields_and_oversized_columns(octets: Any) -> None:
     for place in (-1, 2):
         with pytest.raises(ValueError, match="no field"):
             octets.pack_columns(2, {place: b""})

@@ -1,4 +1,4 @@
-"""Leaves of rows, in Python and, where compiled, in C: packed, searched and merged, even when a disk changed them."""
+"""Packing, searching and merging leaves, including corrupt ones, in Python and, where compiled, in C."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ def rows_of(records: Records) -> list[tuple[bytes, bytes]]:
 @given(st.lists(KEYS, unique=True))
 @example([number.to_bytes(9, "big") for number in range(2000, 0, -7)])
 @example([b"same begin" + bytes(number) for number in range(20, 0, -1)])
-def test_places_follow_the_order_of_the_keys(keys: list[bytes]) -> None:
+def test_sort_places_returns_the_indexes_in_key_order(keys: list[bytes]) -> None:
     for octets in BOTH:
         places = memoryview(octets.sort_places(tuple(keys))).cast("I")
         assert [keys[place] for place in places] == sorted(keys)
 
 
 @given(RUN, st.integers(0, 120), st.integers(1, 300))
-def test_each_row_is_found_in_the_first_leaf_that_does_not_end_before_it(
+def test_each_row_is_in_the_first_leaf_whose_last_key_is_not_smaller(
     records: Records, leaf_bytes_max: int, bytes_max: int
 ) -> None:
     for octets in BOTH:
@@ -62,7 +62,7 @@ def test_each_row_is_found_in_the_first_leaf_that_does_not_end_before_it(
 
 
 @given(st.lists(RUN, max_size=4), KEYS, KEYS, st.integers(1, 30), st.integers(1, 200), st.integers(0, 120))
-def test_of_equal_keys_the_row_of_the_first_run_is_merged(
+def test_a_merge_takes_a_duplicate_key_from_the_first_run(
     runs: list[Records], after: bytes, end: bytes, rows_max: int, bytes_max: int, leaf_bytes_max: int
 ) -> None:
     newest: Records = {}
@@ -82,7 +82,7 @@ def test_of_equal_keys_the_row_of_the_first_run_is_merged(
 
 
 @given(RUN, st.data())
-def test_a_leaf_that_a_disk_changed_is_refused_or_read_within_its_bytes(records: Records, data: st.DataObject) -> None:
+def test_a_corrupt_leaf_is_rejected_or_read_within_its_bounds(records: Records, data: st.DataObject) -> None:
     leaves = leaves_of(plain, {b"key": b"record"} | records, 4_080)
     leaf = bytearray(leaves[0][1])
     for _ in range(data.draw(st.integers(0, 3))):
@@ -99,7 +99,7 @@ def test_a_leaf_that_a_disk_changed_is_refused_or_read_within_its_bytes(records:
 
 
 @pytest.mark.parametrize("leaf", [b"", b"\0\0\0", bytes(4), b"\1\0\0\0" + bytes(7), b"\1\0\0\0" + b"\1\0\0\0" * 2])
-def test_what_is_no_leaf_is_refused(leaf: bytes) -> None:
+def test_a_malformed_leaf_is_rejected(leaf: bytes) -> None:
     for octets in BOTH:
         with pytest.raises(ValueError, match="these bytes are no leaf"):
             octets.find_row(leaf, b"key")
@@ -114,7 +114,7 @@ def test_columns_of_different_lengths_are_refused() -> None:
                 octets.pack_leaves(b"", keys, records, places, start, 1, 1)
 
 
-def test_what_is_no_column_of_bytes_is_refused() -> None:
+def test_columns_of_the_wrong_type_are_rejected() -> None:
     for octets in BOTH:
         for keys in ([b"a"], ("a",), (None,)):
             with pytest.raises(TypeError):

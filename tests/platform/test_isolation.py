@@ -71,7 +71,7 @@ def test_a_child_runs_our_code_and_nothing_from_the_working_directory(tmp_path, 
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("PYTHONPATH", f".{os.pathsep}")
-    # With -S the installed copy cannot be found, so the child depends on what it is told.
+    # With -S the installed package cannot be found, so the child depends on the given environment.
     command = [sys.executable, "-S", "-c", "import queue, shardraft; print(shardraft.__file__)"]
     assert os.path.samefile(subprocess.check_output(command, env=child_environment()).strip(), shardraft.__file__)
 
