@@ -23,11 +23,11 @@ EARLY, LATE = 2**40, 2**40 + 256
 
 
 class StoreExpiriesContract(StoreStories):
-    """A part of ``StoreContract``."""
+    """The tests of ``StoreContract`` for expiring keys."""
 
     @pytest.fixture
     def raised(self, store: Store) -> Store:
-        """Shard 1 has keys of which two expire, and rows for them; another row is of what one of them was before."""
+        """A store at level 1 whose shard 1 has two expiring keys with their expiry rows, and one outdated row."""
         store.raise_level(1)
         changes = {b"a": Expiring(1, b"x", LATE), b"b": Expiring(2, b"", EARLY), b"c": Stored(3, b"stays")}
         rows = {(LATE, b"a"): True, (EARLY, b"b"): True, (EARLY, b"a"): True}
@@ -41,12 +41,12 @@ class StoreExpiriesContract(StoreStories):
         image = image_of(state_at(shard, 0, 0), changes)
         store.commit_state(StateBatch(number, (attrs.evolve(image, expiries=rows),)))
 
-    def test_a_key_says_when_it_ends(self, world: StoreWorld, raised: Store) -> None:
+    def test_a_key_is_read_back_with_its_expiry_time(self, world: StoreWorld, raised: Store) -> None:
         again = started(world.crash(raised))
         assert again.get(1, b"a") == Expiring(1, b"x", LATE)
         assert scanned(again, 1, b"b") == [(b"b", Expiring(2, b"", EARLY)), (b"c", Stored(3, b"stays"))]
 
-    def test_what_is_due_comes_in_the_order_of_time(self, world: StoreWorld, raised: Store) -> None:
+    def test_due_rows_are_returned_in_order_of_expiry_time(self, world: StoreWorld, raised: Store) -> None:
         again = started(world.crash(raised))
         assert again.due(1, EARLY - 1, 10) == []
         assert again.due(1, LATE - 1, 10) == [(EARLY, b"a"), (EARLY, b"b")]
@@ -54,11 +54,11 @@ class StoreExpiriesContract(StoreStories):
         assert again.due(1, LATE, 1) == [(EARLY, b"a")]
         assert again.due(2, LATE, 10) == []
 
-    def test_rows_go_with_the_flush_that_says_so(self, raised: Store) -> None:
+    def test_a_flush_adds_and_deletes_expiry_rows(self, raised: Store) -> None:
         self.flush_rows(raised, 2, {b"b": None}, {(EARLY, b"b"): False, (EARLY, b"never"): False, (1, b"c"): True})
         assert raised.due(1, LATE, 10) == [(1, b"c"), (EARLY, b"a"), (LATE, b"a")]
 
-    def test_a_copy_has_the_same_rows(self, world: StoreWorld, raised: Store) -> None:
+    def test_a_snapshot_replaces_the_expiry_rows(self, world: StoreWorld, raised: Store) -> None:
         target = world.make_store()
         target.save_shard_map(SHARD_MAP)
         started(target).raise_level(1)

@@ -10,7 +10,7 @@ from tests.contracts.store_world import StoreStories, StoreWorld, started
 
 
 class StoreLevelsContract(StoreStories):
-    """A part of ``StoreContract``."""
+    """The tests of ``StoreContract`` for feature levels."""
 
     def test_an_unused_store_is_not_raised_and_not_held(self, world: StoreWorld) -> None:
         store = world.make_store()
@@ -32,7 +32,7 @@ class StoreLevelsContract(StoreStories):
         assert (after.shard_map, after.shards) == (before.shard_map, before.shards)
 
     @pytest.mark.parametrize("hold", [0, FEATURE_LEVEL, LEVEL_NOT_HELD])
-    def test_the_latest_word_of_an_operator_is_kept(self, world: StoreWorld, store: Store, hold: int) -> None:
+    def test_the_latest_level_hold_is_persisted(self, world: StoreWorld, store: Store, hold: int) -> None:
         store.hold_level(0)
         store.hold_level(hold)
         assert world.crash(store).recover().level_hold == hold

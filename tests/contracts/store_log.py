@@ -1,4 +1,4 @@
-"""The contract of the ``Store`` port: the log, and how log and state are brought together at start."""
+"""The contract of the ``Store`` port: the log, and how recovery reconciles the log with the state."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.contracts.store_world import (
 
 
 class StoreLogContract(StoreStories):
-    """A part of ``StoreContract``."""
+    """The tests of ``StoreContract`` for the log."""
 
     # The log.
 
@@ -35,7 +35,7 @@ class StoreLogContract(StoreStories):
         assert read(store, 1, 1, 6) == encoded(some)
         assert read(store, 1, 2, 4) == encoded(some[1:3])
 
-    def test_a_read_stops_before_it_exceeds_its_bytes_but_gives_at_least_one_entry(self, store: Store) -> None:
+    def test_a_read_respects_its_byte_limit_but_returns_at_least_one_entry(self, store: Store) -> None:
         some = entries(1, 1, 5)
         append(store, LogWrite(1, 0, entries=some))
         size = len(some[0].encoded)
@@ -48,7 +48,7 @@ class StoreLogContract(StoreStories):
         with pytest.raises(StorageError):
             read(store, 1, 3, 4)
 
-    def test_the_logs_of_two_shards_are_two_logs(self, world: StoreWorld, store: Store) -> None:
+    def test_the_logs_of_two_shards_are_independent(self, world: StoreWorld, store: Store) -> None:
         append(store, LogWrite(1, 0, entries=entries(1, 1, 3)), LogWrite(2, 0, entries=entries(2, 1, 2, term=4)))
         append(store, LogWrite(1, 0, truncate_from=2))
         again = started(world.crash(store))
@@ -70,13 +70,13 @@ class StoreLogContract(StoreStories):
         assert recovered(again, 1).log.terms == (1, 1, 2)
         assert read(again, 1, 3, 4) == encoded(entries(1, 3, 3, term=2))
 
-    def test_a_truncation_alone_ends_the_log_earlier(self, world: StoreWorld, store: Store) -> None:
+    def test_a_truncation_without_new_entries_shortens_the_log(self, world: StoreWorld, store: Store) -> None:
         append(store, LogWrite(1, 0, entries=entries(1, 1, 5)))
         append(store, LogWrite(1, 1, truncate_from=1))
         assert recovered(world.crash(store), 1).log == LogSummary()
 
     def test_batches_of_one_commit_take_effect_in_order(self, world: StoreWorld, store: Store) -> None:
-        """The second overwrites what the first appended, the third follows the second."""
+        """The second batch overwrites entries of the first, and the third appends after the second."""
         store.commit_log(
             [
                 LogBatch((LogWrite(1, 0, None, entries(1, 1, 4), HardState(1, 1, 0)),)),
@@ -90,7 +90,7 @@ class StoreLogContract(StoreStories):
         assert found.hard_state == HardState(2, 2, 1)
         assert read(again, 1, 1, 5) == encoded((entry(1, 1), *entries(1, 2, 4, term=2)))
 
-    def test_a_hard_state_is_kept_with_or_without_entries_beside_it(self, world: StoreWorld, store: Store) -> None:
+    def test_a_hard_state_is_persisted_with_or_without_entries(self, world: StoreWorld, store: Store) -> None:
         append(
             store, LogWrite(1, 0, None, entries(1, 1, 3), HardState(3, 2, 2)), LogWrite(2, 0, None, (), HardState(9, 1))
         )
@@ -117,7 +117,7 @@ class StoreLogContract(StoreStories):
         with pytest.raises(StorageError):
             read(again, 1, 1, 5)
 
-    def test_a_log_compacted_to_its_end_goes_on_from_there(self, world: StoreWorld, store: Store) -> None:
+    def test_a_fully_compacted_log_accepts_the_next_entry(self, world: StoreWorld, store: Store) -> None:
         append(store, LogWrite(1, 0, entries=entries(1, 1, 3)))
         flush(store, state_at(1, 3), {})
         compact(store, 1, 3)
@@ -125,7 +125,7 @@ class StoreLogContract(StoreStories):
         found = recovered(world.crash(store), 1).log
         assert (found.first_index, found.previous_term, found.terms) == (4, 1, (2,))
 
-    def test_compacting_what_is_compacted_changes_nothing(self, world: StoreWorld, store: Store) -> None:
+    def test_compacting_at_or_below_the_base_changes_nothing(self, world: StoreWorld, store: Store) -> None:
         append(store, LogWrite(1, 0, entries=entries(1, 1, 6)))
         flush(store, state_at(1, 4), {})
         compact(store, 1, 4)
@@ -190,7 +190,7 @@ class StoreLogContract(StoreStories):
         assert found.hard_state == HardState(4, 1, 5)
 
     def test_a_log_that_begins_above_the_states_end_is_refused(self, world: StoreWorld, store: Store) -> None:
-        """Compaction never passes the flushed state; if the disk says otherwise, part of it is an older copy."""
+        """Compaction never passes the flushed state, so this can only mean that an older state was restored."""
         append(store, LogWrite(1, 0, None, entries(1, 1, 8), HardState(1, 1, 8)))
         compact(store, 1, 6)
         again = world.crash(store)

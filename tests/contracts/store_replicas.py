@@ -1,4 +1,4 @@
-"""The contract of the ``Store`` port: replicas that come and go while a host lives."""
+"""The contract of the ``Store`` port: creating and removing replicas on a running host."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ KEYS = {1: b"k", 2: b"p"}
 
 
 class StoreReplicasContract(StoreStories):
-    """A part of ``StoreContract``."""
+    """The tests of ``StoreContract`` for creating and removing replicas."""
 
     @pytest.fixture
     def used(self, store: Store) -> Store:
-        """Both shards have logs, votes and keys."""
+        """A store in which both shards have entries, a vote and a key."""
         for shard in (1, 2):
             append(store, LogWrite(shard, 0, entries=entries(shard, 1, 3), hard_state=HardState(7, 2, 3)))
             flush(store, state_at(shard, 3), {KEYS[shard]: Stored(shard, b"v")}, number=shard)
@@ -47,7 +47,7 @@ class StoreReplicasContract(StoreStories):
         store.remove_replica(shard, replica)
         store.remove_log(shard)
 
-    def test_a_new_replica_is_empty_and_keeps_its_number(self, world: StoreWorld, store: Store) -> None:
+    def test_a_new_replica_is_empty_and_its_id_is_persisted(self, world: StoreWorld, store: Store) -> None:
         store.create_replica(9, THIRD)
         again = started(world.crash(store))
         assert recovered(again, 3) == RecoveredShard(3, HardState(), LogSummary(), THIRD, 9)
@@ -56,13 +56,13 @@ class StoreReplicasContract(StoreStories):
             3, HardState(1, 0, 0), LogSummary(1, 0, (1, 1), recovered(again, 3).log.sizes), THIRD, 9
         )
 
-    def test_of_a_removed_replica_the_number_alone_is_left(self, world: StoreWorld, used: Store) -> None:
+    def test_a_removed_replica_leaves_only_a_tombstone(self, world: StoreWorld, used: Store) -> None:
         self.remove(used)
         found = started(world.crash(used)).recover()
         assert [shard.shard for shard in found.shards] == [2]
         assert found.tombstones == (Tombstone(1, 1),)
 
-    def test_the_other_shards_stay_as_they_are(self, world: StoreWorld, used: Store) -> None:
+    def test_removing_a_replica_leaves_other_shards_unchanged(self, world: StoreWorld, used: Store) -> None:
         before = recovered(used, 2)
         self.remove(used)
         again = started(world.crash(used))
@@ -71,7 +71,7 @@ class StoreReplicasContract(StoreStories):
         assert again.get(2, b"p") == Stored(2, b"v")
 
     def test_a_crash_between_the_halves_of_a_removal_is_repaired_at_start(self, world: StoreWorld, used: Store) -> None:
-        """The tombstone stands with the state's end; what is left of the log goes at the start."""
+        """One transaction writes the tombstone and removes the state. Recovery then removes the remaining log."""
         used.remove_replica(1, 1)
         again = started(world.crash(used))
         assert [shard.shard for shard in again.recover().shards] == [2]
@@ -88,26 +88,26 @@ class StoreReplicasContract(StoreStories):
         assert recovered(again, 1) == RecoveredShard(1, HardState(), LogSummary(), MachineState(1, LOWER, 1), 4)
         assert again.recover().tombstones == ()
 
-    def test_keys_that_wait_in_runs_go_with_a_removed_replica(self, used: Store) -> None:
+    def test_removing_a_replica_also_removes_its_keys_in_unmerged_runs(self, used: Store) -> None:
         flush(used, state_at(1, 3), {b"%05d" % n: Stored(n + 1, b"v") for n in range(10_000)}, number=3)
         self.remove(used)
         used.create_replica(4, MachineState(1, LOWER, 1))
         assert scanned(used, 1) == []
 
-    def test_the_map_revives_no_removed_replica(self, world: StoreWorld, used: Store) -> None:
+    def test_saving_the_map_does_not_recreate_a_removed_replica(self, world: StoreWorld, used: Store) -> None:
         self.remove(used)
         used.save_shard_map(SHARD_MAP)
         found = started(world.crash(used)).recover()
         assert [shard.shard for shard in found.shards] == [2]
         assert found.tombstones == (Tombstone(1, 1),)
 
-    def test_the_map_changes_nothing_of_a_replica_that_is_here(self, world: StoreWorld, store: Store) -> None:
+    def test_saving_the_map_does_not_change_an_existing_replica(self, world: StoreWorld, store: Store) -> None:
         self.remove(store)
         store.create_replica(4, MachineState(1, LOWER, 1))
         store.save_shard_map(SHARD_MAP)
         assert recovered(world.crash(store), 1).replica == 4
 
-    def test_a_number_is_never_used_again(self, store: Store) -> None:
+    def test_a_replica_id_is_never_reused(self, store: Store) -> None:
         self.remove(store)
         with pytest.raises(AssertionError):
             store.create_replica(1, MachineState(1, LOWER, 1))
@@ -116,7 +116,7 @@ class StoreReplicasContract(StoreStories):
         with pytest.raises(AssertionError):
             store.create_replica(4, MachineState(1, LOWER, 1))
 
-    def test_a_removal_drops_what_was_staged(self, world: StoreWorld, used: Store) -> None:
+    def test_a_removal_drops_the_staged_snapshot(self, world: StoreWorld, used: Store) -> None:
         source = started(world.make_store())
         source.save_shard_map(SHARD_MAP)
         started(source)
@@ -128,7 +128,7 @@ class StoreReplicasContract(StoreStories):
         with pytest.raises(SnapshotRefused):
             used.install_snapshot(2, index, term)
 
-    def test_a_copy_leaves_the_replica_its_number(self, world: StoreWorld, used: Store) -> None:
+    def test_installing_a_snapshot_preserves_the_replica_id(self, world: StoreWorld, used: Store) -> None:
         target = started(world.make_store())
         target.create_replica(8, MachineState(1, LOWER, 1))
         target.install_snapshot(1, *send_snapshot(used, 1, target))

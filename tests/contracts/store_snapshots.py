@@ -1,4 +1,4 @@
-"""The contract of the ``Store`` port: copies of a shard's state, sent and received."""
+"""The contract of the ``Store`` port: sending and receiving snapshots of a shard's state."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from tests.contracts.store_world import (
 
 
 class StoreSnapshotsContract(StoreStories):
-    """A part of ``StoreContract``."""
+    """The tests of ``StoreContract`` for snapshots."""
 
     @pytest.fixture
     def filled(self, store: Store) -> Store:
-        """Shard 1 at (40, 3) with 100 keys of 300 bytes, sessions, and its log; shard 2 with one key."""
+        """A store whose shard 1 is at index 40, term 3, with a log, sessions and 100 keys. Shard 2 has one key."""
         append(store, LogWrite(1, 0, None, entries(1, 1, 40, term=3), HardState(3, 1, 40)))
         changes: dict[bytes, Stored | None] = {b"%03d" % n: Stored(n + 1, b"%d" % n * 150) for n in range(100)}
         flush(store, state_at(1, 40, 3, SESSIONS), changes)
@@ -42,7 +42,7 @@ class StoreSnapshotsContract(StoreStories):
 
     @pytest.fixture
     def target(self, world: StoreWorld) -> Store:
-        """Another store, whose shard 1 is at (2, 1) and has keys of its own."""
+        """A second store, whose shard 1 is at index 2, term 1, and has keys of its own."""
         target = world.make_store()
         target.save_shard_map(SHARD_MAP)
         started(target)
@@ -54,7 +54,7 @@ class StoreSnapshotsContract(StoreStories):
         return target
 
     @pytest.mark.parametrize("level", [0, 1])
-    def test_a_copy_takes_the_place_of_the_whole_state(
+    def test_a_snapshot_replaces_the_whole_state(
         self, world: StoreWorld, filled: Store, target: Store, level: int
     ) -> None:
         index, term = send_snapshot(filled, 1, target, level=level)
@@ -68,7 +68,7 @@ class StoreSnapshotsContract(StoreStories):
         assert scanned(again, 1) == scanned(filled, 1)
         assert again.get(1, b"gone") is None
 
-    def test_the_old_state_is_read_until_the_copy_is_installed(self, filled: Store, target: Store) -> None:
+    def test_the_old_state_is_read_until_the_snapshot_is_installed(self, filled: Store, target: Store) -> None:
         index, term = send_snapshot(filled, 1, target)
         assert scanned(target, 1) == [(b"000", Stored(9, b"old")), (b"gone", Stored(8, b"old"))]
         flush(target, state_at(1, 3), {b"gone": None}, number=3)
@@ -82,7 +82,9 @@ class StoreSnapshotsContract(StoreStories):
         assert target.get(2, b"y") == Stored(1, b"stays")
         assert read(target, 2, 1, 3) == encoded(entries(2, 1, 2))
 
-    def test_the_log_goes_on_behind_an_installed_copy(self, world: StoreWorld, filled: Store, target: Store) -> None:
+    def test_the_log_continues_after_an_installed_snapshot(
+        self, world: StoreWorld, filled: Store, target: Store
+    ) -> None:
         target.install_snapshot(1, *send_snapshot(filled, 1, target))
         target.reset_log(1, 40, 3)
         append(target, LogWrite(1, 1, entries=entries(1, 41, 42, term=5)))
@@ -92,7 +94,7 @@ class StoreSnapshotsContract(StoreStories):
     def test_a_crash_between_the_halves_of_an_install_is_repaired_at_start(
         self, world: StoreWorld, filled: Store, target: Store
     ) -> None:
-        """State first, then the log: the log still ends at 3 and the state is at 40.
+        """The state is installed before the log is reset, so the crash leaves the log at index 3 and the state at 40.
 
         See docs/protocol.md, "Snapshot transfers".
         """
@@ -103,7 +105,7 @@ class StoreSnapshotsContract(StoreStories):
         assert found.log == LogSummary(41, 3)
         assert found.hard_state == HardState(5, 2, 40)
 
-    def test_a_copy_is_of_the_moment_when_it_was_spooled(self, filled: Store, target: Store) -> None:
+    def test_a_snapshot_has_the_state_at_the_time_it_was_spooled(self, filled: Store, target: Store) -> None:
         index, term, chunks = filled.spool_snapshot(1, 1)
         flush(filled, state_at(1, 41, 3), {b"000": Stored(99, b"later"), b"later": Stored(99, b"later")}, number=3)
         for number in range(chunks):
@@ -112,7 +114,7 @@ class StoreSnapshotsContract(StoreStories):
         assert target.get(1, b"000") == Stored(1, b"0" * 150)
         assert target.get(1, b"later") is None
 
-    def test_a_pinned_copy_ignores_later_flushes(self, filled: Store, target: Store) -> None:
+    def test_a_pinned_snapshot_ignores_later_flushes(self, filled: Store, target: Store) -> None:
         pinned = scanned(filled, 1)
         filled.pin_snapshots(dict.fromkeys((1, 2, 3, 4), 1))
         for index in range(41, 46):
@@ -124,24 +126,28 @@ class StoreSnapshotsContract(StoreStories):
         target.install_snapshot(1, 40, 3)
         assert scanned(target, 1) == pinned
 
-    def test_a_copy_has_many_chunks_of_about_the_size_that_was_asked_for(self, filled: Store) -> None:
+    def test_a_snapshot_is_split_into_chunks_of_about_the_configured_size(self, filled: Store) -> None:
         _, _, chunks = filled.spool_snapshot(1, 1)
         sizes = [len(filled.read_chunk(1, number)) for number in range(chunks)]
         assert chunks >= 5
         assert max(sizes) < 2 * CHUNK_BYTES
 
-    def test_an_empty_shard_can_be_copied(self, world: StoreWorld, store: Store, target: Store) -> None:
+    def test_a_snapshot_of_an_empty_shard_can_be_installed(
+        self, world: StoreWorld, store: Store, target: Store
+    ) -> None:
         assert send_snapshot(store, 1, target) == (0, 0)
         assert target.install_snapshot(1, 0, 0) == first_state(SHARD_MAP, SHARD_MAP.shards[0])
         assert scanned(target, 1) == []
 
-    def test_a_copy_that_was_installed_can_be_copied_on(self, world: StoreWorld, filled: Store, target: Store) -> None:
+    def test_an_installed_snapshot_can_be_sent_to_a_third_store(
+        self, world: StoreWorld, filled: Store, target: Store
+    ) -> None:
         target.install_snapshot(1, *send_snapshot(filled, 1, target))
         third = started(world.make_store())
         third.install_snapshot(1, *send_snapshot(target, 1, third))
         assert scanned(third, 1) == scanned(filled, 1)
 
-    def test_two_copies_of_one_shard_may_be_sent_at_once(self, filled: Store, target: Store) -> None:
+    def test_two_snapshots_of_one_shard_may_be_sent_at_once(self, filled: Store, target: Store) -> None:
         first = filled.spool_snapshot(1, 1)
         flush(filled, state_at(1, 41, 3), {b"000": Stored(99, b"later")}, number=3)
         second = filled.spool_snapshot(1, 2)
@@ -152,7 +158,7 @@ class StoreSnapshotsContract(StoreStories):
         target.install_snapshot(1, 41, 3)
         assert target.get(1, b"000") == Stored(99, b"later")
 
-    def test_staging_begins_anew_with_chunk_zero(self, filled: Store, target: Store) -> None:
+    def test_chunk_zero_restarts_staging(self, filled: Store, target: Store) -> None:
         index, term, chunks = filled.spool_snapshot(1, 1)
         for number in (0, 1, 2):
             target.stage_chunk(1, number, filled.read_chunk(1, number))
@@ -165,7 +171,9 @@ class StoreSnapshotsContract(StoreStories):
         assert recovered(again, 1).state == state_at(1, 2)
         assert scanned(again, 1) == [(b"000", Stored(9, b"old")), (b"gone", Stored(8, b"old"))]
 
-    def test_a_copy_without_its_last_chunk_is_refused(self, world: StoreWorld, filled: Store, target: Store) -> None:
+    def test_a_snapshot_without_its_last_chunk_is_refused(
+        self, world: StoreWorld, filled: Store, target: Store
+    ) -> None:
         index, term, chunks = filled.spool_snapshot(1, 1)
         for number in range(chunks - 1):
             target.stage_chunk(1, number, filled.read_chunk(1, number))
@@ -177,7 +185,7 @@ class StoreSnapshotsContract(StoreStories):
     def test_a_chunk_out_of_order_is_refused(
         self, world: StoreWorld, filled: Store, target: Store, number: int
     ) -> None:
-        """1 comes twice, 3 comes where 2 is due."""
+        """Chunk 2 is expected, so chunk 1 is a duplicate and chunk 3 leaves a gap."""
         filled.spool_snapshot(1, 1)
         for before in (0, 1):
             target.stage_chunk(1, before, filled.read_chunk(1, before))
@@ -212,7 +220,9 @@ class StoreSnapshotsContract(StoreStories):
         with pytest.raises(SnapshotRefused):
             target.stage_chunk(1, 1, filled.read_chunk(1, 1)[:size])
 
-    def test_chunks_of_two_copies_do_not_make_one(self, world: StoreWorld, filled: Store, target: Store) -> None:
+    def test_a_mix_of_chunks_from_two_snapshots_is_refused(
+        self, world: StoreWorld, filled: Store, target: Store
+    ) -> None:
         index, term, chunks = filled.spool_snapshot(1, 1)
         flush(filled, state_at(1, 41, 3), {b"099": Stored(99, b"x" * 300)}, number=3)
         filled.spool_snapshot(1, 2)
@@ -223,7 +233,7 @@ class StoreSnapshotsContract(StoreStories):
         self.assert_unchanged(world, target)
 
     @pytest.mark.parametrize(("index", "term"), [(39, 3), (41, 3), (40, 2)])
-    def test_a_copy_of_another_index_or_term_than_announced_is_refused(
+    def test_a_snapshot_with_another_index_or_term_than_announced_is_refused(
         self, world: StoreWorld, filled: Store, target: Store, index: Index, term: Term
     ) -> None:
         send_snapshot(filled, 1, target)
@@ -231,7 +241,7 @@ class StoreSnapshotsContract(StoreStories):
             target.install_snapshot(1, index, term)
         self.assert_unchanged(world, target)
 
-    def test_a_copy_of_another_shard_is_refused(self, world: StoreWorld, filled: Store, target: Store) -> None:
+    def test_a_snapshot_of_another_shard_is_refused(self, world: StoreWorld, filled: Store, target: Store) -> None:
         index, term, chunks = filled.spool_snapshot(2, 1)
         with pytest.raises(SnapshotRefused):  # noqa: PT012 - it may be noticed at the first chunk or at the end.
             for number in range(chunks):
@@ -239,13 +249,13 @@ class StoreSnapshotsContract(StoreStories):
             target.install_snapshot(1, index, term)
         self.assert_unchanged(world, target)
 
-    def test_what_was_staged_does_not_outlive_a_crash(self, world: StoreWorld, filled: Store, target: Store) -> None:
+    def test_staged_chunks_do_not_survive_a_crash(self, world: StoreWorld, filled: Store, target: Store) -> None:
         index, term = send_snapshot(filled, 1, target)
         again = started(world.crash(target))
         with pytest.raises(SnapshotRefused):
             again.install_snapshot(1, index, term)
 
-    def test_a_refused_copy_must_come_anew_from_its_first_chunk(self, filled: Store, target: Store) -> None:
+    def test_a_refused_snapshot_must_be_resent_from_its_first_chunk(self, filled: Store, target: Store) -> None:
         _, _, chunks = filled.spool_snapshot(1, 1)
         for number in range(chunks - 1):
             target.stage_chunk(1, number, filled.read_chunk(1, number))
@@ -256,7 +266,9 @@ class StoreSnapshotsContract(StoreStories):
         target.install_snapshot(1, *send_snapshot(filled, 1, target, snapshot_id=2))
         assert target.get(1, b"099") == filled.get(1, b"099")
 
-    def test_a_copy_without_room_is_not_made_and_can_be_once_there_is(self, world: StoreWorld, filled: Store) -> None:
+    def test_spooling_fails_on_a_full_disk_and_succeeds_once_space_is_freed(
+        self, world: StoreWorld, filled: Store
+    ) -> None:
         world.fill_disk(filled, is_full=True)
         for snapshot_id in (1, 2):
             with pytest.raises(SnapshotFailed, match="a snapshot"):
@@ -266,7 +278,7 @@ class StoreSnapshotsContract(StoreStories):
         assert filled.spool_snapshot(1, 3)[:2] == (41, 3)
         assert filled.read_chunk(3, 0)
 
-    def test_a_copy_that_runs_out_of_room_on_its_way_in_is_dropped_and_may_come_anew(
+    def test_an_incoming_snapshot_is_dropped_on_a_full_disk_and_can_be_resent(
         self, world: StoreWorld, filled: Store, target: Store
     ) -> None:
         index, term, chunks = filled.spool_snapshot(1, 7)

@@ -38,7 +38,7 @@ def rows_of(items):
 
 
 def prepare_split(store):
-    """Shard 1 is flushed up to the entry before its split, and shard 3 is empty."""
+    """Flush shard 1 up to the entry before its split, and create shard 3 as an empty replica."""
     store.raise_level(SPLITS_LEVEL)
     append(store, LogWrite(1, 0, entries=entries(1, 1, 5)))
     image = attrs.evolve(image_of(state_at(1, 4), LOW | HIGH), expiries=dict.fromkeys(rows_of(LOW | HIGH), True))
@@ -60,18 +60,18 @@ def assert_holds(store, state, items):
 
 
 class StoreSplitsContract(StoreStories):
-    """A part of ``StoreContract``."""
+    """The tests of ``StoreContract`` for splits."""
 
     @pytest.fixture
     def whole(self, store):
         return prepare_split(store)
 
-    def test_keeping_a_map_creates_no_child_on_a_voter_host(self, world, store):
+    def test_saving_a_map_creates_no_child_on_a_voter_host(self, world, store):
         store.save_shard_map(SPLIT_MAP)
         found = world.crash(store).recover()
         assert (found.shard_map, [each.shard for each in found.shards]) == (SPLIT_MAP, [1, 2])
 
-    def test_a_crash_after_a_split_finds_both_halves_and_the_vote_of_the_child(self, world, whole):
+    def test_both_halves_and_the_childs_vote_survive_a_crash_after_a_split(self, world, whole):
         append(whole, LogWrite(3, 0, hard_state=HardState(4, 2, 0)))
         whole.split_shard(PARENT, CHILD)
         again = world.crash(whole)
@@ -111,7 +111,7 @@ class StoreSplitsContract(StoreStories):
         assert dict(scanned(target, 3)) == HIGH | newer
         assert dict(scanned(started(world.crash(target)), 3)) == HIGH | newer
 
-    def test_a_flush_that_narrows_a_range_gives_up_the_other_keys(self, world, whole):
+    def test_a_flush_that_narrows_a_range_drops_the_other_keys(self, world, whole):
         flush(whole, PARENT, {}, number=2)
         assert_holds(whole, PARENT, LOW)
         again = started(world.crash(whole))

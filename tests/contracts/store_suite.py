@@ -1,14 +1,14 @@
-"""The contract of the ``Store`` port: what every implementation of it promises, real or simulated.
+"""The contract of the ``Store`` port: the tests that every implementation, real or simulated, must pass.
 
-An implementation passes it by a subclass that offers the fixture ``world``::
+To run them for an implementation, write a subclass that provides the fixture ``world``::
 
     class TestMyStore(StoreContract):
         @pytest.fixture
         def world(self, tmp_path): ...
 
-A ``StoreWorld`` makes stores of host ``HOST`` in cluster ``CLUSTER`` whose copies have chunks of about
-``CHUNK_BYTES``, reopens them, and crashes them: after a crash only what was committed is there. Each store it
-returns is as it is before ``recover``.
+A ``StoreWorld`` creates, reopens and crashes stores of host ``HOST`` in cluster ``CLUSTER``, with snapshot chunks of
+about ``CHUNK_BYTES``. Only committed data survives a crash. ``recover`` has not yet been called on a store that it
+returns.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ class StoreContract(
     StoreExpiriesContract,
     StoreSplitsContract,
 ):
-    """The whole contract. Subclass it, and offer ``world``."""
+    """The complete contract. Subclass it, and provide the fixture ``world``."""
 
-    # Start.
+    # Startup.
 
     def test_an_unused_store_has_no_map_and_no_shards(self, world: StoreWorld) -> None:
         found = world.make_store().recover()
@@ -62,7 +62,7 @@ class StoreContract(
         assert found.shards == ()
         assert (found.identity.cluster_id, found.identity.host) == (CLUSTER, HOST)
 
-    def test_the_map_is_kept_and_its_shards_begin_empty(self, world: StoreWorld, store: Store) -> None:
+    def test_the_map_is_persisted_and_its_shards_begin_empty(self, world: StoreWorld, store: Store) -> None:
         found = world.crash(store).recover()
         assert found.shard_map == SHARD_MAP
         assert found.shards == (
@@ -91,7 +91,7 @@ class StoreContract(
     def test_a_key_that_was_never_flushed_is_absent(self, store: Store) -> None:
         assert store.get(1, b"a") is None
 
-    def test_a_flush_keeps_values_revisions_and_the_machine_state_exactly(
+    def test_a_flush_persists_values_revisions_and_the_machine_state_exactly(
         self, world: StoreWorld, store: Store
     ) -> None:
         values = {b"a": Stored(1, b"one"), b"b": Stored(2**62, b""), b"\x00\xff": Stored(3, bytes(range(256)))}

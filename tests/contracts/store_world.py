@@ -1,4 +1,4 @@
-"""What the contract of the ``Store`` port is told in: worlds, sample values, and the few steps that stories share."""
+"""Shared parts of the ``Store`` contract tests: the ``StoreWorld`` protocol, sample values and helper functions."""
 
 from __future__ import annotations
 
@@ -42,22 +42,22 @@ SESSIONS = (
 
 
 class StoreWorld(Protocol):
-    """Where stores come from. ``reopen`` and ``crash`` end the given store; the one they return goes on."""
+    """Creates the stores under test. ``reopen`` and ``crash`` invalidate the given store and return its successor."""
 
     def make_store(self) -> Store:
-        """An empty store that was never used; each call another one."""
+        """Create a new, empty store."""
         ...
 
     def reopen(self, store: Store) -> Store:
-        """Close it properly and start again."""
+        """Close the store cleanly, and open it again."""
         ...
 
     def crash(self, store: Store) -> Store:
-        """Start again from what was committed."""
+        """Simulate a crash, and open a store that has only the committed data."""
         ...
 
     def fill_disk(self, store: Store, *, is_full: bool) -> None:
-        """From now on there is room for no copy at all, or again for all."""
+        """Set whether the store's disk is too full for any snapshot."""
         ...
 
 
@@ -94,7 +94,7 @@ def image_of(state: MachineState, changes: dict[bytes, Stored | None]) -> Machin
 
 
 def started(store: Store) -> Store:
-    """``store`` once it was recovered, as every process does first."""
+    """Call ``recover``, as every process does first, and return the store."""
     store.recover()
     return store
 
@@ -104,7 +104,7 @@ def recovered(store: Store, shard: ShardId) -> RecoveredShard:
 
 
 def scanned(store: StateReader, shard: ShardId, start: bytes = b"", end: bytes = b"") -> list[tuple[bytes, Stored]]:
-    """The keys of a range that are there, with their values."""
+    """Return the existing keys of a range with their values, without deleted keys."""
     newest: dict[bytes, bytes | None] = {}
     for key, record in store.scan(shard, start, end):
         newest.setdefault(key, record)
@@ -122,7 +122,7 @@ def encoded(some: Sequence[Entry]) -> list[bytes]:
 def send_snapshot(
     source: Store, shard: ShardId, target: Store, snapshot_id: int = 7, level: int = 0
 ) -> tuple[Index, Term]:
-    """Spool a copy in one store and stage all of it in another."""
+    """Spool a snapshot in ``source``, and stage all its chunks in ``target``. Returns its index and term."""
     index, term, chunks = source.spool_snapshot(shard, snapshot_id, level)
     for number in range(chunks):
         target.stage_chunk(shard, number, source.read_chunk(snapshot_id, number))
@@ -130,7 +130,7 @@ def send_snapshot(
 
 
 class StoreStories:
-    """Where every part of the contract begins."""
+    """The base class of each part of the contract, with the fixtures that they share."""
 
     @pytest.fixture
     def world(self) -> StoreWorld:

@@ -1,4 +1,4 @@
-"""Data directories of every format there was are opened, and hold what was written (see the README beside)."""
+"""Sample data directories of every past format open with their contents intact (see the README in this directory)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ SHARD_MAP = ShardMap(
 
 
 def batch(sequence: int) -> Batch:
-    """What entry ``sequence`` + 1 of shard 1 carries: a put without and one with a condition, and a delete."""
+    """Return the batch in entry ``sequence + 1`` of shard 1: an unconditional put, a conditional put and a delete."""
     return Batch(
         session=SESSION,
         sequence=sequence,
@@ -83,17 +83,17 @@ KEYS = {
     b"\x00\x02": Stored(3, b""),
 }
 EXPIRING = {b"\x00\x03": Expiring(4, b"for a while", 1_700_000_060_000)}
-"""What is there besides from "v5" on."""
+"""The additional keys in the samples from "v5" on."""
 DUE = [(1_700_000_030_000, b"\x00\x03"), (1_700_000_060_000, b"\x00\x03")]
 
 
 @pytest.fixture(params=["v1", "v2", "v3", "v4", "v5", "v6"])
 def directory(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
-    """A copy of a directory of each format."""
+    """A temporary copy of each format's sample directory."""
     return shutil.copytree(HERE / request.param, tmp_path / "directory")
 
 
-def test_a_directory_is_opened_with_everything_in_it(directory: Path) -> None:
+def test_a_directory_opens_with_all_its_contents(directory: Path) -> None:
     store = open_store(directory, cluster_id=CLUSTER, host=2)
     found = store.recover()
     assert (found.identity.cluster_id, found.identity.host) == (CLUSTER, 2)
@@ -126,7 +126,7 @@ def test_the_entries_are_read_and_their_batches_decoded(directory: Path) -> None
             assert (found if isinstance(found, bytes | int) else tuple(found)) == getattr(expected, field.name)
 
 
-def test_a_directory_is_written_on(directory: Path) -> None:
+def test_a_directory_accepts_new_writes(directory: Path) -> None:
     store = open_store(directory, cluster_id=CLUSTER, host=2)
     store.recover()
     append(store, LogWrite(1, 0, None, (encode_entry(1, LAST + 1, 3, EntryKind.NOOP, 2**51),), HardState(3, 2, LAST)))
@@ -136,7 +136,7 @@ def test_a_directory_is_written_on(directory: Path) -> None:
     again.close()
 
 
-def test_the_kept_directories_are_small_and_hold_no_lock_files() -> None:
+def test_the_sample_directories_are_small_and_have_no_lock_files() -> None:
     in_segments = ["log/identity", "log/segment-00000001"]
     logs = {"v1": ["log/data.mdb"], **dict.fromkeys(("v2", "v3", "v4", "v5", "v6"), in_segments)}
     logs["v7"] = [*in_segments, "founding.json", "peers.json"]  # Its contents are checked in test_level_2.py.
@@ -149,7 +149,7 @@ def test_the_kept_directories_are_small_and_hold_no_lock_files() -> None:
     assert sorted(path.name for path in HERE.glob("v*")) == sorted(logs)
 
 
-def test_a_directory_of_each_format_can_be_raised(directory: Path) -> None:
+def test_a_directory_of_each_format_can_be_raised_to_the_current_feature_level(directory: Path) -> None:
     store = open_store(directory, cluster_id=CLUSTER, host=2)
     store.recover()
     store.raise_level(FEATURE_LEVEL)

@@ -46,13 +46,13 @@ def test_state_and_log_are_read_and_replayed(tmp_path):
     store.close()
 
 
-def test_the_backup_and_the_directory_name_their_founding():
+def test_the_backup_and_the_directory_record_the_founding_id():
     backup = read_backup(HERE / "backup-2.bin")
     assert backup.founding_id == read_record(HERE / "v7").founding_id == FOUNDING_ID
     assert [saved.keys for saved in backup.shards] == [3]
 
 
-def test_an_identity_record_is_read_back_whole_or_not_at_all(tmp_path):
+def test_an_identity_record_round_trips_and_a_damaged_one_is_refused(tmp_path):
     record = IdentityRecord(
         directory=Directory(2**63, 4),
         founding_id=FOUNDING_ID,

@@ -17,7 +17,7 @@ VALUES = {b"key-%05d" % number: b"v" * 900 for number in range(4000)}
 
 
 async def fill_state(router: Router) -> None:
-    """Write so that the file of the state ends with keys: what a start needs moves to where older keys were."""
+    """Write so that the state's file ends with keys: the pages that startup needs move into freed, earlier pages."""
     keys = list(VALUES)
     for some in (keys, keys[:1000], *([key] for key in keys[:5])):
         await router.put_many({key: VALUES[key] for key in some})
@@ -47,7 +47,7 @@ def test_a_host_names_the_file_whose_sectors_cannot_be_read(tmp_path: Path) -> N
 
 
 async def write(router: Router, first: int, last: int) -> int:
-    """Put keys one after the other, then flush them to the state; how many are acknowledged."""
+    """Put keys one at a time, then flush them to the state. Returns how many puts were acknowledged."""
     for number in range(first, last):
         try:
             await router.put(b"key-%d" % number, os.urandom(15_000))
@@ -61,7 +61,7 @@ async def write(router: Router, first: int, last: int) -> int:
 
 
 def blocks_to_lose(disk: BlockDisk, data_dir: Path, part: str) -> list[int]:
-    """Where the next write to the log, or to the state, will go."""
+    """Return the disk blocks that the next write to the log or to the state will use."""
     if part == "state":
         end = disk.blocks(data_dir / "state" / "data.mdb")[-1]
         return [block for block in disk.free_blocks() if block > end][:500]
@@ -72,7 +72,7 @@ def blocks_to_lose(disk: BlockDisk, data_dir: Path, part: str) -> list[int]:
 
 @pytest.mark.parametrize("part", ["log", "state"])
 def test_nothing_acknowledged_is_lost_after_a_sync_that_failed_once(tmp_path: Path, part: str) -> None:
-    """There is no room below the file system for one write; room is made, and later the machine restarts."""
+    """One write fails because the backing disk is full. Then space is freed, and later a reboot is simulated."""
     with small_disk(tmp_path / "below", 412) as below, block_disk(below, 400, "-J", "size=8") as disk:
         Path(f"/sys/block/{Path(disk.device).name}/queue/max_sectors_kb").write_text("4")  # One page at a time.
         cluster = ProcessCluster(tmp_path, hosts=1, shards=1, data_dirs={1: disk.path / "1"})

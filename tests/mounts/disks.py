@@ -1,6 +1,6 @@
-"""Small file systems of a test's own: one in memory, or one whose blocks lie in a file and can be taken away.
+"""Small file systems for one test: a tmpfs, or ext4 on an image file whose blocks can be deallocated.
 
-They need root. Where they cannot be made, the test is skipped.
+They need root. If they cannot be created, the test is skipped.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ import pytest
 
 BLOCK_BYTES = 4096
 KEEP_SIZE_AND_PUNCH_HOLE = 3
-"""For fallocate(2), which Python does not offer."""
+"""The mode flags for fallocate(2), which Python does not expose."""
 
 
 def system(*words: object) -> str:
-    """Run a program of the system; what it prints."""
+    """Run a system command and return its output. Skips the test if the command is missing or fails."""
     try:
         return subprocess.run(list(map(str, words)), check=True, capture_output=True, text=True).stdout.strip()
     except FileNotFoundError:
@@ -31,14 +31,14 @@ def system(*words: object) -> str:
 
 
 class Disk:
-    """A file system under ``path``."""
+    """A file system that is mounted at ``path``."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._ballast = path / "ballast"
 
     def fill(self, leave_megabytes: int = 0) -> None:
-        """Take the rest of it, all but so much."""
+        """Fill the disk with a ballast file, leaving ``leave_megabytes`` free."""
         status = os.statvfs(self.path)
         with self._ballast.open("wb") as file:
             os.posix_fallocate(file.fileno(), 0, status.f_bavail * status.f_frsize - (leave_megabytes << 20))
@@ -48,7 +48,7 @@ class Disk:
 
 
 class BlockDisk(Disk):
-    """An ext4 file system whose blocks lie in ``image``, a file on another disk."""
+    """An ext4 file system whose blocks are stored in ``image``, a file on a backing disk."""
 
     def __init__(self, path: Path, image: Path, device: str) -> None:
         super().__init__(path)
@@ -59,23 +59,23 @@ class BlockDisk(Disk):
         system("mount", self.device, self.path)
 
     def mount_again(self) -> None:
-        """Leave nothing of it in memory, as a restart of the machine does."""
+        """Remount the file system, which drops its cached state as a reboot does."""
         system("umount", self.path)
         self.mount()
 
     def blocks(self, file: Path) -> list[int]:
-        """Where the blocks of a file lie, in its order."""
+        """Return the physical block numbers of a file, in file order."""
         extents = re.findall(r"^ *\d+: +\d+\.\. *\d+: +(\d+)\.\. *(\d+):", system("filefrag", "-v", file), re.MULTILINE)
         return [block for first, last in extents for block in range(int(first), int(last) + 1)]
 
     def free_blocks(self) -> list[int]:
-        """The blocks that no file has."""
+        """Return the numbers of the unallocated blocks."""
         groups = re.findall(r"^  Free blocks: (.+)$", system("dumpe2fs", self.device), re.MULTILINE)
         extents = re.findall(r"(\d+)(?:-(\d+))?", " ".join(groups))
         return [block for first, last in extents for block in range(int(first), int(last or first) + 1)]
 
     def give_back(self, blocks: list[int]) -> None:
-        """Have the disk below take these blocks back, so that a write there needs new room."""
+        """Punch holes in the image at these blocks, so that writing them needs free space on the backing disk."""
         with self.image.open("r+b") as image:
             for block in blocks:
                 place = ctypes.c_long(block * BLOCK_BYTES), ctypes.c_long(BLOCK_BYTES)
@@ -84,7 +84,7 @@ class BlockDisk(Disk):
 
 @contextmanager
 def small_disk(path: Path, megabytes: int) -> Iterator[Disk]:
-    """A disk of that size, in memory."""
+    """Mount a tmpfs of the given size."""
     path.mkdir()
     system("mount", "-t", "tmpfs", "-o", f"size={megabytes}m", "tmpfs", path)
     try:
@@ -95,7 +95,7 @@ def small_disk(path: Path, megabytes: int) -> Iterator[Disk]:
 
 @contextmanager
 def block_disk(below: Disk, megabytes: int, *options: str) -> Iterator[BlockDisk]:
-    """An ext4 disk whose image lies on the disk ``below``; options are those of mkfs."""
+    """Mount an ext4 file system whose image is stored on the disk ``below``. ``options`` are passed to mkfs."""
     image, path = below.path / "image", below.path / "mounted"
     path.mkdir()
     with image.open("wb") as file:
@@ -103,7 +103,7 @@ def block_disk(below: Disk, megabytes: int, *options: str) -> Iterator[BlockDisk
     made_at_once = "lazy_itable_init=0,lazy_journal_init=0,nodiscard"
     system("mkfs.ext4", "-q", "-b", BLOCK_BYTES, "-E", made_at_once, *options, image)
     with image.open("r+b") as file:
-        for place in range(0, megabytes << 20, 1 << 20):  # Every block gets its room on the disk below.
+        for place in range(0, megabytes << 20, 1 << 20):  # Allocate every block on the backing disk.
             content = file.read(1 << 20)
             file.seek(place)
             file.write(content)

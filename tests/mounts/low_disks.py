@@ -1,4 +1,4 @@
-"""Hosts whose disks run low, on real file systems (``make test-mounts``)."""
+"""Hosts that run low on disk space, on real file systems (``make test-mounts``)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ delete_free_bytes_min = 8_000_000
 
 
 def call(cluster: ProcessCluster, work: Callable[[Router], Awaitable[Answer]], seconds: float = 20) -> Answer:
-    """What ``work`` returns, given a client of the cluster."""
+    """Call ``work`` with a router for the cluster, and return its result."""
 
     async def main() -> Answer:
         async with open_router(cluster.voter_endpoints, timeout_seconds=seconds) as router:
@@ -35,12 +35,12 @@ def call(cluster: ProcessCluster, work: Callable[[Router], Awaitable[Answer]], s
 
 
 async def put_everywhere(router: Router) -> None:
-    """One put after the other, of keys of all shards; each has two seconds."""
+    """Put keys of all shards one at a time, each with a timeout of two seconds."""
     for number in range(60):
         await router.put(b"key-%d" % number, b"value", timeout_seconds=2)
 
 
-def test_a_host_with_a_low_disk_stops_no_write(tmp_path: Path) -> None:
+def test_writes_continue_while_one_host_is_low_on_disk_space(tmp_path: Path) -> None:
     with (
         small_disk(tmp_path / "small", 200) as disk,
         process_cluster(tmp_path, shards=6, limits=SMALL, data_dirs={3: disk.path / "3"}) as cluster,
@@ -57,8 +57,8 @@ def test_a_host_with_a_low_disk_stops_no_write(tmp_path: Path) -> None:
         eventually(lambda: {shard.leader for shard in cluster.view().shards} == {1, 2, 3})
 
 
-def test_the_log_gives_way_where_the_disk_is_small(tmp_path: Path) -> None:
-    """Twice what the disk holds is written over three megabytes of values."""
+def test_the_log_is_compacted_to_fit_a_small_disk(tmp_path: Path) -> None:
+    """Overwrites 3 MB of values until twice the disk's capacity has been written."""
 
     async def overwrite(router: Router) -> None:
         for _ in range(107):
@@ -74,11 +74,11 @@ def test_the_log_gives_way_where_the_disk_is_small(tmp_path: Path) -> None:
 def size_of(path: Path) -> int:
     try:
         return path.stat().st_size
-    except FileNotFoundError:  # The host deletes while the test counts.
+    except FileNotFoundError:  # The host may delete a segment after the test has listed it.
         return 0
 
 
-def test_a_snapshot_frees_the_files_of_the_log(tmp_path: Path) -> None:
+def test_compaction_deletes_log_segments(tmp_path: Path) -> None:
     async def write_and_cut(router: Router) -> None:
         await router.put_many({b"key-%d" % number: os.urandom(10_000) for number in range(3000)})
         for shard in (1, 2):
@@ -90,7 +90,7 @@ def test_a_snapshot_frees_the_files_of_the_log(tmp_path: Path) -> None:
         eventually(lambda: sum(map(size_of, log.glob("segment-*"))) < 12_000_000, within_seconds=5)
 
 
-def test_a_learner_that_needs_more_than_there_is_room_for_ends_no_voter(tmp_path: Path) -> None:
+def test_a_voter_without_disk_space_for_a_learners_snapshot_keeps_running(tmp_path: Path) -> None:
     async def write(router: Router) -> None:
         for first in range(0, 60, 4):
             await router.put_many({b"key-%d" % (first + number): os.urandom(1 << 20) for number in range(4)})
