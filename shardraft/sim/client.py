@@ -1,4 +1,4 @@
-"""One simulated client: the router's own core, with connections that are simulated streams."""
+"""A simulated client: the router's real core, connected to hosts by simulated streams."""
 
 from __future__ import annotations
 
@@ -18,28 +18,31 @@ from shardraft_router.core.call_slots import CallSlots, SlotWaiter
 from shardraft_router.core.calls import Call
 
 _LOOKS: Final = 8
-"""How often a client looks at what has left, within the time in which it finds a silent host."""
+"""How many times a client polls its send queues within one ``silence_ms_max``."""
 _RETRY_US: Final = (50_000, 250_000)
 """The wait between two attempts to connect to one endpoint."""
 
 _WAKES_US: Final = 3_000
-"""A woken task runs within this, and others may come before it."""
+"""The maximum delay before a woken task runs. Other tasks may run in between."""
 _TIMEOUT_US: Final = 400_000
-"""Some tasks wait for less than this."""
+"""The maximum timeout of a task that gives up waiting for a call slot."""
 
 
 class Crowd:
-    """The tasks of one client, its ``call_slots``, and what must hold: first come, first served, and no place is lost."""
+    """The tasks of one client that compete for its ``call_slots``.
+
+    Checks that slots are granted in order of arrival, and that no slot leaks.
+    """
 
     def __init__(self, places: int, agenda: Agenda, random: Random) -> None:
         self.call_slots = CallSlots(places)
         self.coming = 0
-        """Tasks that were granted a place and are not there yet."""
+        """The number of tasks that were granted a slot but have not resumed yet."""
         self._agenda = agenda
         self._random = random
 
     def enter(self, begin: Callable[[], None], give_up: Callable[[], None]) -> None:
-        """``begin`` a call as soon as there is a place for it, or ``give_up`` while it waits."""
+        """Call ``begin`` as soon as a call slot is free, or ``give_up`` if the task times out while it waits."""
         places = self.call_slots
         if places.free > 0:
             if places.line:
@@ -53,7 +56,7 @@ class Crowd:
             self._agenda.after(self._random.randrange(_TIMEOUT_US), self._give_up, turn, give_up)
 
     def leave(self) -> None:
-        """A call ended, however it did."""
+        """Release the slot of a call that has ended, whatever its outcome."""
         self.call_slots.free += 1
         self._grant()
 
@@ -65,7 +68,7 @@ class Crowd:
     def _come(self, turn: SlotWaiter) -> None:
         begin, turn.waiter = turn.waiter, None
         if begin is None:
-            return  # It gave up meanwhile.
+            return  # The task timed out after it was granted the slot.
         self.coming -= 1
         self.call_slots.come(turn)
         if self.call_slots.free <= 0:
@@ -83,16 +86,17 @@ class Crowd:
         give_up()
 
     def check(self, in_flight: int) -> None:
-        """Every place is free, or somebody's."""
+        """Check that every occupied slot belongs to a call in flight or to a task that is about to resume."""
         taken = self.call_slots.size - self.call_slots.free
         if taken != in_flight + self.coming:
             raise SimulationFailure(f"{taken} places are taken, and {in_flight} calls are under way")
 
 
 class Directory(Protocol):
-    """Where endpoints are."""
+    """Maps endpoints to simulated processes."""
 
     vacated: set[str]
+    """Endpoints at which no process listens any more, because the process has moved."""
 
     def process_at(self, endpoint: str) -> Process:
         """The process that listens at ``endpoint`` while it is up."""
@@ -100,9 +104,10 @@ class Directory(Protocol):
 
 
 class SimClient:
-    """Drives one ``RouterCore``, as its package describes the driver's loop.
+    """Drives one ``RouterCore`` with the driver loop that ``shardraft_router.core`` describes.
 
-    ``on_completed`` hears of each call that is done; ``on_input`` of what the core takes in, right before.
+    ``on_completed`` is called with each completed call. ``on_input`` is called just before the core receives a reply or
+    a new connection.
     """
 
     def __init__(
@@ -127,19 +132,22 @@ class SimClient:
         self._on_completed = on_completed
         self._on_input = on_input
         self._streams: dict[str, Stream | None] = {}
-        """Wanted endpoints; None while there is no connection."""
+        """The stream to each endpoint that the core wants; None while it is not connected."""
         self._wake_us: int | None = None
+        """The world time of the next scheduled wakeup; None if there is none."""
         self._wake_deadline_us = 0
-        """The deadline for which it will wake then, on its own clock."""
+        """The deadline that the scheduled wakeup is for, on the client's own clock."""
         self._late: deque[tuple[str, Stream, int, int]] = deque()
-        """What had not left at once: to where and on what, when it was sent on its own clock, and when it leaves."""
+        """Requests that are still in a send queue, as (endpoint, stream, time of the send on the client's clock, world
+        time at which the last byte leaves).
+        """
         self.crowd: Crowd | None = None
-        """Who may call, where not all tasks may at a time."""
+        """Limits how many tasks have a call in flight; None if there is no limit."""
         self.receives_from_us = 0
         """Replies wait until this world time, as they do in the socket of a paused program."""
         self._is_dead = False
         self.given_up = 0
-        """How often the core gave up a host that was connected."""
+        """How many times the core has dropped its connection to a host."""
 
     def kill(self) -> None:
         """End like a killed process: what it has sent still arrives, and nothing is cleaned up."""
@@ -148,7 +156,7 @@ class SimClient:
         self._network.node_died(self.node)
 
     def pump(self) -> None:
-        """Let the core say what it wants, and do it. Call it after any input."""
+        """Flush the core, and carry out its output. Call this after every input to the core."""
         if self._is_dead:
             return
         core = self.core
@@ -206,7 +214,7 @@ class SimClient:
 
     def _connected(self, endpoint: str) -> None:
         if self._streams.get(endpoint, self) is not None:
-            return  # It is not wanted any more, or another attempt was faster.
+            return  # The endpoint is not wanted any more, or another attempt connected first.
         process = self._directory.process_at(endpoint)
         now_us = self.clock.now_us()
         is_listening = process.is_up and endpoint not in self._directory.vacated
@@ -242,7 +250,7 @@ class SimClient:
         self._agenda.after(self.core.limits.silence_ms_max * 1000 // _LOOKS, self._look_at_queues)
 
     def _look_at_queues(self) -> None:
-        """Tell the core what has still not left, as a driver does who asks the kernel."""
+        """Notify the core of requests that are still in a send queue. A real driver gets this from the kernel."""
         told: dict[str, None] = {}
         late, self._late = self._late, deque()
         for endpoint, stream, sent_us, left_us in late:
@@ -282,7 +290,7 @@ class SimClient:
         self.pump()
 
     def _drop(self, endpoint: str) -> None:
-        """The core gave the host up and counts it as disconnected already."""
+        """Close the stream to a host that the core has dropped and already treats as disconnected, then reconnect."""
         stream = self._streams.get(endpoint)
         if stream is not None:
             self.given_up += 1

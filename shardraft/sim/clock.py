@@ -1,7 +1,7 @@
-"""Virtual time: the agenda of what happens when, and each process's own clock that drifts.
+"""Virtual time: the agenda of scheduled actions, and each process's drifting clock.
 
-Times are integer microseconds since the world began. What is due at one time happens in the order
-in which it was put on the agenda, so a world has exactly one order of events.
+World times are integer microseconds since the start of the simulation. Actions that are due at the same time run in the
+order in which they were scheduled, so a world has exactly one order of events.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ _MILLION: Final = 1_000_000
 
 
 def drawing(random: Random, between: tuple[int, int]) -> Callable[[], int]:
-    """Draws numbers from the first of ``between`` up to and without the second: ``randrange`` for a quarter."""
+    """Return a function that draws random integers from the half-open range ``between``.
+
+    The function is a faster equivalent of ``random.randrange(*between)``.
+    """
     low, high = between
     count = high - low
     bits = count.bit_length()
@@ -33,7 +36,7 @@ def drawing(random: Random, between: tuple[int, int]) -> Callable[[], int]:
 
 
 class Agenda:
-    """All that will happen, earliest first; time jumps from one item to the next."""
+    """A priority queue of scheduled actions. Virtual time jumps from one action to the next."""
 
     __slots__ = ("_count", "_heap", "now_us")
 
@@ -43,17 +46,17 @@ class Agenda:
         self._heap: list[tuple[int, int, Action, tuple[Any, ...]]] = []
 
     def at(self, time_us: int, action: Action, *arguments: Any) -> None:
-        """Do ``action(*arguments)`` at ``time_us``; a time already past means next."""
+        """Schedule ``action(*arguments)`` for ``time_us``. If that time has passed, the action runs next."""
         self._count += 1
         heapq.heappush(self._heap, (time_us, self._count, action, arguments))
 
     def after(self, delay_us: int, action: Action, *arguments: Any) -> None:
-        """Do ``action(*arguments)`` after ``delay_us``."""
+        """Schedule ``action(*arguments)`` to run after ``delay_us``."""
         self._count += 1
         heapq.heappush(self._heap, (self.now_us + delay_us, self._count, action, arguments))
 
     def run_until(self, time_us: int) -> None:
-        """Do everything due up to and with ``time_us``, then let it be that time."""
+        """Run all actions that are due at or before ``time_us``, then advance the time to ``time_us``."""
         heap, pop = self._heap, heapq.heappop
         while heap and heap[0][0] <= time_us:
             due_us, _, action, arguments = pop(heap)
@@ -64,9 +67,9 @@ class Agenda:
 
 
 class DriftingClock:
-    """One machine's monotonic clock: its own zero, and a rate that is off by at most rho.
+    """One machine's monotonic clock, with its own origin and a rate error of at most ``rho_ppm``.
 
-    ``drift_ppm`` is how many microseconds it gains in a second (loses, when negative).
+    ``drift_ppm`` is the number of microseconds that the clock gains per second; it is negative for a slow clock.
     """
 
     __slots__ = ("_agenda", "_origin_us", "_rate")
@@ -77,7 +80,7 @@ class DriftingClock:
         self._rate = _MILLION + drift_ppm
 
     def now_us(self) -> int:
-        """What this clock shows."""
+        """The current time on this clock."""
         return self._origin_us + self._agenda.now_us * self._rate // _MILLION
 
     def world_us(self, clock_us: int) -> int:

@@ -1,8 +1,8 @@
-"""The plain codec: batches as fixed-width columns, so that the simulated world needs no Cap'n Proto.
+"""A codec that encodes batches as fixed-width columns, so that the simulator does not need Cap'n Proto.
 
-Equal batches have equal bytes. The layout, little-endian: session, sequence, answered_below,
-epoch, flags, then the number of operations, conditions and positions, then the columns: kinds,
-key lengths, value lengths, conditions, positions, keys, values, and the sizes of groups if there are any.
+Equal batches have equal encodings. All integers are little-endian. The header contains session, sequence,
+answered_below, epoch, flags, and the numbers of operations, conditions and positions. The columns follow: kinds, key
+lengths, value lengths, conditions, positions, keys, values, and the group sizes if the batch has groups.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ _CROSS_SHARD: Final = 8
 
 
 class PlainCodec:
-    """The ``Codec`` port without a schema."""
+    """An implementation of the ``Codec`` port that needs no schema."""
 
     def encode_batch(self, batch: Batch) -> bytes:
-        """The bytes of ``batch``; deterministic."""
+        """Encode ``batch`` deterministically."""
         count = len(batch.kinds)
         flags = _OPENS_SESSION * batch.opens_session + _ATOMIC * batch.atomic + _GROUPS * bool(batch.groups)
         header = _HEADER.pack(
@@ -49,7 +49,7 @@ class PlainCodec:
         return b"".join((header, batch.kinds, columns, *batch.keys, *batch.values, groups))
 
     def decode_batch(self, payload: bytes, start: int = 0) -> Batch:
-        """See ``BatchCodec``."""
+        """Decode the batch at offset ``start`` of ``payload``. Raises ``InvalidArgument`` if it is malformed."""
         try:
             return _decode(payload[start:])
         except (struct.error, ValueError) as error:
@@ -58,7 +58,7 @@ class PlainCodec:
 
 @lru_cache(maxsize=512)
 def _decode(payload: bytes) -> Batch:
-    """Every host decodes every batch; equal bytes are an equal value, and nobody can change it."""
+    """Decode a batch. The result is cached, because every host decodes the same payloads and batches are immutable."""
     fields = _HEADER.unpack_from(payload)
     session, sequence, answered_below, epoch, flags, count, conditions_count, positions_count = fields
     if conditions_count not in (0, count) or positions_count not in (0, count) or flags & ~15:

@@ -1,16 +1,18 @@
-"""When a simulated disk does what it was given, and what a crash leaves of it.
+"""A simulated disk: when its writes complete, and which of them survive a crash.
 
-The twin of a process's disk threads: one for the log, which joins the batches that wait into one
-commit, one for the state, and one that makes copies. Nothing is on the disk before its commit completes. A crash
-keeps what was committed, and of what each thread was given after that any number of the first: the
-disk may have been faster than anybody heard. Each of them is whole or not there at all, for a
-transaction is, but batches that would have been joined may be *torn* from each other: the thread was
-free to take fewer along. An install of a copy is two commits, state first, and a crash may fall between them.
+Like a real process, the disk has three threads: one for the log, which merges waiting batches into one commit, one for
+the state, and one that spools snapshots. A write reaches the store only when its commit completes.
 
-The crash may be the end of a process whose sync failed. Then the kernel still shows the log's batches that were not
-kept, and a start that builds on them loses with the next crash what came since. ``open_store`` prevents it.
+A crash preserves all completed commits, and a random prefix of each thread's pending jobs, because a write may be
+durable before its completion is reported. Each job is atomic. However, log batches that would have been merged may be
+*torn* apart, because the thread could have committed fewer of them together. Installing a snapshot takes two commits,
+first of the state and then of the log, and a crash may occur between them.
 
-A disk that *hangs* finishes nothing until it is released. One that runs full ends its process.
+A crash may also stand for a process that exits after a failed sync. The page cache then still shows the log batches
+that the disk lost. A process that recovered from those batches would lose its later writes in the next crash;
+``open_store`` prevents that.
+
+A disk that *hangs* completes no job until it is released. A disk that fills up stops its process.
 """
 
 from __future__ import annotations
@@ -66,22 +68,22 @@ LOG_COMMIT_US: Final = (120, 700)
 STATE_COMMIT_US: Final = (500, 8_000)
 SNAPSHOT_STEP_US: Final = (50, 600)
 STALL_US_MAX: Final = 1_500_000
-"""However slow a disk is, no step of it takes longer."""
+"""The maximum latency of one job, however slow the disk is."""
 
 
 class _Thread:
-    """Does one job after the other, each after its latency; ``carry_out`` is what a job does.
-
-    ``begun_us``: when the job at work began. ``hangs``: no job comes to an end.
-    """
+    """A disk thread. Runs its jobs in order, calling ``carry_out`` for each after its latency."""
 
     def __init__(self, disk: SimDisk, carry_out: Callable[[Any], None]) -> None:
         self.jobs: deque[Any] = deque()
         self.begun_us = 0
+        """The world time at which the current job started."""
         self.hangs = False
+        """Whether the thread hangs, and so completes no job."""
         self._disk = disk
         self._carry_out = carry_out
         self._held = False
+        """Whether the current job would have completed already if the thread did not hang."""
 
     def submit(self, job: object) -> None:
         self.jobs.append(job)
@@ -93,7 +95,7 @@ class _Thread:
 
     def _done(self, boot: int) -> None:
         if boot != self._disk.boot:
-            return  # The process that gave it the job is gone.
+            return  # The process that submitted the job has crashed.
         if self.hangs:
             self._held = True
             return
@@ -106,16 +108,16 @@ class _Thread:
             self._disk.on_failure(error)
 
     def release(self) -> None:
-        """The job that hung comes to an end after its latency, counted from now."""
+        """End the hang. A job that was held back completes after a new latency, measured from now."""
         self.hangs = False
         if self._held:
             self._held = False
             self._disk.after_latency_of(self.jobs[0], self._done)
 
     def crash(self, random: Random) -> tuple[list[Any], bool]:
-        """Half the time some of the first jobs are kept, and else none.
+        """Simulate a crash: with probability 0.5 persist a random prefix of the pending jobs, and drop the rest.
 
-        What is lost, in the least parts, and whether that tore batches from each other.
+        Returns the lost jobs, split into atomic parts, and whether the crash tore a merged log commit apart.
         """
         jobs, self.jobs = self.jobs, deque()
         self._held = False
@@ -130,7 +132,7 @@ class _Thread:
 
 
 def _parts(job: Any) -> list[Any]:
-    """The least that may be kept of ``job``, one after the other: joined batches each alone."""
+    """Split ``job`` into atomic parts, in order. Each batch of a merged log commit is a part of its own."""
     return [[batch] for batch in job] if isinstance(job, list) else [job]
 
 
@@ -139,27 +141,28 @@ def _is_of_batches(job: Any) -> bool:
 
 
 class SimDisk:
-    """The disk of one process at a time. ``slowness`` multiplies every latency and ``log_slowness`` the log's.
-
-    ``on_committed`` hears the numbers of the turns whose log batches became durable, in order, and
-    ``on_event`` the other completions, as an event class and its fields after ``now_us``; ``on_failure`` that something
-    on it is damaged. ``at_point`` hears where the work stands, and says whether the process has just crashed
-    there. ``torn`` counts the crashes that tore batches from each other.
-    """
+    """The disk of one host. It outlives the host's processes."""
 
     def __init__(self, agenda: Agenda, random: Random, store: SimStore) -> None:
         self.store = store
         self.slowness = 1
+        """A factor for all latencies."""
         self.log_slowness = 1
+        """An additional factor for the latencies of the log."""
         self.torn = 0
+        """The number of crashes that tore a merged log commit apart."""
         self.is_hung = False
-        """Whether anything of it hangs."""
+        """Whether any of the disk's threads hangs."""
         self.boot = 0
-        """How many of its processes are gone."""
+        """The number of crashes so far. A job that was submitted before the last crash never completes."""
         self.on_committed: Callable[[tuple[int, ...]], None] = _ignore
+        """Called with the numbers of the turns whose log batches have become durable, in order."""
         self.on_event: Callable[..., None] = _ignore
+        """Called for every other completion, with an event class and the fields that follow ``now_us``."""
         self.on_failure: Callable[[StorageError], None] = _ignore
+        """Called when a job fails because data is corrupt or the disk is full."""
         self.at_point: Callable[[Point], bool] = _never
+        """Called at each crash point. Returns whether the process has just crashed there."""
         self._agenda = agenda
         self._random = random
         self._draw_log_us = drawing(random, LOG_COMMIT_US)
@@ -170,20 +173,23 @@ class SimDisk:
             ),
             **dict.fromkeys((StageChunk, SpoolSnapshot, DropSnapshot), draw_snapshot_us),
         }
-        """How long a job of each kind takes that is not one of the log."""
+        """The latency sampler for each type of job. All other jobs have the latency of the log."""
         self._is_crashing = False
         self._log = _Thread(self, self._carry_out_log)
         self._state = _Thread(self, self._carry_out_state)
         self._copies = _Thread(self, self._carry_out_snapshot)
 
     def hang(self, *, log: bool, state: bool) -> None:
-        """Finish nothing of the log, of the state, or of both, until ``release``; a crash changes nothing about it."""
+        """Hang the log thread, the state and snapshot threads, or all, until ``release``.
+
+        A crash does not end a hang.
+        """
         self.is_hung = log or state
         self._log.hangs = log
         self._state.hangs = self._copies.hangs = state
 
     def release(self) -> None:
-        """Finish what hung, and be a good disk again."""
+        """End any hang, and restore normal latencies."""
         self.slowness = self.log_slowness = 1
         self.is_hung = False
         for thread in (self._log, self._state, self._copies):
@@ -191,12 +197,12 @@ class SimDisk:
 
     @property
     def log_at_work_since_us(self) -> int | None:
-        """Since when the log commit at work has been at work; None when there is none."""
+        """The world time at which the current log commit started; None if no log commit is in progress."""
         job = self._log.jobs[0] if self._log.jobs else None
         return self._log.begun_us if isinstance(job, list) else None
 
     def crash(self) -> None:
-        """The process is gone at this moment; of what it asked for, nothing more follows."""
+        """Simulate a crash of the process. Each pending job is persisted or lost, and no completion is reported."""
         self.boot += 1
         self._is_crashing = True
         lost, is_torn = self._log.crash(self._random)
@@ -210,28 +216,31 @@ class SimDisk:
             self.store.remember(batches)
 
     def open_store(self) -> SimStore:
-        """What a start recovers: read from the disk, like the real one (``storage.inspection``)."""
+        """Return the store for a starting process, without the writes that only the page cache holds.
+
+        The real store also recovers from the disk and not from the cache (``storage.inspection``).
+        """
         self.store.drop_cached()
         return self.store
 
-    # What a turn asks for.
+    # Submitting the jobs of a turn.
 
     def submit_log(self, number: int, batch: LogBatch) -> None:
-        """Commit the log batch of turn ``number`` after all that was submitted before."""
+        """Commit the log batch of turn ``number``, after all log jobs that were submitted earlier."""
         last = self._log.jobs[-1] if len(self._log.jobs) > 1 else None
         if isinstance(last, list):
-            last.append((number, batch))  # The one at work is closed; this one joins those that wait.
+            last.append((number, batch))  # Merge it with the waiting batches, never with the commit in progress.
         else:
             self._log.submit([(number, batch)])
 
     def submit_state(self, job: StateJob) -> None:
-        """Flush, keep a map, or work on a copy, after all that was submitted before."""
+        """Queue a job on the snapshot thread if it spools or drops a snapshot, and otherwise on the state thread."""
         if isinstance(job, SpoolSnapshot | DropSnapshot):
             self._copies.submit(job)
         else:
             self._state.submit(job)
 
-    # What happens on the threads.
+    # Running jobs on the disk threads.
 
     def _carry_out_log(self, job: LogJob) -> None:
         if isinstance(job, list):
@@ -279,7 +288,7 @@ class SimDisk:
         try:
             self.store.stage_chunk(job.shard, job.number, job.data)
         except SnapshotRefused:
-            # What was staged is gone with it, and the install that follows will be refused.
+            # The staged chunks are discarded with the bad one, so the install that follows will be rejected.
             if job.is_awaited and not self._is_crashing:
                 self.on_event(ChunkStaged, job.shard, job.receipt)
             return
@@ -292,7 +301,7 @@ class SimDisk:
             self.at_point(Point.STAGED)
 
     def _install(self, job: InstallSnapshot) -> None:
-        """State first; then the log is reset on its own thread, after every batch submitted so far."""
+        """Install a snapshot's state, then have the log thread reset the log after all batches submitted so far."""
         try:
             state = install(self.store, job)
         except SnapshotFailed as failed:
@@ -302,7 +311,7 @@ class SimDisk:
             self._log.submit((job, state))
 
     def _remove(self, job: RemoveReplica) -> None:
-        """Tombstone and state first; then the log, on its own thread."""
+        """Replace a replica's state with a tombstone, then have the log thread remove its log."""
         self.store.remove_replica(job.shard, job.replica)
         if not self._is_crashing and not self.at_point(Point.INSTALLED):
             self._log.submit(job)
@@ -319,7 +328,7 @@ class SimDisk:
             self.store.drop_snapshot(job.snapshot_id)
 
     def _report_free_space(self) -> None:
-        """Tell how much room is left on a disk that has little; one that is full takes nothing more."""
+        """Report the free space of a size-limited disk to the host. Raises ``StorageError`` if the disk is full."""
         if self.store.size_bytes is None or self._is_crashing:
             return
         if self.store.is_full:
@@ -331,10 +340,10 @@ class SimDisk:
             self.on_event(kind, *fields)
             self.at_point(point)
 
-    # Time.
+    # Latency.
 
     def after_latency_of(self, job: object, action: Callable[[int], None]) -> int:
-        """Do ``action`` with the ``boot`` of now when ``job``, begun now, is done; what time it is now."""
+        """Schedule ``action(boot)`` for the time when ``job`` completes if it starts now. Returns the current time."""
         slowness, draw_us = self.slowness, self._draws_us.get(type(job))
         if draw_us is None:
             slowness *= self.log_slowness
@@ -345,9 +354,9 @@ class SimDisk:
 
 
 def _ignore(*_: object) -> None:
-    """What happens to news before anybody listens."""
+    """The default callback, until a process attaches to the disk."""
 
 
 def _never(_: Point) -> bool:
-    """Nobody is made to crash."""
+    """The default ``at_point`` callback, which never crashes."""
     return False

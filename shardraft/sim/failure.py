@@ -1,19 +1,18 @@
-"""What a simulation raises when a promise was broken."""
+"""The exception that a simulation raises when a guarantee is violated."""
 
 from __future__ import annotations
 
 from typing import Final
 
 TRAIL_LINES: Final = 40
-"""How many of the last things that happened a failure tells."""
+"""The number of recent world events that a failure message includes."""
 
 
 class SimulationFailure(AssertionError):
-    """A promise was broken, or a program crashed, in a simulated world.
+    """A guarantee was violated in a simulation, or the code under test raised an exception.
 
-    ``reason`` is the broken promise in a sentence, ``time_us`` the virtual time, ``replay`` the
-    command that runs the same world again ("" while the world is not known), ``trail`` the last
-    things that happened.
+    ``reason`` describes the violation, and ``time_us`` is its world time. ``replay`` is the command that reproduces it,
+    or "" until the world has added that. ``trail`` lists the most recent world events.
     """
 
     def __init__(self, reason: str, *, time_us: int = 0, replay: str = "", trail: tuple[str, ...] = ()) -> None:

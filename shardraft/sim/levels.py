@@ -1,11 +1,12 @@
-"""Feature levels in worlds whose hosts are upgraded one by one: what links do for them, and what must hold.
+"""Simulates and checks the feature level protocol in worlds whose hosts are upgraded one at a time.
 
-What a server's links do: the first thing said on each is how far a host is, nothing overtakes that, and a program that
-does not know the level in use has no link. Frames between voter hosts are lost and reordered one by one here, so each
-carries what its sender had said before it, and the receiver hears that first.
+On a real server's link, the first message announces the host's feature levels (``LevelNotice``), and no message
+overtakes a notice. A version that does not support the level in use gets no link. The simulated network loses and
+reorders individual frames between voter hosts, so each frame carries its sender's latest notice, which is delivered
+first.
 
-An entry is of the level that was in use when its leader first wrote or sent it, as if all that is new were of a new
-kind.
+The checks assign to each entry the level that was in use when its leader first wrote or sent it. In other words, they
+assume that every new entry needs the newest level in use.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ from shardraft.sim.process import Process
 from shardraft.types import FEATURE_LEVEL, HostId, Index, ShardId, Term
 
 _SAID_AGAIN_US: Final = 200_000
-"""What a link that is cut silently could not deliver, it sends again."""
+"""The retransmission interval of a notice on a link that is cut but still connected."""
 
 
 class LevelLinks:
-    """Hears of each turn and of each link, and carries the frames between voter hosts."""
+    """Delivers level notices on all links, ahead of the frames between voter hosts, and checks how levels are used."""
 
     def __init__(
         self,
@@ -48,36 +49,36 @@ class LevelLinks:
         self._peers = peers
         self._parents = parents
         self._said: dict[HostId, tuple[int, LevelNotice]] = {}
-        """What each process said last, numbered."""
+        """The latest notice of each host, with a sequence number."""
         self._count = 0
         self._heard: dict[tuple[HostId, HostId, int], int] = {}
-        """The number of what a process (by host and boot) heard of a host last."""
+        """The sequence number of the last notice delivered, by (sender, receiver, receiver's ``boot``)."""
         self._levels: dict[tuple[ShardId, Index, Term], int] = {}
-        """The level of each entry."""
+        """The feature level of each entry."""
 
     # Links.
 
     def go_along(self, one: Process, other: Process) -> bool:
-        """Whether each of two processes knows the level that the other uses."""
+        """Returns whether each of the two processes supports the feature level that the other uses."""
         return _in_use(one) <= other.feature_level and _in_use(other) <= one.feature_level
 
     def started(self, process: Process) -> None:
-        """It says how far it is on each link from here on."""
+        """Record the notice that a newly started process sends on each of its links."""
         assert process.host is not None
         self._say(process, process.host.levels.notice)
 
     def connected(self, one: Process, other: Process) -> None:
-        """Two voter hosts have a link, and say how far they are before anything else."""
+        """Exchange notices between two voter hosts that have just connected, before any other message."""
         for source, target in ((one, other), (other, one)):
             self._heard.pop((source.node, target.node, target.boot), None)
             self._hear(source.node, target, self._said[source.node])
 
     def linked(self, link: TreeEdge) -> None:
-        """A parent says on a new link how far it is."""
+        """Send the parent's notice on a new link to a child."""
         self._say_to_child(link)
 
     def changed(self, process: Process, notice: LevelNotice) -> None:
-        """A host says on all its links that it is further, and has none to whom that is too far."""
+        """Send a host's new notice on all its links, and close the links to versions that do not support its level."""
         self._say(process, notice)
         for link in [edge for dialer in self._parents.values() for edge in dialer.edges.values()]:
             if link.parent is process:
@@ -104,7 +105,7 @@ class LevelLinks:
 
     def _deliver(self, source: HostId, target: Process, boot: int) -> None:
         if boot != target.boot or not self._peers.are_connected(source, target.node):
-            return  # Another link says it anew.
+            return  # The next connection delivers the notice.
         if self._network.reaches(source, target.node):
             self._hear(source, target, self._said[source])
         else:
@@ -120,7 +121,7 @@ class LevelLinks:
     # Frames.
 
     def delivery(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> Callable[[], None]:
-        """What to call when a frame that is sent now arrives at ``target``."""
+        """Return the callback that delivers a frame to ``target``, preceded by the sender's current notice."""
         receiver = self._processes[target]
         return partial(self._arrive, source, receiver, receiver.boot, self._said[source], messages)
 
@@ -133,7 +134,7 @@ class LevelLinks:
         messages: tuple[PeerMessage, ...],
     ) -> None:
         if boot != target.boot:
-            return  # Its link ended with the process that had it.
+            return  # The connection was closed when the receiving process crashed.
         if said[1].in_use > target.feature_level:
             raise SimulationFailure(
                 f"host {source} uses level {said[1].in_use} and speaks to host {target.node}, whose program knows "
@@ -142,10 +143,13 @@ class LevelLinks:
         self._hear(source, target, said)
         target.take(PeerFrameReceived, source, messages)
 
-    # What must hold.
+    # Checks.
 
     def check_turn(self, process: Process, turn: Turn) -> None:
-        """Nobody uses a level before it has said so; entries that are new have the level that is in use."""
+        """Check that a host uses a level only after it has announced the level and raised its directory to it.
+
+        Also records the level in use as the level of each new entry that the host writes or sends as a leader.
+        """
         host = process.host
         assert host is not None
         notice = turn.levels.notice if turn.levels is not None else None
@@ -169,7 +173,7 @@ class LevelLinks:
                 self._levels.setdefault((shard, entry.index, entry.term), level)
 
     def watch(self, process: Process) -> None:
-        """See that its directory holds nothing that a program which may start from it does not understand."""
+        """Check every later log write of ``process``: no entry may have a higher level than the data directory."""
         before = process.disk.store.on_written
 
         def written(write: LogWrite) -> None:
@@ -180,7 +184,7 @@ class LevelLinks:
         process.disk.store.on_written = written
 
     def check_event(self, process: Process, event: Any) -> None:
-        """The same of a copy that was installed."""
+        """Check that an installed snapshot does not have a higher level than the data directory."""
         if type(event) is SnapshotInstalled:
             self._check_fenced(process, event.shard, event.state.last_applied, event.state.last_applied_term)
 
@@ -192,9 +196,10 @@ class LevelLinks:
             )
 
     def has_risen(self, absent: Collection[HostId] = ()) -> bool:
-        """Whether the feature level has risen as far as it must. ``absent`` hosts never joined, or are lost.
+        """Returns whether the feature level has risen as far as it must. ``absent`` hosts never joined, or are lost.
 
-        A lost host holds the level until it is replaced, which takes a spare. The others must then still agree.
+        A lost member holds the level back until a spare replaces it. Until then, the other hosts only have to agree on
+        one level.
         """
         present = [process for process in self._processes.values() if process.node not in absent]
         levels = {_in_use(process) for process in present}

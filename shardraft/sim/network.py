@@ -1,15 +1,14 @@
-"""The simulated network: who can reach whom, how fast, and what gets lost.
+"""The simulated network: reachability, latency, bandwidth and message loss.
 
-Nodes are numbers: hosts, learners and clients. What travels between two of them is decided for
-each direction alone, so a link can be cut one way. Two kinds of traffic:
+Hosts, learners and clients are numbered *nodes*. Each direction between two nodes is configured separately, so a link
+can be cut one way. There are two kinds of traffic:
 
-*Frames* between voter hosts may be lost, doubled and reordered: their links drop frames when an
-outbox is full, and a new connection may overtake an old one.
+*Frames* between voter hosts may be lost, duplicated and reordered, because a real link drops frames when its outbox is
+full, and a new connection may overtake an old one.
 
-*Streams* (a client to a host, a learner to its parent) are ordered and lose nothing in the middle:
-once something is lost, nothing that was sent after it arrives, and both ends hear that the stream
-broke, though not at once and not at the same time. Unless it was *swallowed*: then it goes on taking
-what is sent, and neither end hears anything.
+*Streams* connect a client to a host, or a learner to its parent. They are ordered and have no gaps: once a message is
+lost, no later message arrives. Each end is then notified of the break, after its own delay. The exception is a
+*swallowed* stream, which keeps accepting messages and silently discards them, without notifying either end.
 """
 
 from __future__ import annotations
@@ -28,42 +27,45 @@ from shardraft.sim.clock import Agenda
 
 Node: TypeAlias = int
 Direction: TypeAlias = tuple[Node, Node]
-"""From the first to the second."""
+"""(source, target)"""
 
 _HEARD_US = 20_000
-"""Between two parts of a message that arrives slowly."""
+"""The interval at which a receiver is notified of partial messages, on a stream with limited ``bandwidths``."""
 _BREAK_NOTICED_US = (20_000, 1_500_000)
-"""An end of a stream that fell silent notices after this: keep-alives, or a reset that comes late."""
+"""The delay before an end of a broken stream detects the break, by a keepalive or a late reset."""
 _FORGOTTEN_US: Final = 60_000_000
-"""After this an end of a swallowed stream hears that the other has closed it."""
+"""The delay before one end of a swallowed stream detects that the other end has closed it."""
 
 _PART_US: Final = 50_000
-"""A receiver tells no more often that it hears parts of a long message."""
+"""The interval at which a receiver is notified of partial messages, on a link of ``NarrowLinks``."""
 _HEADER_BYTES: Final = 40
 
 _Direction: TypeAlias = tuple[int, int]
 
 _REST_BYTES: Final = 64
-"""About what a message has besides what it carries."""
+"""The approximate size of a client request or reply, without its payload."""
 
 
 @attrs.define(slots=True)
 class LinkQuality:
-    """How one direction of one link behaves. Times in microseconds, chances from 0 to 1."""
+    """The behavior of one direction of a link. Times are in microseconds, and probabilities range from 0 to 1."""
 
     delay_us: int = 150
     jitter_us: int = 250
     loss: float = 0.0
     doubling: float = 0.0
     late: float = 0.0
-    """The chance that a frame takes a detour of up to ``late_us``: the usual cause of reordering."""
+    """The probability that a frame is delayed by up to ``late_us`` more. This is the main cause of reordering."""
     late_us: int = 20_000
     bytes_per_second: int = attrs.field(default=0, repr=False)
-    """What passes where this is special (``narrow``); 0: no limit. Traces tell it where it is set."""
+    """The bandwidth limit, or 0 for none. Applies only to a quality in ``Network.special``.
+
+    The fault that sets a limit records it in the trace.
+    """
 
 
 def bad_quality(random: Random) -> LinkQuality:
-    """A network that loses, doubles, delays and reorders, some of it or all."""
+    """Return a random link quality with some combination of loss, duplication, delay and reordering."""
     return LinkQuality(
         delay_us=random.choice((150, 2_000, 20_000)),
         jitter_us=random.choice((250, 5_000, 40_000)),
@@ -75,25 +77,26 @@ def bad_quality(random: Random) -> LinkQuality:
 
 
 def both_ways(some: Iterable[Node], others: Iterable[Node]) -> list[Direction]:
-    """Every direction between one of ``some`` and one of ``others``."""
+    """Return both directions between each node of ``some`` and each node of ``others``."""
     return [direction for one in some for other in others for direction in ((one, other), (other, one))]
 
 
 def show_directions(directions: Iterable[Direction]) -> str:
-    """Directions as the trace tells them."""
+    """Format directions for the trace."""
     return " ".join(f"{source}>{target}" for source, target in directions)
 
 
 class Network:
-    """All links. ``quality`` is of every direction that has none of its own in ``special``."""
+    """The links between all nodes."""
 
     def __init__(self, agenda: Agenda, random: Random) -> None:
         self.quality = LinkQuality()
+        """The quality of every direction that has no entry in ``special``."""
         self.special: dict[Direction, LinkQuality] = {}
         self.cut: set[Direction] = set()
-        """Directions in which nothing arrives. Only asked for membership, so its order never matters."""
+        """Directions in which nothing arrives. Used only for membership tests, so its order does not matter."""
         self.lines: dict[Node, int] = {}
-        """Bytes per second that pass each stream of a node, in each direction, where that matters."""
+        """For nodes with a slow connection: the bytes per second of each of the node's streams, in each direction."""
         self.frames_sent = 0
         self.frames_lost = 0
         self.frames_doubled = 0
@@ -108,11 +111,11 @@ class Network:
         return (source, target) not in self.cut
 
     def reaches_both_ways(self, one: Node, other: Node) -> bool:
-        """Whether the two can hold a connection."""
+        """Returns whether neither direction between the two nodes is cut, so that they can be connected."""
         return (one, other) not in self.cut and (other, one) not in self.cut
 
     def send_frame(self, source: Node, target: Node, deliver: Callable[..., None], *arguments: Any) -> None:
-        """Let ``deliver(*arguments)`` happen after a while; or twice, or never."""
+        """Call ``deliver(*arguments)`` after a network delay: twice if the frame is duplicated, never if it is lost."""
         self.frames_sent += 1
         direction = source, target
         quality = self.special.get(direction, self.quality)
@@ -132,7 +135,7 @@ class Network:
 
     def _arrive(self, direction: Direction, deliver: Callable[..., None], arguments: tuple[Any, ...]) -> None:
         if direction in self.cut:
-            self.frames_lost += 1  # It was on its way when the link was cut.
+            self.frames_lost += 1  # The frame was in flight when the link was cut.
         else:
             deliver(*arguments)
 
@@ -140,61 +143,64 @@ class Network:
         return self.special[direction].bytes_per_second if direction in self.special else 0
 
     def delay_us(self, direction: Direction) -> int:
-        """A draw of how long something takes in that direction."""
+        """Return a random latency for one message in ``direction``."""
         quality = self.special.get(direction, self.quality)
         return quality.delay_us + int(self._random.random() * quality.jitter_us)
 
     def notice_us(self) -> int:
-        """A draw of how long it takes until a silent break is noticed."""
+        """Return a random delay after which a node detects a silently broken connection."""
         return self._random.randrange(*_BREAK_NOTICED_US)
 
     # Streams.
 
     def open_stream(self, opener: StreamEnd, acceptor: StreamEnd) -> Stream:
-        """A stream between two ends that can reach each other at this moment."""
+        """Open a stream. The two ends must be able to reach each other."""
         stream = Stream(self, self._agenda, opener, acceptor)
         self._streams[stream] = None
         return stream
 
     def forget(self, stream: Stream) -> None:
-        """Both ends are gone."""
+        """Remove a stream whose ends are both closed."""
         self._streams.pop(stream, None)
 
     def node_died(self, node: Node) -> None:
-        """A process ended: its streams close under it, and their other ends hear of it."""
+        """Close the streams of a process that has died. Their other ends are notified."""
         for stream in tuple(self._streams):
             for end in (0, 1):
                 if stream.ends[end].node == node:
                     stream.die(end)
 
     def swallow_streams(self, directions: Iterable[Direction]) -> int:
-        """Let what is sent on open streams in these directions go nowhere, and new ones work; how many it hit."""
+        """Silently discard all further messages in ``directions`` on the streams that are open. New streams still work.
+
+        Returns the number of open streams that are swallowed, including those that were swallowed earlier.
+        """
         swallowed, hit = set(directions), 0
         for stream in self._streams:
             hit += stream.swallow(swallowed)
         return hit
 
     def links_changed(self) -> None:
-        """After a cut: streams across it break."""
+        """Break the streams that cross a cut link. Call this after adding to ``cut``."""
         for stream in tuple(self._streams):
             stream.break_if_cut()
 
 
 @attrs.frozen(slots=True, eq=False)
 class StreamEnd:
-    """One end: its node, what takes a message that arrives, and what hears that the stream is closed.
-
-    ``heard`` hears parts of a message that takes long.
-    """
+    """One end of a stream: its node and its callbacks."""
 
     node: Node
     received: Callable[[Any], None]
+    """Called with each message that arrives."""
     closed: Callable[[], None]
+    """Called when this end detects that the stream is broken, or that the other end has closed it."""
     heard: Callable[[], None] | None = None
+    """Called repeatedly while a long message is arriving."""
 
 
 class Stream:
-    """One ordered connection. Ends are 0 (who opened it) and 1; an end that heard of the close hears nothing more."""
+    """An ordered connection between end 0, which opened it, and end 1. A closed end receives nothing more."""
 
     __slots__ = (
         "_agenda",
@@ -213,23 +219,29 @@ class Stream:
     def __init__(self, network: Network, agenda: Agenda, opener: StreamEnd, acceptor: StreamEnd) -> None:
         self.ends = (opener, acceptor)
         self._directions = ((opener.node, acceptor.node), (acceptor.node, opener.node))
-        """In direction e, end e sends."""
+        """For each end, the direction in which that end sends."""
         self._network = network
         self._agenda = agenda
         self._open = [True, True]
         self._severed = [False, False]
-        """Severed at end e: nothing more that e sends arrives."""
+        """For each end, whether all further messages from that end are lost."""
         self._broken = False
         self._swallowed = [False, False]
-        """Swallowed at end e: the same, and nobody hears that it closes it."""
+        """For each end, whether its messages are silently discarded. Such an end is also severed, and the other end
+        detects its close only after ``_FORGOTTEN_US``.
+        """
         self.sent_in_vain = [0, 0]
-        """How many messages of each end were swallowed."""
+        """For each end, the number of its messages that were swallowed."""
         self._arrives_us = [0, 0]
+        """For each end, the arrival time of its last message. Later messages never arrive earlier."""
         self._free_us = [0, 0]
-        """When all that was sent from either end has left."""
+        """For each end, the world time at which its send queue becomes empty."""
 
     def send(self, end: int, message: object) -> int:
-        """Send from ``end`` to the other; order is kept. Returns when it has left, as far as that is known."""
+        """Send ``message`` from ``end`` to the other end, in order.
+
+        Returns the world time at which the message leaves the send queue, or the current time if that is unknown.
+        """
         direction, narrow = self._directions[end], self._network.narrow
         if not narrow.holds_up(direction):
             return self._leave(end, message)
@@ -237,7 +249,7 @@ class Stream:
         return self._agenda.now_us
 
     def _hear_part(self, end: int) -> None:
-        """Part of a message of ``end`` arrives."""
+        """Notify the receiver that part of a message from ``end`` has arrived."""
         heard = self.ends[1 - end].heard
         if heard is not None and self._open[1 - end] and not self._severed[end]:
             heard()
@@ -256,7 +268,10 @@ class Stream:
         return left_us
 
     def _pass_line(self, end: int, message: object) -> int:
-        """When the last byte of ``message`` has left."""
+        """Queue ``message`` under the stream's bandwidth limit.
+
+        Returns the world time at which its last byte leaves.
+        """
         now_us = self._agenda.now_us
         rates = [rate for node in self._directions[end] if (rate := self._network.lines.get(node)) is not None]
         if not rates:
@@ -277,7 +292,7 @@ class Stream:
             self.ends[1 - end].received(message)
 
     def close(self, end: int) -> None:
-        """``end`` closes the stream on purpose: what it sent before still arrives, then the other end hears."""
+        """Close ``end``. The messages that it has sent still arrive, and then the other end is notified."""
         if not self._open[end]:
             return
         self._open[end] = False
@@ -289,18 +304,18 @@ class Stream:
         self._agenda.at(max(self._agenda.now_us + delay_us, self._arrives_us[end]), self._hear_close, 1 - end)
 
     def die(self, end: int) -> None:
-        """The process at ``end`` is gone; its kernel closes the stream."""
+        """Close ``end`` because its process has died, as the kernel would."""
         self.close(end)
 
     def swallow(self, directions: set[Direction]) -> bool:
-        """Let what is sent in those of ``directions`` that are its own go nowhere from now on; whether one is."""
+        """Discard all further messages in ``directions``. Returns whether either direction is now swallowed."""
         for end in (0, 1):
             if self._directions[end] in directions:
                 self._severed[end] = self._swallowed[end] = True
         return any(self._swallowed)
 
     def break_if_cut(self) -> None:
-        """Sever the directions that are cut; both ends will notice, each in its own time."""
+        """Sever the directions that are cut. Each end detects the break after its own random delay."""
         severed = [direction in self._network.cut for direction in self._directions]
         for end in (0, 1):
             self._severed[end] = self._severed[end] or severed[end]
@@ -318,7 +333,7 @@ class Stream:
 
 
 def size_of(message: object) -> int:
-    """About how many bytes a message of a client, or what a host sends it at once, has."""
+    """Return the approximate size in bytes of a client request, or of the replies that a host sends together."""
     if isinstance(message, list | tuple):
         return sum([size_of(each) for each in message])
     size = _REST_BYTES
@@ -332,7 +347,7 @@ def size_of(message: object) -> int:
 
 
 def bytes_of(message: object) -> int:
-    """About how long a message between hosts, or a frame of them, is on the wire."""
+    """Return the approximate size in bytes of a message or frame between hosts."""
     if isinstance(message, tuple):
         return _HEADER_BYTES + sum([bytes_of(each) for each in message])
     entries: tuple[Entry, ...] = getattr(message, "entries", ())
@@ -348,29 +363,32 @@ class _Parcel:
 
 
 class NarrowLinks:
-    """What is sent in each narrow direction, in order. ``rate_of`` tells its bytes per second, 0 without a limit."""
+    """The send queues of directions with limited bandwidth.
+
+    ``rate_of`` returns a direction's bytes per second, or 0 if it has no limit.
+    """
 
     def __init__(self, agenda: Agenda, rate_of: Callable[[_Direction], int]) -> None:
         self._agenda = agenda
         self._rate_of = rate_of
         self._waiting: dict[_Direction, deque[_Parcel]] = {}
-        """The first of each is under way."""
+        """The queued messages of each direction. The first one is being transmitted."""
 
     def holds_up(self, direction: _Direction) -> bool:
-        """Whether what is sent there has to wait for its turn."""
+        """Returns whether a message in ``direction`` must be queued, because of a limit or of earlier messages."""
         return direction in self._waiting or self._rate_of(direction) > 0
 
     def send(
         self, direction: _Direction, message: object, hear: Callable[[], None], leave: Callable[[], object]
     ) -> None:
-        """Let ``leave`` happen once the message has passed, and ``hear`` with each part of it."""
+        """Queue ``message``. Calls ``on_part`` periodically during its transmission, and ``on_sent`` at the end."""
         waiting = self._waiting.setdefault(direction, deque())
         waiting.append(_Parcel(bytes_of(message), hear, leave))
         if len(waiting) == 1:
             self._begin(direction)
 
     def _begin(self, direction: _Direction) -> None:
-        """The next one passes, at the speed of this moment."""
+        """Start transmitting the first queued message, at the direction's current rate."""
         parcel, rate = self._waiting[direction][0], self._rate_of(direction)
         takes_us = parcel.size_bytes * 1_000_000 // rate if rate else 0
         for part_us in range(_PART_US, takes_us, _PART_US):

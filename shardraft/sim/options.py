@@ -1,4 +1,4 @@
-"""What a simulated world is made of, and how a seed varies what is left open."""
+"""The options of a simulation, and the random choice of the limits and workload that they leave open."""
 
 from __future__ import annotations
 
@@ -14,56 +14,58 @@ from shardraft_router.core import RouterLimits
 
 @attrs.frozen(slots=True, kw_only=True)
 class SimulationOptions:
-    """One simulation. ``learners``: how many learners per tier, nearest to the voters first.
-
-    ``spares`` are further hosts, outside every shard at first: members change among the faults where there are any.
-    ``readers`` are further clients that read at every replica under every policy, and have all ages checked.
-    ``watchers`` are further clients that watch and follow keys, and have every change checked.
-    ``upgrades``: hosts and learners begin with older programs, are upgraded one by one, and may go back.
-    ``disaster``: in the end a majority is lost for good, and the rest recovered (``sim.scenarios.disaster``).
-    ``faults`` off gives a world in which nothing breaks; ``only_faults`` names, by their numbers, those of the
-    seed's faults that strike, where not all of them shall; ``kinds`` names the kinds of faults, as reports call
-    them, where the seed shall not choose. ``config`` and ``workload``
-    None let the seed choose: limits small enough that logs are compacted and copies sent within seconds.
-    ``locks``: further clients contend for a lock, keep keys alive, and close their sessions.
-    ``contention``: further clients compete for keys with transactions, counters and prefix deletions.
-    ``transactions``: further clients run transactions across shards while backups are taken (``sim.workloads.cross_shard``).
-    ``machines``: further clients share a replicated object, and have every result and query checked.
-    ``local_replicas``: further clients keep prefixes in memory, and have their states and ages checked.
-    ``planner``: the real stewards run, the spares join, and hosts are drained and lost for good.
-    ``addresses``: a learner starts late, addresses are reused, and the cluster moves (``sim.scenarios.addresses``).
-    ``splits``: an operator splits shards, and the coordinators run to finish that (``sim.operators.splits``).
-    ``probes``: an operator probes readiness, which is checked, and compacts logs.
-    ``empty_disks``: first, a separate cluster is founded among crashes and has disks emptied (``sim.scenarios.empty_disks``).
-    ``crowded``: clients have more tasks than may call at a time, slow lines, and hosts with limits unknown to them.
-    """
+    """The options of one simulation."""
 
     seed: int
     hosts: int = 3
     spares: int = 0
+    """Additional hosts that initially hold no replica. If there are any, faults include membership changes."""
     readers: int = 0
+    """Additional clients that read from every replica under every read policy. All reported ages are checked."""
     watchers: int = 0
+    """Additional clients that watch and follow keys. Every change that they receive is checked."""
     shards: int = 2
     learners: tuple[int, ...] = (1, 1)
+    """The number of learners in each tier, starting with the tier nearest to the voters."""
     seconds: float = 20.0
     upgrades: bool = False
+    """Whether hosts and learners start with older versions, and are upgraded or downgraded one at a time."""
     locks: bool = False
+    """Whether additional clients contend for a lock, renew keys, and close their sessions."""
     contention: bool = False
+    """Whether additional clients compete for keys with transactions, counters and prefix deletions."""
     transactions: bool = False
+    """Whether additional clients run transactions across shards during backups (``sim.workloads.cross_shard``)."""
     machines: bool = False
+    """Whether additional clients share a replicated state machine. Every result and query is checked."""
     local_replicas: bool = False
+    """Whether additional clients replicate prefixes in memory. The replicas' states and ages are checked."""
     disaster: bool = False
+    """Whether the run ends with the permanent loss of a majority, and a recovery (``sim.scenarios.disaster``)."""
     faults: bool = True
+    """Whether the fault schedule runs."""
     only_faults: tuple[int, ...] | None = None
+    """The numbers of the seed's faults to inject; None injects all of them."""
     kinds: tuple[str, ...] | None = None
+    """The kinds of faults to inject, by the names that reports use; None lets the seed choose."""
     config: HostConfig | None = None
+    """None lets the seed choose limits so small that compactions and snapshot transfers happen within seconds."""
     workload: WorkloadOptions | None = None
+    """None lets the seed choose the workload."""
     crowded: bool = False
+    """Whether clients have more tasks than call slots, slow connections, and hosts with unexpectedly low limits."""
     planner: bool = False
+    """Whether the placement coordinators run, while spares join and hosts are drained or permanently lost."""
     empty_disks: bool = False
+    """Whether a separate cluster is first founded amid crashes and has disks emptied
+    (``sim.scenarios.empty_disks``).
+    """
     probes: bool = False
+    """Whether an operator compacts logs and probes readiness. The results of the probes are checked."""
     addresses: bool = False
+    """Whether a learner starts late, addresses are reused, and the cluster moves (``sim.scenarios.addresses``)."""
     splits: bool = False
+    """Whether an operator splits shards, and placement coordinators finish the splits (``sim.operators.splits``)."""
 
     def __attrs_post_init__(self) -> None:
         if not 0 <= self.seconds < float("inf"):
@@ -103,7 +105,7 @@ def feature_flags() -> dict[str, bool]:
 
 
 def vary_config(random: Random) -> HostConfig:
-    """Limits at which everything happens within seconds: flushes, compactions, copies, full windows."""
+    """Choose host limits so small that flushes, compactions, snapshot transfers and full windows occur in seconds."""
     pick = random.choice
     return HostConfig(
         raft=RaftConfig(
@@ -155,7 +157,7 @@ def vary_config(random: Random) -> HostConfig:
 
 
 def vary_router(random: Random, config: HostConfig) -> RouterLimits:
-    """A client's limits: patient or not, with few batches under way or many, paced or not."""
+    """Choose a client's limits at random: its timeouts, batch sizes, batches in flight and pacing."""
     return RouterLimits(
         session_window_max=min(512, config.limits.session_window_max),
         silence_ms_max=random.choice((80, 300, 2_500)),
@@ -170,7 +172,7 @@ def vary_router(random: Random, config: HostConfig) -> RouterLimits:
 
 
 def vary_workload(random: Random) -> WorkloadOptions:
-    """Few clients or many, hot keys or cold ones, callers in a hurry or not."""
+    """Choose a workload at random: the number of clients and tasks, the use of hot keys, and short deadlines."""
     clients, tasks = random.choice((2, 4, 6)), random.choice((1, 2, 5))
     return WorkloadOptions(
         clients=clients,
@@ -195,7 +197,10 @@ def lower_split_limits(config: HostConfig, seed: int) -> HostConfig:
 
 
 def lower_limits(config: HostConfig, seed: int) -> HostConfig:
-    """The same with limits that clients do not know of. Drawn apart, so that other worlds stay what they are."""
+    """Return ``config`` with request limits that may be lower than clients expect.
+
+    Uses a separate random generator, so that the world's other random choices are not affected.
+    """
     pick = Random(seed).choice
     limits = config.limits.replace(
         value_bytes_max=pick((300, 1 << 20)),
@@ -206,7 +211,10 @@ def lower_limits(config: HostConfig, seed: int) -> HostConfig:
 
 
 def crowd(workload: WorkloadOptions, seed: int) -> WorkloadOptions:
-    """The same with too many tasks, behind slow lines. Drawn apart as well."""
+    """Return ``workload`` with more tasks than call slots, and possibly with slow connections.
+
+    Uses a separate random generator, so that the world's other random choices are not affected.
+    """
     pick = Random(seed + 1).choice
     return attrs.evolve(
         workload,

@@ -1,7 +1,7 @@
-"""Who is connected to whom: the links between voter hosts, and each learner's links to its parents.
+"""Connections between voter hosts, and from each learner to its parents.
 
-What a server's transport does in the background: it notices that a connection closed, tries again
-after a while, and says so to the host.
+This module does what a server's transport does in the background: it detects closed connections, reconnects after a
+delay, and notifies the host.
 """
 
 from __future__ import annotations
@@ -23,23 +23,27 @@ from shardraft.types import HostId
 
 _CONNECT_US: Final = (1_000, 40_000)
 _RESET_US: Final = (100, 3_000)
-"""A dying process closes its sockets; its peers hear of it after this."""
+"""The delay before the peers of a crashed process see its sockets close."""
 
 
 @attrs.define(slots=True, eq=False)
 class _Swallowed:
-    """What a host says on a connection that stands, and that passes nothing on; ``silence`` is how it judges that."""
+    """A connection that stays open but silently discards everything that is sent on it."""
 
     silence: Silence
+    """The sender's detector of unanswered connections."""
     sent: int = 0
+    """The number of frames discarded."""
 
 
 class PeerLinks:
-    """One link per pair of voter hosts. A link is up when both ends are and neither direction is cut.
+    """One link per pair of voter hosts. A link comes up when both hosts are up and neither direction is cut.
 
-    Whoever connects shows its start, as in a hello. ``on_refused`` hears of a host whose disk another one
-    knows not to be its newest, and why. Each of the two speaks on a connection of its own, which may be swallowed; it
-    finds out by the silence there, as a server does.
+    A connecting host presents its incarnation and boot nonce, as in a hello. If the peer knows that the host's disk is
+    outdated, ``on_refused`` is called with the host's process and the reason.
+
+    Each host of a pair sends on its own connection, which may be swallowed. Like a real server, the sender detects that
+    from the lack of replies.
     """
 
     def __init__(
@@ -56,18 +60,18 @@ class PeerLinks:
         self._voters = voters
         self._on_refused = on_refused
         self._up: set[tuple[HostId, HostId]] = set()
-        """Both directions of each link that is up. Only asked for membership, so its order never matters."""
+        """Both directions of each link that is up. Used only for membership tests, so its order does not matter."""
         self.go_along: Callable[[Process, Process], bool] = lambda one, other: True
-        """Whether the programs of two hosts have a link."""
+        """Returns whether the versions of two hosts are compatible, so that they may connect."""
         self.on_connected: Callable[[Process, Process], None] = lambda one, other: None
         self._swallowed: dict[Direction, _Swallowed] = {}
 
     def are_connected(self, one: HostId, other: HostId) -> bool:
-        """Whether frames may travel between the two."""
+        """Returns whether the link between the two hosts is up."""
         return (one, other) in self._up
 
     def passes_on(self, source: HostId, target: HostId) -> bool:
-        """Whether a frame that ``source`` sends gets on its way."""
+        """Returns whether a frame from ``source`` to ``target`` enters the network. Counts a swallowed frame."""
         swallowed = self._swallowed.get((source, target)) if self._swallowed else None
         if swallowed is not None:
             swallowed.sent += 1
@@ -75,7 +79,10 @@ class PeerLinks:
         return self.are_connected(source, target)
 
     def swallow(self, source: HostId, target: HostId) -> bool:
-        """Let what ``source`` says go nowhere until it connects anew; whether it is connected."""
+        """Silently discard the frames from ``source`` to ``target`` until ``source`` reconnects.
+
+        Returns False if the hosts are not connected, or the connection is already swallowed.
+        """
         if not self.are_connected(source, target) or (source, target) in self._swallowed:
             return False
         transport = self._voters[source].config.transport
@@ -96,7 +103,7 @@ class PeerLinks:
             self._set_down(source, target)
 
     def process_started(self, process: Process) -> None:
-        """It connects to every peer that it can reach."""
+        """Connect a newly started process to every peer that it can reach."""
         assert process.host is not None
         process.host.fencing.is_connected = lambda peer: self.are_connected(process.node, peer)
         for host in self._voters:
@@ -104,7 +111,7 @@ class PeerLinks:
                 self._connect_later(process.node, host)
 
     def process_died(self, process: Process) -> None:
-        """Its sockets close: peers that can be reached hear of it soon, the others when their links time out."""
+        """Close a crashed process's links. Reachable peers are notified soon, the others when their links time out."""
         for host in self._voters:
             if self.are_connected(process.node, host):
                 reset = self._network.reaches(process.node, host) and (process.node, host) not in self._swallowed
@@ -113,7 +120,7 @@ class PeerLinks:
                 self._agenda.after(delay_us, self._tell_lost, host, process.node)
 
     def links_changed(self) -> None:
-        """Links were cut or healed: cut connections break in a while, or never; healed ones come back."""
+        """Handle cut and healed links: a cut connection breaks after a delay or never, and a healed one reconnects."""
         hosts = sorted(self._voters)
         for one in hosts:
             for other in hosts:
@@ -125,11 +132,11 @@ class PeerLinks:
             if not self.are_connected(one, other):
                 self._connect_later(one, other)
         elif self.are_connected(one, other) and self._random.random() < 0.5:
-            # Half of all cuts are silent: the connection stays, and nothing arrives on it.
+            # Only half of the cuts break the connection. Otherwise it stays open, and nothing arrives on it.
             self._agenda.after(self._network.notice_us(), self._break, one, other)
 
     def reset(self, one: HostId, other: HostId) -> None:
-        """A connection is reset: ``one`` hears of it at once, ``other`` only when it next notices anything."""
+        """Reset a connection. Host ``one`` is notified almost at once, and ``other`` only after a timeout."""
         if self.are_connected(one, other):
             self._set_down(one, other)
             self._agenda.after(self._random.randrange(*_RESET_US), self._tell_lost, one, other)
@@ -164,7 +171,7 @@ class PeerLinks:
             self.on_connected(self._voters[one], self._voters[other])
 
     def _greet(self, host: HostId, judge: HostId) -> bool:
-        """Whether ``judge`` lets ``host`` in; a host that is not let in is told so and ends."""
+        """Returns whether ``peer`` accepts the hello of ``host``. A rejected host is passed to ``on_refused``."""
         process, theirs = self._voters[host], self._voters[judge]
         try:
             theirs.disk.store.met.meet(host, process.disk.store.start)
@@ -178,7 +185,7 @@ class PeerLinks:
 
 @attrs.frozen(slots=True)
 class TreeEdge:
-    """A connection that a learner made."""
+    """A connection from a learner to one of its parents."""
 
     child: Process
     parent: Process
@@ -186,7 +193,7 @@ class TreeEdge:
 
 
 class ParentDialer:
-    """Connects a learner to whom it names; ``process_at`` finds them."""
+    """Opens the connections that a learner requests. ``process_at`` maps a parent's endpoint to its process."""
 
     def __init__(
         self,
@@ -198,7 +205,7 @@ class ParentDialer:
     ) -> None:
         self.child = child
         self.edges: dict[int, TreeEdge] = {}
-        """By the child's number of the connection."""
+        """The open connections, by the child's connection number."""
         self.go_along: Callable[[Process, Process], bool] = lambda parent, child: True
         self.on_linked: Callable[[TreeEdge], None] = lambda edge: None
         self._agenda = agenda
@@ -208,7 +215,7 @@ class ParentDialer:
         child.on_dial = self._dial
 
     def look(self) -> None:
-        """Something swallowed open connections. If it was one of these, the child finds out that it is not answered."""
+        """Start polling the child's connections for silence, so that the child closes any that were swallowed."""
         for number in self.edges:
             silence = Silence(self.child.config.transport.unanswered_ms_max)
             self._agenda.after(POLL_US, self._look, number, silence)
@@ -225,11 +232,11 @@ class ParentDialer:
         self._agenda.after(POLL_US, self._look, number, silence)
 
     def process_started(self) -> None:
-        """The child has no connection yet."""
+        """Forget the connections of the child's previous process."""
         self.edges.clear()
 
     def connection_closed(self, number: int) -> None:
-        """A connection of the child is gone."""
+        """Forget a closed connection of the child."""
         self.edges.pop(number, None)
 
     def _dial(self, endpoint: str) -> None:

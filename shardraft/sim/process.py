@@ -1,8 +1,8 @@
-"""One simulated process: the real ``Host`` under a loop that is the twin of the server's.
+"""A simulated process: the real ``Host``, driven by a loop that mirrors the server's main loop.
 
-It takes what arrived, steps the host, begins a turn and carries it out; a turn's log commit comes
-back later as an event. A crash stops all of that between any two steps; a pause lets arrivals
-pile up and time pass.
+The loop passes the received events to the host, begins a turn and carries it out. The completion of the turn's log
+commit arrives later as an event. A crash can stop the loop between any two steps. During a pause, time passes and
+events queue up.
 """
 
 from __future__ import annotations
@@ -36,62 +36,59 @@ from shardraft.sim.store import SimStore
 from shardraft.types import FEATURE_LEVEL, HostId, ShardId
 
 _TURN_DELAY_US: Final = (20, 400)
-"""From the first arrival to the turn that takes it: the loop was busy, and takes what came meanwhile along."""
+"""The delay from the first event to the turn that handles it. Events that arrive meanwhile join the same turn."""
 
 
 @attrs.frozen(slots=True)
 class LogCommitted:
-    """The disk's word that the log batches of these turns are durable; the loop's own event, not the host's."""
+    """The log batches of these turns are durable. The loop handles this event itself, by finishing the turns."""
 
     now_us: int
     numbers: tuple[int, ...]
 
 
 class Surroundings(Protocol):
-    """What a process needs of its world."""
+    """The interface through which a process calls its world."""
 
     def peer_frame(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> None:
         """Send one frame to a voter host."""
         ...
 
     def process_started(self, process: Process) -> None:
-        """It recovered and will take its first turn."""
+        """Called after the process has recovered, before its first turn."""
         ...
 
     def connection_closed(self, process: Process, number: int) -> None:
-        """A stream of the process is gone."""
+        """Called after a stream of the process has closed."""
         ...
 
     def process_stepped(self, process: Process, event: object) -> None:
-        """Right before the host takes ``event`` in."""
+        """Called just before the host handles ``event``."""
         ...
 
     def turn_begun(self, process: Process, turn: Turn) -> None:
-        """Right after ``begin_turn``, before anything of it is carried out."""
+        """Called just after ``begin_turn``, before any output of the turn is carried out."""
         ...
 
     def outcome_leaves(self, process: Process, messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...]) -> None:
-        """What ``finish_turn`` released, before it is sent."""
+        """Called with the messages that ``finish_turn`` has released, before they are sent."""
         ...
 
     def levels_changed(self, process: Process, notice: LevelNotice) -> None:
-        """It says on all its links how far it is with feature levels, before anything else of the turn."""
+        """Send the host's new level notice on all its links, before any other output of the turn."""
         ...
 
     def disk_failed(self, process: Process, error: StorageError) -> None:
-        """Its disk broke: the process ends and says so (docs/protocol.md, "Promises")."""
+        """Stop the process after a storage error, and report the error (docs/protocol.md, "Promises")."""
         ...
 
     def crash_point_reached(self, process: Process, crash: CrashPoint) -> None:
-        """It is where it is to crash: crash it."""
+        """Crash the process, which has reached its crash point."""
         ...
 
 
 class Process:
-    """A host's process, its disk and its clock. ``host`` is None while it is down.
-
-    It ``impersonates`` its host while it has another disk than the newest one of that host.
-    """
+    """A host's process, with its disk and its clock."""
 
     def __init__(
         self,
@@ -114,19 +111,22 @@ class Process:
         self.config = config
         self.is_learner = is_learner
         self.host: Host | None = None
+        """None while the process is down."""
         self.crash_point: CrashPoint | None = None
         self.impersonates = False
+        """Whether the process has a disk other than the host's newest, such as an empty disk or an old copy."""
         self.stopped: set[ShardId] = set()
-        """Shards whose replica here a fault has stopped, until the next start or another replica."""
+        """Shards whose local replica a fault has stopped. A restart or a new replica removes the shard from the set."""
         self.feature_level = FEATURE_LEVEL
-        """The highest level that its program knows."""
+        """The highest feature level that the process's version supports."""
         self.parents: tuple[str, ...] = ()
         """The endpoints of the parents that a learner is given at each start."""
         self.on_dial: Callable[[str], None] = lambda endpoint: None
         self.boot = 0
+        """Incremented by each start and each crash, so that callbacks from an earlier run can be ignored."""
         self.turns = 0
         self.streams: dict[int, tuple[Stream, int]] = {}
-        """Open connections by number: the stream and which end of it is ours."""
+        """The open connections by number, as (stream, this process's end of the stream)."""
         self._agenda = agenda
         self._random = random
         self._draw_turn_delay_us = drawing(random, _TURN_DELAY_US)
@@ -135,14 +135,16 @@ class Process:
         self._events_max = config.limits.turn_events_max
         self._inbox: list[Any] = []
         self._held: list[tuple[Any, tuple[Any, ...]]] = []
+        """Events that arrived during a pause, as (event class, fields)."""
         self._paused = False
         self._turn_is_due = False
         self._wake_us: int | None = None
+        """The world time of the next scheduled wakeup; None if there is none."""
         self._wake_deadline_us = 0
-        """The deadline for which it will wake then, on its own clock."""
+        """The deadline that the scheduled wakeup is for, on the process's own clock."""
         self._next_connection = 1
         self.newest_disk = disk.store
-        """The host's newest disk, wherever it is."""
+        """The host's newest disk, even while another disk is in use."""
         disk.on_committed = partial(self.take, LogCommitted)
         disk.on_event = self.take
         disk.on_failure = self.disk_failed
@@ -154,13 +156,13 @@ class Process:
 
     @property
     def is_paused(self) -> bool:
-        """Whether it runs nothing at the moment."""
+        """Whether the process is paused."""
         return self._paused
 
-    # Life and death.
+    # Starting, crashing and pausing.
 
     def start(self) -> None:
-        """Recover from the disk and begin."""
+        """Recover the host from the disk, and schedule its first turn."""
         assert self.host is None, "the process is running"
         self.boot += 1
         self.stopped.clear()
@@ -181,7 +183,7 @@ class Process:
         self._schedule_turn()
 
     def crash(self) -> None:
-        """End at this moment, like kill -9 or a power cut. The world closes its streams."""
+        """Stop immediately, as after kill -9 or a power failure. The world closes the process's streams."""
         assert self.host is not None, "the process is not running"
         self.host = None
         self.crash_point = None
@@ -194,19 +196,19 @@ class Process:
         self.disk.crash()
 
     def put_disk(self, store: SimStore) -> None:
-        """Put another disk in; the newest stays aside until ``put_back_disk``."""
+        """Replace the disk with ``store``. The newest disk is set aside until ``put_back_disk``."""
         assert self.host is None, "the process is running"
         self.disk.store = store
         self.impersonates = True
 
     def put_back_disk(self) -> None:
-        """The host's newest disk is in again."""
+        """Switch back to the host's newest disk."""
         assert self.host is None, "the process is running"
         self.disk.store = self.newest_disk
         self.impersonates = False
 
     def reaches(self, point: Point) -> bool:
-        """Whether the process has just crashed, since this is the point where it was to."""
+        """Record that the process has reached ``point``. Returns whether that triggered its scheduled crash."""
         crash = self.crash_point
         if crash is None or crash.point is not point:
             return False
@@ -217,7 +219,7 @@ class Process:
         return True
 
     def pause(self, pause_us: int) -> None:
-        """Run nothing for a while; what arrives waits."""
+        """Pause the process for ``pause_us``. Events that arrive meanwhile are queued."""
         if self.host is not None and not self._paused:
             self._paused = True
             self._agenda.after(pause_us, self._resume, self.boot)
@@ -231,14 +233,14 @@ class Process:
             self.take(kind, *fields)
         self._schedule_turn()
 
-    # Arrivals.
+    # Incoming events.
 
     def disk_failed(self, error: StorageError) -> None:
-        """A job of the disk met what is damaged."""
+        """Report to the world that a disk job or a read has failed."""
         self._world.disk_failed(self, error)
 
     def take(self, kind: Any, *fields: Any) -> None:
-        """An event of class ``kind`` arrives; it is stamped with this host's time."""
+        """Queue an event of class ``kind``, stamped with the host's time. The event is dropped if the host is down."""
         if self.host is None:
             return
         if self._paused:
@@ -264,7 +266,7 @@ class Process:
         now_us = self.clock.now_us()  # No time passes within a turn.
         events, self._inbox = self._inbox, self._inbox[self._events_max :]
         if self._inbox:
-            del events[self._events_max :]  # They came first, and are as much as one turn takes.
+            del events[self._events_max :]  # A turn handles at most ``turn_events_max`` events, oldest first.
         try:
             for event in events:
                 world.process_stepped(self, event)
@@ -340,14 +342,14 @@ class Process:
             stream.send(end, messages)
 
     def close(self, number: int) -> None:
-        """Close a connection on our side. The host hears of it like of any other close."""
+        """Close a connection from this side. The host receives ``ConnectionClosed``, as for any other close."""
         if number in self.streams:
             stream, end = self.streams[number]
             stream.close(end)
             self._stream_closed(number)
 
     def _look_ahead(self, deadline_us: int, now_us: int) -> None:
-        """Come back at the host's next deadline, or at once when work is left over."""
+        """Schedule a wakeup for the host's next deadline, or another turn if work remains."""
         if self._inbox or deadline_us <= now_us:
             self._schedule_turn()
             return
@@ -375,7 +377,7 @@ class Process:
     # Connections of clients, children and the parent.
 
     def new_connection(self) -> tuple[int, StreamEnd]:
-        """A number and this process's end for a stream that is about to be opened, by it or to it."""
+        """Return a connection number and this process's end for a new stream, incoming or outgoing."""
         number, boot = self._next_connection, self.boot
         self._next_connection += 1
         end = StreamEnd(
@@ -387,11 +389,14 @@ class Process:
         return number, end
 
     def opened(self, number: int, stream: Stream, end: int) -> None:
-        """Connection ``number`` exists from now on."""
+        """Register an opened stream as connection ``number``."""
         self.streams[number] = (stream, end)
 
     def _received(self, boot: int, number: int, message: Any) -> None:
-        """Something arrived on connection ``number``: one client request, or a tuple of link messages."""
+        """Handle a client request, or a tuple of link messages, that has arrived on connection ``number``.
+
+        An empty tuple only signals that the other end is receiving.
+        """
         if boot != self.boot or number not in self.streams:
             return
         if not isinstance(message, tuple):
@@ -402,12 +407,12 @@ class Process:
             self.take(LinkIsReceiving, number)
 
     def _heard(self, boot: int, number: int) -> None:
-        """Part of a long message arrived on connection ``number``."""
+        """Notify the host that part of a long message has arrived on connection ``number``."""
         if boot == self.boot and number in self.streams:
             self.take(LinkIsSending, number)
 
     def _closed(self, boot: int, number: int) -> None:
-        """The other end of connection ``number`` is gone."""
+        """Handle the close of connection ``number`` by the other end."""
         if boot == self.boot:
             self._stream_closed(number)
 

@@ -1,4 +1,4 @@
-"""What a simulation did and checked, in numbers."""
+"""The statistics of a simulation: the faults that it injected, and the checks that it made."""
 
 from __future__ import annotations
 
@@ -14,18 +14,12 @@ FULL: Final = "stop at a full disk"
 REFUSED: Final = "refusal of a disk"
 SENT_BY_FOLLOWER: Final = "copy sent by a follower"
 HAPPENINGS: Final = (TORN, STOPPED, REFUSED, SENT_BY_FOLLOWER, *[point.crash for point in Point])
-"""What ``World.happened`` counts: what a fault may lead to, depending on where it meets the hosts."""
+"""Effects that a fault may have, depending on its timing. ``World.effect_counts`` counts them."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
 class Report:
-    """One simulation that kept every promise.
-
-    ``trace_hash`` names the exact run: equal hashes, equal events in equal order. ``checked`` counts
-    each invariant's checks by name; ``recovery_ms`` is how long after healing all shards had
-    leaders, took a write, and all replicas and learners had caught up. ``faults_by_kind``: how often each kind
-    of fault broke something, and each thing happened that depends on where a fault meets the hosts.
-    """
+    """The result of a simulation that violated no guarantee."""
 
     seed: int
     hosts: int
@@ -33,9 +27,11 @@ class Report:
     learners: int
     seconds: float
     trace_hash: str
+    """Identifies the exact run: equal hashes mean the same events in the same order."""
     events: int
     faults: int
     faults_by_kind: dict[str, int]
+    """How often each kind of fault took effect, and how often each of ``World.effect_counts`` occurred."""
     frames_sent: int
     frames_lost: int
     frames_doubled: int
@@ -47,11 +43,14 @@ class Report:
     stale_reads: int
     duplicates: int
     copies: int
+    """The number of snapshots installed."""
     recovery_ms: int
+    """The time from healing until every shard had a leader and accepted a write, and all replicas had caught up."""
     checked: dict[str, int]
+    """The number of times that each check was made, by name."""
 
     def lines(self) -> list[str]:
-        """The report for a person."""
+        """Format the report as readable lines."""
         learners = f", {self.learners} learners" if self.learners else ""
         kinds = ", ".join(f"{name} {count}" for name, count in self.faults_by_kind.items())
         frames = f"{self.frames_lost} lost, {self.frames_doubled} doubled, {self.frames_late} late"

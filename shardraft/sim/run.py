@@ -1,4 +1,4 @@
-"""One simulation from beginning to end: break things, heal them, demand progress, judge the history."""
+"""Runs one simulation: injects faults, heals them, requires progress, and checks the history. Also shrinks failures."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ from shardraft.types import ShardId
 from shardraft_router.core.calls import ReadCall, WriteCall
 
 RECOVERY_ELECTION_TIMEOUTS_MAX: Final = 10
-"""Within so many election timeouts after healing, everything must work again (docs/protocol.md, "Promises")."""
+"""The cluster must recover within this many election timeouts of healing (docs/protocol.md, "Promises")."""
 
 _STEP_US: Final = 100_000
 _SILENCE_SECONDS: Final = 3.0
-"""In this time groups come to rest, without whoever is away."""
+"""Long enough for groups to become quiescent while a member is still unreachable."""
 
 Progress = Callable[[float], None]
 
 RUNS_MAX: Final = 200
-"""So many worlds are tried; the smallest that failed until then is the answer."""
+"""The maximum number of simulations that ``shrink`` runs. It then returns the smallest failing one so far."""
 
 
 def run_seed(
@@ -61,14 +61,14 @@ def run_seed(
 def simulate(options: SimulationOptions, progress: Progress | None = None, listener: Listener | None = None) -> Report:
     """Run one simulation and report what was checked.
 
-    ``progress`` hears now and then which part of the simulated time has passed, from 0 to 1;
-    ``listener`` hears a line for each event. Raises ``SimulationFailure`` when a promise is broken.
+    ``progress`` is called periodically with the fraction of the simulated time that has passed, from 0 to 1.
+    ``listener`` is called with a line for each event. Raises ``SimulationFailure`` if a guarantee is violated.
     """
     return Simulation(options, listener).run(progress)
 
 
 class Simulation:
-    """A world and its three acts: faults, healing, judgement."""
+    """Runs a world through three phases: fault injection, healing, and the final checks."""
 
     def __init__(self, options: SimulationOptions, listener: Listener | None = None) -> None:
         self.options = options
@@ -87,7 +87,7 @@ class Simulation:
         self.probes = Probes(self.world)
 
     def run(self, progress: Progress | None = None) -> Report:
-        """All three acts."""
+        """Run all three phases. Raises ``SimulationFailure``."""
         world = self.world
         if self.options.empty_disks:
             self._identity_checks = EmptyDisks(self.options, world.trace).run()
@@ -138,7 +138,7 @@ class Simulation:
         return self._report(recovery_ms, compared)
 
     def _check_clients(self) -> None:
-        """No call has taken a place for good, and nobody is given up where nothing breaks."""
+        """Check that no call slot has leaked, and that no client dropped a host in a run without faults."""
         for client in self.world.clients:
             try:
                 self.world.workload.check_places(client)
@@ -148,9 +148,12 @@ class Simulation:
                 raise self.world.failure(f"client {client.node} gave up a host that answers it")
 
     def _is_too_impatient(self, client: SimClient) -> bool:
-        """A healthy host may hold a watcher's read without a word for longer than some simulated clients wait."""
+        """Returns whether ``client`` may legitimately drop a healthy host as silent.
+
+        A healthy host may hold a watcher's read for longer than the silence timeout of some simulated clients.
+        """
         if client.receives_from_us:
-            return True  # Its workload has delayed replies, so hosts did look silent.
+            return True  # The workload delayed this client's replies, so hosts did appear silent.
         watchers, config = self.world.watchers, self.world.config
         drift = (1e6 + config.raft.rho_ppm) / (1e6 - config.raft.rho_ppm)
         held_ms = config.limits.replica_wait_ms_max * drift
@@ -159,7 +162,7 @@ class Simulation:
     # Healing.
 
     def _recover(self) -> int:
-        """Heal, and demand progress within the stated time; how long it took, in milliseconds."""
+        """Heal all faults, and require recovery within the time limit. Returns the recovery time in milliseconds."""
         world, is_silent = self.world, self.faults.moves.leaves_silence
         world.workload.running = False
         if is_silent:
@@ -172,7 +175,7 @@ class Simulation:
             world.placement.await_silence()
         healed_us = world.agenda.now_us
         if is_silent:
-            self._demand([])  # Before a write wakes anybody.
+            self._demand([])  # Replicas must catch up before a write wakes the quiescent groups.
         self._demand([self._probe(shard.shard, self._recovery_us_max) for shard in world.shard_map.shards])
         return (world.agenda.now_us - healed_us) // 1000
 
@@ -181,7 +184,7 @@ class Simulation:
         return RECOVERY_ELECTION_TIMEOUTS_MAX * 2 * self.world.config.raft.election_timeout_ms * 1000
 
     def _demand(self, probes: list[WriteCall]) -> None:
-        """Everybody catches up, and ``probes`` succeed, within the stated time."""
+        """Run until all replicas have caught up and ``probes`` have succeeded. Fails after the recovery time limit."""
         world = self.world
         deadline_us = world.agenda.now_us + self._recovery_us_max
         while not self._has_recovered(probes):
@@ -190,7 +193,7 @@ class Simulation:
             world.run_until(world.agenda.now_us + _STEP_US)
 
     def _probe(self, shard: ShardId, timeout_us: int) -> WriteCall:
-        """A write that must succeed on that shard."""
+        """Start a write to ``shard``, to test that the shard is available."""
         client = self.world.clients[0]
         number = 0
         while self.world.shard_map.locate(b"probe-%d" % number)[0].shard != shard:
@@ -217,10 +220,12 @@ class Simulation:
             missing
         )
 
-    # Judgement.
+    # Final checks.
 
     def _read_everything(self) -> None:
-        """Read every key once more, linearizably: nothing acknowledged may be missing."""
+        """Read every key linearizably and add the reads to the history, so that a lost acknowledged write is
+        detected.
+        """
         world = self.world
         client = world.clients[0]
         keys = (*HOT_KEYS, *COLD_KEYS, *TAGGED_KEYS)
@@ -248,7 +253,10 @@ class Simulation:
         world.workload.history.operations.append(operation)
 
     def _judge(self) -> int:
-        """Compare all contents with what was committed, and all histories with linearizability."""
+        """Compare each replica with the committed history, and check the clients' history for linearizability.
+
+        Returns the number of replicas compared.
+        """
         world = self.world
         compared = 0
         try:
@@ -264,7 +272,7 @@ class Simulation:
         return compared
 
     def check_refusals(self) -> None:
-        """Certainly not applied: none of these values may ever have been written."""
+        """Check that no write was applied after a client was informed that it was certainly not applied."""
         world = self.world
         for shard in world.shard_map.shards:
             for value in world.invariants.oracle(shard.shard).values():
@@ -314,7 +322,7 @@ class Simulation:
 
 
 def describe(host: object) -> str:
-    """Where each replica of a host stands, for a failure's text."""
+    """Format the commit index and applied index of each replica of ``host``, for a failure message."""
     replicas = getattr(host, "replicas", {})
     return ", ".join(
         f"shard {shard}: commit {replica.commit_index} applied {replica.machine.last_applied}"
@@ -324,28 +332,31 @@ def describe(host: object) -> str:
 
 @attrs.frozen(slots=True)
 class Shrunk:
-    """``options`` break a promise, as ``failure`` says, with the faults that they name; ``struck`` is how many did
-    so at first, and ``runs`` how many worlds were tried."""
+    """The result of ``shrink``."""
 
     options: SimulationOptions
+    """The smallest failing simulation that was found. Its ``only_faults`` lists the remaining faults."""
     failure: SimulationFailure
     struck: int
+    """The number of faults up to the failure in the original simulation."""
     runs: int
+    """The number of simulations that the search ran."""
 
 
 def shrink(options: SimulationOptions, tried: Callable[[int, int], None] | None = None) -> Shrunk | None:
-    """Look for fewer faults with which ``options`` still break a promise; None when they keep every promise.
+    """Search for a smaller set of faults with which ``options`` still fail. Returns None if they do not fail at all.
 
-    This is delta debugging. Every fault draws from randomness of its own, so that one that is left out changes nothing
-    about the others but what follows from it. ``tried`` hears after each world how many were tried, and how many faults
-    are left.
+    This is delta debugging. Each fault has its own random generator, so omitting a fault does not change the random
+    choices of the others. ``tried`` is called after each attempt with the number of simulations so far and the number
+    of remaining faults.
     """
     search = _Search(options, tried)
     failure = search.fails(options)
     if failure is None:
         return None
     struck = search.struck
-    # What happened until then happens again, whatever was to come; only a failure of the judgement needs all of it.
+    # The run is identical up to the failure, so it can end there. Only a failure in the final checks needs the full
+    # duration.
     seconds = min(options.seconds, math.ceil(failure.time_us / 1e6))
     search.smallest = attrs.evolve(options, seconds=float(seconds), only_faults=tuple(range(1, struck + 1))), failure
     if not search.without(search.faults):
@@ -354,7 +365,7 @@ def shrink(options: SimulationOptions, tried: Callable[[int, int], None] | None 
 
 
 class _Search:
-    """One search: the smallest world that failed so far, and how many were tried."""
+    """The state of one ``shrink`` search: the smallest failing simulation so far, and the number of runs."""
 
     def __init__(self, options: SimulationOptions, tried: Callable[[int, int], None] | None) -> None:
         self.smallest: tuple[SimulationOptions, SimulationFailure]
@@ -367,7 +378,7 @@ class _Search:
         return self.smallest[0].only_faults or ()
 
     def fails(self, options: SimulationOptions) -> SimulationFailure | None:
-        """How the world of ``options`` breaks a promise, or None."""
+        """Run a simulation with ``options``. Returns its failure, or None if it passes."""
         simulation = Simulation(options)
         self.runs += 1
         try:
@@ -378,7 +389,7 @@ class _Search:
         return None
 
     def without(self, some: tuple[int, ...]) -> bool:
-        """Whether a promise is still broken without ``some`` of the faults; then they stay out."""
+        """Returns whether the simulation still fails without the faults in ``some``. If so, they stay omitted."""
         options = self.smallest[0]
         rest = attrs.evolve(options, only_faults=tuple(number for number in self.faults if number not in some))
         failure = self.fails(rest)

@@ -1,4 +1,4 @@
-"""A snapshot of one shard as self-checking chunks, and back."""
+"""Encodes a snapshot of one shard as checksummed chunks, and decodes it."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Index, ShardId, Term
 
 _HEADER: Final = struct.Struct("<IIII")
-"""CRC-32 of the rest, the chunk's number, how many there are, CRC-32 of the whole."""
+"""CRC-32 of the rest of the chunk, chunk number, number of chunks, CRC-32 of the complete snapshot."""
 
 _MARSHAL_VERSION: Final = 2
-"""Later versions share equal objects by identity, and the bytes would depend on how values came to be."""
+"""Later marshal versions encode shared objects as references, so equal values could have different encodings."""
 
 
 def encode_snapshot(
     state: MachineState, items: dict[bytes, Stored], expiries: set[Expiry], chunk_bytes: int
 ) -> list[bytes]:
-    """The chunks of a snapshot, keys in ascending order; equal snapshots have equal chunks."""
+    """Encode a snapshot as chunks, with its keys in ascending order. Equal snapshots have equal chunks."""
     sessions = tuple(
         (record.session, record.last_used_us, record.answered_below, _results_to_tuples(record))
         for record in state.sessions
@@ -89,11 +89,11 @@ class StagedSnapshot:
 
     @property
     def size_bytes(self) -> int:
-        """What was received so far."""
+        """The number of bytes received so far."""
         return sum(map(len, self._pieces))
 
     def add(self, number: int, data: bytes) -> None:
-        """Take the next chunk; raises ``SnapshotRefused`` when it is damaged or not the next of the same snapshot."""
+        """Append the next chunk. Raises ``SnapshotRefused`` if it is corrupt, out of order, or of another snapshot."""
         if len(data) < _HEADER.size or zlib.crc32(memoryview(data)[4:]) != int.from_bytes(data[:4], "little"):
             raise SnapshotRefused(f"chunk {number} of a snapshot is damaged")
         _, its_number, count, whole_checksum = _HEADER.unpack_from(data)
@@ -108,14 +108,17 @@ class StagedSnapshot:
     def complete_at(
         self, shard: ShardId, index: Index, term: Term
     ) -> tuple[MachineState, dict[bytes, Stored], set[Expiry]]:
-        """The snapshot; raises ``SnapshotRefused`` unless all chunks are there and are that shard's state at that entry."""
+        """Decode the snapshot, which must be complete and be the state of ``shard`` at ``index`` and ``term``.
+
+        Raises ``SnapshotRefused`` otherwise.
+        """
         state, items, expiries = self.decode()
         if (state.shard, state.last_applied, state.last_applied_term) != (shard, index, term):
             raise SnapshotRefused(f"a copy is of shard {state.shard} at {state.last_applied}, not what was announced")
         return state, items, expiries
 
     def decode(self) -> tuple[MachineState, dict[bytes, Stored], set[Expiry]]:
-        """Raises ``SnapshotRefused`` if a chunk is missing."""
+        """Return the snapshot's state, items and expiry rows. Raises ``SnapshotRefused`` if a chunk is missing."""
         whole = b"".join(self._pieces)
         if not self._pieces or len(self._pieces) != self._count or zlib.crc32(whole) != self._whole_checksum:
             raise SnapshotRefused(f"{len(self._pieces)} chunks of {self._count} are no whole copy")

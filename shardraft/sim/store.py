@@ -1,7 +1,7 @@
-"""The simulated disk's contents: a ``Store`` that lives in memory and outlives its process.
+"""The contents of a simulated disk: an in-memory ``Store`` that outlives its process.
 
-Every method that writes takes effect at once and whole; when it takes effect, and whether a crash
-comes first, is ``disk``'s business.
+Every write method takes effect immediately and atomically. ``sim.disk`` decides when a write is made, and whether a
+crash prevents it.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from shardraft.sim.snapshots import StagedSnapshot, encode_snapshot
 from shardraft.types import INTEGER_MAX, LEVEL_NOT_HELD, NO_REPLICA, Identity, Index, ReplicaId, ShardId, Term
 
 COPY_NONCES: Final = 1 << 32
-"""Boot nonces of a copied disk begin so much higher, so that no two starts have the same one."""
+"""The offset of the boot nonces of a copied disk, so that no two starts have the same nonce."""
 _PLENTY_BYTES: Final = 1 << 40
 
 
 @attrs.define(slots=True)
 class KeptLog:
-    """One shard's log and hard state as they lie on the disk; ``encoded[0]`` is the entry at ``first_index``."""
+    """One shard's persisted log and hard state. ``encoded[0]`` is the entry at ``first_index``."""
 
     hard_state: HardState = attrs.field(factory=HardState)
     first_index: Index = 1
@@ -44,7 +44,7 @@ class KeptLog:
     terms: list[Term] = attrs.field(factory=list)
 
     def copy(self) -> KeptLog:
-        """The same log, which goes its own way from here."""
+        """Return an independent copy of the log."""
         return KeptLog(self.hard_state, self.first_index, self.previous_term, list(self.encoded), list(self.terms))
 
     @property
@@ -52,14 +52,16 @@ class KeptLog:
         return self.first_index + len(self.encoded) - 1
 
     def term_at(self, index: Index) -> Term | None:
-        """The term of the entry at ``index``, or of the one before the first; None when it is not known here."""
+        """The term of the entry at ``index``, which may be ``first_index - 1``; None for any other index outside the
+        log.
+        """
         offset = index - self.first_index
         if offset == -1:
             return self.previous_term
         return self.terms[offset] if 0 <= offset < len(self.terms) else None
 
     def write(self, write: LogWrite) -> None:
-        """Truncate, then append, then hard state."""
+        """Apply a log write: truncate the log, append the entries, then store the hard state."""
         if write.truncate_from is not None and write.truncate_from <= self.last_index:
             assert write.truncate_from >= self.first_index, "a truncation of what is compacted"
             keep = write.truncate_from - self.first_index
@@ -74,7 +76,7 @@ class KeptLog:
             self.hard_state = write.hard_state
 
     def compact(self, index: Index, term: Term) -> None:
-        """Forget the entries up to and with ``index``."""
+        """Discard the entries up to and including ``index``."""
         if index < self.first_index:
             return
         assert self.term_at(index) == term, "a compaction names another entry than the stored one"
@@ -83,7 +85,7 @@ class KeptLog:
         self.first_index, self.previous_term = index + 1, term
 
     def reset(self, index: Index, term: Term) -> None:
-        """Forget every entry; the next is at ``index`` + 1. What a snapshot holds is committed."""
+        """Discard all entries, and continue after a snapshot at ``index``, which is therefore committed."""
         self.encoded.clear()
         self.terms.clear()
         self.first_index, self.previous_term = index + 1, term
@@ -91,9 +93,10 @@ class KeptLog:
             self.hard_state = attrs.evolve(self.hard_state, commit_index=index)
 
     def reconcile(self, applied: Index, applied_term: Term) -> None:
-        """What recovery does with a log that ends below the state, or differs from it there.
+        """Reset the log during recovery if it ends before the state's last applied entry, or has another term there.
 
-        See docs/protocol.md, "Snapshot transfers".
+        Raises ``StorageError`` if there is a gap between the state and the log. See docs/protocol.md, "Snapshot
+        transfers".
         """
         if self.first_index > applied + 1:
             raise StorageError(f"the log begins at {self.first_index} and the state ends at {applied}: a gap")
@@ -109,21 +112,21 @@ class KeptState:
     items: dict[bytes, Stored] = attrs.field(factory=dict)
     expiries: set[Expiry] = attrs.field(factory=set)
     ordered: list[bytes] | None = None
-    """The keys in order while nothing changed since they were last sorted."""
+    """A cache of the sorted keys; None if the keys may have changed since they were sorted."""
 
     def copy(self) -> KeptState:
-        """The same state, which goes its own way from here."""
+        """Return an independent copy of the state."""
         return KeptState(self.state, dict(self.items), set(self.expiries))
 
     def part(self, state: MachineState) -> KeptState:
-        """``state`` with those of the keys that are in its range."""
+        """Return a stored state for ``state`` that has only the keys and expiry rows in its key range."""
         holds = state.key_range.holds
         items = {key: stored for key, stored in self.items.items() if holds(key)}
         return KeptState(state, items, {row for row in self.expiries if holds(row[1])})
 
 
 class SimStore:
-    """The ``Store`` port in memory. Build it once per simulated disk; each ``recover`` is one start of a process."""
+    """The in-memory ``Store`` of one simulated disk. Each call of ``recover`` is one start of a process."""
 
     def __init__(
         self,
@@ -137,36 +140,36 @@ class SimStore:
     ) -> None:
         self.identity = Identity(cluster_id, host, 0, 0)
         self.level = level
-        """The feature level to which it is raised."""
+        """The feature level to which the data directory is raised."""
         self.level_hold = LEVEL_NOT_HELD
         self.met = KnownIncarnations({})
-        """The starts of other hosts that this one has met; they stay like everything on the disk."""
+        """The latest start of each other host that this host has seen. Survives a crash."""
         self.superseded = ""
-        """Why no process starts from this disk any more: another host knows a later start."""
+        """If not empty, the reason why no process may start from this disk: another host has seen a later start."""
         self.shard_map: ShardMap | None = None
         self.logs: dict[ShardId, KeptLog] = {}
         self.states: dict[ShardId, KeptState] = {}
         self.replicas: dict[ShardId, ReplicaId] = {}
-        """The number under which each shard is held; none on a learner."""
+        """The replica id of each local shard. Empty on a learner."""
         self.tombstones: dict[ShardId, ReplicaId] = {}
         self.on_written: Callable[[LogWrite], None] = lambda write: None
-        """For those who watch: hears of each log write when it has taken effect."""
+        """Called after each log write, for the invariant checks."""
         self.on_flushed: Callable[[MachineImage], None] = lambda image: None
-        """Hears of each shard's part of a flush when it has taken effect."""
+        """Called after each shard's part of a flush, for the invariant checks."""
         self.damages_next_chunk = False
-        """The next chunk read of a spooled copy has a flipped bit."""
+        """Whether the next chunk that is read from a spooled snapshot has a flipped bit."""
         self.flipped: bytes | Stored | None = None
-        """An encoded entry or a key's value that is read with a flipped bit, as long as it lies on the disk."""
+        """An encoded entry or a stored value, compared by identity, that is read with a flipped bit."""
         self.room_bytes: int | None = None
-        """What the files of copies may take together; None while there is room for all."""
+        """The disk space for all spooled and staged snapshots together; None if it is unlimited."""
         self.size_bytes: int | None = None
-        """What logs and states may take together; None while there is room for all."""
+        """The disk space for all logs and states together; None if it is unlimited."""
         self._chunk_bytes = chunk_bytes
         self._first_nonce = first_nonce
         self._remembered: dict[ShardId, KeptLog] | None = None
-        """The logs as the kernel shows them, where that is more than the disk holds."""
+        """The logs as the page cache shows them, if that includes writes that the disk has lost."""
         self._held: dict[ShardId, KeptLog] | None = None
-        """What the disk holds of the logs, where a start believed the kernel."""
+        """The logs as the disk holds them, if the process recovered from the page cache instead."""
         self._spooled: dict[int, list[bytes]] = {}
         self._pinned: dict[int, tuple[MachineState, list[bytes]]] = {}
         self._staged: dict[ShardId, StagedSnapshot] = {}
@@ -174,9 +177,9 @@ class SimStore:
             self.save_shard_map(shard_map)
 
     def crash(self) -> None:
-        """What a process's end takes with it: spooled and staged copies. Logs, states and identity stay.
+        """Discard spooled and staged snapshots, as a crash does. Logs, states and the identity survive.
 
-        The machine may end as well, and what was never on the disk with it.
+        The machine may have crashed too, so logs that were recovered from the page cache revert to the disk's contents.
         """
         self._spooled.clear()
         self._pinned.clear()
@@ -185,7 +188,7 @@ class SimStore:
             self.logs, self._held = self._held, None
 
     def disk_usage(self) -> DiskUsage:
-        """What there is room for, and what takes the rest."""
+        """Return the free space, and the space that logs and states use."""
         if self.size_bytes is None:
             return DiskUsage(_PLENTY_BYTES)
         log_bytes = sum(len(encoded) for log in self.logs.values() for encoded in log.encoded)
@@ -200,23 +203,23 @@ class SimStore:
         return self.size_bytes is not None and self.disk_usage().disk_bytes == 0
 
     def remember(self, lost: Sequence[LogBatch]) -> None:
-        """Have the kernel show writes that failed, and that the disk never got, until ``drop_cached``."""
+        """Make the page cache show the log batches ``lost``, which never reached the disk, until ``drop_cached``."""
         logs = {shard: log.copy() for shard, log in self.logs.items()}
         for batch in lost:
             _write(logs, batch)
         self._remembered = logs
 
     def drop_cached(self) -> None:
-        """Have the next start read what the disk holds."""
+        """Drop the page cache, so that the next recovery reads the disk's contents."""
         self._remembered = None
 
     @property
     def start(self) -> Start:
-        """What this start of the disk is called in a hello."""
+        """The incarnation and boot nonce that identify the current start in a hello."""
         return Start(self.identity.incarnation, self.identity.boot_nonce)
 
     def old_copy(self) -> SimStore:
-        """All that lies on the disk now, to be put back later; a start from it has another nonce."""
+        """Return a copy of the disk's current contents, to restore later. Starts from the copy have other nonces."""
         identity, shard_map = self.identity, self.shard_map
         nonce = self._first_nonce + COPY_NONCES
         copy = SimStore(
@@ -231,17 +234,17 @@ class SimStore:
         return copy
 
     def heal(self) -> None:
-        """What was damaged is as it was written, and there is room for everything."""
+        """Remove all corruption and all limits on disk space."""
         self.room_bytes = self.size_bytes = None
         self.damages_next_chunk = False
         self.flipped = None
 
-    # Start.
+    # Recovery and metadata.
 
     def recover(self) -> Recovered:
-        """Everything kept, reconciled, under the next incarnation.
+        """Start the next incarnation, reconcile each log with its state, and return the persisted data.
 
-        Raises ``StorageError`` for a damaged entry, and for a disk that is not the host's newest.
+        Raises ``StorageError`` if an entry is corrupt, or if the disk is marked as superseded.
         """
         if self._remembered is not None:
             self._held, self.logs, self._remembered = self.logs, self._remembered, None
@@ -276,15 +279,15 @@ class SimStore:
         )
 
     def raise_level(self, level: int) -> None:
-        """Let only programs start from here that know ``level``."""
+        """Raise the data directory to ``level``, so that only versions that support the level can start from it."""
         self.level = max(self.level, level)
 
     def hold_level(self, level: int) -> None:
-        """Keep the level at which an operator holds this host."""
+        """Persist the feature level at which an operator holds this host."""
         self.level_hold = level
 
     def save_shard_map(self, shard_map: ShardMap) -> None:
-        """Keep the map and create the empty shards in it."""
+        """Persist the shard map, and create an empty replica of each local shard that has no state or tombstone."""
         self.shard_map = shard_map
         for shard in shards_kept_on(shard_map, self.identity.host):
             replica = shard.membership.replica_on(self.identity.host)
@@ -298,20 +301,20 @@ class SimStore:
             self.replicas[shard] = replica
 
     def create_replica(self, replica: ReplicaId, state: MachineState) -> None:
-        """Keep the state of a new replica, and its number."""
+        """Persist the id and the initial state of a new replica."""
         assert state.shard not in self.states, "a host holds one replica of a shard at most"
         assert self.tombstones.pop(state.shard, NO_REPLICA) < replica, "replica numbers are never used again"
         self._create(state.shard, replica, state)
 
     def remove_replica(self, shard: ShardId, replica: ReplicaId) -> None:
-        """A tombstone in place of the replica and its state: the first half of a removal."""
+        """Replace the replica and its state with a tombstone. This is the first step of a removal."""
         self.replicas.pop(shard, None)
         self.tombstones[shard] = replica
         self._staged.pop(shard, None)
         del self.states[shard]
 
     def remove_log(self, shard: ShardId) -> None:
-        """The second half."""
+        """Delete the log of a removed replica. This is the second step of a removal."""
         del self.logs[shard]
 
     # The log.
@@ -326,11 +329,13 @@ class SimStore:
                 self.logs[shard].compact(index, term)
 
     def reset_log(self, shard: ShardId, index: Index, term: Term) -> None:
-        """The second half of an install."""
+        """Reset the log to follow an installed snapshot. This is the second step of an install."""
         self.logs[shard].reset(index, term)
 
     def read_entries(self, shard: ShardId, low: Index, high: Index, bytes_max: int) -> list[bytes]:
-        """Encoded entries from ``low`` up to and without ``high``, at least one, at most ``bytes_max`` bytes."""
+        """Return encoded entries from the range [``low``, ``high``): at least one, and more up to ``bytes_max``
+        bytes.
+        """
         log = self.logs[shard]
         if not log.first_index <= low < high <= log.last_index + 1:
             raise StorageError(f"shard {shard}: entries {low} to {high - 1} are not in the log")
@@ -343,7 +348,7 @@ class SimStore:
         return taken
 
     def _checked(self, encoded: bytes, shard: ShardId) -> bytes:
-        """An entry as the disk gives it; raises ``StorageError`` when that is not what was written."""
+        """Read an entry and verify its checksum. Raises ``StorageError`` if the entry is corrupt."""
         if encoded is self.flipped:
             encoded = _flip(encoded)
         try:
@@ -352,7 +357,7 @@ class SimStore:
             raise StorageError(f"an entry of shard {shard}: {error}") from error
         return encoded
 
-    # The state environment.
+    # The state.
 
     def commit_state(self, batch: StateBatch) -> None:
         """Write one flush."""
@@ -382,7 +387,10 @@ class SimStore:
         return _read_flipped(key, stored)
 
     def get_many(self, shard: ShardId, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
-        """The flushed values of the first of ``keys``, up to the one that passes ``bytes_max`` bytes in all."""
+        """Return the flushed values of a prefix of ``keys``.
+
+        Stops after the value that exceeds ``bytes_max`` in total.
+        """
         return look_up(keys, lambda key: self.get(shard, key), bytes_max)
 
     def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
@@ -402,13 +410,15 @@ class SimStore:
             yield key, _flip(record) if stored is self.flipped else record
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
-        """The flushed rows of keys that were to end by ``until_ms``, the earliest first."""
+        """Return up to ``rows_max`` flushed expiry rows after ``after`` that are due by ``until_ms``, earliest
+        first.
+        """
         return sorted(row for row in self.states[shard].expiries if row > after and row[0] <= until_ms)[:rows_max]
 
-    # Copies.
+    # Snapshots.
 
     def pin_snapshots(self, shards: dict[int, ShardId]) -> None:
-        """Fix the contents of snapshots that are spooled later."""
+        """Capture the contents of snapshots that will be spooled later. ``shards`` maps snapshot ids to shards."""
         for snapshot_id, shard in shards.items():
             self._pinned[snapshot_id] = self._snapshot(shard)
 
@@ -419,9 +429,9 @@ class SimStore:
         return kept.state, encode_snapshot(kept.state, kept.items, kept.expiries, self._chunk_bytes)
 
     def spool_snapshot(self, shard: ShardId, snapshot_id: int, level: int = 0) -> tuple[Index, Term, int]:
-        """Make a snapshot of the flushed state; its index, term and number of chunks.
+        """Spool a snapshot of the flushed state. Returns its index, its term and its number of chunks.
 
-        Its form is the same at every feature ``level``: here all programs are one.
+        The format does not depend on the feature ``level``, because all simulated versions run the same code.
         """
         state, chunks = self._pinned.pop(snapshot_id) if snapshot_id in self._pinned else self._snapshot(shard)
         self._take_space(sum(map(len, chunks)))
@@ -429,7 +439,7 @@ class SimStore:
         return state.last_applied, state.last_applied_term, len(chunks)
 
     def _take_space(self, size_bytes: int) -> None:
-        """Refuse what does not fit beside the other copies."""
+        """Raise ``SnapshotFailed`` if ``size_bytes`` do not fit beside the other spooled and staged snapshots."""
         if self.room_bytes is None:
             return
         taken = sum(sum(map(len, chunks)) for chunks in self._spooled.values())
@@ -453,7 +463,7 @@ class SimStore:
         self._pinned.pop(snapshot_id, None)
 
     def stage_chunk(self, shard: ShardId, number: int, data: bytes) -> None:
-        """Keep one received chunk; number 0 starts anew, any other follows the last."""
+        """Stage a received chunk. Chunk 0 starts a new snapshot; any other chunk must follow the previous one."""
         staged = self._staged.pop(shard, None)
         if number == 0 or staged is None:
             staged = StagedSnapshot()
@@ -464,7 +474,7 @@ class SimStore:
     def install_snapshot(
         self, shard: ShardId, index: Index, term: Term, convert: Convert | None = None
     ) -> MachineState:
-        """Replace the shard's state by the staged copy: the first half of an install."""
+        """Replace the shard's state with the staged snapshot. This is the first step of an install."""
         state, items, expiries = self._staged.pop(shard, StagedSnapshot()).complete_at(shard, index, term)
         kept = KeptState(state, items, expiries)
         if convert is not None:
@@ -474,14 +484,14 @@ class SimStore:
         return kept.state
 
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
-        """Divide the parent's keys between both states: the first half of an install."""
+        """Divide the parent's keys between the parent and the child. This is the first step of installing a split."""
         whole = self.states[parent.shard]
         assert whole.state.last_applied == parent.last_applied - 1, "the parent is flushed up to the split"
         assert not self.states[child.shard].state.last_applied, "a child is filled once"
         self.states[parent.shard], self.states[child.shard] = whole.part(parent), whole.part(child)
 
     def close(self) -> None:
-        """Nothing is held open."""
+        """Do nothing: an in-memory store has no open files."""
 
 
 def _write(logs: dict[ShardId, KeptLog], batch: LogBatch) -> None:
@@ -492,17 +502,17 @@ def _write(logs: dict[ShardId, KeptLog], batch: LogBatch) -> None:
 
 
 def _flip(data: bytes) -> bytes:
-    """The same bytes but for one bit of the last."""
+    """Return ``data`` with one bit of its last byte flipped."""
     return data[:-1] + bytes([data[-1] ^ 1])
 
 
 def _read_flipped(key: bytes, stored: Stored) -> Stored:
-    """What is read of a record with a flipped bit; raises ``StorageError``, unless nobody looks at its checksum."""
+    """Decode the record of ``stored`` with a flipped bit. Raises ``StorageError`` if decoding verifies the checksum."""
     return decode_record(key, _flip(encode_record(key, stored)))
 
 
 def look_up(keys: Sequence[bytes], find: Callable[[bytes], Stored | None], bytes_max: int) -> list[Stored | None]:
-    """What ``find`` says of the first of ``keys``, up to the one whose value passes ``bytes_max`` bytes in all."""
+    """Return ``find(key)`` for a prefix of ``keys``. Stops after the value that exceeds ``bytes_max`` in total."""
     found: list[Stored | None] = []
     for key in keys:
         stored = find(key)

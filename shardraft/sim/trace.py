@@ -1,8 +1,7 @@
-"""The trace: one hash over everything that happened, in order, and optionally the same for a person.
+"""The trace of a simulation: a hash of all events in order, and optionally a readable line for each.
 
-Two runs with equal hashes took the same steps. Records are tuples of numbers and bytes only, so
-their encoding depends on nothing but their values; whole entries stand in it by their checksums,
-which cover every byte of them.
+Two runs with equal hashes took the same steps. Records are tuples of numbers and bytes only, so their encoding depends
+only on their values. A log entry is represented by its checksum, which covers all its bytes.
 """
 
 from __future__ import annotations
@@ -24,18 +23,18 @@ from shardraft.types import HostId, ShardId
 
 _RECORDS_PER_UPDATE: Final = 512
 _MARSHAL_VERSION: Final = 2
-"""Later versions share equal objects by identity, and the bytes would depend on how values came to be."""
+"""Later marshal versions encode shared objects as references, so equal values could have different encodings."""
 
 Listener = Callable[[str], None]
 
 _BYTES_SHOWN: Final = 24
 _ITEMS_SHOWN: Final = 4
 _ADDRESSES: Final = frozenset({"now_us", "shard", "term", "from_replica", "to_replica"})
-"""Fields that stand before the name of a message, or say nothing in a line that has its time."""
+"""Fields that are not printed as ``name=value``, because they precede the message's name or are redundant."""
 
 
 def tell(node: int, event: object) -> list[str]:
-    """What ``node`` takes in, a line for each message of a frame; nothing for the passing of time."""
+    """Format an event that ``node`` receives: one line for each message of a frame, and no line for a ``Tick``."""
     match event:
         case Tick():
             return []
@@ -49,7 +48,7 @@ def tell(node: int, event: object) -> list[str]:
 
 
 def show(value: Any) -> str:
-    """A value in a few words: a message by its shard, term and name, entries by index and term."""
+    """Format a value briefly. A message begins with its shard, term and class name; an entry is ``index/term``."""
     if isinstance(value, Entry):
         return f"{value.index}/{value.term}"
     if isinstance(value, bytes):
@@ -77,7 +76,7 @@ def _show_fields(value: Any) -> str:
 
 @attrs.frozen(slots=True)
 class _Standing:
-    """Where one voter stands."""
+    """The Raft state of one voter, as the trace prints it."""
 
     role: str
     term: int
@@ -89,13 +88,13 @@ class _Standing:
 
 
 class Standings:
-    """Remembers where each voter stood when it was last asked, and tells what is different."""
+    """Tracks the Raft state of each voter, so that the trace can print the fields that change."""
 
     def __init__(self) -> None:
         self._last: dict[tuple[HostId, ShardId], _Standing] = {}
 
     def changes(self, node: HostId, host: Host) -> list[str]:
-        """A line for each shard of ``node`` that changed since the last time."""
+        """Return a line for each voter on ``node`` whose state has changed since the previous call."""
         lines = []
         for shard, voter in host.voters.items():
             raft, log = voter.raft, voter.log
@@ -122,11 +121,11 @@ def _difference(before: _Standing | None, after: _Standing) -> str:
 
 
 class Trace:
-    """Takes records and hashes them. ``listener``, if given, hears a line for each."""
+    """Hashes the records of a simulation. ``listener``, if given, is called with readable lines for each record."""
 
     def __init__(self, listener: Listener | None = None) -> None:
         self.is_heard = listener is not None
-        """Whether anybody listens to the lines."""
+        """Whether the trace has a listener. If not, callers can skip formatting lines."""
         self._listener = listener
         self._hash = blake2b(digest_size=16)
         self._hashed = 0
@@ -134,23 +133,23 @@ class Trace:
 
     @property
     def records(self) -> int:
-        """How many there were so far."""
+        """The number of records so far."""
         return self._hashed + len(self._waiting)
 
     def event(self, now_us: int, node: int, event: object) -> None:
-        """A process, or a client, took this in."""
+        """Record an event that a process or a client has received."""
         self._add((now_us, node, _FLATTENERS[type(event)](event)))
         if self._listener is not None:
             for line in tell(node, event):
                 self.say(now_us, line)
 
     def note(self, now_us: int, text: str) -> None:
-        """Something happened to the world: a fault, a decision, a role that changed."""
+        """Record a text that describes a world event, such as a fault, a decision or a change of role."""
         self._add((now_us, text.encode()))
         self.say(now_us, text)
 
     def say(self, now_us: int, line: str) -> None:
-        """A line for the listener alone."""
+        """Pass a line to the listener without adding it to the hash."""
         if self._listener is not None:
             self._listener(f"{now_us / 1e6:10.6f} {line}")
 
@@ -171,12 +170,12 @@ class Trace:
 
 
 def flatten(value: object) -> Any:
-    """``value`` as nested tuples of numbers and bytes; equal values give equal results."""
+    """Convert ``value`` to nested tuples of numbers and bytes. Equal values give equal results."""
     return _FLATTENERS[type(value)](value)
 
 
 class _Flatteners(dict[type, Callable[[Any], Any]]):
-    """How values of each class are flattened; found out once for each."""
+    """The flattening function of each class, created on first use."""
 
     def __missing__(self, kind: type) -> Callable[[Any], Any]:
         flattener = self[kind] = _flattener_of(kind)
@@ -194,7 +193,7 @@ def _flattener_of(kind: type) -> Callable[[Any], Any]:
 
 
 def _compiled(kind: type) -> Callable[[Any], Any]:
-    """A function that names every field of the class: no other way to go through them is as quick."""
+    """Generate a flattening function for an attrs class. Naming each field is faster than looping over the fields."""
     names = [field.name for field in attrs.fields(kind) if not field.name.startswith("_")]
     parts = [f"each if type(each := value.{name}) is int else known[type(each)](each), " for name in names]
     source = f"lambda value: ({zlib.crc32(kind.__name__.encode())}, {''.join(parts)})"

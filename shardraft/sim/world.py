@@ -1,8 +1,8 @@
-"""The simulated world: hosts, learners and clients on one agenda, and everything that may be done to them.
+"""The simulated world: hosts, learners and clients that share one agenda.
 
-``World`` holds the parts together and offers what tests and the fault schedule need: crash, start,
-cut, heal, run. It breaks nothing by itself. Every event is put into the trace, and the invariants
-are checked as it happens.
+``World`` connects the parts, and provides the operations that tests and the fault schedule need: crash, start, cut,
+heal and run. It injects no faults by itself. It records every event in the trace, and checks the invariants as events
+happen.
 """
 
 from __future__ import annotations
@@ -69,12 +69,12 @@ from shardraft_router.core import Call, RouterCore, RouterLimits
 
 LEARNERS_FROM: Final[HostId] = 101
 CLIENTS_FROM: Final[Node] = 1001
-"""Voter hosts are numbered from 1, learners and clients from here."""
+"""Voter hosts are numbered from 1, learners from ``LEARNERS_FROM``, and clients from ``CLIENTS_FROM``."""
 
 StepFilter: TypeAlias = Callable[[TransactionMessage, Callable[[], None]], bool]
 """Returns whether the message is sent now. The second argument sends it, at any later time."""
 SplitListener: TypeAlias = Callable[[ShardId, ShardId], None]
-"""Hears of the parent and the child when a split is committed."""
+"""Called with the parent and the child when a split is committed."""
 
 
 class World:
@@ -90,7 +90,7 @@ class World:
         self.codec = PlainCodec()
         self.trail: deque[str] = deque(maxlen=TRAIL_LINES)
         self.happened: dict[str, int] = {}
-        """How often each of the ``HAPPENINGS`` came to pass."""
+        """How often each effect has occurred, by name: the ``FAULT_EFFECTS``, splits, upgrades and so on."""
         self.on_elected: Callable[[Process], None] = lambda process: None
         self.step_filters: list[StepFilter] = []
         self.silenced: set[ShardId] = set()
@@ -99,13 +99,13 @@ class World:
         self._standings = Standings()
         self.processes: dict[HostId, Process] = {}
         self.reassigned: dict[str, Process] = {}
-        """Addresses that lead to another process than their name says."""
+        """Endpoints that lead to a different process than the node in their name."""
         self.vacated: set[str] = set()
-        """Addresses that their process has left."""
+        """Endpoints at which no process listens any more, because the process has moved."""
         self.leases = Leases(self.processes)
         self.parents: dict[HostId, ParentDialer] = {}
         self.shard_map = self._make_map()
-        """With every split that is committed, but the configurations that the shards were founded with."""
+        """The shard map with all committed splits. Its memberships are the initial ones, and are not updated."""
         self.split_listeners: list[SplitListener] = []
         self.invariants = Invariants(self.shard_map, self.codec, self.config)
         self.invariants.on_split = self._was_split
@@ -116,7 +116,7 @@ class World:
         self.peers = PeerLinks(self.agenda, self.random, self.network, voters, self.refused)
         self._make_learners()
         self.absent: set[HostId] = set()
-        """Hosts that do not start: they have not joined yet, or are lost for good."""
+        """Hosts that must not start, because they have not joined yet or are permanently lost."""
         self.placement = SimPlacement(self) if options.planner else None
         self.splitter = Splitter(self) if options.splits else None
         self.programs: UpgradeFaults | None = None
@@ -141,7 +141,7 @@ class World:
             if workload.bytes_per_second:
                 self.network.lines[client.node] = workload.bytes_per_second
 
-    # Making it.
+    # Construction.
 
     def _make_config(self) -> HostConfig:
         options = self.options
@@ -210,7 +210,7 @@ class World:
             node, tier_above = node + count, tier or tier_above
 
     def _make_programs(self) -> None:
-        """Programs of different versions, and links that take care of it."""
+        """Give the processes different versions, and make their links follow the feature level protocol."""
         links = self.levels = LevelLinks(self.agenda, self.network, self.processes, self.peers, self.parents)
         self.peers.go_along, self.peers.on_connected = links.go_along, links.connected
         for link in self.parents.values():
@@ -222,7 +222,7 @@ class World:
     def add_client(
         self, limits: RouterLimits, on_completed: Callable[[Call], None] | None = None, endpoints: tuple[str, ...] = ()
     ) -> SimClient:
-        """One more client, numbered after those that are there; it begins when it is asked for something."""
+        """Add a client with the next free node number. The client is idle until it gets a call."""
         core = RouterCore(
             session=self.random.randbytes(16),
             random=Random(self.random.getrandbits(64)),
@@ -244,7 +244,7 @@ class World:
         self.clients.append(client)
         return client
 
-    # Running it.
+    # Running.
 
     def start(self) -> None:
         """Start every process and every client."""
@@ -262,11 +262,11 @@ class World:
             self.locks.start()
 
     def run(self, seconds: float) -> None:
-        """Let that much virtual time pass. Raises ``SimulationFailure`` when a promise is broken."""
+        """Advance virtual time by ``seconds``. Raises ``SimulationFailure`` if a guarantee is violated."""
         self.run_until(self.agenda.now_us + int(seconds * 1e6))
 
     def run_until(self, time_us: int) -> None:
-        """Let time pass until ``time_us``."""
+        """Advance virtual time to ``time_us``. Any exception is raised again as a ``SimulationFailure``."""
         try:
             self.agenda.run_until(time_us)
         except SimulationFailure as failure:
@@ -275,23 +275,23 @@ class World:
             raise self.failure(f"{type(error).__name__}: {error}") from error
 
     def failure(self, reason: str) -> SimulationFailure:
-        """The failure of this world at this moment, with how to replay it."""
+        """Return a ``SimulationFailure`` with the current time, the replay command and the most recent events."""
         now_us, trail = self.agenda.now_us, tuple(self.trail)
         return SimulationFailure(reason, time_us=now_us, replay=self.options.replay, trail=trail)
 
     def note(self, text: str) -> None:
-        """Something worth telling happened."""
+        """Record a world event in the trace, and in the trail that a failure prints."""
         self.trace.note(self.agenda.now_us, text)
         self.trail.append(f"{self.agenda.now_us / 1e6:10.6f} {text}")
 
     def count(self, what: str) -> None:
-        """It happened once more."""
+        """Increment the count of the effect named ``what``."""
         self.happened[what] = self.happened.get(what, 0) + 1
 
-    # Doing things to it.
+    # Faults and healing.
 
     def start_process(self, node: HostId) -> None:
-        """Start a process that is down, from its disk; it stays down when that hangs, is damaged or not its newest."""
+        """Start a stopped process from its disk. It stays down if the disk hangs, is corrupt or is not the newest."""
         process = self.processes[node]
         if process.disk.is_hung or process.impersonates:
             self.note(f"{node} cannot start from the disk that it has now")
@@ -311,7 +311,7 @@ class World:
             self._stopped(process, error)
 
     def impersonate(self, node: HostId, store: SimStore) -> None:
-        """Kill a voter host, and start it once from a disk that is not its newest."""
+        """Kill a voter host, and start it once from ``store``, which is not its newest disk."""
         process = self.processes[node]
         if process.is_up:
             self.crash(node)
@@ -319,7 +319,7 @@ class World:
         self._start(process)
 
     def put_back_disk(self, node: HostId) -> None:
-        """A host gets its newest disk back; it is down then."""
+        """Give an impersonating host its newest disk back, and leave it down. Does nothing to any other host."""
         process = self.processes[node]
         if process.impersonates:
             if process.is_up:
@@ -327,7 +327,10 @@ class World:
             process.put_back_disk()
 
     def refused(self, process: Process, reason: str) -> None:
-        """Others know a later start of this host: it ends, and no process ever starts from that disk again."""
+        """Crash a process that a peer has refused for its outdated disk, and mark that disk as superseded.
+
+        Raises ``SimulationFailure`` if the process was running from its newest disk.
+        """
         if not process.impersonates:
             raise SimulationFailure(f"host {process.node} runs from its newest disk and is refused: {reason}")
         self.note(f"{process.node} is refused: {reason}")
@@ -349,18 +352,18 @@ class World:
             self.peers.process_died(process)
 
     def cut(self, directions: Iterable[tuple[Node, Node]]) -> None:
-        """Let nothing arrive in these directions."""
+        """Cut the network in ``directions``."""
         self.network.cut.update(directions)
         self.network.links_changed()
         self.peers.links_changed()
 
     def uncut(self, directions: Iterable[tuple[Node, Node]]) -> None:
-        """Let everything arrive in these directions again."""
+        """Restore the network in ``directions``."""
         self.network.cut.difference_update(directions)
         self.peers.links_changed()
 
     def heal(self) -> None:
-        """Start what is down, connect what is cut, and let network and disks be good."""
+        """End all faults: restore the network and the disks, and start the processes that are down."""
         self.note("heal")
         self.network.quality = LinkQuality()
         self.network.special.clear()
@@ -385,11 +388,11 @@ class World:
             self.programs.release()
 
     def make_room(self, process: Process) -> None:
-        """The disk of a process has enough room again."""
+        """Remove the size limit of the process's disk, and report the free space to the host."""
         process.disk.store.size_bytes = None
         process.take(DiskSpace, process.disk.store.disk_usage())
 
-    # Looking at it.
+    # Inspection.
 
     def process_at(self, endpoint: str) -> Process:
         """The process that listens at ``endpoint`` while it is up."""
@@ -404,7 +407,7 @@ class World:
         return [process for process in self.processes.values() if process.is_learner]
 
     def leader_of(self, shard: ShardId) -> Process | None:
-        """The process that leads ``shard`` in the latest term, as far as anybody says so."""
+        """Return the process that claims to lead ``shard`` in the highest term, or None if no process claims to."""
         best: tuple[int, Process] | None = None
         for process in self.voters():
             voter = process.host.voters.get(shard) if process.host is not None else None
@@ -413,11 +416,13 @@ class World:
         return best[1] if best else None
 
     def is_caught_up(self, process: Process) -> bool:
-        """Has every replica of the process applied everything that is committed?"""
+        """Returns whether the process is absent, or all its replicas have applied every committed entry."""
         return process.node in self.absent or is_caught_up(process, self.shard_map, self.invariants)
 
     def unfinished_transactions(self) -> str:
-        """Names a leader that still has a record, hold or receipt; empty if there is none."""
+        """Describe a shard that has no leader, or still has a transaction record, hold or receipt; "" if there
+        is none.
+        """
         for shard in self.shard_map.shards:
             leader = self.leader_of(shard.shard)
             if leader is None or leader.host is None:
@@ -429,17 +434,20 @@ class World:
         return ""
 
     def has_settled(self) -> bool:
-        """Has every shard a leader and settled members, and has every process applied all that is committed?"""
+        """Returns whether every shard has a leader and a settled membership, and every process has caught up.
+
+        In a world with upgrades, the feature level must also have risen.
+        """
         if self.levels is not None and not self.levels.has_risen(self.absent):
             return False
         return all(is_settled(self.leader_of(shard.shard), shard.shard) for shard in self.shard_map.shards) and all(
             self.is_caught_up(process) for process in self.processes.values()
         )
 
-    # What processes tell (``Surroundings``).
+    # Callbacks of processes (``Surroundings``).
 
     def peer_frame(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> None:
-        """One frame between voter hosts; it is dropped when they have no connection."""
+        """Send a frame between voter hosts, subject to the filters. It is dropped if the hosts are not connected."""
         if (self.step_filters or self.silenced) and messages:
             messages = tuple([message for message in messages if self._passes_filters(source, target, message)])
             if not messages:
@@ -473,7 +481,10 @@ class World:
             self.processes[target].take(PeerIsSending, source)
 
     def swallow(self, directions: Iterable[tuple[Node, Node]]) -> int:
-        """Let what is sent on open connections in these directions go nowhere, and new ones work; how many it hit."""
+        """Silently discard all further messages in ``directions`` on open connections. New connections still work.
+
+        Returns the number of connections affected.
+        """
         chosen = list(directions)
         streams = self.network.swallow_streams(chosen)
         if streams:
@@ -482,7 +493,7 @@ class World:
         return streams + sum([self.peers.swallow(*direction) for direction in chosen])
 
     def process_started(self, process: Process) -> None:
-        """It looks for its peers or its parent."""
+        """Set up the connections of a newly started process."""
         if self.levels is not None:
             self.levels.started(process)
         if process.is_learner:
@@ -493,12 +504,12 @@ class World:
             self.placement.started(process)
 
     def connection_closed(self, process: Process, number: int) -> None:
-        """A stream of the process is gone."""
+        """Notify a learner's dialer that one of the learner's streams has closed."""
         if process.is_learner:
             self.parents[process.node].connection_closed(number)
 
     def process_stepped(self, process: Process, event: Any) -> None:
-        """The trace holds all that hosts take in."""
+        """Pass an event to the checks and record it in the trace, before the host handles it."""
         kind = type(event)
         assert process.host is not None
         if kind is RequestReceived:
@@ -523,7 +534,7 @@ class World:
         self.trace.event(self.agenda.now_us, process.node, event)
 
     def turn_begun(self, process: Process, turn: Turn) -> None:
-        """Check what the host knows and what leaves at once, before any of it does."""
+        """Check the host's state and the turn's output, before any of the output is sent."""
         for note in turn.log_events:
             if type(note) is BecameLeader:
                 self.note(f"{process.node} leads shard {note.shard} in term {note.term}")
@@ -542,7 +553,7 @@ class World:
             self.readers.observer.turn_begun(process.node, turn)
         if self.levels is not None:
             self.levels.check_turn(process, turn)
-        if not process.impersonates:  # Nobody hears what such a one promises.
+        if not process.impersonates:  # Peers refuse an impersonating host, so its messages reach no one.
             self.invariants.check_turn(process, turn)
             if process.disk.is_hung:
                 self.invariants.check_hung(process, turn, self.agenda.now_us)
@@ -551,17 +562,17 @@ class World:
                 self.trace.say(self.agenda.now_us, line)
 
     def outcome_leaves(self, process: Process, messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...]) -> None:
-        """Check what leaves after a commit."""
+        """Check that the votes and acknowledgements released after a log commit are backed by persisted state."""
         for _, of_host in () if process.impersonates else messages:
             self.invariants.check_promises(process.node, of_host)
 
     def levels_changed(self, process: Process, notice: LevelNotice) -> None:
-        """It is further with feature levels, and says so."""
+        """Send a host's new level notice on all its links."""
         if self.levels is not None:
             self.levels.changed(process, notice)
 
     def crash_point_reached(self, process: Process, crash: CrashPoint) -> None:
-        """Crash it there; it is started again a while later."""
+        """Crash the process at its crash point, and restart it after ``crash.down_us``."""
         self.note(f"crash point of {process.node}: {crash.point.value}")
         self.count(crash.point.crash)
         self.crash(process.node)
@@ -572,7 +583,10 @@ class World:
             self.start_process(process.node)
 
     def disk_failed(self, process: Process, error: StorageError) -> None:
-        """It stops and says so; an error for which the world gave no reason is one of the program."""
+        """Stop the process after a storage error.
+
+        Raises ``SimulationFailure`` if no injected fault explains the error.
+        """
         if process.is_up:
             self._stopped(process, error)
             self.crash(process.node)
