@@ -1,8 +1,7 @@
-"""Checks of elections: pre-votes depose no living leader, and nobody is elected while another holds a lease.
+"""Checks of elections: pre-votes never depose a live leader, and no leader is elected while another holds a lease.
 
-See docs/protocol.md, "Leases".
-
-An answer that is too old shows a lease that is too long only when somebody happens to ask in those milliseconds.
+See docs/protocol.md, "Leases". Leases are checked directly, because a lease that lasts too long causes a stale read
+only if a client happens to read during those few milliseconds.
 """
 
 from __future__ import annotations
@@ -20,15 +19,15 @@ from shardraft.types import HostId, ReplicaId, ShardId
 
 
 class Leases:
-    """Looks at every process that leads, when another becomes leader of the same shard."""
+    """Checks the leases of a shard's earlier leaders whenever a new leader is elected."""
 
     def __init__(self, processes: Mapping[HostId, Process]) -> None:
         self._processes = processes
         self.checked = 0
-        """How many leaders that were deposed without knowing it were looked at."""
+        """The number of deposed leaders that were checked while they still considered themselves leaders."""
 
     def check_elected(self, elected: Process, note: BecameLeader) -> None:
-        """``elected`` has become leader: those that led before have no lease any more, each by its own clock."""
+        """Check that the lease of every earlier leader has expired on that leader's own clock when ``elected`` wins."""
         for process in self._processes.values():
             voter = process.host.voters.get(note.shard) if process.host is not None else None
             if process is elected or process.impersonates or voter is None:
@@ -45,20 +44,21 @@ class Leases:
 
 
 class PreVotes:
-    """Who may be told that it would win an election: nobody by a voter that hears its leader (thesis 4.2.3, 9.6).
+    """Checks that a voter never grants a pre-vote while it is in contact with its leader (thesis 4.2.3, 9.6).
 
-    docs/protocol.md, "Early pre-votes": a closed connection lets a follower ask early, and a voter that still hears
-    the leader refuses, hint or not. A healthy leader would be deposed otherwise, and no other check would mind.
-
-    The questions that the host whose turn it is took in, and whether it heard the leader at each.
+    A follower whose connection to the leader has closed starts a pre-vote early, and a voter that is still in contact
+    with the leader must reject it (docs/protocol.md, "Early pre-votes"). Otherwise a healthy leader would be deposed,
+    which no other check would detect.
     """
 
     def __init__(self) -> None:
         self.asked: dict[tuple[ShardId, ReplicaId], bool] = {}
-        """By shard and asker: whether it heard the leader. A question may come twice in a turn: True means at both."""
+        """The pre-vote requests of the current turn, by shard and candidate: whether the voter was in contact with its
+        leader. If a request arrives twice in a turn, True means that the voter was in contact both times.
+        """
 
     def taken(self, host: Host, event: PeerFrameReceived) -> None:
-        """A frame is about to be stepped."""
+        """Record the pre-vote requests in a frame, just before ``host`` handles the frame."""
         outdated: set[ShardId] = set()  # An earlier message of this frame will make the voter forget its leader.
         for message in event.messages:
             if not isinstance(message, ShardMessage) or message.shard not in host.voters:
@@ -72,7 +72,7 @@ class PreVotes:
                 outdated.add(message.shard)
 
     def check(self, host: HostId, messages: Iterable[PeerMessage]) -> None:
-        """Answers leave. Raises ``SimulationFailure``."""
+        """Check the pre-vote replies among outgoing ``messages``. Raises ``SimulationFailure``."""
         for message in messages:
             if type(message) is not RequestPreVoteReply or not message.vote_granted:
                 continue
@@ -83,5 +83,5 @@ class PreVotes:
                 )
 
     def turn_ended(self) -> None:
-        """The next host's turn comes."""
+        """Discard the requests of the turn that has ended."""
         self.asked.clear()

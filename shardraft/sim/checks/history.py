@@ -1,4 +1,4 @@
-"""What clients saw: operations on keys, and one key's operations in the terms of the checker."""
+"""The operations that clients saw, and the conversion of one key's operations for the linearizability checker."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shardraft.kv.commands import ABSENT, ANY_REVISION, Outcome
 
 
 class OperationKind(IntEnum):
-    """What a client asked for."""
+    """The type of a client's operation."""
 
     GET = 1
     PUT = 2
@@ -21,44 +21,47 @@ class OperationKind(IntEnum):
 
 @attrs.frozen(slots=True)
 class Operation:
-    """One operation on one key as its client saw it.
+    """One operation on one key, as its client saw it.
 
-    ``called`` and ``returned`` are positions in one total order of all calls and returns (any
-    integers that grow with time; a call and a return of equal position are concurrent).
-    ``returned`` is None when the outcome is unknown. A write that was certainly not applied and
-    a read that failed are no operations: leave them out.
-
-    ``value`` is what a PUT wrote or a GET saw (None: absent). ``condition`` is as in
-    ``Batch.conditions``. ``outcome`` is None for a GET and for an unknown outcome. ``revision``
-    is the write's own for WRITTEN and DELETED, the found one for CONFLICT, the value's for a GET.
+    A history must omit reads that failed, and writes that were certainly not applied.
     """
 
     key: bytes
     kind: OperationKind
     called: int
+    """The position of the call in one total order of all calls and returns.
+
+    Positions are any integers that grow with time. A call and a return at the same position are concurrent.
+    """
     returned: int | None
+    """The position of the return; None if the outcome is unknown."""
     value: bytes | None = None
+    """The value that a PUT wrote or a GET saw; None if the key was absent."""
     condition: int = ANY_REVISION
+    """The write's condition, as in ``Batch.conditions``."""
     outcome: Outcome | None = None
+    """None for a GET, and for a write whose outcome is unknown."""
     revision: int = 0
+    """The revision of the write for WRITTEN and DELETED, the revision found for CONFLICT, and the value's for a GET."""
 
 
 class Violation(Exception):
-    """The history is illegal; the text says why."""
+    """The history is not linearizable. The message gives the reason."""
 
 
-# A key's state in a configuration is one number: its revision. Negative numbers are wildcards.
+# The checker represents a key's state by its revision. A write's *need* is the state that the write requires. Negative
+# numbers are wildcards.
 HIDDEN: Final = -1
-"""As a state: present, written by a write of unknown outcome whose revision nobody told."""
+"""A state: the key is present, written by a write of unknown outcome whose revision no client has seen."""
 ANY: Final = -1
-"""As a need: the write was unconditional."""
+"""A need that every state satisfies: the write was unconditional."""
 PRESENT: Final = -2
-"""As a need: a delete found something to delete."""
+"""A need that every present key satisfies: a delete found the key."""
 
 
 @attrs.frozen(slots=True)
 class KnownWrite:
-    """A write that took effect at ``revision`` and needed the state ``need``; ``after`` is the state it leaves."""
+    """A write that took effect at ``revision``. It required the state ``need``, and left the state ``after``."""
 
     revision: int
     need: int
@@ -69,12 +72,14 @@ class KnownWrite:
 
 @attrs.define(slots=True)
 class KeyHistory:
-    """One key's history in the terms of the sweep. Observations are (called, returned, state seen)."""
+    """One key's history, as input for the sweep of ``linearizable``."""
 
     writes: list[KnownWrite] = attrs.field(factory=list)
+    """The writes that are known to have taken effect, in order of revision."""
     observations: list[tuple[int, int, int]] = attrs.field(factory=list)
+    """Reads, and writes that changed nothing, as (called, returned, state seen)."""
     unknown_calls: list[tuple[int, bool, int]] = attrs.field(factory=list)
-    """(called, leaves the key present, the state it needs)"""
+    """Writes of unknown outcome, as (called, whether the write leaves the key present, state that it needs)."""
 
 
 def _need(operation: Operation) -> int:
@@ -82,7 +87,7 @@ def _need(operation: Operation) -> int:
 
 
 def read_history(operations: list[Operation]) -> KeyHistory:
-    """Operations of one key in the terms of the sweep; raises ``Violation`` for plain impossibilities."""
+    """Convert one key's operations to a ``KeyHistory``. Raises ``Violation`` for results that no order can explain."""
     history = KeyHistory()
     revision_of = _revisions_of_values(operations)
     unknown: list[Operation] = []
@@ -105,7 +110,7 @@ def read_history(operations: list[Operation]) -> KeyHistory:
 
 
 def _revisions_of_values(operations: list[Operation]) -> dict[bytes | None, int]:
-    """The revision of every value that was put, 0 while nobody saw it."""
+    """Return the revision of every value that was put, or 0 if no client has seen that revision."""
     revision_of: dict[bytes | None, int] = {}
     for operation in operations:
         if operation.kind is OperationKind.PUT and operation.outcome in (None, Outcome.WRITTEN):
@@ -149,9 +154,9 @@ def _read_known(history: KeyHistory, operation: Operation) -> None:
 
 
 def _read_unknown(history: KeyHistory, unknown: list[Operation]) -> None:
-    """Keep unknown writes of which anything could be seen; the others may be taken as never applied."""
+    """Add the writes of unknown outcome whose effect could be observed. The others can be treated as never applied."""
     needs = {write.need for write in history.writes} | {seen for _, _, seen in history.observations}
-    needs |= {_need(operation) for operation in unknown}  # An unknown write may stand on another one.
+    needs |= {_need(operation) for operation in unknown}  # An unknown write's condition may depend on another one.
     told = {write.revision for write in history.writes}
     presence_matters = PRESENT in needs or any(need > 0 and need not in told for need in needs)
     absence_matters = ABSENT in needs

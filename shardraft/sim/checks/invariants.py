@@ -1,21 +1,23 @@
-"""What must be true after every event, checked as things happen and never by looking everything over again.
+"""The invariants that must hold after every event. They are checked incrementally, never by rescanning all state.
 
-The paper's Figure 3, and the rules of docs/protocol.md that a single host cannot see broken:
+They are the properties of Figure 3 in the Raft paper, and the rules of docs/protocol.md whose violation a single host
+cannot detect:
 
-* *election safety*: at most one leader in a term;
-* *log matching*: entries of equal index and term are equal, and so are all before them;
-* *leader completeness*: a leader has every committed entry;
-* *state machine safety*: what is committed at an index never differs, and replicas that applied
-  equally far have equal hashes;
-* *durability*: what is committed lies on the disks of a majority, in a joint configuration of one of
-  each half, and no host that lacks it could be elected (``members``); a hard state never goes back;
-  a vote, a candidacy or an acknowledgement leaves only when what it rests on is on the disk;
-* *terms* begin with a campaign, and a voter that hears its leader helps nobody to one (``pre_votes``);
-* *flushed state* equals exactly what was committed up to its last_applied (``flushed``);
-* *linearizable reads* show all that any replica knew to be committed when they arrived;
-* *learners* hold committed entries only, in order, without a gap.
+- *Election safety*: a term has at most one leader.
+- *Log matching*: entries with equal index and term are equal, and so are all entries before them.
+- *Leader completeness*: a leader has every committed entry.
+- *State machine safety*: only one entry is ever committed at an index, and replicas with the same applied index have
+  equal hashes.
+- *Durability*: a committed entry is on the disks of a majority (of each half, in a joint configuration), and no host
+  that lacks the entry could be elected (``members``). A hard state never regresses. A vote, a vote request or an
+  acknowledgement is sent only after the state that it depends on is persisted.
+- *Terms*: every term begins with a campaign, and a voter that is in contact with its leader grants no pre-vote
+  (``pre_votes``).
+- *Flushed state*: the state on disk is exactly the committed state at its ``last_applied`` (``flushed``).
+- *Linearizable reads*: a read reflects every entry that any replica knew to be committed when the read arrived.
+- *Learners*: a learner holds only committed entries, in order and without gaps.
 
-The committed entries go to the oracle, which the clients' histories are compared with.
+Committed entries are applied to the oracle, with which the clients' histories are compared.
 """
 
 from __future__ import annotations
@@ -52,15 +54,15 @@ from shardraft.types import NO_REPLICA, HostId, Index, ReplicaId, Revision, Shar
 
 _ENTRY_BYTES_MAX: Final = 1 << 30
 _Place: TypeAlias = tuple[HostId, ShardId, ReplicaId]
-"""A replica by its number, which no other one ever has: what is known of it ends with it."""
+"""Identifies a replica. Replica ids are never reused, so a new replica inherits no recorded state from an old one."""
 
 
 class FlushedState:
     """Compares the disks in ``stores`` with the committed history. Every ``check_*`` raises ``SimulationFailure``.
 
-    docs/protocol.md, "Applied state": every state commit equals exactly the state at its ``last_applied``, and none
-    goes past what is persisted in the log. A replica that is up does not show a mistake here, for it reads its memory
-    first; the next one that starts from this disk does.
+    Each flush must equal the state at its ``last_applied``, and must not be ahead of the persisted log
+    (docs/protocol.md, "Applied state"). A running replica hides such a bug, because it reads from memory first. The bug
+    would only become visible after a restart.
     """
 
     def __init__(self, stores: Mapping[HostId, SimStore], oracle: Callable[[ShardId], ShardOracle]) -> None:
@@ -68,7 +70,7 @@ class FlushedState:
         self._oracle = oracle
 
     def check_flush(self, host: HostId, image: MachineImage) -> None:
-        """One shard's part of a flush just took effect."""
+        """Check one shard's part of a flush that has just been committed."""
         state = image.state
         log, index = self._stores[host].logs[state.shard], state.last_applied
         if log.first_index <= index + 1 and log.term_at(index) != state.last_applied_term:
@@ -80,7 +82,7 @@ class FlushedState:
         self._check_keys(host, state.shard, image.changes)
 
     def check_all(self, host: HostId, shard: ShardId) -> None:
-        """A process starts from its disk, or installed a copy: look at every key."""
+        """Check every flushed key of ``shard``. Called when a process starts, and after it installs a snapshot."""
         kept, oracle = self._stores[host].states[shard], self._oracle(shard)
         index = kept.state.last_applied
         if index <= oracle.applied_index:
@@ -91,7 +93,7 @@ class FlushedState:
         state = kept.state
         index = state.last_applied
         if index > oracle.applied_index:
-            return  # The process ended before anybody could see that this is committed.
+            return  # The process crashed before the checks observed that this index is committed.
         wrong = [key for key in keys if _version(kept.items.get(key)) != oracle.at(key, index)]
         if wrong or state.revision != oracle.revision_at(index):
             raise SimulationFailure(
@@ -121,31 +123,32 @@ class Counts:
 
 
 class _Shard:
-    """What is known of one shard as a whole."""
+    """The state of one shard, as observed across all hosts."""
 
     def __init__(self, oracle: ShardOracle) -> None:
         self.oracle = oracle
         self.leaders: dict[Term, HostId] = {}
         self.written: dict[tuple[Index, Term], tuple[int, Term, Entry]] = {}
-        """Every entry that ever lay on a disk: its checksum, the term before it, and itself."""
+        """Every entry that was ever persisted, by index and term: (checksum, previous term or -1 if unknown, entry)."""
         self.committed: list[Term] = [0]
         """The term of each committed entry, by index."""
         self.commit_index: Index = 0
-        """The index of the last of them."""
+        """The highest index that any voter has reported as committed."""
         self.hashes: dict[Index, int] = {}
+        """The applied hash at each index, from the first replica that reported it."""
         self.campaigned: set[Term] = set()
-        """The terms that some candidate began. Only asked for membership."""
+        """The terms in which some candidate has campaigned. Used only for membership tests."""
 
 
 class Invariants:
-    """The one owner of all that is known across hosts. Every ``check_*`` raises ``SimulationFailure``."""
+    """Tracks the state of all hosts, and checks the invariants. Every ``check_*`` raises ``SimulationFailure``."""
 
     def __init__(self, shard_map: ShardMap, codec: BatchCodec, config: HostConfig) -> None:
         self.counts = Counts()
         self.stores: dict[HostId, SimStore] = {}
         election_timeout_us = 2_000 * config.raft.election_timeout_ms
         self._hang_us_max = election_timeout_us * 1_010_000 // (1_000_000 - config.raft.rho_ppm)
-        """A write that takes longer hangs, whatever a clock that drifts shows."""
+        """After this much world time, a host must treat a log write as hung, even if its clock is slow."""
         self._leadership_us_max = self._hang_us_max + 2_500 * config.raft.heartbeat_ms
         self._shards = {
             each.shard: _Shard(ShardOracle(codec, config.limits, each.shard, each.key_range))
@@ -156,9 +159,11 @@ class Invariants:
         self.members = Members(shard_map, self.stores)
         self._hard_states: dict[_Place, HardState] = {}
         self._seen: defaultdict[HostId, dict[ShardId, tuple[Index, Index]]] = defaultdict(dict)
-        """By host and shard: commit index and applied index as they were looked at last."""
+        """The commit index and applied index of each replica at its last check, by host and shard."""
         self._reads: dict[tuple[HostId, int, int], Index] = {}
-        """By host, connection and request id of a waiting linearizable read: the index that its answer must show."""
+        """The minimum applied index of the reply to each pending linearizable read, by (host, connection,
+        request id).
+        """
         self.flushed = FlushedState(self.stores, self.oracle)
         self.pre_votes = PreVotes()
 
@@ -174,9 +179,9 @@ class Invariants:
         return self._shards[shard].committed[index]
 
     def keys_named_after(self, shard: ShardId, index: Index, codec: BatchCodec) -> set[bytes]:
-        """The keys of all batches after ``index`` that were ever on a disk, and of all transactions across shards.
+        """Return the keys of all batches after ``index`` that were ever persisted, and of all cross-shard transactions.
 
-        A recovery may revive a transaction of any age. The order of the result is undefined.
+        A recovery may complete a transaction of any age. The order of the result is undefined.
         """
         later = [entry for _, _, entry in self._shards[shard].written.values() if entry.index > index]
         batches = [codec.decode_batch(each.payload) for each in later if each.kind == EntryKind.BATCH]
@@ -189,10 +194,10 @@ class Invariants:
     def _place(self, host: HostId, shard: ShardId) -> _Place:
         return host, shard, self.stores[host].replicas.get(shard, NO_REPLICA)
 
-    # What lies on disks.
+    # Persisted state.
 
     def check_written(self, host: HostId, write: LogWrite, *, is_learner: bool) -> None:
-        """One shard's write just took effect on the disk of ``host``."""
+        """Check a log write of one shard that has just been persisted on ``host``."""
         if not is_learner:
             self._check_hard_state(host, write)
         if write.entries:
@@ -234,11 +239,11 @@ class Invariants:
         self.counts.entries_matched += len(write.entries)
 
     def check_recovered(self, host: HostId, *, is_learner: bool) -> None:
-        """A process starts from its disk: no vote and no term may be missing that ever was durable."""
+        """Check the disk of a starting process: its flushed state is correct, and no persisted term or vote is lost."""
         self._seen[host].clear()
         for shard, log in self.stores[host].logs.items():
             if shard not in self.stores[host].states:
-                continue  # The process ended in the middle of a removal.
+                continue  # The process crashed in the middle of removing this replica.
             place = self._place(host, shard)
             self.flushed.check_all(host, shard)
             if is_learner:
@@ -250,24 +255,27 @@ class Invariants:
             self._hard_states[place] = state
 
     def replica_created(self, host: HostId, shard: ShardId) -> None:
-        """A new replica begins from nothing."""
+        """Forget the indexes of the host's previous replica of ``shard``, because a new replica starts from zero."""
         self._seen[host].pop(shard, None)
 
     def check_flushed(self, host: HostId, image: MachineImage) -> None:
-        """One shard's part of a flush just took effect on the disk of ``host``."""
+        """Check one shard's part of a flush that has just been committed on ``host``."""
         self.counts.flushes += 1
         self.flushed.check_flush(host, image)
 
-    # What clients ask of a host.
+    # Client requests.
 
     def note_request(self, host: HostId, event: RequestReceived) -> None:
-        """A request arrives. A linearizable read must show what is known to be committed at this moment."""
+        """Record the shard's commit index when a linearizable read arrives.
+
+        The reply must reflect at least that index.
+        """
         request = event.request
         if isinstance(request, ReadRequest) and request.consistency is Consistency.LINEARIZABLE:
             self._reads[host, event.connection, request.request_id] = self._shards[request.shard].commit_index
 
     def check_replies(self, process: Process, turn: Turn) -> None:
-        """Answers leave: those of linearizable reads must come from a state that is new enough."""
+        """Check that each reply to a linearizable read reflects the commit index at the time when the read arrived."""
         for connection, replies in turn.replies:
             for reply in replies:
                 index_min = self._reads.pop((process.node, connection, reply.request_id), None)
@@ -280,22 +288,25 @@ class Invariants:
                         f" and {index_min} was committed when the read arrived"
                     )
 
-    # What leaves a host.
+    # Outgoing messages.
 
     def check_promises(self, host: HostId, messages: Iterable[PeerMessage]) -> None:
-        """Nothing is promised before it is persisted (docs/protocol.md, "Persistence")."""
+        """Check that votes, vote requests and acknowledgements are backed by persisted state.
+
+        See docs/protocol.md, "Persistence".
+        """
         logs = self.stores[host].logs
         for message in messages:
             if not isinstance(message, _PROMISING) or message.shard not in logs:
-                continue  # What a replica promised that is removed by now, no group counts on.
+                continue  # The message needs no persistence, or its replica was removed and no group depends on it.
             if not _is_kept(message, logs[message.shard]):
                 raise SimulationFailure(f"host {host} promised what is not on its disk: {message!r}")
             self.counts.promises += 1
 
-    # What hosts know.
+    # The in-memory state of hosts.
 
     def check_turn(self, process: Process, turn: Turn) -> None:
-        """What the host says in a turn: who leads, and how far each replica is."""
+        """Check the output of a turn: its elections, its messages to peers, and its replies to clients."""
         for note in turn.log_events:
             if type(note) is BecameLeader:
                 self._check_election(process, note)
@@ -314,7 +325,7 @@ class Invariants:
             self.check_replies(process, turn)
 
     def check_hung(self, process: Process, turn: Turn, now_us: int) -> None:
-        """With a disk that hangs for longer than an election timeout nobody leads or campaigns.
+        """Check that a host neither leads nor campaigns once its log has hung for longer than an election timeout.
 
         See docs/protocol.md, "Stalled disks".
         """
@@ -332,7 +343,9 @@ class Invariants:
                 )
 
     def check_replicas(self, process: Process) -> None:
-        """After a turn: commit index and applied state of every replica here."""
+        """Check the commit index and applied state of each replica of ``process`` that has changed since its
+        last turn.
+        """
         host = process.host
         if host is None:
             return
@@ -374,7 +387,7 @@ class Invariants:
         log, shard = process.host.voters[note.shard].log, self._shards[note.shard]
         index = shard.commit_index
         if shard.committed[index] > note.term:
-            return  # Its votes arrived late. A leader needs only what was committed in earlier terms.
+            return  # The votes arrived late. A leader only needs the entries that were committed in earlier terms.
         if log.first_index <= index + 1 and log.term_at(index) != shard.committed[index]:
             raise SimulationFailure(
                 f"leader completeness: host {process.node} leads shard {note.shard} in term {note.term} without"
@@ -460,10 +473,13 @@ class Invariants:
                 f" and {shard.oracle.revision} operations were committed"
             )
 
-    # At the end.
+    # Final checks.
 
     def check_contents(self, process: Process) -> int:
-        """Every replica of the process that is caught up holds exactly what was committed; how many those were."""
+        """Check that each caught-up replica holds exactly the committed keys.
+
+        Returns the number of replicas compared.
+        """
         assert process.host is not None
         compared = 0
         for shard, replica in process.host.replicas.items():
@@ -485,7 +501,7 @@ _PROMISING: Final = (AppendEntriesReply, RequestVoteReply, RequestVote)
 
 
 def _is_kept(message: AppendEntriesReply | RequestVoteReply | RequestVote, log: KeptLog) -> bool:
-    """Does what ``message`` rests on lie on the disk? A later term there means that its time has passed."""
+    """Returns whether the state that ``message`` depends on is persisted, or a later term has made it obsolete."""
     state = log.hard_state
     term = message.term
     if state.current_term > term:
@@ -498,13 +514,13 @@ def _is_kept(message: AppendEntriesReply | RequestVoteReply | RequestVote, log: 
 
 
 class Judge:
-    """Every method raises ``SimulationFailure`` when a client was told what is not so."""
+    """Compares the results that clients receive with the oracle. Every method raises ``SimulationFailure``."""
 
     def __init__(self, invariants: Invariants) -> None:
         self._invariants = invariants
 
     def write_was_told(self, key: bytes, revision: int, value: bytes | None) -> None:
-        """An acknowledged write, a delete if ``value`` is None, must be committed by then."""
+        """Check that an acknowledged write is already committed. ``value`` is None for a delete."""
         shard, routing = self._invariants.splits.shard_map.locate(key)
         if not self._invariants.oracle(shard.shard).wrote(routing, revision, value):
             raise SimulationFailure(
@@ -512,7 +528,9 @@ class Judge:
             )
 
     def read_was_told(self, key: bytes, revision: int, value: bytes | None, applied_index: int) -> None:
-        """A read must be exact at the index that it names, and that must be committed."""
+        """Check that a read's ``applied_index`` is committed, and that the read returned the key's version at that
+        index.
+        """
         shard, routing = self._invariants.splits.shard_map.locate(key)
         oracle = self._invariants.oracle(shard.shard)
         if applied_index > oracle.applied_index or oracle.at(routing, applied_index) != (revision, value):
@@ -523,10 +541,10 @@ class Judge:
 
 
 def is_caught_up(process: Process, shard_map: ShardMap, invariants: Invariants) -> bool:
-    """Has the process exactly the replicas that it should, and have they applied everything that is committed?
+    """Returns whether the process has exactly the replicas that it should, and they have applied all committed entries.
 
-    One that was made in vain, and never became a voter, may stay: it is in nobody's way. One that a fault has
-    stopped waits for an operator.
+    Two kinds of replicas are exempt. A replica that was created but never became a voter may remain, because it is
+    harmless. A replica that a fault has stopped waits for an operator.
     """
     host = process.host
     if host is None:
@@ -548,5 +566,5 @@ def _belongs(process: Process, shard: ShardId, invariants: Invariants) -> bool:
 
 
 def is_settled(leader: Process | None, shard: ShardId) -> bool:
-    """Has the shard a leader, and is no change of its members under way?"""
+    """Returns whether the shard has a leader, and no membership change is in progress."""
     return leader is not None and leader.host is not None and leader.host.voters[shard].raft.membership_settled

@@ -1,24 +1,24 @@
-"""Is a history of one-key operations linearizable? A just-in-time sweep, key by key.
+"""Checks a history of single-key operations for linearizability, with a just-in-time sweep over each key.
 
-Linearizability is local (Herlihy and Wing, 1990): a history is linearizable when the history of
-each key is, so each key is judged alone. The sequential specification of a key is a register
-with revisions: a write that was acknowledged with revision r is legal only after writes of
-smaller revisions, and leaves the key at r; a delete leaves it absent; a condition must hold when
-the write takes effect. Values are unique per key, so a value names the write it came from.
+Linearizability is local (Herlihy and Wing, 1990): a history is linearizable if the history of each key is, so each key
+is checked separately. The sequential specification of a key is a register with revisions. A write that was acknowledged
+with revision r must follow all writes with smaller revisions, and leaves the key at r. A delete leaves the key absent.
+A condition must hold when its write takes effect. Values are unique per key, so a value identifies its write.
 
-The specification orders the acknowledged writes of a key by their revisions, and the sweep then
-checks that this order agrees with real time, with every condition and with everything that was
-read; a revision that lies makes the history illegal, it is never believed. Freedom is left only
-to reads and to writes of unknown outcome. Reads are taken as early as possible, which never
-hurts since they change nothing. A write of unknown outcome whose value was read took effect, at
-the revision that was read. Any other may take effect at any time after its call, or never; all
-of one kind are interchangeable and are counted, not named.
+The revisions therefore fix the order of a key's acknowledged writes. The sweep checks that this order agrees with real
+time, with every condition and with every read, so a wrong revision is reported as a violation. Only reads and writes of
+unknown outcome remain to be ordered:
 
-The sweep passes the calls and returns in order and keeps every *configuration* (what may have
-taken effect so far) that explains them; it moves a configuration on only when a return demands
-it (Lowe, 2017, "just in time"). Revisions never return, so a configuration that is past one which
-is yet to be written or seen is dropped: that leaves few, however many operations are under way. No
-configuration left: a violation. Too many: ``UNDECIDED``, which every caller treats as a failure.
+- A read is linearized as early as possible, which is always safe because it changes nothing.
+- A write of unknown outcome whose value was read has taken effect, at the revision that was read.
+- Any other write of unknown outcome may take effect at any time after its call, or never. Such writes of the same kind
+  are interchangeable, so the sweep only counts them.
+
+The sweep visits the calls and returns in order, and maintains every *configuration* (a set of operations that may have
+taken effect so far) that explains them. It advances a configuration only when a return requires that (Lowe, 2017, "just
+in time"). Revisions never decrease, so a configuration is dropped once it has passed a revision that is yet to be
+written or read. That leaves few configurations, however many operations are in flight. If none is left, the history is
+a violation. If there are too many, the verdict is ``UNDECIDED``, which every caller treats as a failure.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from shardraft.sim.checks.history import ANY, HIDDEN, PRESENT, KeyHistory, Opera
 from shardraft.types import INTEGER_MAX
 
 CONFIGURATIONS_MAX: Final = 20_000
-"""Configurations of one key looked at for one return; above it the key is ``UNDECIDED``."""
+"""The maximum number of configurations to explore for one return. Above it, the key's verdict is ``UNDECIDED``."""
 
 
 class Verdict(Enum):
-    """What the checker says of a history."""
+    """The result of checking a history."""
 
     LINEARIZABLE = "linearizable"
     VIOLATION = "violation"
@@ -47,7 +47,7 @@ class Verdict(Enum):
 
 @attrs.frozen(slots=True)
 class Finding:
-    """The verdict; for a bad one the key and a few words for a person."""
+    """A verdict. Unless it is ``LINEARIZABLE``, ``key`` is the offending key and ``reason`` describes the problem."""
 
     verdict: Verdict
     key: bytes = b""
@@ -59,7 +59,7 @@ class Finding:
 
 
 def check(operations: Iterable[Operation], configurations_max: int = CONFIGURATIONS_MAX) -> Finding:
-    """Judge a whole history; the first bad key ends it. Keys are judged in ascending order."""
+    """Check a complete history, key by key in ascending order. Stops at the first key that fails."""
     by_key: dict[bytes, list[Operation]] = {}
     for operation in operations:
         by_key.setdefault(operation.key, []).append(operation)
@@ -71,7 +71,7 @@ def check(operations: Iterable[Operation], configurations_max: int = CONFIGURATI
 
 
 def check_key(operations: list[Operation], configurations_max: int = CONFIGURATIONS_MAX) -> Finding:
-    """Judge the history of one key."""
+    """Check the history of one key."""
     key = operations[0].key
     try:
         history = read_history(operations)
@@ -88,38 +88,45 @@ class _Undecided(Exception):
 
 
 _COUNTED: Final = ((True, ANY), (True, ABSENT), (False, ANY))
-"""Unknown writes by (leaves the key present, the state it needs): those of one kind are interchangeable.
+"""The kinds of unknown writes that the sweep counts, as (whether the key is left present, state needed).
 
-Only these may be used more than once. One that needs a revision is good for one moment: that
-revision never comes again, so nothing needs to be counted.
+Writes of one kind are interchangeable, and only these kinds can apply more than once. A write that needs a specific
+revision can apply at only one moment, because that revision never recurs, so it needs no counter.
 """
 
 
 _Configuration: TypeAlias = tuple[int, int, int, tuple[int, ...], int]
-"""(writes done, a bound that the key's revisions are past, state, unknown writes used by kind, reads done)"""
+"""(known writes applied, lower bound of the key's revision, state, unknown writes used by kind, bit set of the pending
+reads that are linearized)
+"""
 
 _WRITE_RETURNS, _READ_RETURNS, _CALLS, _UNKNOWN_CALLS = 3, 2, 0, 1
 
 
 class _Sweep:
-    """The pass over one key's calls and returns."""
+    """One pass over the calls and returns of a key."""
 
     def __init__(self, history: KeyHistory, configurations_max: int) -> None:
         self.history = history
         self.configurations_max = configurations_max
         self.position = 0
         self.available = [0] * len(_COUNTED)
+        """The number of unknown writes called so far, for each kind in ``_COUNTED``."""
         self.conditional: dict[int, list[int]] = {}
         """For each revision that unknown writes in flight need, the states they would leave."""
         self.standing: list[int] = []
-        """The keys of ``conditional`` that no known write left: only a hidden state can be there."""
+        """The revisions in ``conditional`` that no known write produced. Only a ``HIDDEN`` state can match them."""
         self.pending_by_state: dict[int, int] = {}
         """For each state that pending reads saw, the bit set of those reads."""
         self.pending_hidden: dict[int, int] = {}
-        """Of these states the ones that no known write left, with the number of reads."""
+        """The revisions in ``pending_by_state`` that no known write produced, each with its number of pending reads."""
         self.told = {write.revision for write in history.writes}
+        """The revisions of the known writes."""
         self.later: list[int] = [INTEGER_MAX]
-        """Last, the smallest revision that was seen by reads not called yet; each call takes one away."""
+        """A stack whose top is the smallest revision seen by any read that is not called yet.
+
+        Each call pops one item.
+        """
         for _, _, seen in sorted(history.observations, reverse=True):
             self.later.append(min(self.later[-1], seen or INTEGER_MAX))
 
@@ -142,7 +149,10 @@ class _Sweep:
                 free_bits.append(bits[number])
 
     def _events(self) -> list[tuple[int, int, int]]:
-        """(position, what, number) in order; at equal positions calls come first, for they are concurrent."""
+        """Return all (position, event type, operation number) in order.
+
+        At equal positions, calls precede returns, because those operations are concurrent.
+        """
         events: list[tuple[int, int, int]] = []
         for number, (called, returned, _) in enumerate(self.history.observations):
             events.append((called, _CALLS, number))
@@ -216,7 +226,10 @@ class _Sweep:
         return self._reduced(kept)
 
     def _advance(self, behind: list[_Configuration], done_min: int, bit: int) -> set[_Configuration]:
-        """Every configuration that follows and has ``done_min`` writes or the read of ``bit``, not moved further."""
+        """Advance the configurations in ``behind`` until they include ``done_min`` writes or the read of ``bit``.
+
+        Returns every configuration that gets there, without advancing it any further.
+        """
         reached: set[_Configuration] = set()
         seen: dict[tuple[int, int], list[_Configuration]] = {}
         stack = [configuration for configuration in behind if _is_better(configuration, seen)]
@@ -235,7 +248,9 @@ class _Sweep:
         return reached
 
     def _has_passed_by(self, configuration: _Configuration) -> bool:
-        """Is the key past a revision that is yet to be written or seen? No revision returns."""
+        """Returns whether ``configuration`` has passed a revision that is yet to be written or read, and is a
+        dead end.
+        """
         done, low, _, _, reads = configuration
         if low > self.later[-1] or (done < len(self.history.writes) and low >= self.history.writes[done].revision):
             return True
@@ -262,9 +277,9 @@ class _Sweep:
             if used[number] >= self.available[number] or not self._meets(need, state, low):
                 continue
             if (state == HIDDEN and present) or (state == ABSENT and not present):
-                continue  # It would change nothing that anyone can tell.
+                continue  # The write would have no observable effect.
             if state == ABSENT and need == ANY and used[1] < self.available[1]:
-                continue  # One that may only be used here does as well.
+                continue  # A put-if-absent has the same effect, and is usable only in this state, so use that first.
             after = HIDDEN if present else ABSENT
             counted = (*used[:number], used[number] + 1, *used[number + 1 :])
             moves.append((done, low + 1, after, counted, self._with_reads(reads, after)))
@@ -277,7 +292,10 @@ class _Sweep:
         return moves
 
     def _meets(self, need: int, state: int, low: int, revision: int = INTEGER_MAX) -> bool:
-        """Does ``state`` meet ``need``? A hidden revision may be any untold one from ``low`` up, below ``revision``."""
+        """Returns whether ``state`` satisfies ``need``.
+
+        A ``HIDDEN`` state may stand for any revision in [``low``, ``revision``) that no known write produced.
+        """
         if need == ANY:
             return True
         if need == PRESENT:
@@ -290,7 +308,7 @@ class _Sweep:
         return reads | self.pending_by_state.get(state, 0)
 
     def _reduced(self, configurations: set[_Configuration]) -> list[_Configuration]:
-        """Without those that another one can do everything that they can: it used fewer unknown writes."""
+        """Drop each configuration that another one dominates, for example by having used fewer unknown writes."""
         if len(configurations) == 1:
             return list(configurations)
         kept: list[_Configuration] = []
@@ -301,7 +319,7 @@ class _Sweep:
 
 
 def _is_better(one: _Configuration, seen: dict[tuple[int, int], list[_Configuration]]) -> bool:
-    """Keep ``one`` in ``seen``, unless something there can do all that it can."""
+    """Add ``one`` to ``seen`` unless a configuration there dominates it. Returns whether it was added."""
     others = seen.setdefault((one[0], one[2]), [])
     if any(_dominates(other, one) for other in others):
         return False
@@ -310,6 +328,7 @@ def _is_better(one: _Configuration, seen: dict[tuple[int, int], list[_Configurat
 
 
 def _dominates(one: _Configuration, other: _Configuration) -> bool:
+    """Returns whether ``one`` can explain every continuation of the history that ``other`` can."""
     return (
         one[0] == other[0]
         and one[1] <= other[1]

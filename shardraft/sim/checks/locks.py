@@ -1,4 +1,4 @@
-"""What users of expiry and locks were promised, held against the committed history and the world's true time."""
+"""Checks the guarantees of key expiry and locks against the committed history and the world's true time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from shardraft_router.core.locks.claims import Claim
 
 
 class LockChecks:
-    """``locate`` gives the oracle and the routing key of a user's key. Every check raises ``SimulationFailure``."""
+    """Checks expiring keys and locks. Every check raises ``SimulationFailure``.
+
+    ``locate`` returns the oracle and the routing key for a user's key.
+    """
 
     def __init__(
         self, agenda: Agenda, config: RaftConfig, locate: Callable[[bytes], tuple[ShardOracle, bytes]]
@@ -27,24 +30,26 @@ class LockChecks:
         self._outage_us_min = pause_us_min(config) * 1_010_000 // (1_000_000 - config.rho_ppm)
         self._awake_us = 0
         self._lives: dict[bytes, tuple[int, int]] = {}
-        """Until when a key must exist, and for how much longer since no time passes in an outage."""
+        """For each key: the world time until which it must exist, and an extension for outages, which pause its TTL."""
         self._holders: dict[bytes, tuple[Claim, DriftingClock]] = {}
         self.claims: list[Claim] = []
         self.tenures: dict[bytes, list[tuple[Claim, Revision]]] = {}
-        """For each lock its holders in turn, with the revision of the shard when each began."""
+        """The successive holders of each lock, each with the shard's revision when it acquired the lock."""
 
     # Keys.
 
     def promise(self, key: bytes, sent_us: int, ttl_ms: int) -> None:
-        """A put or keep that was first sent at ``sent_us`` is acknowledged."""
+        """Record that ``key`` must exist for ``ttl_ms`` from ``sent_us``, when its acknowledged put or keep was first
+        sent.
+        """
         self._lives[key] = sent_us + ttl_ms * 1_000_000_000 // (1_000_000 + self._rho_ppm) - 1_000, 0
 
     def withdraw(self, key: bytes) -> None:
-        """Its owner is about to write it anew."""
+        """Stop requiring ``key`` to exist, because its owner is about to overwrite it."""
         self._lives.pop(key, None)
 
     def voter_is_awake(self) -> None:
-        """A voter host takes a turn."""
+        """Record a turn of any voter host. A long gap since the previous turn is an outage, and extends all TTLs."""
         since_us, self._awake_us = self._awake_us, self._agenda.now_us
         if self._awake_us - since_us > self._outage_us_min:
             for key, (until_us, longer_us) in self._lives.items():
@@ -56,7 +61,7 @@ class LockChecks:
         return oracle.items[routing][0] if routing in oracle.items else 0
 
     def check_now(self) -> None:
-        """No key is gone early, and no holder believes in a lease that has ended."""
+        """Check that no key has expired early, and that no holder still relies on a lease that has ended."""
         now_us = self._agenda.now_us
         for key, (until_us, longer_us) in self._lives.items():
             if now_us < until_us + longer_us and not self._revision_of(key):
@@ -69,17 +74,17 @@ class LockChecks:
     # Locks.
 
     def check_lease(self, claim: Claim, clock: DriftingClock) -> None:
-        """The lease of a holder or waiter, which still runs, ends before its key can."""
+        """Check that the unexpired lease of a holder or waiter ends before its key can expire."""
         if self._revision_of(claim.key) != claim.fencing:
             raise SimulationFailure(f"lock {claim.lock!r}: the lease of {claim.fencing} outlasts its key")
         oracle, routing = self._locate(claim.key)
-        # The log's time is at least that of the last entry, and may run as fast as any clock from here on.
+        # The log's time is at least that of the last entry, and from now on may run as fast as the fastest clock.
         left_us = (1000 * oracle.expires_ms[routing] - oracle.time_us) * 1_000_000 // (1_000_000 + self._rho_ppm)
         if clock.world_us(claim.until_us) > self._agenda.now_us + left_us + 1_000:
             raise SimulationFailure(f"lock {claim.lock!r}: the lease of {claim.fencing} outlasts its key's expiry")
 
     def check_acquired(self, claim: Claim, clock: DriftingClock) -> None:
-        """``claim`` has just taken its lock."""
+        """Check mutual exclusion and increasing fencing numbers for ``claim``, which has just acquired its lock."""
         if claim.lock in self._holders:
             former, its_clock = self._holders[claim.lock]
             if former.holds(its_clock.now_us()):
@@ -91,14 +96,18 @@ class LockChecks:
         self.tenures.setdefault(claim.lock, []).append((claim, self._locate(claim.key)[0].revision))
 
     def check_refusals(self) -> None:
-        """``LockHeld`` never names a claim that was itself refused."""
+        """Check that no ``LockHeld`` error names a claim that was itself refused."""
         refused = {(claim.lock, claim.fencing) for claim in self.claims if claim.is_withdrawn}
         for claim in self.claims:
             if isinstance(claim.error, LockHeld) and (claim.lock, claim.error.found_revision) in refused:
                 raise SimulationFailure(f"lock {claim.lock!r}: {claim.fencing} was refused although nobody held it")
 
     def check_writes(self, lock: bytes, key: bytes, *, are_guarded: bool) -> None:
-        """Holders wrote their fencing numbers to ``key``: none late, unless unguarded by one whose key expired."""
+        """Check that no holder of ``lock`` wrote to ``key`` after the next holder had acquired the lock.
+
+        Holders write their fencing numbers as values. If the writes are not guarded, a holder whose lock key has
+        expired may write late.
+        """
         tenures = self.tenures.get(lock, [])
         places = {claim.fencing: place for place, (claim, _) in enumerate(tenures)}
         oracle, routing = self._locate(key)
@@ -109,7 +118,7 @@ class LockChecks:
                 raise SimulationFailure(f"lock {lock!r}: the former holder {int(value)} wrote {key!r} late")
 
     def check_once(self, key: bytes) -> None:
-        """Each value of ``key`` was put by one call."""
+        """Check that no put to ``key`` was applied twice. Each put must have a distinct value."""
         oracle, routing = self._locate(key)
         for value, count in Counter([value for _, value in oracle.puts_of(routing)]).items():
             if count > 1:

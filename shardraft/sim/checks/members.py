@@ -1,9 +1,9 @@
-"""Who the members of each group are, by what is committed, and whether enough of them hold an entry (section 6).
+"""Tracks each group's committed configuration, and checks that committed entries are durable (Raft paper, section 6).
 
-An entry that counts as committed must be held by a majority, and no host that lacks it may be able to win an
-election: that is *leader completeness*, foreseen. Nothing else shows an entry of an earlier term
-that was committed by counting, or a majority of a configuration that another one does not overlap, until
-everything that has to go wrong afterwards has gone wrong.
+A committed entry must be persisted on a majority, and no host that lacks it may be able to win an election. This checks
+*leader completeness* before any such election happens. Otherwise two bugs would show only after a rare sequence of
+further faults: committing an entry of an earlier term by counting its replicas, and committing with a majority that
+does not overlap the majority of another configuration.
 """
 
 from __future__ import annotations
@@ -25,60 +25,62 @@ from shardraft.sim.store import SimStore
 from shardraft.types import NO_REPLICA, HostId, Index, Membership, ReplicaId, ShardId, Term
 
 _Holder: TypeAlias = tuple[ReplicaId, HostId]
-"""A replica and the host that it lies on: a number alone names nobody (``_is_quorum``)."""
+"""A replica id and its host. The id alone may be ambiguous (see ``_is_quorum``)."""
 
 _decode = lru_cache(maxsize=256)(decode_membership)
-"""Every host keeps the same few configurations; equal bytes are an equal value, and nobody can change it."""
+"""Cached, because every host stores the same few configurations and they are immutable."""
 
 
 @attrs.frozen(slots=True)
 class _Standing:
-    """What a host would start from, if everything ended now: where its log ends, and whether the entry is in it."""
+    """The log that a replica would recover if its host crashed now."""
 
     holder: _Holder
     last: tuple[Term, Index]
+    """The term and index at which the log ends."""
     holds: bool
+    """Whether the replica has the entry that is being checked."""
 
 
 class Members:
-    """The configurations of each shard, and what lies on the disks of its members."""
+    """Tracks the configurations of each shard, and checks commits against the disks of its members."""
 
     def __init__(self, shard_map: ShardMap, stores: Mapping[HostId, SimStore]) -> None:
         self._committed: dict[ShardId, list[tuple[Index, Membership]]] = {
             shard.shard: [(0, shard.membership)] for shard in shard_map.shards
         }
         self._written: defaultdict[ShardId, list[tuple[Index, Term, Membership]]] = defaultdict(list)
-        """Every configuration that ever lay on a disk, by the place of its entry."""
+        """Every configuration that was ever persisted, with the index and term of its entry, highest index first."""
         self._stores = stores
         self.changes = 0
-        """How many configurations were committed."""
+        """The number of configurations committed."""
 
     def committed(self, shard: ShardId) -> Membership:
-        """The configuration that the last committed entry about it brought."""
+        """The latest committed configuration of ``shard``."""
         return self._committed[shard][-1][1]
 
     def written(self, shard: ShardId, entry: Entry) -> None:
-        """``entry`` lies on a disk, for the first time."""
+        """Record an entry that has been persisted for the first time, on any disk."""
         if entry.kind == EntryKind.MEMBERSHIP:
             self._written[shard].append((entry.index, entry.term, _decode(entry.payload)))
             self._written[shard].sort(key=lambda written: written[0], reverse=True)
 
     def apply(self, shard: ShardId, entry: Entry) -> None:
-        """``entry`` is committed."""
+        """Record a newly committed entry."""
         if entry.kind == EntryKind.MEMBERSHIP:
             self._committed[shard].append((entry.index, _decode(entry.payload)))
             self.changes += 1
 
     def inherit(self, parent: ShardId, child: ShardId, index: Index) -> None:
-        """The entry at ``index`` splits ``parent``."""
+        """Give ``child`` the committed configuration of ``parent``, which the entry at ``index`` splits."""
         self._committed[child] = [(index, self.committed(parent))]
 
-    # What a replica goes by.
+    # The configuration that a replica uses.
 
     def check_configuration(self, host: HostId, voter: Voter, index: Index) -> None:
-        """What ``voter`` takes for the configuration at its commit index is the one that is committed there.
+        """Check that the configuration of ``voter`` at its commit index is the configuration committed at that index.
 
-        A new replica knows none before it gets the first entry, or a copy, that tells one.
+        A new replica has no configuration until it receives an entry or a snapshot that contains one.
         """
         history = self._committed[voter.shard]
         since, committed = history[-1]
@@ -91,13 +93,13 @@ class Members:
                 f" that is committed there is {committed}"
             )
 
-    # What counts as committed.
+    # The durability of committed entries.
 
     def check_majority(self, host: HostId, voter: Voter, index: Index) -> None:
-        """``voter`` may count the entry at ``index`` as committed, by what lies on disks.
+        """Check against the disks that ``voter`` may treat the entry at ``index`` as committed.
 
-        An entry is counted under the configuration that the leader has by then: the one in effect at the entry
-        or a later one, and a joint one takes a majority of each half.
+        A leader commits an entry under its current configuration, which is either the one in effect at the entry or a
+        later one. A joint configuration requires a majority of each half.
         """
         shard, term = voter.shard, voter.log.term_at(index)
         configurations = voter.raft.configurations.since(index)
@@ -112,12 +114,14 @@ class Members:
                 raise SimulationFailure(f"{entry}, and host {standing.holder[1]} could be elected without it")
 
     def _is_electable(self, candidate: _Standing, standings: list[_Standing], shard: ShardId) -> bool:
-        """Whether enough logs of voters, by the candidate's own configuration, are no more up to date (5.4.1)."""
+        """Returns whether the candidate's log is at least as up-to-date as a quorum of its own configuration
+        (5.4.1).
+        """
         backers = {standing.holder for standing in standings if standing.last <= candidate.last}
         return _is_quorum(self._configuration_on(candidate.holder[1], shard), backers)
 
     def _standings(self, shard: ShardId, index: Index, term: Term | None) -> list[_Standing]:
-        """The standing of every host that holds a replica of the shard, member or not, by host."""
+        """Return the recoverable log of every replica of ``shard``, whether or not the replica is a member."""
         return [
             _standing((replica, host), store, shard, index, term)
             for host, store in self._stores.items()
@@ -125,7 +129,7 @@ class Members:
         ]
 
     def _configuration_on(self, host: HostId, shard: ShardId) -> Membership:
-        """The configuration that a host would go by, if it started from its disk now."""
+        """Return the configuration that ``host`` would use if it restarted from its disk now."""
         log, state = self._stores[host].logs[shard], self._stores[host].states[shard].state
         if log.term_at(state.last_applied) == state.last_applied_term:
             for index, term, membership in self._written[shard]:
@@ -138,7 +142,10 @@ class Members:
 
 
 def _standing(holder: _Holder, store: SimStore, shard: ShardId, index: Index, term: Term | None) -> _Standing:
-    """A compacted entry is held in the state, and so is every one that a copy holds whose log is not yet reset."""
+    """Return the log that a replica would recover from ``store``, and whether it has the entry at ``index``.
+
+    The state covers compacted entries, and also the entries of an installed snapshot whose log is not yet reset.
+    """
     log, state = store.logs[shard], store.states[shard].state
     if log.term_at(state.last_applied) != state.last_applied_term:
         return _Standing(holder, (state.last_applied_term, state.last_applied), index <= state.last_applied)
@@ -147,9 +154,10 @@ def _standing(holder: _Holder, store: SimStore, shard: ShardId, index: Index, te
 
 
 def _is_quorum(membership: Membership, agreed: set[_Holder]) -> bool:
-    """Whether those who ``agreed`` are a majority of each half. Deliberately none of the product's own arithmetic.
+    """Returns whether ``agreed`` includes a majority of each half. Deliberately shares no quorum code with ``raft``.
 
-    A number alone names nobody: an addition that was truncated may have left a replica on another host.
+    Both the replica id and the host must match, because a truncated addition may have left a replica with the same id
+    on another host.
     """
     agreeing = {member.replica for member in membership.members if (member.replica, member.host) in agreed}
     outgoing = membership.voters_outgoing

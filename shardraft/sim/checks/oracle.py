@@ -1,8 +1,8 @@
-"""What the committed log means, worked out a second time and naively.
+"""The oracle: a simple, independent implementation of a shard's state machine.
 
-The oracle applies each committed entry of a shard once, in order, to plain dictionaries, straight
-from docs/protocol.md, "Sessions", "Revisions" and "Expiry", and keeps every version of every key. Replicas,
-acknowledgements and reads are compared with it.
+The oracle applies each committed entry of a shard once, in order, to plain dictionaries, and retains every version of
+every key. It follows docs/protocol.md, "Sessions", "Revisions" and "Expiry". Replicas, acknowledgements and reads are
+compared with it.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from shardraft.types import Index, Revision, SessionId, ShardId
 _ABSENT: Final[tuple[Revision, bytes | None]] = (0, None)
 
 Origin: TypeAlias = tuple[str, ShardId, int]
-"""Equal for the changes of one atomic batch or transaction, in all shards."""
+"""Identifies the atomic batch or transaction that made a change. It is the same in all shards."""
 
 
 @attrs.define(slots=True)
@@ -52,7 +52,9 @@ class _Session:
     applied: dict[int, set[int]] = attrs.field(factory=dict)
     """For each sequence the positions whose operations have been applied."""
     misdirected: set[int] = attrs.field(factory=set)
-    """The sequences with a key outside the range. Such an atomic batch may come again as a transaction."""
+    """The sequences of batches with a key outside the shard's range. Such an atomic batch may be retried as a
+    transaction.
+    """
 
     def copy(self) -> _Session:
         applied = {sequence: set(positions) for sequence, positions in self.applied.items()}
@@ -60,10 +62,10 @@ class _Session:
 
 
 class ShardOracle:
-    """One shard's committed history. ``items`` is its state after ``applied_index``: key to (revision, value).
+    """One shard's committed history.
 
-    A split hands the entire history of the child's keys to the child's oracle, so the oracle of a key's present shard
-    knows all of it. The parent's keeps only what ``at`` needs for the indexes before the split.
+    A split passes the entire history of the child's keys to the child's oracle, so the oracle of a key's current shard
+    knows the key's entire history. The parent's oracle retains only what ``at`` needs for indexes before the split.
     """
 
     def __init__(
@@ -72,7 +74,7 @@ class ShardOracle:
         self.key_range = key_range or KeyRange()
         self.epoch = FIRST_EPOCH
         self.first_index: Index = 1
-        """For a child, the entry that made it."""
+        """For a child shard, the index of the split entry that created it."""
         self._former_ranges: list[tuple[Index, KeyRange]] = []
         """The range before each entry that split the shard."""
         self.transactions = StepOracle(shard, self)
@@ -84,8 +86,9 @@ class ShardOracle:
         self.duplicates = 0
         self.changes: list[tuple[bytes, Revision, bytes | None]] = []
         self.items: dict[bytes, tuple[Revision, bytes]] = {}
+        """The state at ``applied_index``: the revision and value of each key."""
         self.expires_ms: dict[bytes, int] = {}
-        """When each of the items that expire does."""
+        """The expiry time of each key that has a TTL."""
         self.expired: set[bytes] = set()
         self._rows: set[Expiry] = set()
         self.time_us = 0
@@ -98,7 +101,9 @@ class ShardOracle:
         """The shard's revision after each entry, by index."""
 
     def apply(self, entry: Entry) -> Split | None:
-        """The next committed entry. If it splits the shard, the caller is to ``fork``."""
+        """Apply the next committed entry. If the entry splits the shard, returns the split, and the caller must
+        ``fork``.
+        """
         assert entry.index == self.applied_index + 1
         self.applied_index = entry.index
         self.time_us = entry.time_us
@@ -124,7 +129,7 @@ class ShardOracle:
         return step.split if step.action == DIVIDE and self.transactions.is_idle else None
 
     def fork(self, split: Split) -> ShardOracle:
-        """The oracle of the child, after the entry that made it."""
+        """Move the child's keys to a new oracle, and return it. Call this right after applying the split entry."""
         given = KeyRange(split.boundary, self.key_range.end)
         self._former_ranges.append((self.applied_index, self.key_range))
         self.key_range = KeyRange(self.key_range.start, split.boundary)
@@ -254,7 +259,7 @@ class ShardOracle:
                 self._rows.add((self.expires_ms[key], key))
 
     def _all_hold(self, batch: Batch, places: list[int], first: Revision) -> bool:
-        """Would every condition of an atomic batch hold, each operation seeing the earlier ones?"""
+        """Returns whether all conditions of an atomic group hold, with each operation seeing the earlier ones."""
         revisions: dict[bytes, Revision] = {}
         for revision, place in enumerate(places, first):
             key = batch.keys[place]
@@ -299,7 +304,7 @@ class ShardOracle:
             self._origins[self.revision] = ("transaction", transaction[0], transaction[1])
             self._apply_operation(part, position, self.revision)
 
-    # What others compare with.
+    # Queries for the checks.
 
     def origin_of(self, revision: Revision) -> Origin:
         return self._origins.get(revision, ("expiry", self._shard, revision))
@@ -317,11 +322,13 @@ class ShardOracle:
         return self._revisions[index]
 
     def keys_at(self, index: Index) -> set[bytes]:
-        """All keys present after the entry at ``index``. Only asked for membership and iterated to compare."""
+        """The keys that are present after the entry at ``index``. The order of the set must not affect a simulation."""
         return {key for key in self._versions if self.at(key, index)[1] is not None}
 
     def wrote(self, key: bytes, revision: Revision, value: bytes | None) -> bool:
-        """Did the operation of ``revision`` leave ``key`` at ``value`` (None: deleted)?"""
+        """Returns whether the operation at ``revision`` set ``key`` to ``value``, or deleted it if ``value`` is
+        None.
+        """
         return (
             self._written.get((key, revision), b"") == value
             if value is None
@@ -329,7 +336,7 @@ class ShardOracle:
         )
 
     def puts_of(self, key: bytes) -> list[tuple[Revision, bytes]]:
-        """Every value that ``key`` ever had, in order, after its revision."""
+        """Return every (revision, value) that was put to ``key``, in order."""
         versions = self._versions[key][1] if key in self._versions else []
         return [(revision, value) for revision, value in versions if value is not None]
 

@@ -1,4 +1,4 @@
-"""What the planner promises (docs/shards.md): of each decision, and of where everything lies once it is silent."""
+"""Checks the planner's guarantees (docs/shards.md): each decision, and the placement once the planner is idle."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 
 _SOONEST: Final = 800
 _LATEST: Final = 1_300
-"""True microseconds that a host may take for a millisecond: clocks drift, and a survey takes time."""
+"""``_SOONEST`` and ``_LATEST`` bound the world time, in microseconds, that one millisecond of a planner timeout may
+take. They allow for clock drift, and for the time to collect host reports.
+"""
 _REPORT_AGE_US_MAX: Final = 100_000
 
 
@@ -33,18 +35,20 @@ def _must(holds: bool, promise: str) -> None:
 
 
 class Placement:
-    """Every check raises ``SimulationFailure``."""
+    """Checks the planner's decisions and the final placement. Every check raises ``SimulationFailure``."""
 
     def __init__(self, world: World, domains: dict[HostId, str]) -> None:
         self._world = world
         self._config = world.config.planner
         self._domains = domains
         self._frames_us: dict[tuple[HostId, int, HostId], int] = {}
-        """When a host, in one of its starts, last got a frame of another."""
+        """The world time of the last frame received, by (receiver, receiver's ``boot``, sender)."""
         self._signs_us: dict[HostId, int] = {}
-        """When anybody last noticed anything of a host."""
+        """For each host, the last world time at which any peer saw a frame from it, or saw it connect or disconnect."""
         self._unmoved_us: dict[tuple[HostId, int], dict[str, int]] = {}
+        """Since when each membership change has made no progress, by (coordinator, coordinator's ``boot``)."""
         self._given_up_us: dict[tuple[HostId, int, HostId], int] = {}
+        """When a move to a host was last abandoned, by (coordinator, coordinator's ``boot``, target host)."""
 
     def stepped(self, process: Process, event: Any) -> None:
         if type(event) in (PeerFrameReceived, PeerConnected, PeerDisconnected):
@@ -52,7 +56,7 @@ class Placement:
         if type(event) is PeerFrameReceived:
             self._frames_us[process.node, process.boot, event.host] = self._world.agenda.now_us
 
-    # Each decision.
+    # Checks of each decision.
 
     def check_decision(self, steward: Process, replies: Sequence[HostReport], decision: Decision) -> None:
         state = state_of(replies)
@@ -121,10 +125,10 @@ class Placement:
             is_soon = failed_us is not None and now_us - failed_us < self._config.target_backoff_ms * _SOONEST
             _must(not is_soon, f"a host that has just failed is chosen again: {what}")
 
-    # The end.
+    # Final checks.
 
     def check_end(self) -> None:
-        """All faults ended long ago, and the planner is silent."""
+        """Check the final placement. Call this long after all faults have ended, when the planner is idle."""
         world = self._world
         usable = self._usable()
         voters: dict[ShardId, list[HostId]] = {}
@@ -163,7 +167,10 @@ class Placement:
         _must(not is_overdue, f"shard {shard} holds {finder.size} bytes, and has not been split")
 
     def _usable(self) -> list[HostId]:
-        """The living hosts, less those whose drain can be carried out. All must agree on the drains and the voters."""
+        """Return the live hosts, except those that can be drained as requested.
+
+        Also checks that all live hosts agree on the operators' marks and on the voters of each shard.
+        """
         world = self._world
         living = [process for process in world.voters() if process.node not in world.absent]
         maps = [process.host.addresses.as_of(process.clock.now_us()) for process in living if process.host is not None]

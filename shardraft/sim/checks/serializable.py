@@ -67,7 +67,9 @@ class _Graph:
             self._predecessors.setdefault(later, {}).setdefault(earlier, reason)
 
     def _add_real_time(self) -> None:
-        """A chain of points in time needs a linear number of edges, where pairs of transactions need a square."""
+        """Add real-time order as a chain of time points, which takes O(n) edges instead of O(n^2) between
+        transactions.
+        """
         events = [(each.began, False, node) for node, each in enumerate(self._history)]
         events += [(each.ended, True, node) for node, each in enumerate(self._history)]
         point = len(self._history)
@@ -80,7 +82,10 @@ class _Graph:
                 self._add(point, node, _REAL_TIME)
 
     def narrow_reads(self) -> bool:
-        """Rule out versions that were replaced before their reader; True if any was. Raises ``CycleError``."""
+        """Rule out the versions of ambiguous reads that were overwritten before their reader ran.
+
+        Returns whether any version was ruled out. Raises ``CycleError`` if the graph has a cycle.
+        """
         ancestors: dict[int, int] = {}  # Bit sets of transactions.
         for node in TopologicalSorter(self._predecessors).static_order():
             bits = 1 << node if node < len(self._history) else 0
@@ -96,7 +101,7 @@ class _Graph:
         return changed
 
     def describe(self, start: int) -> str:
-        """The shortest cycle through ``start``."""
+        """Describe the shortest cycle through ``start``."""
         successors: dict[int, int] = {}
         queue = [start]
         for node in queue:

@@ -1,4 +1,4 @@
-"""Splits follow the register, ranges tile the keys, and no range rests on a minority of disks."""
+"""Checks that splits match the register's intent, that ranges tile the keys, and that each is durable on a majority."""
 
 from __future__ import annotations
 
@@ -14,24 +14,29 @@ from shardraft.types import HostId, Membership, ShardId
 
 
 class SplitChecks:
-    """``shard_map`` has every committed split. Each ``check_*`` raises ``SimulationFailure``."""
+    """Checks shard splits. Each ``check_*`` raises ``SimulationFailure``."""
 
     def __init__(self, shard_map: ShardMap, stores: Mapping[HostId, SimStore]) -> None:
         self.shard_map = shard_map
+        """The shard map with every committed split."""
         self.recorded: tuple[Split, ...] = ()
-        """The register's intent."""
+        """The intent that is stored in the register (shard 1): all earlier splits, and the next one."""
         self.young: dict[ShardId, tuple[Split, Entry, Membership]] = {}
-        """The children that have not committed an entry, each with the entry that made it and its members."""
+        """The child shards that have not committed an entry yet, each with its split, its split entry and its
+        members.
+        """
         self._stores = stores
 
     def note_step(self, entry: Entry) -> None:
-        """A split entry is committed."""
+        """Update ``recorded`` if the committed split entry stores a new intent."""
         step = decode_split_step(entry.payload)
         if step.action == RECORD and step.previous_epoch == (self.recorded[-1].epoch if self.recorded else 0):
             self.recorded = decode_splits(step.intent)
 
     def check_split(self, entry: Entry, membership: Membership) -> None:
-        """``entry`` splits its shard."""
+        """Check that ``entry``, which splits its shard, is the recorded intent and the next split. Then record the
+        split.
+        """
         intent = decode_splits(decode_split_step(entry.payload).intent)
         if intent != self.recorded or intent[:-1] != self.shard_map.splits:
             raise SimulationFailure(f"splits: {intent[-1]} is not the register's intent, or not the next split")
@@ -39,12 +44,18 @@ class SplitChecks:
         self.young[intent[-1].child] = intent[-1], entry, membership
 
     def check_map(self, host: HostId, shard_map: ShardMap) -> None:
-        """A map validates its own tiling, so it is enough that each epoch has the same splits everywhere."""
+        """Check that a host's map has exactly the committed splits up to its epoch.
+
+        The map validates its own tiling.
+        """
         if shard_map.splits != tuple([each for each in self.shard_map.splits if each.epoch <= shard_map.epoch]):
             raise SimulationFailure(f"splits: the map of epoch {shard_map.epoch} on {host} is not the committed one")
 
     def check_disks(self) -> None:
-        """From its first commit on, a child is protected by its own majority, which ``members`` checks."""
+        """Check that a majority of disks can rebuild each young child.
+
+        After its first commit, ``members`` checks it.
+        """
         for split, entry, membership in self.young.values():
             hosts = [member.host for member in membership.members]
             able = [host for host in hosts if _can_rebuild(self._stores[host], split, entry)]

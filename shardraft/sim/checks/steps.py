@@ -47,7 +47,7 @@ class StepOracle:
         self._data = data
         self._records: dict[TransactionId, Begin] = {}
         self._holds: dict[TransactionId, dict[bytes, bool]] = {}
-        """For each key, whether it is written."""
+        """The keys that each transaction holds, and for each key whether the transaction writes it."""
         self._applied: set[TransactionId] = set()
         self._open_lists: dict[ShardId, list[OpenList]] = {}
 

@@ -1,6 +1,6 @@
-"""Compares what the clients of ``--transactions`` were told with the versions that the shards committed.
+"""Compares the results that the clients of ``--transactions`` received with the versions that the shards committed.
 
-Nothing here knows the commit protocol. Each attempt writes a value of its own, so a version identifies its writer.
+The checks do not depend on the commit protocol. Each attempt writes a unique value, so a version identifies its writer.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class _Version:
     revision: Revision
     value: bytes | None
     committed: int
-    """A position in time, like ``Attempt.began``."""
+    """The position in time at which the version was committed, comparable with ``Attempt.began``."""
 
 
 class TransactionHistory:
@@ -63,13 +63,13 @@ class TransactionHistory:
     # Recording.
 
     def add_child(self, shard_map: ShardMap, oracle: ShardOracle) -> None:
-        """The last split of ``shard_map`` has just been committed."""
+        """Start tracking the child of the last split in ``shard_map``, which has just been committed."""
         split = shard_map.splits[-1]
         self._shard_map, self._oracles[split.child] = shard_map, oracle
         self._revisions_seen[split.child] = self._revisions_seen[split.parent]
 
     def now(self) -> int:
-        """A new position in time, later than all that is committed so far."""
+        """Record all newly committed versions, and return a new position in time that is later than all of them."""
         for shard, oracle in self._oracles.items():
             first = bisect_right(oracle.changes, self._revisions_seen[shard], key=lambda change: change[1])
             for routing_key, revision, value in oracle.changes[first:]:
@@ -118,7 +118,7 @@ class TransactionHistory:
                 raise SimulationFailure(f"{attempt.name} was acknowledged before it was applied to {missing}")
 
     def end_with_conflict(self, attempt: Attempt, key: bytes, found: Revision) -> None:
-        """A conflict writes nothing, but it is a linearizable read of the key whose condition failed."""
+        """End ``attempt`` as not applied, and record its conflict as a linearizable read of the conflicting key."""
         if attempt.reads.get(key, found) == found:
             raise SimulationFailure(f"{attempt.name} reports a conflict on {key!r}, whose condition held")
         self.end(attempt, "no")
@@ -135,7 +135,10 @@ class TransactionHistory:
                 raise SimulationFailure(f"atomicity: {attempt.name} put {attempt.puts}, but {list(written)} changed")
 
     def check_serializable(self, is_complete: bool) -> int:
-        """Return how many operations were ordered. Unless ``is_complete``, some may still lack part of their writes."""
+        """Check the history for strict serializability. Returns the number of operations ordered.
+
+        Unless ``is_complete``, some transactions may have applied only part of their writes so far.
+        """
         self.now()
         if is_complete:
             self._check_atomic()
@@ -155,7 +158,10 @@ class TransactionHistory:
         return len(history)
 
     def _visible_at(self, writes: dict[bytes, int]) -> int:
-        """Once one write is committed, a reader could see it, so all that begins later must see the others too."""
+        """Return the position at which the first of ``writes`` was committed.
+
+        A reader could see that write from then on, so every operation that begins later must see the others too.
+        """
         return min([self._versions[key][number].committed for key, number in writes.items()], default=INTEGER_MAX)
 
     def _transaction(self, attempt: Attempt, writes: dict[bytes, int], is_complete: bool) -> Transaction:
@@ -187,7 +193,7 @@ class TransactionHistory:
         return total
 
     def _saved_revision(self, key: bytes, revisions: Mapping[ShardId, Revision]) -> Revision:
-        """A backup from before a split has the key in an ancestor of its present shard."""
+        """Return the backup's revision for the shard of ``key``, or for its ancestor if the backup predates a split."""
         shard = self._shard_map.locate(key)[0].shard
         return next(revisions[each] for each in [shard, *self._shard_map.ancestors_of(shard)] if each in revisions)
 
