@@ -1,4 +1,21 @@
-"""What breaks in a simulated cluster: networks, processes, disks, leaders and members.
+"""The faults of a simulation, and the schedule that draws them from the seed and injects them.
 
-What this room does: draws faults from the seed and carries them out. What it never does: decide what is right.
+Faults do not decide what is correct; ``sim.checks`` does. The one exception is ``parents``, which checks that the read
+tree heals during its faults. The name of a fault's method is its ``--kinds`` value, so renaming the method changes the
+command line.
+
+Start reading at ``schedule``.
+
+- ``schedule``: chooses and injects faults; also contains crashes, pauses and network partitions.
+- ``crash_points``: the points in a turn or a disk job at which a process can crash.
+- ``disks``: slow, hung, full, corrupt, wiped and outdated disks.
+- ``leaders``: crashes and partitions that target leaders and their successors.
+- ``links``: silently dropped connections, and links with low bandwidth.
+- ``members``: membership changes and leadership transfers.
+- ``moves``: multi-step scenarios that replace voters while a replica is unreachable.
+- ``hosts``: hosts that join, are drained, enter maintenance or are lost, for the planner.
+- ``parents``: the loss of a parent in the read tree.
+- ``splits``: faults at the moment when a split is committed.
+- ``transactions``: lost, delayed and repeated transaction messages.
+- ``upgrades``: upgrades and downgrades of hosts and learners.
 """

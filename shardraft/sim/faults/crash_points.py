@@ -1,4 +1,4 @@
-"""Where in its work a process may be made to crash: between any two steps of a turn, and of what its disk does."""
+"""The points at which a process can be made to crash: between any two steps of a turn or of its disk jobs."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import attrs
 
 
 class Point(Enum):
-    """A moment right after which a process may be gone; its value is that moment in words.
+    """A step after which a process can crash. The value describes the step in traces and reports.
 
-    A crash at any other moment differs from one of these in nothing that anybody could see.
+    A crash at any other moment is indistinguishable from a crash at one of these points.
     """
 
     STEPPED = "an event was taken in"
@@ -29,17 +29,19 @@ class Point(Enum):
 
     @property
     def crash(self) -> str:
-        """What a crash there is called in a report."""
+        """The name that reports use for a crash at this point."""
         return f"crash when {self.value}"
 
 
 SNAPSHOT_POINTS: Final = (Point.SPOOLED, Point.STAGED, Point.INSTALLED, Point.RESET)
-"""Points that a process comes to only where a copy is sent or received, which is rare."""
+"""The points that a process rarely reaches, because they belong to sending or receiving a snapshot."""
 
 
 @attrs.define(slots=True)
 class CrashPoint:
-    """A process is to crash when it reaches ``point`` for the ``times``-th time, and is down for ``down_us`` then."""
+    """A scheduled crash: the process crashes when it has reached ``point`` ``times`` times, and restarts after
+    ``down_us``.
+    """
 
     point: Point
     times: int

@@ -1,9 +1,10 @@
-"""What breaks on disks: slow ones, ones that hang or are full, changed bytes, and disks of another time.
+"""Disk faults: slow, hung, full, corrupt, wiped and outdated disks.
 
-A disk is wiped, or an old copy of it is put back, only where all other hosts have met a later start than
-it will show, which is what they find it out by; and in one world this happens to less than half of the
-hosts. (Hosts that met none count such a disk as the newest: that gap is the price of finding out without asking
-everybody, and an operator must not restore disks at all.)
+A disk is wiped, or replaced with an old copy, only if all other hosts can detect that, because they have seen a later
+start of the host. In one world this happens to fewer than half of the hosts.
+
+A host that has seen no later start accepts such a disk as the newest. That gap is the cost of detecting outdated disks
+without consulting every host, and it is why an operator must never restore a disk.
 """
 
 from __future__ import annotations
@@ -22,45 +23,45 @@ from shardraft.sim.world import World
 from shardraft.types import HostId, ShardId
 
 DOWN_US: Final = (20_000, 4_000_000)
-"""How long a process is down that was killed, unless the fault says otherwise."""
+"""The default range of the downtime of a crashed process."""
 
 
 class Schedule(Protocol):
-    """What a family of faults needs of the schedule that it belongs to (``Faults``)."""
+    """The part of the schedule (``Faults``) that each family of faults uses."""
 
     world: World
     random: Random
     is_running: bool
 
     def later(self, between_us: tuple[int, int], action: Callable[[], object]) -> None:
-        """Do ``action``, the end of a fault, after a while; healing may have been faster."""
+        """Run ``action`` after a random delay in the range ``between_us``, unless the schedule has stopped by then."""
         ...
 
     def crash(self, process: Process, down_us: tuple[int, int] = DOWN_US) -> None:
-        """Kill a process, and start it again after a while."""
+        """Kill a process, and restart it after a random delay in the range ``down_us``."""
         ...
 
     def start_again(self, process: Process) -> None:
-        """Start a process that is down."""
+        """Start ``process`` if it is down."""
         ...
 
     def cut(self, what: str, directions: list[tuple[Node, Node]], between_us: tuple[int, int]) -> None:
-        """Let nothing arrive in these directions for a while; ``what`` tells the trace why."""
+        """Cut the network in ``directions`` for a random time in ``between_us``, and record ``what`` in the trace."""
         ...
 
     def uncut(self, directions: list[tuple[Node, Node]]) -> None:
-        """Let everything arrive in these directions again."""
+        """Restore the network in ``directions``."""
         ...
 
 
 class DiskFaults:
-    """The kinds of faults that are about one disk. Each returns False when there was nothing to break."""
+    """The kinds of disk faults. A fault returns False if it could not be injected."""
 
     def __init__(self, schedule: Schedule) -> None:
         self._schedule = schedule
         self._world = schedule.world
         self._replaced: set[HostId] = set()
-        """Hosts that had another disk at some time. Only asked for membership and size."""
+        """The hosts whose disk was ever replaced. Only membership and size are used, so the order does not matter."""
         self.kinds: tuple[Callable[[], bool | None], ...] = (
             self._slow_disk,
             self._hang_disk,
@@ -89,7 +90,7 @@ class DiskFaults:
         schedule.later((100_000, 3_000_000), lambda: self._good_disk(process))
 
     def _tear_batch(self) -> None:
-        """A log so slow that batches wait behind each other, and a crash among them."""
+        """Slow a host's log so much that batches queue up, then crash the host while they are queued."""
         process = self._schedule.random.choice(self._world.voters())
         self._world.note(f"the log of {process.node} is slow, and it will crash")
         process.disk.log_slowness = 2_000
@@ -103,7 +104,7 @@ class DiskFaults:
         process.disk.slowness = process.disk.log_slowness = 1
 
     def _hang_disk(self) -> None:
-        """No write comes to an end; a process that ends meanwhile cannot start before that is over."""
+        """Hang a disk for a while. A process that crashes meanwhile cannot restart until the hang ends."""
         process = self._any()
         log, state = self._schedule.random.choice(((True, True), (True, False), (False, True)))
         what = "disk" if log and state else "log" if log else "state"
@@ -123,7 +124,7 @@ class DiskFaults:
         self._schedule.later((100_000, 3_000_000), lambda: self._world.make_room(process))
 
     def _small_disk(self) -> None:
-        """The disk has room for no copy, or for a part of one; half the time that is true of all disks."""
+        """Limit the disk space for snapshots, on one host or, half of the time, on all hosts and learners."""
         processes = list(self._world.processes.values())
         some = processes if self._schedule.random.random() < 0.5 else [self._any()]
         room_bytes = self._schedule.random.choice((0, 600, 5_000, 50_000))
@@ -138,7 +139,7 @@ class DiskFaults:
             process.disk.store.room_bytes = None
 
     def _shrink_disk(self) -> None:
-        """Logs and states may grow by so much more and no further; half the time on all voter hosts."""
+        """Limit how much logs and states can grow, on one voter host or, half of the time, on all of them."""
         voters = self._world.voters()
         some = voters if self._schedule.random.random() < 0.5 else [self._schedule.random.choice(voters)]
         room_bytes = self._schedule.random.choice((4_000, 15_000, 30_000, 100_000))
@@ -163,7 +164,7 @@ class DiskFaults:
         process.disk.store.damages_next_chunk = True
 
     def _damage_entry(self) -> bool:
-        """A bit of a log entry is read as its opposite, until the disk is mended."""
+        """Flip a bit of a log entry, until the disk is repaired."""
         process, shard = self._any(), self._any_shard()
         log = process.disk.store.logs.get(shard)
         if log is None or not log.encoded:
@@ -173,7 +174,7 @@ class DiskFaults:
         return True
 
     def _damage_value(self) -> bool:
-        """A bit of a flushed value is read as its opposite, until the disk is mended."""
+        """Flip a bit of a flushed value, until the disk is repaired."""
         process, shard = self._any(), self._any_shard()
         kept = process.disk.store.states.get(shard)
         if kept is None or not kept.items:
@@ -186,7 +187,7 @@ class DiskFaults:
         return self._schedule.random.choice(self._world.shard_map.shards).shard
 
     def _damage(self, process: Process, what: bytes | Stored, name: str) -> None:
-        """Half the time the process starts over meanwhile, and reads all of its log."""
+        """Corrupt ``what`` for a while. Half of the time, also restart the process, so that it reads its entire log."""
         self._world.note(f"on the disk of {process.node}, {name} is damaged")
         process.disk.store.flipped = what
         if self._schedule.random.random() < 0.5:
@@ -198,10 +199,10 @@ class DiskFaults:
         process.disk.store.flipped = None
         self._schedule.start_again(process)
 
-    # Disks of another time.
+    # Wiped and outdated disks.
 
     def _wipe_disk(self) -> bool:
-        """A host starts from an empty disk under its old id; later its newest disk is found again."""
+        """Restart a host from an empty disk under its old id. Later, give it its newest disk back."""
         process = self._schedule.random.choice(self._world.voters())
         if not self._would_be_found_out(process, 1):
             return False
@@ -211,7 +212,7 @@ class DiskFaults:
         return True
 
     def _put_old_disk_back(self) -> bool:
-        """A copy of a disk is made, the host starts over and goes on, and then the copy takes the disk's place."""
+        """Copy a host's disk and restart the host. Later, replace the disk with the outdated copy."""
         process = self._schedule.random.choice(self._world.voters())
         if not process.is_up or process.impersonates:
             return False
@@ -227,10 +228,13 @@ class DiskFaults:
             self._impersonate(process, copy, "an old copy of its disk")
 
     def _would_be_found_out(self, process: Process, incarnation: int) -> bool:
-        """Whether everybody else has met the host in ``incarnation`` or later, and most hosts keep their disks."""
+        """Returns whether the host's disk may be replaced with one that starts as ``incarnation``.
+
+        All other hosts must have seen that incarnation or a later one, and a majority must keep their own disks.
+        """
         voters = self._world.voters()
         if self._world.options.hosts == 1:
-            return False  # A sole voter needs nobody who could find it out.
+            return False  # A sole voter runs without any peer that could detect the replacement.
         if process.impersonates or 2 * len(self._replaced | {process.node}) >= len(voters):
             return False
         others = [other for other in voters if other is not process]

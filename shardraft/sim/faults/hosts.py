@@ -1,4 +1,4 @@
-"""What the planner has to answer: hosts join, are drained, serviced and lost for good, and replicas stop."""
+"""Faults that the planner must handle: hosts join, are drained, enter maintenance or are lost, and replicas stop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from shardraft.types import HostId
 
 
 class HostFaults:
-    """Each kind returns False when it cannot strike now."""
+    """The kinds of faults of ``--planner``. A fault returns False if it could not be injected."""
 
     def __init__(self, schedule: Schedule, stewards: SimPlacement, moves: MoveFaults) -> None:
         self._schedule = schedule
@@ -45,7 +45,7 @@ class HostFaults:
         return self._join() is not None
 
     def _join_hanging_host(self) -> bool:
-        """It answers the steward, and nothing that it is given reaches its disk."""
+        """Add a host whose disk hangs: it replies to the placement coordinator, but cannot persist its log."""
         process = self._join()
         if process is not None:
             process.disk.hang(log=True, state=self._schedule.random.random() < 0.5)
@@ -53,14 +53,14 @@ class HostFaults:
         return process is not None
 
     def _drain_host(self) -> bool:
-        """Whether enough hosts remain or not; half the time the operator thinks again."""
+        """Drain a host, whether or not enough hosts remain. Half of the time, cancel the drain later."""
         host = self._schedule.random.choice(self._present()).node
         if self._schedule.random.random() < 0.5:
             self._schedule.later((100_000, 5_000_000), lambda: self._say(MarkKind.DRAIN, host, 0))
         return self._say(MarkKind.DRAIN, host, 1)
 
     def _drain_most_hosts(self) -> None:
-        """Several operators at once, who know nothing of each other, and take it back when they find out."""
+        """Drain a majority of the hosts at once, as uncoordinated operators might, and cancel each drain later."""
         present = self._present()
         for process in self._schedule.random.sample(present, len(present) // 2 + 1):
             self._say(MarkKind.DRAIN, process.node, 1)
@@ -72,7 +72,10 @@ class HostFaults:
         return self._say(MarkKind.AWAY, process.node, 4_500)
 
     def _say(self, kind: MarkKind, host: HostId, value: int) -> bool:
-        """An operator beside one of the hosts tells those that answer there."""
+        """Set a mark on ``host``, as an operator on a random running host would. Returns False if no host is running.
+
+        The mark is sent to the hosts that reply to that operator's request for host reports.
+        """
         running = self._stewards.running()
         if running:
             beside = self._schedule.random.choice(running)
@@ -86,7 +89,7 @@ class HostFaults:
             self._stewards.tell(source, reply.host, request)
 
     def _is_whole(self) -> bool:
-        """Whether every shard survives one more loss: the planner has made up for all before."""
+        """Returns whether every shard would survive another loss, because the planner has repaired all earlier ones."""
         world = self._world
         for shard in world.shard_map.shards:
             membership = world.invariants.members.committed(shard.shard)
@@ -101,7 +104,7 @@ class HostFaults:
         return self._lose(self._schedule.random.choice(self._present()))
 
     def _reuse_address(self) -> bool:
-        """A disk dies, and the same machine joins again under a new id."""
+        """Lose a host permanently, and let a spare with a new id join at the same address."""
         old = self._schedule.random.choice(self._present())
         if not self._stewards.spares or not self._lose(old):
             return False

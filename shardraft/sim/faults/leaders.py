@@ -1,4 +1,4 @@
-"""What befalls whoever leads, and those who are about to: the constellations that Raft's rules are made for."""
+"""Faults that target leaders and their successors, to produce the situations that Raft's safety rules exist for."""
 
 from __future__ import annotations
 
@@ -13,13 +13,17 @@ from shardraft.sim.process import Process
 from shardraft.types import ShardId
 
 _LONELY_AFTER_US_MAX: Final = (300, 2_500)
-"""A new leader has reached nobody by then, or it may have reached one and not another, or opened its term."""
+"""Two alternative limits on the delay before a new leader is isolated.
+
+Within the first, the leader has reached no follower. Within the second, it may have reached some followers, or
+committed the first entry of its term.
+"""
 
 
 class LeaderFaults:
-    """The kinds of faults that look for a leader, now or when one is elected; False when nobody leads.
+    """The kinds of faults that target a current or future leader. A fault returns False if it finds no leader.
 
-    Whoever wants to hear of new leaders says so with ``await_leader``.
+    Other families of faults use ``await_leader`` to be notified of new leaders.
     """
 
     def __init__(self, schedule: Schedule) -> None:
@@ -52,7 +56,9 @@ class LeaderFaults:
         return self._schedule.random.choice(leaders) if leaders else None
 
     def await_leader(self, meets: Callable[[Process], bool], us_max: int) -> None:
-        """Ask ``meets`` about each process that becomes leader of anything, until it says True or time is up."""
+        """Call ``on_leader`` with each process that wins any election, until it returns True or ``us_max`` has
+        passed.
+        """
         self._awaiting.append(meets)
         self._schedule.later((us_max, us_max + 1), lambda: self._await_no_more(meets))
 
@@ -60,7 +66,7 @@ class LeaderFaults:
         self._awaiting = [other for other in self._awaiting if other is not meets]
 
     def _elected(self, process: Process) -> None:
-        """The world says that ``process`` has become a leader."""
+        """Inject the faults that were waiting for a new leader. Called when ``process`` wins an election."""
         schedule = self._schedule
         if not schedule.is_running:
             return
@@ -70,7 +76,7 @@ class LeaderFaults:
             schedule.later((1, schedule.random.choice(_LONELY_AFTER_US_MAX)), lambda: self.leave_alone(process))
         self._awaiting = [meets for meets in self._awaiting if not meets(process)]
 
-    # Leaders that end.
+    # Leaders that crash or stop.
 
     def _crash_leader(self) -> bool:
         leader = self._leader()
@@ -79,7 +85,7 @@ class LeaderFaults:
         return leader is not None
 
     def _shorten_reigns(self) -> None:
-        """For a while, whoever becomes leader crashes soon after (Figure 8)."""
+        """For a while, crash most new leaders soon after their election (Figure 8 of the Raft paper)."""
         self._world.note("short reigns")
         self._short_reigns = True
         self._schedule.later((500_000, 3_000_000), self._end_short_reigns)
@@ -88,9 +94,9 @@ class LeaderFaults:
         self._short_reigns = False
 
     def _stop_leader(self) -> bool:
-        """A host hands over what it leads and ends a moment later, often before that is done.
+        """Request a graceful stop of a leader's host, and crash it soon after, often during its leadership transfers.
 
-        It may be cut off before it hears who took over.
+        The host may also be isolated before it learns who the new leaders are.
         """
         schedule, leader = self._schedule, self._leader()
         if leader is not None:
@@ -101,13 +107,13 @@ class LeaderFaults:
             schedule.later((100, 1_500_000), lambda: schedule.crash(leader))
         return leader is not None
 
-    # Leaders that do not know that others lead.
+    # Leaders that do not know that they are deposed.
 
     def _depose_leader(self) -> bool:
-        """A leader is cut off from its peers alone, and they hear at once that their connections closed.
+        """Cut a leader off from its peers but not from clients. The peers see their connections close at once.
 
-        They elect another while it still believes that it leads, and clients reach both. Sometimes it is
-        heard no more but still hears, late, what they said before.
+        The peers elect a new leader while the old one still acts as leader, and clients can reach both. Half of the
+        time only the old leader's outgoing messages are cut, so it still receives delayed messages from its peers.
         """
         schedule, leader = self._schedule, self._leader()
         if leader is None:
@@ -129,7 +135,7 @@ class LeaderFaults:
         self._schedule.later((500_000, 2_500_000), lambda: self._good_links(host))
 
     def _reset(self, host: Node, others: list[Node]) -> None:
-        """The others hear at once that their connections to ``host`` closed; it hears that later."""
+        """Reset the connections between ``host`` and ``others``, which notice at once. ``host`` notices later."""
         for other in others:
             self._world.peers.reset(other, host)
 
@@ -138,10 +144,10 @@ class LeaderFaults:
             self._world.network.special.pop((other, host), None)
 
     def _silence_leader(self) -> bool:
-        """A leader falls silent, and the others notice that its connections are dead when they have elected another.
+        """Silently cut a leader off. Its peers detect the dead connections only after they have elected a new leader.
 
-        Its successor, who never heard of it in this office, begins with its log from the start; and clients gave
-        it more to write meanwhile.
+        The new leader has had no reply from the old one in its term, so it replicates to it from the start of the log.
+        Meanwhile the old leader has appended more writes from clients.
         """
         leader = self._leader()
         if leader is None or not self._others(leader.node):
@@ -152,10 +158,11 @@ class LeaderFaults:
         return True
 
     def _restart_followers(self) -> bool:
-        """All hosts but a leader's lose their power for a moment, and that one is cut off from them meanwhile.
+        """Briefly crash all hosts except a shard's leader, and cut that leader off while they restart.
 
-        Nothing that they promised before may be forgotten: its lease rests on them. The preferred leader
-        stands for election first after its start, so it is to be one of them.
+        The leader's lease depends on the followers' earlier acknowledgements, so they must honor it after the restart.
+        The preferred leader campaigns first after a restart, so it must be among the followers; if it leads, its
+        leadership is transferred first.
         """
         shard = self._schedule.random.choice(self._world.shard_map.shards).shard
         leader = self._world.leader_of(shard)
@@ -181,12 +188,13 @@ class LeaderFaults:
         directions = both_ways([leader.node], [process.node for process in others])
         self._schedule.cut(f"cut {leader.node} off while its followers restart", directions, (400_000, 2_000_000))
 
-    # Leaders whom few hear.
+    # Leaders that reach few followers.
 
     def _bring_back_leader(self) -> bool:
-        """A leader is cut off, then its successor as soon as it leads; so the first may lead again (Figure 8).
+        """Cut a leader off, then its successor as soon as that is elected, so that the first may lead again (Figure 8).
 
-        The one has entries of its own by then, the other the one that opens its term, and nobody else has either.
+        By then the first leader has entries of its own, and the successor has the first entry of its term. No other
+        replica has any of these entries.
         """
         leader = self._leader()
         if leader is None or not self._others(leader.node):
@@ -209,10 +217,11 @@ class LeaderFaults:
         return True
 
     def _keep_one_follower(self) -> bool:
-        """A leader is cut off from all but one, whose log is slow.
+        """Cut a leader off from all followers except one, whose log is slow.
 
-        Where the others can elect another without that one, it is told to overwrite what it has not written yet;
-        and, since its new leader hears nothing of it before that is written, once more after a short interruption.
+        If the other hosts can elect a new leader without that follower, the follower must overwrite entries that it has
+        not persisted yet. It cannot acknowledge the new entries until they are persisted, so after a brief
+        disconnection the new leader sends them again.
         """
         schedule, leader = self._schedule, self._leader()
         if leader is None or not self._others(leader.node):
@@ -240,7 +249,7 @@ class LeaderFaults:
         disk.log_slowness = 1
 
     def _cut_new_leaders(self) -> None:
-        """For a while, whoever leads is soon cut off: logs end in entries of several terms (Figure 8)."""
+        """For a while, isolate each leader soon after its election, so that logs end in different terms (Figure 8)."""
         self._world.note("lonely reigns")
         self._lonely_reigns = True
         leader = self._leader()
@@ -252,7 +261,10 @@ class LeaderFaults:
         self._lonely_reigns = False
 
     def leave_alone(self, process: Process) -> None:
-        """Cut a host off from most others, and let those hear of it at once or not."""
+        """Cut a host off from most other hosts for a while.
+
+        Half of the time, they see their connections close at once.
+        """
         schedule, host = self._schedule, process.node
         others = [other for other in self._hosts() if other != host and schedule.random.random() < 0.8]
         if schedule.random.random() < 0.5:
@@ -263,7 +275,7 @@ class LeaderFaults:
         schedule.later((50_000, 1_500_000), lambda: self._end_alone(host))
 
     def _end_alone(self, host: Node) -> None:
-        """It is connected again, but not to those that are alone themselves."""
+        """Reconnect ``host`` to all hosts that are not isolated themselves."""
         self._alone.remove(host)
         reached = [other for other in self._hosts() if other != host and other not in self._alone]
         self._schedule.uncut(both_ways([host], reached))

@@ -1,6 +1,6 @@
-"""What breaks on links besides cuts and losses: open connections that are forgotten, and directions that are narrow.
+"""Link faults other than cuts and losses: silently dropped connections, and low bandwidth.
 
-Only worlds that name these kinds have them, so that all other worlds stay what they are.
+These faults are injected only if ``--kinds`` names them, so that they do not change the runs of other seeds.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from shardraft.sim.faults.disks import Schedule
 from shardraft.sim.network import Direction, LinkQuality, Node, both_ways, show_directions
 
 _RATES: Final = (3_000, 10_000, 50_000)
-"""Bytes per second: a chunk of a copy, or some batches, take from a tenth of a second to more than one."""
+"""Bytes per second. At these rates a snapshot chunk or a few batches take from 0.1 to more than 1 second."""
 
 
 class LinkFaults:
-    """The kinds that are about links between hosts, learners and clients. Each returns False when it hit nothing."""
+    """The kinds of faults of links between hosts, learners and clients. A fault returns False if it had no effect."""
 
     def __init__(self, schedule: Schedule) -> None:
         self._schedule = schedule
@@ -24,9 +24,10 @@ class LinkFaults:
         self.kinds: tuple[Callable[[], bool | None], ...] = (self._forget_connections, self._narrow_link)
 
     def _forget_connections(self) -> bool:
-        """Something between some nodes and the others forgets their open connections, and lets new ones through.
+        """Silently discard the traffic of open connections between two random sets of nodes, as a middlebox might.
 
-        It goes on taking what is sent. Sometimes it does so in one direction only. Nothing ends it: hosts find out.
+        Sends still succeed, and new connections work. Sometimes only one direction is affected. The fault never ends by
+        itself, so the nodes must detect it.
         """
         random = self._schedule.random
         nodes = [*self._world.processes, *(client.node for client in self._world.clients)]
@@ -39,7 +40,9 @@ class LinkFaults:
         return hit > 0
 
     def _narrow_link(self) -> bool:
-        """Between two hosts, or a learner and the hosts, little gets through for a while, in one direction or both."""
+        """Limit the bandwidth between a host or learner and one or all other hosts for a while, one way or both
+        ways.
+        """
         random = self._schedule.random
         hosts: list[Node] = [process.node for process in self._world.voters()]
         one = random.choice(list(self._world.processes))

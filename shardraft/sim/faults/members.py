@@ -1,7 +1,7 @@
-"""What an operator does while everything breaks: voters come, go and are replaced, and leaders are moved.
+"""Operator actions during other faults: adding, removing and replacing voters, and transferring leadership.
 
-A group is never made smaller than three voters: with fewer, one host that lost its newest disk could be a
-majority by itself, and no protocol knows better.
+A group is never reduced below three voters. With fewer, a host that has lost its newest disk could be a majority by
+itself, and no protocol could prevent that.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from shardraft.types import HostId, Membership, ShardId
 
 _VOTERS_MIN: Final = 3
 _AT_ONCE_MAX: Final = 2
-"""So many voters join or leave with one change, at the most."""
+"""The maximum number of voters that one change adds, and also the maximum number that it removes."""
 _STRANDED_AFTER_US_MAX: Final = 4_000
 _UNHEARD_AFTER_US_MAX: Final = 500
-"""An entry has reached nobody by then, or not yet all."""
+"""Within this delay, a leader's new entry has reached no follower, or only some."""
 _EVEN_AFTER_US: Final = (300_000, 1_000_000)
 _HEIR_WITHIN_US: Final = 3_000_000
 _INVALID_ADDRESSES: Final = (
@@ -35,7 +35,7 @@ _INVALID_ADDRESSES: Final = (
 
 
 class MemberFaults:
-    """The kinds of changes that an operator asks for; each returns False when there was nobody to ask or to change."""
+    """The kinds of changes that an operator requests. Each returns False if it finds no leader or nothing to change."""
 
     def __init__(self, schedule: Schedule, leaders: LeaderFaults) -> None:
         self._schedule = schedule
@@ -70,7 +70,10 @@ class MemberFaults:
         return [process.node for process in self._world.voters() if not membership.replica_on(process.node)]
 
     def _change(self, shard: ShardId, add: list[HostId], remove: list[HostId]) -> bool:
-        """Ask for one of ``add`` to come and one of ``remove`` to go, where there are any."""
+        """Request a change that adds a random host of ``add`` and removes one of ``remove``. Either may be empty.
+
+        Returns whether the request was sent.
+        """
         choice = self._schedule.random.choice
         joins, leaves = choice(add) if add else 0, choice(remove) if remove else 0
         self._world.note(f"shard {shard}: host {joins or 'none'} is to join, host {leaves or 'none'} to leave")
@@ -97,7 +100,7 @@ class MemberFaults:
         return bool(outsiders) and self._change(shard, outsiders, self._voters(shard))
 
     def _replace_dead_member(self) -> bool:
-        """The usual reason for a change: a host died. Here it comes back some time, and must not disturb."""
+        """Crash a follower's host and replace its replica. The host restarts later, and must not disrupt the group."""
         shard = self._shard()
         outsiders, processes = self._outsiders(shard), self._world.processes
         leader = self._world.leader_of(shard)
@@ -109,7 +112,7 @@ class MemberFaults:
         return self._change(shard, outsiders, [dead])
 
     def _give_up_change(self) -> bool:
-        """Whoever is staging is to leave again."""
+        """Abandon a membership change by removing a staging replica."""
         for shard in self._world.shard_map.shards:
             membership = self._members(shard.shard)
             if membership.staging:
@@ -118,7 +121,9 @@ class MemberFaults:
         return False
 
     def _strand_change(self) -> bool:
-        """A leader is asked for a change and soon cut off: its entry may have reached some, or nobody."""
+        """Request a change, and isolate the leader soon after, when its entry may have reached some followers
+        or none.
+        """
         shard = self._shard()
         leader, outsiders = self._world.leader_of(shard), self._outsiders(shard)
         if leader is None or not outsiders:
@@ -134,14 +139,14 @@ class MemberFaults:
         return self._world.operator.transfer(shard, host) is not None
 
     def _mistype_place(self) -> bool:
-        """An operator tells a host that one of the others listens at what is no address."""
+        """Send a host an invalid address for some host, as an operator's typo would."""
         choice, voters = self._schedule.random.choice, self._world.voters()
         told, moved, text = choice(voters), choice(voters), choice(_INVALID_ADDRESSES)
         self._world.note(f"{told.node} is told that host {moved.node} listens at {text}")
         return self._world.operator.mistype_address(told, moved.node, text)
 
     def _change_several_members(self) -> bool:
-        """Two voters or more change at once, whatever mixture: that takes a joint configuration."""
+        """Add or remove at least two voters in one change, in any combination. This needs a joint configuration."""
         random, shard = self._schedule.random, self._shard()
         outsiders, voters = self._outsiders(shard), self._voters(shard)
         counts = [
@@ -158,10 +163,10 @@ class MemberFaults:
         return self._world.operator.change_several(shard, joins, leaves)
 
     def _remove_twice(self) -> bool:
-        """A leader is asked to remove a voter and cut off at once, and its successor is asked to remove another.
+        """Have a leader remove a voter and isolate it at once, then have its successor remove another voter.
 
-        Of an even number of voters, majorities without the one and without the other need not overlap. So an
-        odd number is made even before.
+        With an even number of voters, the majorities of the two resulting configurations need not overlap. So a group
+        with an odd number is first changed to an even number.
         """
         shard = self._shard()
         voters, outsiders = self._voters(shard), self._outsiders(shard)
@@ -184,7 +189,7 @@ class MemberFaults:
         return asked
 
     def _may_shrink(self, process: Process, shard: ShardId) -> bool:
-        """Whether enough voters would be left in the configuration that ``process`` goes by."""
+        """Returns whether the configuration that ``process`` uses would have enough voters after a removal."""
         assert process.host is not None
         return len(process.host.voters[shard].raft.membership.voters) > _VOTERS_MIN
 
@@ -195,9 +200,12 @@ class MemberFaults:
         self._schedule.cut(f"strand {process.node}", both_ways([process.node], others), (500_000, 2_000_000))
 
     def _heir_removes(self, heir: Process, shard: ShardId) -> bool:
-        """The successor is told as soon as it leads, and somebody who may have elected it hears no more of it."""
+        """Have a new leader remove a voter at once, and cut it off from one voter that may have elected it.
+
+        Returns False if ``successor`` does not lead ``shard``.
+        """
         if self._world.leader_of(shard) is not heir:
-            return False  # It has become leader of another shard.
+            return False  # The process was elected in another shard.
         others = [host for host in self._voters(shard) if host != heir.node]
         if self._may_shrink(heir, shard):
             self._change(shard, [], others)

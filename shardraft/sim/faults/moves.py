@@ -1,7 +1,7 @@
-"""Voters that are replaced where somebody cannot hear of it: a leader cut off, a follower silent, stopped or down.
+"""Faults that replace voters while a replica misses the change: a leader or follower is cut off, stopped or down.
 
-Each of these kinds is a story of several steps, which many other faults would interrupt. So only worlds that name them
-have them, and a shard goes through one at a time.
+Each kind is a scenario of several steps, which many other faults would interrupt. So these faults are injected only if
+``--kinds`` names them, and a shard runs only one scenario at a time.
 """
 
 from __future__ import annotations
@@ -18,20 +18,21 @@ from shardraft.sim.process import Process
 from shardraft.types import HostId, Membership, ShardId
 
 Story = Iterator[int]
-"""Each step says after how many microseconds the next one follows."""
+"""A generator that yields the number of microseconds to wait before its next step."""
 
 _STEP_US: Final = 100_000
 _PATIENCE: Final = 30
-"""So many steps are waited for whatever is to come about."""
+"""The maximum number of steps that a scenario waits for a condition."""
 _SILENT_US: Final = 2_000_000
-"""Whoever was not heard for so long counts as silent, also by the slowest clock."""
+"""A peer that has sent nothing for this long is considered silent, even on the slowest clock."""
 
 
 class MoveFaults:
-    """``leaves_silence``: somebody is to return to groups in which nothing happens."""
+    """The kinds of faults that replace voters in several steps. A fault returns False if it cannot start."""
 
     def __init__(self, schedule: Schedule) -> None:
         self.leaves_silence = False
+        """Whether a host is cut off that must later catch up with quiescent groups, without the help of a write."""
         self._schedule = schedule
         self._world = schedule.world
         self._in_flight: set[ShardId] = set()
@@ -54,10 +55,13 @@ class MoveFaults:
     def _return_unheard(self) -> bool:
         return self._begin(self._unknown_leader)
 
-    # Telling them.
+    # Running scenarios.
 
     def _begin(self, story_of: Callable[[ShardId, Process], Story]) -> bool:
-        """Begin a story about a shard that has a leader and is in no other; False when it cannot begin."""
+        """Start a scenario on a random shard. Returns False if it cannot start.
+
+        The shard must have a leader and at least three voters, and must not be in another scenario.
+        """
         shard = self._schedule.random.choice(self._world.shard_map.shards).shard
         leader = self._world.leader_of(shard)
         if leader is None or shard in self._in_flight or len(self._members(shard).voters) < 3:
@@ -66,7 +70,7 @@ class MoveFaults:
         return self._go_on(shard, story_of(shard, leader))
 
     def _go_on(self, shard: ShardId, story: Story) -> bool:
-        """Take the next step of a story; False when it is over."""
+        """Run the next step of a scenario, and schedule the one after it. Returns False if the scenario has ended."""
         wait_us = next(story, None)
         if wait_us is None:
             self._in_flight.discard(shard)
@@ -75,14 +79,16 @@ class MoveFaults:
         return True
 
     def _until(self, is_so: Callable[[], bool]) -> Story:
-        """Wait for something, not for ever."""
+        """Wait until ``condition`` holds, for at most ``_WAIT_STEPS_MAX`` steps."""
         for _ in range(_PATIENCE):
             if is_so():
                 return
             yield _STEP_US
 
     def _replace(self, shard: ShardId, joining: list[HostId], leaving: list[HostId]) -> Story:
-        """Ask whoever leads, again and again, to put the first of ``joining`` in place of the first of ``leaving``."""
+        """Replace host ``leaving[0]`` with ``joining[0]``. Retries at the current leader until it succeeds or times
+        out.
+        """
         if not joining or not leaving:
             return
         joins, leaves = joining[0], leaving[0]
@@ -100,13 +106,13 @@ class MoveFaults:
         self._world.operator.transfer(shard, host)
         yield from self._until(lambda: self._leads(shard, host))
 
-    # Who is who.
+    # Choosing hosts.
 
     def _members(self, shard: ShardId) -> Membership:
         return self._world.invariants.members.committed(shard)
 
     def _voters_besides(self, shard: ShardId, *hosts: HostId) -> list[HostId]:
-        """The hosts of the shard's voters but ``hosts``, in an order drawn by lot."""
+        """Return the hosts of the shard's voters except ``hosts``, in random order."""
         membership = self._members(shard)
         voters = [membership.host_of(replica) for replica in membership.voters]
         return self._mixed([host for host in voters if host not in hosts])
@@ -126,10 +132,10 @@ class MoveFaults:
         leader = self._world.leader_of(shard)
         return leader is not None and leader.node == host
 
-    # The stories.
+    # The scenarios.
 
     def _two_leaders(self, shard: ShardId, leader: Process) -> Story:
-        """A leader is cut off as it is asked to add a host; its successor adds another, which leads in the end."""
+        """Cut a leader off just as it adds a host. Its successor adds another host, which then becomes the leader."""
         outsiders, old = self._outsiders(shard), leader.node
         if len(outsiders) < 2:
             return
@@ -146,9 +152,9 @@ class MoveFaults:
         self._schedule.uncut(directions)
 
     def _stopped_follower(self, shard: ShardId, leader: Process) -> Story:
-        """A follower's replica stops while its host lives, and once nothing happens another one is to leave.
+        """Stop a follower's replica but not its host, and remove another voter once the group is idle.
 
-        Then the one that stopped is replaced, and its host takes the place of its successor.
+        Then replace the stopped replica with one on a spare host, and move that replica back to the original host.
         """
         if any(shard in process.stopped for process in self._world.processes.values()):
             return
@@ -168,7 +174,10 @@ class MoveFaults:
             yield from self._replace(shard, [stopped], outsiders)
 
     def stop(self, shard: ShardId, leader: Process, process: Process) -> bool:
-        """Let the leader tell another hash than the follower has; False when that has none to compare."""
+        """Stop the replica on ``process`` by sending it a wrong applied hash in the leader's name.
+
+        Returns False if the leader is down, or the follower has no hash to compare.
+        """
         of = None if process.host is None else process.host.voters.get(shard)
         if leader.host is None or of is None or not of.machine.hash_checks:
             return False
@@ -181,7 +190,7 @@ class MoveFaults:
         return True
 
     def _long_absence(self, shard: ShardId, leader: Process) -> Story:
-        """A host is down while all other voters that it knows are replaced, some by new replicas on their hosts."""
+        """Keep a host down while all voters that it knows are replaced, some by new replicas on the same hosts."""
         away, *others = self._voters_besides(shard, leader.node)
         process = self._world.processes[away]
         if not process.is_up or not self._outsiders(shard):
@@ -192,7 +201,7 @@ class MoveFaults:
         self._schedule.start_again(process)
 
     def _unknown_leader(self, shard: ShardId, leader: Process) -> Story:
-        """A follower is cut off, often without a closed connection, and returns to a leader that it never heard of."""
+        """Cut a follower off, often silently, until its group is led by a new member that it does not know."""
         away, leaves = self._voters_besides(shard, leader.node)[:2]
         outsiders = self._outsiders(shard)
         if not outsiders:

@@ -1,6 +1,6 @@
-"""Faults of the read tree, one at a time, each with what the tree must have made of it while it still lasts.
+"""Faults of the read tree, injected one at a time. Each checks that the tree heals while the fault still lasts.
 
-That is demanded only in worlds that have no other kinds of faults: with those, nobody can promise progress.
+The check is made only in worlds that have no other kinds of faults, because other faults may prevent progress.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from shardraft.types import HostId, ShardId
 KINDS: Final = ("kill parent", "silence parent", "cut off parent", "suspend quorum")
 _LASTS_US: Final = 3_000_000
 _ELECTION_US: Final = 4_000_000
-"""So much longer a fault lasts that takes a leader away."""
+"""The additional duration of a fault that may remove a leader, to allow for an election."""
 _READ_US: Final = 100_000
 _AGE_US_MAX: Final = 1_000_000
 
 
 def sources_of(process: Process) -> dict[ShardId, HostId]:
-    """The parent of each shard of a learner that is up."""
+    """Return the current parent of each shard of a learner; empty if the process is down or is not a learner."""
     learner = process.host.tree.learner if process.host is not None else None
     return {} if learner is None else {status.shard: status.parent for status in learner.shards()}
 
 
 def is_following(process: Process) -> bool:
-    """Whether a learner is up, and all its shards are in step with their parents."""
+    """Returns whether a learner is up, and all its shards are following their parents."""
     learner = process.host.tree.learner if process.host is not None else None
     return learner is not None and learner.is_following
 
 
 def read_at(process: Process, age_us_max: int) -> bool:
-    """Do what a bounded read of each shard does there; whether all would be answered at once."""
+    """Simulate a bounded read of each shard on ``process``. Returns whether all would be answered without waiting."""
     host = process.host
     if host is None or process.is_paused:
         return False
@@ -47,7 +47,10 @@ def read_at(process: Process, age_us_max: int) -> bool:
 
 
 class ParentFaults:
-    """The kinds that take a parent away. Each returns False while the tree is not whole, or another one lasts."""
+    """The kinds of faults that make a parent unusable.
+
+    A fault returns False while a learner is not following its parents, or another of these faults is in progress.
+    """
 
     def __init__(self, schedule: Schedule) -> None:
         self._schedule = schedule
@@ -68,7 +71,7 @@ class ParentFaults:
         return self._strike(lambda parent, lasts_us: parent.pause(lasts_us))
 
     def _cut_off_parent(self) -> bool:
-        """It reaches its children and nobody else, so it looks alive."""
+        """Cut a parent off from all hosts and learners except its children, to which it still appears alive."""
 
         def cut(parent: Process, lasts_us: int) -> None:
             others = [each for each in self._world.processes.values() if each is not parent]
@@ -79,7 +82,10 @@ class ParentFaults:
         return self._strike(cut)
 
     def _suspend_quorum(self) -> bool:
-        """The voters do not hear each other for a moment. No parent can prove anything, and none is to blame."""
+        """Briefly partition all voters.
+
+        No parent can provide a freshness proof, and no learner should switch parents.
+        """
         if not self._is_whole():
             return False
         hosts = [process.node for process in self._world.voters()]
@@ -101,7 +107,7 @@ class ParentFaults:
         parent = world.processes[self._schedule.random.choice(parents)]
         lasts_us = _LASTS_US if parent.is_learner else _LASTS_US + _ELECTION_US
         if parent.is_learner and any(each.parents == (parent.endpoint,) for each in world.learners()):
-            # A learner with no other given parent waits this long before it turns to its ancestors.
+            # A learner with no other configured parent waits this long before it falls back to its ancestors.
             lasts_us += world.config.limits.parent_lacks_ms_max * 1000 * (len(world.options.learners) - 1)
         world.note(f"the children of {parent.node} lose it")
         self._observe(parent, lasts_us - _READ_US)
@@ -128,19 +134,23 @@ class ParentFaults:
                 self._judge(world.processes[node], sources, lost, is_stale=node in stale)
 
     def _must_heal(self) -> bool:
-        """Upgrades restart processes and run versions whose tree does not heal. A sole voter has no substitute."""
+        """Returns whether the tree is required to heal during a fault in this world.
+
+        Other kinds of faults may prevent healing. Upgrades restart processes, and run versions whose tree does not
+        heal. A sole voter has no substitute.
+        """
         options = self._world.options
         return all(kind in KINDS for kind in options.kinds or ()) and options.hosts > 1 and not options.upgrades
 
     def _judge(self, learner: Process, before: dict[ShardId, HostId], lost: HostId, *, is_stale: bool) -> None:
         after = sources_of(learner)
         if self._has_installed_snapshot():
-            return  # That may take any time, during which a learner serves nobody.
+            return  # A snapshot transfer may take arbitrarily long, and the learner serves no reads meanwhile.
         if lost in after.values() or is_stale:
             raise SimulationFailure(f"the tree has not healed: learner {learner.node} follows {after}, and is behind")
         for shard, former in before.items():
             parent = self._world.processes[former]
-            # One that stood in is left in time, and so is a leader with many children.
+            # A learner may leave a fallback parent, or a leader with too many children, without any fault.
             is_lasting = parent.endpoint in learner.parents and (parent.is_learner or self._has_small_first_tier())
             if after[shard] != former != lost and is_lasting:
                 raise SimulationFailure(f"learner {learner.node} left {former} without need, for {after[shard]}")

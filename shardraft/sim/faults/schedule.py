@@ -1,8 +1,8 @@
-"""What breaks, and when: a schedule drawn from the seed.
+"""The fault schedule: draws from the seed which faults are injected, and when.
 
-Each world draws which kinds of faults it has at all, so that some worlds see many faults of one
-kind and others a few of each, unless its options name them. Every fault ends by itself after a while,
-and any number of hosts may be down at once: disks survive, so everything is recoverable once all is healed.
+Unless its options name the kinds of faults, each world chooses a random subset of them. So some worlds get many faults
+of one kind, and others a few of each. Faults end by themselves after a while. Any number of hosts may be down at once:
+their disks survive, so the cluster can always recover after healing.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ from shardraft.sim.process import Process
 from shardraft.sim.world import World
 
 _BETWEEN_US: Final = (50_000, 2_500_000)
-"""The wait from one fault to the next; several may be under way."""
+"""The range of the delay between two faults. Several faults may be active at once."""
 _KINDS_MIN: Final = 3
 
 Fault: TypeAlias = Callable[[], bool | None]
-"""Breaks something; False when there was nothing to break."""
+"""Injects one fault. Returns False if the fault could not be injected."""
 
 
 def name_of(fault: Fault) -> str:
-    """A kind of fault as the trace and the report call it."""
+    """Return the name of a kind of fault, as the trace, the report and ``--kinds`` use it."""
     return fault.__name__.strip("_").replace("_", " ")
 
 
 def named(kinds: Sequence[Fault], names: Sequence[str]) -> list[Fault]:
-    """Those of ``kinds`` that ``names`` names, in the order of the kinds.
+    """Return the faults of ``kinds`` whose names are in ``names``, in the order of ``kinds``.
 
-    Raises ``InvalidArgument`` for a name that is none of them.
+    Raises ``InvalidArgument`` for an unknown name.
     """
     by_name = {name_of(kind): kind for kind in kinds}
     for name in names:
@@ -54,22 +54,25 @@ def named(kinds: Sequence[Fault], names: Sequence[str]) -> list[Fault]:
 
 
 class Faults:
-    """Breaks things in a world until told to stop.
+    """Injects faults into a world, from ``start`` until ``stop``.
 
-    Faults are numbered from 1, whether they are left out (``only_faults``) or not, and each draws from
-    randomness of its own: the others are what they were without it. ``struck`` is the highest number so far;
-    ``by_kind`` counts those that broke something. ``random`` is that of the last one.
+    Faults are numbered from 1, including those that ``only_faults`` omits. Each has its own random generator, so
+    omitting a fault does not change the random choices of the others.
     """
 
     def __init__(self, world: World) -> None:
         self.count = 0
+        """The number of faults attempted so far, without those that ``only_faults`` omits."""
         self.struck = 0
+        """The highest fault number so far, including omitted faults."""
         self.by_kind: dict[str, int] = {}
+        """The number of faults of each kind that took effect."""
         self.world = self._world = world
         self._only = world.options.only_faults
         self._when = Random(world.random.getrandbits(64))
         self._seed = world.random.getrandbits(64)
         self.random = world.random
+        """The random generator of the most recent fault."""
         self.is_running = False
         self.leaders = LeaderFaults(self)
         self.moves = MoveFaults(self)
@@ -100,7 +103,7 @@ class Faults:
         return [*self.kinds(), *self._of_hosts(), *self._of_splits(), *self.named_only()]
 
     def kinds(self) -> list[Fault]:
-        """Every kind of fault that this world can have."""
+        """The kinds of faults from which the seed chooses a subset for this world."""
         kinds: list[Fault] = [
             *self.leaders.kinds,
             self._crash_any,
@@ -128,19 +131,22 @@ class Faults:
         return kinds
 
     def named_only(self) -> list[Fault]:
-        """Kinds for worlds that name them; no seed chooses them, since each kind more would change all worlds."""
+        """The kinds that are injected only if ``--kinds`` names them.
+
+        Adding a kind to those that the seed chooses from would change the run of every seed.
+        """
         everywhere = [*DiskFaults(self).named_only, *LinkFaults(self).kinds, *ParentFaults(self).kinds]
         if not self._world.options.spares:
             return everywhere
         return [*everywhere, *MemberFaults(self, self.leaders).named_only, *self.moves.kinds]
 
     def start(self) -> None:
-        """Break something soon, and go on."""
+        """Start injecting faults at random intervals."""
         self.is_running = True
         self._schedule()
 
     def stop(self) -> None:
-        """Begin nothing more."""
+        """Stop injecting faults, and cancel the actions scheduled with ``later``. Active faults last until healing."""
         self.is_running = False
 
     def _schedule(self) -> None:
@@ -161,7 +167,7 @@ class Faults:
         self._schedule()
 
     def later(self, between_us: tuple[int, int], action: Callable[[], object]) -> None:
-        """Do ``action``, the end of a fault, after a while; healing may have been faster."""
+        """Run ``action`` after a random delay in the range ``between_us``, unless the schedule has stopped by then."""
         self._world.agenda.after(self.random.randrange(*between_us), self._end, action)
 
     def _end(self, action: Callable[[], object]) -> None:
@@ -171,13 +177,13 @@ class Faults:
     # Crashes.
 
     def crash(self, process: Process, down_us: tuple[int, int] = DOWN_US) -> None:
-        """Kill a process, and start it again after a while."""
+        """Kill a process, and restart it after a random delay in the range ``down_us``."""
         if process.is_up:
             self._world.crash(process.node)
         self.later(down_us, lambda: self.start_again(process))
 
     def start_again(self, process: Process) -> None:
-        """Start a process that is down."""
+        """Start ``process`` if it is down."""
         if not process.is_up:
             self._world.start_process(process.node)
 
@@ -192,7 +198,7 @@ class Faults:
             self.crash(process)
 
     def _crash_at_point(self) -> None:
-        """A process ends between two steps of its work, the next time it is there or a few times later."""
+        """Make a process crash at a random crash point, on one of the next four times that it reaches the point."""
         process = self.random.choice(list(self._world.processes.values()))
         points = [point for point in Point if point not in SNAPSHOT_POINTS]
         crash = CrashPoint(self.random.choice(points), self.random.randint(1, 4), self.random.randrange(4_000_000))
@@ -200,7 +206,7 @@ class Faults:
         process.crash_point = crash
 
     def _crash_in_copy(self) -> None:
-        """For a while, every process that gets to a certain point of a copy ends there."""
+        """For a while, make every process crash when it reaches one random point of a snapshot transfer."""
         point, down_us = self.random.choice(SNAPSHOT_POINTS), self.random.randrange(4_000_000)
         self._world.note(f"processes will crash when {point.value}")
         armed = [(process, CrashPoint(point, 1, down_us)) for process in self._world.processes.values()]
@@ -222,13 +228,13 @@ class Faults:
     # The network.
 
     def cut(self, what: str, directions: list[tuple[Node, Node]], between_us: tuple[int, int]) -> None:
-        """Let nothing arrive in these directions for a while; ``what`` tells the trace why."""
+        """Cut the network in ``directions`` for a random time in ``between_us``, and record ``what`` in the trace."""
         self._world.note(what)
         self._world.cut(directions)
         self.later(between_us, lambda: self.uncut(directions))
 
     def uncut(self, directions: list[tuple[Node, Node]]) -> None:
-        """Let everything arrive in these directions again."""
+        """Restore the network in ``directions``."""
         self._world.note(f"uncut {show_directions(directions)}")
         self._world.uncut(directions)
 
@@ -236,7 +242,7 @@ class Faults:
         return [process.node for process in self._world.voters()]
 
     def _others(self) -> list[Node]:
-        """Learners and clients: whoever may be on one side of a cut or the other."""
+        """The nodes of all learners and clients."""
         learners = [process.node for process in self._world.learners()]
         return learners + [client.node for client in self._world.clients]
 
@@ -254,7 +260,7 @@ class Faults:
         self.cut(f"split {side} from {rest}", both_ways(side, rest), (100_000, 4_000_000))
 
     def _cut_one_way(self) -> None:
-        """A host sends and is not heard, or hears and cannot send."""
+        """Cut either all outgoing or all incoming messages between one host and the other hosts."""
         host = self.random.choice(self._hosts())
         others = [other for other in self._hosts() if other != host]
         if self.random.random() < 0.5:
@@ -264,7 +270,7 @@ class Faults:
         self.cut(f"cut one way {show_directions(directions)}", directions, (100_000, 4_000_000))
 
     def _cut_between_two(self) -> bool:
-        """Everybody reaches a common neighbour, but not everybody each other (partial connectivity)."""
+        """Cut the link between two hosts, which both still reach all other hosts (partial connectivity)."""
         if len(self._hosts()) > 1:
             one, other = self.random.sample(self._hosts(), 2)
             self.cut(f"cut between {one} and {other}", both_ways([one], [other]), (100_000, 5_000_000))
@@ -281,7 +287,7 @@ class Faults:
         self.cut(f"cut learner {learner}", both_ways([learner], nodes), (50_000, 3_000_000))
 
     def _flap(self) -> bool:
-        """A link that comes and goes."""
+        """Cut and restore the link between two hosts several times."""
         if len(self._hosts()) > 1:
             one, other = self.random.sample(self._hosts(), 2)
             for _ in range(self.random.randint(2, 6)):

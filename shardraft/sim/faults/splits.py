@@ -1,4 +1,4 @@
-"""Faults aimed at splits: a member misses the entry, or reaches it long after the child has moved on."""
+"""Faults that target splits: a member misses the split entry, or applies it long after the child has advanced."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _ARMED_US: Final = (3_000_000, 3_000_001)
 
 
 class SplitFaults:
-    """Each starts a split, and strikes at the moment when the next one is committed."""
+    """The kinds of faults of ``--splits``. Each starts a split, and takes effect when the next split is committed."""
 
     def __init__(self, schedule: Faults, splitter: Splitter) -> None:
         self._schedule = schedule
@@ -40,7 +40,7 @@ class SplitFaults:
         return [process for process in self._members(shard) if process is not self._world.leader_of(shard)]
 
     def _miss_split(self) -> bool:
-        """One follower is cut off long enough to need a snapshot. It returns as the other ones crash."""
+        """Cut a follower off long enough to need a snapshot. At the split, reconnect it and crash other followers."""
         random, world = self._schedule.random, self._world
         shard = random.choice(world.shard_map.shards).shard
         followers = self._followers(shard)
@@ -70,7 +70,7 @@ class SplitFaults:
         self._split(0, strike)
 
     def _stall_at_split(self) -> None:
-        """One member's state takes long to flush, so its child votes, or even takes a snapshot, before it is filled."""
+        """Slow one replica's disk, so that its child votes, or even receives a snapshot, before the split fills it."""
         random = self._schedule.random
 
         def strike(parent: ShardId, child: ShardId) -> None:
@@ -81,7 +81,7 @@ class SplitFaults:
         self._split(0, strike)
 
     def _silence_half(self) -> None:
-        """One half gets far ahead of the other."""
+        """Drop all Raft messages of the parent or of the child for a while, so that the other shard gets far ahead."""
         random, silenced = self._schedule.random, self._world.silenced
 
         def strike(parent: ShardId, child: ShardId) -> None:
@@ -92,7 +92,7 @@ class SplitFaults:
         self._split(0, strike)
 
     def _move_at_split(self) -> None:
-        """An operator moves a replica of either half right away."""
+        """Move a replica of the parent, and then one of the child, right after the split."""
         random, world = self._schedule.random, self._world
 
         def move(shard: ShardId) -> None:
@@ -116,7 +116,7 @@ class SplitFaults:
 
         def fire(parent: ShardId, child: ShardId) -> None:
             disarm()
-            # Not from within the turn that commits the entry.
+            # Defer the fault, so that it does not run inside the turn that commits the entry.
             self._schedule.later((0, 1), partial(strike, parent, child))
 
         listeners.append(fire)

@@ -31,7 +31,7 @@ class TransactionFaults:
         self._schedule.later((500_000, 4_000_000), partial(filters.remove, step_filter))
 
     def _delay_steps(self) -> None:
-        """Messages are lost, late, or repeated long after their transaction has ended."""
+        """For a while, lose or delay transaction messages, and repeat some long after their transaction has ended."""
         random = self._schedule.random
         self._install(partial(self._delay, random, random.choice((10_000, 40_000, 300_000))))
 
@@ -47,7 +47,7 @@ class TransactionFaults:
             send()
 
     def _block_steps(self) -> None:
-        """One kind of message is lost, everywhere or on the way to one shard."""
+        """For a while, drop one kind of transaction message, either to all shards or to one shard."""
         random = self._schedule.random
         kinds: list[type] = [Prepare, Vote, Apply, Apply, Receipt, OpenList]
         kind, shard = random.choice(kinds), random.choice((0, random.choice(self._world.shard_map.shards).shard))
@@ -55,7 +55,9 @@ class TransactionFaults:
         self._install(lambda message, send: shard not in (0, message.shard) or not carries(message, kind))
 
     def _interrupt_commits(self) -> None:
-        """A leader crashes, or transfers its leadership, at about the time that it sends or receives a step."""
+        """For a while, crash leaders or transfer their leadership just as they send or receive a transaction
+        message.
+        """
         self._install(partial(self._interrupt, self._schedule.random))
 
     def _interrupt(self, random: Random, message: TransactionMessage, send: Callable[[], None]) -> bool:

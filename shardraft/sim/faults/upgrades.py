@@ -1,4 +1,4 @@
-"""Hosts and learners are upgraded one by one while everything else breaks; some go back, some levels are held."""
+"""Upgrades hosts and learners one at a time during other faults. Also downgrades some, and holds feature levels."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ FENCED: Final = "older program refused by a directory"
 _BETWEEN_US: Final = (50_000, 1_500_000)
 _DOWN_US: Final = (1_000, 300_000)
 _OPERATOR: Final = 0
-"""The connection on which an operator of this world asks; nobody waits for the answer."""
+"""The connection number of the operator's requests. The replies are discarded."""
 
 
 class UpgradeFaults:
-    """Who runs which program: an operator changes that until told to ``finish``."""
+    """Acts as an operator who changes the versions of processes at random, until ``finish`` is called."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -34,7 +34,7 @@ class UpgradeFaults:
             process.feature_level = self._random.choice((0, FEATURE_LEVEL))
 
     def start(self) -> None:
-        """Begin with the first one soon."""
+        """Schedule the next random upgrade, downgrade or change of a level hold."""
         self._world.agenda.after(self._random.randrange(*_BETWEEN_US), self._step)
 
     def _step(self) -> None:
@@ -58,7 +58,11 @@ class UpgradeFaults:
         self.start()
 
     def _upgrade_all(self) -> None:
-        """Random steps rarely reach the newest feature level before healing, so no transaction would meet a fault."""
+        """Upgrade every process at once.
+
+        Random steps rarely reach the newest feature level before healing, so otherwise no transaction would run during
+        a fault.
+        """
         self._has_upgraded_all = True
         for process in self._world.processes.values():
             self._change(process, FEATURE_LEVEL, UPGRADED)
@@ -84,7 +88,10 @@ class UpgradeFaults:
             self._world.start_process(process.node)
 
     def may_start(self, process: Process) -> bool:
-        """Whether the program understands the directory; it says what to do when not, and that is done soon."""
+        """Returns whether the process's version supports the feature level of its data directory.
+
+        If it does not, upgrades the process and schedules another start, as an operator would.
+        """
         if process.disk.store.level <= process.feature_level:
             return True
         self._world.note(f"{process.node} is refused its directory by an older program")
@@ -94,7 +101,7 @@ class UpgradeFaults:
         return False
 
     def finish(self) -> None:
-        """Everybody runs the newest program, and nobody is held."""
+        """Stop the random changes, and upgrade every process. A running process of an older version is crashed."""
         self._is_over = True
         for process in self._world.processes.values():
             if process.feature_level != FEATURE_LEVEL and process.is_up:
@@ -102,6 +109,6 @@ class UpgradeFaults:
             process.feature_level = FEATURE_LEVEL
 
     def release(self) -> None:
-        """Once all of them run."""
+        """Release the feature level hold of every process. Call this once all of them are running."""
         for process in self._world.processes.values():
             self._hold(process, LEVEL_NOT_HELD)
