@@ -19,7 +19,7 @@ import attrs
 import pytest
 
 from docs import generate
-from shardraft.config import HostConfig, Limits
+from shardraft.config import FORMER_SETTINGS, HostConfig, Limits
 from shardraft.local.layout import LOOPBACK, free_ports
 from shardraft.server.config_file import read_config
 from tests.dev_cluster import SHARDRAFT, DevCluster, dev_cluster
@@ -164,7 +164,8 @@ def test_the_tutorial_prints_what_it_shows(tmp_path: Path) -> None:
 def test_the_reference_has_every_command_option_and_setting() -> None:
     """Generating the page also fails if a setting has no description."""
     settings, commands = generate.expand(PAGES["settings.md"]), generate.expand(PAGES["commands.md"])
-    assert [name for name in setting_names() if f"`{name.split('.')[1]}` = " not in settings] == []
+    former = [f"{table}.{name}" for table, names in FORMER_SETTINGS.items() for name in names]
+    assert [name for name in setting_names() if f"`{name.split('.')[1]}` = " not in settings] == former
     sections = dict(section.split("\n", 1) for section in commands.split("\n### ")[1:])
     assert set(sections) == {name.split(" -")[0] for name in command_names()} - {"shardraft"}
     assert "--can-stop" in sections["shardraft health"]

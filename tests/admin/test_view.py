@@ -6,7 +6,7 @@ import attrs
 
 from shardraft.admin.view import Unreachable, change_of, level_in_words, view_of
 from shardraft.cli.status import as_value, describe_disk_status
-from shardraft.local.layout import Layout, Place, all_work
+from shardraft.local.layout import Layout, LocalNode, all_work
 from shardraft.requests import DiskStatus, FollowerStatus, LevelStatus, Refused, ShardStatus, StatusReply
 from shardraft.types import Endpoint, Member, Membership
 
@@ -69,8 +69,8 @@ HEALTHY = [
 LAYOUT = Layout(
     2,
     "token",
-    tuple(Place(host, 0, 0, Endpoint("h", host)) for host in (1, 2, 3)),
-    (Place(101, 1, 1, Endpoint("h", 101)), Place(201, 2, 101, Endpoint("h", 201))),
+    tuple(LocalNode(host, 0, 0, Endpoint("h", host)) for host in (1, 2, 3)),
+    (LocalNode(101, 1, 1, Endpoint("h", 101)), LocalNode(201, 2, 101, Endpoint("h", 201))),
 )
 
 

@@ -37,7 +37,7 @@ def test_the_halves_of_a_split_share_their_keys_on_disk(tmp_path):
     os.truncate(directory / "log" / "segment-00000001", 1 << 20)  # The sample omits the trailing zeros.
     with closing(open_store(directory, cluster_id=None, host=1)) as store:
         parent, child = check_halves(store)
-        assert store._state.homes[1].number == store._state.homes[2].number
+        assert store._state.namespaces[1].number == store._state.namespaces[2].number
         entries = [decode_entry(each, 1) for each in store.read_entries(1, 1, len(parent.log.terms) + 1, 1 << 20)]
     steps = {each.index: decode_split_step(each.payload) for each in entries if each.kind == EntryKind.SPLIT}
     assert [step.action for step in steps.values()] == [RECORD, FLUSH, DIVIDE]

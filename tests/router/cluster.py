@@ -28,7 +28,7 @@ from shardraft.kv.commands import (
     Refusal,
     Stored,
 )
-from shardraft.kv.machine import Machine, MachineState
+from shardraft.kv.machine import MachineState, ShardStateMachine
 from shardraft.kv.records import encode_record
 from shardraft.kv.scan import Scan
 from shardraft.requests import (
@@ -139,9 +139,11 @@ class FakeCluster:
         self.applied: Counter[bytes] = Counter()
         """How often each value was truly put, retries answered from the session table not counted."""
 
-    def _machine(self, shard: Shard, entries: dict[bytes, Stored], state: MachineState | None = None) -> Machine:
+    def _machine(
+        self, shard: Shard, entries: dict[bytes, Stored], state: MachineState | None = None
+    ) -> ShardStateMachine:
         fresh = state or MachineState(shard.shard, shard.key_range, self.shard_map.epoch)
-        return Machine(fresh, MemoryReader(entries), self.limits)
+        return ShardStateMachine(fresh, MemoryReader(entries), self.limits)
 
     # --- what tests arrange
 
@@ -224,7 +226,7 @@ class FakeCluster:
             return ReadReply(request.request_id, machine.last_applied, None, tier, values, revisions)
         return self._scan(machine, tier, request)
 
-    def _scan(self, machine: Machine, tier: int, request: ScanRequest) -> ScanReply:
+    def _scan(self, machine: ShardStateMachine, tier: int, request: ScanRequest) -> ScanReply:
         wanted = KeyRange(request.start, request.end)
         if wanted.overlap(machine.key_range) != wanted:
             raise WrongShard(epoch=self.shard_map.epoch, shard=request.shard)
@@ -239,7 +241,7 @@ class FakeCluster:
             request.request_id, machine.last_applied, None, tier, keys, values, revisions, more, next_start
         )
 
-    def _apply(self, machine: Machine, request: WriteRequest) -> BatchResult:
+    def _apply(self, machine: ShardStateMachine, request: WriteRequest) -> BatchResult:
         batch = self.codec.decode_batch(request.payload)
         machine.check(batch, self.shard_map.partitioning.slot_bytes)
         self.batches.append(batch)
@@ -268,7 +270,7 @@ class FakeCluster:
                 outcomes[index], revisions[index] = result.outcomes[position], result.revision_of(position)
         return BatchResult(revisions[0], bytes(outcomes), (), tuple(revisions))
 
-    def _apply_batch(self, machine: Machine, batch: Batch) -> BatchResult:
+    def _apply_batch(self, machine: ShardStateMachine, batch: Batch) -> BatchResult:
         before = machine.revision
         result = machine.apply_batch(machine.last_applied + 1, 1, self.time_us, 0, batch)
         if result is Refusal.SESSION_EXPIRED:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.config import HostConfig, RaftConfig
-from shardraft.raft.read_index import Lease
+from shardraft.raft.read_index import LeaderLease
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import Simulation
@@ -116,6 +116,6 @@ def test_a_leader_that_is_deposed_has_no_lease_any_more() -> None:
 def test_a_lease_that_outlives_the_election_of_another_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(config=WITH_LEASES)
     cluster.elect()
-    monkeypatch.setattr(Lease, "holds", lambda self, now_us: True)
+    monkeypatch.setattr(LeaderLease, "holds", lambda self, now_us: True)
     with pytest.raises(SimulationFailure, match=r"lease: host \d leads .*, and host \d may answer reads"):
         depose(cluster)

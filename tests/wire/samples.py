@@ -241,7 +241,7 @@ LEVEL_NOTICES: Final = (LevelNotice(able=4, agreed=3, raised=2, in_use=1),)
 HEALING: Final[tuple[LinkMessage, ...]] = (
     ChildHello(9, "127.0.0.1:5009", (), level=1, silence_ms=900, is_guest=True),
     ParentHello(9, 1, (1, 9), level=1, ancestors=("127.0.0.1:5001",)),
-    Referral(ReferralReason.COPY, 7, ("127.0.0.1:5010",)),
+    Referral(ReferralReason.SNAPSHOT, 7, ("127.0.0.1:5010",)),
     Detach(7),
 )
 LINK_MESSAGES: Final[tuple[LinkMessage, ...]] = (
