@@ -1,6 +1,43 @@
-"""One process of a cluster in the real world: drives one host with trio, sockets and threads.
+"""The server process: drives one ``Host`` with trio, sockets and threads.
 
-What this room does: the main loop and what wakes it, the disk threads, the data directory, the connections, the log
-lines; says who may connect as what, and begins and ends a process gracefully. What it never does: decide anything about
-Raft, keys or learners; it carries out what a turn asks and says what happened.
+This package makes no decisions about Raft, keys or learners. It executes the output of each turn, and reports the
+results to the host as events.
+
+Start reading at ``app``, then ``running`` and ``turns``.
+
+Startup and shutdown:
+
+- ``app``: the entry point, signal handling and exit codes.
+- ``options``: the validated command line.
+- ``config_file``: the TOML configuration file.
+- ``boot``: creates or opens the data directory.
+- ``running``: assembles a host, serves, and shuts down gracefully.
+- ``collector``: garbage collector settings.
+- ``systemd``: notifications for the service manager.
+- ``gateway_process``: supervises the HTTP gateway as a child process.
+
+The main loop:
+
+- ``driver``: runs the loop, and submits disk work to the threads.
+- ``turns``: executes one turn, and sends its messages and replies.
+- ``inbox``: waits for events or a deadline, and yields to other tasks.
+- ``arrivals``: the bounded event queue.
+- ``poller``: one epoll instance for all sockets.
+- ``disk``: the disk threads.
+
+The network:
+
+- ``connections``: admits and serves inbound connections.
+- ``links``: outbound connections to peers and parents.
+- ``intake``: decodes received frames into events.
+- ``joining``: one-off requests to join a cluster or check an address.
+- ``enrollment``: probes for founding and rejoining a cluster.
+- ``peer_book``: persists the peers' incarnations and the last ``--peer`` list.
+- ``placement``: sends the placement coordinator's requests.
+- ``certificates``: checks and reloads the process's certificates.
+
+Logging:
+
+- ``telemetry``: structured, rate-limited log lines.
+- ``event_names``: the stable name of each log event.
 """

@@ -1,4 +1,4 @@
-"""One process of a cluster as a program: options in, exit code out."""
+"""The entry point of a host or learner process: runs it from its options, and returns the exit code."""
 
 from __future__ import annotations
 
@@ -45,20 +45,21 @@ from shardraft.types import Endpoint
 EXIT_REFUSED: Final = 1
 EXIT_USAGE: Final = 2
 _SWITCH_SECONDS: Final = 0.0005
-"""How long a disk thread may keep the loop from running Python; the interpreter's own default is ten times that."""
+"""How long a disk thread may hold the GIL while the main loop waits for it. Python's default is ten times longer."""
 
 STOP_SECONDS_MAX: Final = 10.0
-"""A graceful stop that takes longer is cut short; nothing that was promised depends on it."""
+"""Time limit for a graceful stop. Durability does not depend on a graceful stop, so it is safe to cut it short."""
 EXIT_FAILED: Final = 1
 EXIT_SIGNAL: Final = 128
 """Added to the number of a signal that cut a graceful stop short, as shells do."""
 
 LONG_CHECK_BYTES_MIN: Final = 256 << 20
-"""A start that has to read a state of this size says so."""
+"""At startup, checking a state file of at least this size is logged, because it takes a noticeable time."""
 
 OTHER_FILES_MAX: Final = 128
-"""Environments, the newest files of the log and some older ones, copies on their way, links to other hosts, the event
-loop."""
+"""File descriptors reserved for uses other than inbound connections: LMDB environments, log segments, snapshots in
+transfer, outbound links and the event loop.
+"""
 
 FAST_BUILD_REMEDY: Final = (
     "for the faster compiled build, install a C compiler and Python's headers on Linux, then run: "
@@ -67,17 +68,17 @@ FAST_BUILD_REMEDY: Final = (
 
 _HANDLER: Final = ctypes.CFUNCTYPE(None, ctypes.c_int)
 _kept: list[Any] = []
-"""Handlers that the system may call: Python must not free them."""
+"""References to the installed C signal handlers, so that Python does not free them."""
 
 
 def end_with_a_word(environment: Path, line_of: Callable[[StorageError], bytes], exit_code: int) -> None:
-    """From now on, have a bad sector under the file of ``environment`` end the process with a line that says so.
+    """Install a SIGBUS handler that logs an error and exits if the data file of ``environment`` cannot be read.
 
-    LMDB maps its file, so the system answers such a read with a signal, SIGBUS, which ends a process without a word.
-    The read cannot go on, and Python's own handlers run only after it: a host with one would hang. A handler that the
-    system calls itself can still write one line and end the process.
+    LMDB maps its file into memory, so reading a bad sector raises SIGBUS, which by default kills the process without a
+    message. A Python signal handler would hang the process, because it runs only after the read, which can never
+    complete. A C-level handler can still write one line and exit.
 
-    ``line_of`` makes the line; it is called in the middle of anything, and may neither wait nor take a lock.
+    ``format_line`` builds that line. It runs inside the signal handler, so it must not block or take a lock.
     """
     path = environment / DATA_NAME
     error = StorageError(f"{path} cannot be read, since the disk fails or the file was cut off: {REPLACE_HOST}")
@@ -97,13 +98,10 @@ def end_with_a_word(environment: Path, line_of: Callable[[StorageError], bytes],
 
 
 def fit_open_files(config: HostConfig, telemetry: Telemetry) -> HostConfig:
-    """How many files the operating system lets this process open, which every connection counts against.
+    """Raise the process's open file limit to fit ``connections_max``, and return the configuration to use.
 
-    A host that runs out of them could not open its own files any more, and would have to end. So the soft limit is
-    raised to what ``connections_max`` needs, and where the hard limit is lower than that, ``connections_max`` is
-    lowered.
-
-    ``config``, with ``connections_max`` lowered, and a word about it, where the process may not open that many.
+    A host that ran out of descriptors could not open its own files, and would have to exit. So if the hard limit is too
+    low, this logs a warning and returns ``config`` with a lower ``connections_max``.
     """
     others = OTHER_FILES_MAX + config.transport.refusals_max
     wanted = config.limits.connections_max + others
@@ -116,7 +114,7 @@ def fit_open_files(config: HostConfig, telemetry: Telemetry) -> HostConfig:
 
 
 class PortRefused(Exception):
-    """The process cannot listen where it was told to; the text says why."""
+    """The process cannot listen on its configured address. The message gives the reason."""
 
 
 class ServerProcess:
@@ -131,7 +129,7 @@ class ServerProcess:
         self._is_stopping = False
 
     async def run(self) -> int:
-        """Run until stopped. Raises ``StorageError`` and ``PortRefused``, inside groups."""
+        """Run until stopped. Raises ``StorageError`` or ``PortRefused``, wrapped in exception groups."""
         with (
             trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals,
             trio.open_signal_receiver(signal.SIGHUP) as hangups,
@@ -149,12 +147,12 @@ class ServerProcess:
         return self._exit_code
 
     async def _open_and_serve(self) -> RejoinPlan | None:
-        # The port first: a second process for the same host must not even look at the disk.
+        # Bind the port first, so that a second process for the same host fails before it touches the disk.
         listeners = await self._listen()
         # The gateway restarts with a rejoining host, whose cluster id changes if the cluster was restored.
         async with trio.open_nursery() as background:
             if self._options.http is not None:
-                # Before the log is read, which may take long: /healthz must answer meanwhile.
+                # Start the gateway before log recovery, which may take long: /healthz must respond meanwhile.
                 await background.start((await self._gateway_at(self._options.http)).run)
             plan = await self._serve(listeners)
             background.cancel_scope.cancel()
@@ -193,7 +191,10 @@ class ServerProcess:
 
     @contextmanager
     def _long_check(self) -> Iterator[None]:
-        """A start reads the whole state while no task runs. Where that takes long, say so and end at a signal."""
+        """Log that a large state is being checked, and exit immediately on SIGTERM or SIGINT meanwhile.
+
+        Opening the store reads the whole state and blocks the event loop, so trio cannot handle signals.
+        """
         path = DataDirectory(self._options.data_dir).state / DATA_NAME
         size_bytes = os.path.getsize(path) if os.path.isfile(path) else 0
         if size_bytes < LONG_CHECK_BYTES_MIN:
@@ -202,7 +203,7 @@ class ServerProcess:
 
         def stop(number: int, _frame: object) -> None:
             self._telemetry.log("stopped", signal=signal.Signals(number).name)
-            os._exit(0)  # A start may end anywhere.
+            os._exit(0)  # It is safe to exit at any point of startup.
 
         handlers = {number: signal.signal(number, stop) for number in (signal.SIGTERM, signal.SIGINT)}
         self._telemetry.log("checking-state", mib=size_bytes >> 20)
@@ -225,17 +226,20 @@ class ServerProcess:
         return open_learner_store(options, cluster_id)
 
     def _disk_failed(self, error: BaseException) -> None:
-        """After a failed commit nothing that the disk says is believed; the process ends.
+        """Log a disk failure and stop the process, because the disk cannot be trusted after a failed write.
 
         See docs/protocol.md, "Promises".
         """
-        if self._exit_code != EXIT_FAILED:  # The first of several reasons is the one to tell.
+        if self._exit_code != EXIT_FAILED:  # Log only the first failure.
             self._telemetry.fail(as_storage_error(error))
         self._exit_code = EXIT_FAILED
         self._scope.cancel()
 
     def _end_at_once(self) -> None:
-        """The disk hangs inside a write, and waiting for it, or closing its files under it, would hang as well."""
+        """Exit without cleanup because a disk write hangs.
+
+        Waiting for the write or closing its files would hang too.
+        """
         self._telemetry.fail(
             StorageError("the disk does not respond; exiting without it, and no acknowledged write is lost")
         )
@@ -247,13 +251,13 @@ class ServerProcess:
                 self._running.reload_certificates()
 
     async def _watch_signals(self, signals: AsyncIterator[int]) -> None:
-        """The first SIGTERM or Ctrl-C stops gracefully, within a bound; a second one at once."""
+        """Stop gracefully on the first SIGTERM or SIGINT, and immediately on a second one or after a timeout."""
         number = await anext(signals)
         self._is_stopping = True
         self._telemetry.log("stopping", signal=signal.Signals(number).name)
         notify("STOPPING=1", self._telemetry)
         if self._running is None:
-            self._scope.cancel()  # Nothing was served yet, so there is nothing to end gracefully.
+            self._scope.cancel()  # Serving has not started, so there is nothing to shut down gracefully.
             return
         self._running.request_stop()
         exit_code, reason = EXIT_FAILED, f"it took longer than {STOP_SECONDS_MAX:g} s"
@@ -268,9 +272,9 @@ class ServerProcess:
 def run(options: ServerOptions) -> int:
     """Run a voter host (``options.peers``) or a learner (``options.parents``) until it is stopped.
 
-    Returns the process's exit code: 0 after a graceful stop, 1 when its disk, data or port failed it, 2 when
-    the options make no sense, 128 and the signal's number when a second signal cut the stop short. The reason
-    is one line on standard error.
+    Returns the exit code: 0 after a graceful stop, 1 if the disk, the data or the port is unusable, 2 for invalid
+    options, or 128 plus the signal number if a second signal cut the stop short. The reason is logged as one line on
+    standard error.
     """
     log_to_stderr(options.log_level, options.log_format)
     # trio redelivers a pending signal when its receiver closes, and the default action would kill the process.
@@ -295,7 +299,7 @@ def run(options: ServerOptions) -> int:
 
 
 def _leaf(error: BaseException) -> BaseException:
-    """The first error inside groups of groups: each nursery on its way wrapped it once more."""
+    """Return the first error inside nested exception groups. Each nursery that an error passes adds one group."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error

@@ -1,7 +1,7 @@
-"""What has arrived for the main loop: one bounded list, and the sockets and threads that fill it.
+"""The main loop's bounded event queue, which sockets and threads fill.
 
-This module is compiled, so nothing in it waits with trio: that is the ``Inbox``. A busy loop waits here, for its
-sockets and for threads alone (docs/architecture.md, "The main loop").
+This module is compiled, so it has no async functions; ``Inbox`` does the waiting in trio. A busy loop instead blocks
+here, on the poller, without yielding to other tasks (docs/architecture.md, "The main loop").
 """
 
 from __future__ import annotations
@@ -21,19 +21,20 @@ class LogCommitted:
 
 
 class Arrivals:
-    """Events in the order in which they came. ``clock`` tells microseconds.
+    """A FIFO queue of events. ``clock`` returns microseconds.
 
-    ``put`` never blocks: what must not be lost (completions, ticks) is always taken. At ``events_max`` no socket
-    is read, and readers of other streams wait; ``on_capacity`` is called after one of them said so, when events were taken.
+    ``put`` never blocks or drops an event, because completions and ticks must not be lost. Instead, while the queue
+    holds ``events_max`` events, no socket is read and readers of other streams wait.
     """
 
     def __init__(self, events_max: int, clock: Callable[[], int], on_capacity: Callable[[], object]) -> None:
         self.poller = Poller()
         self.is_awaited = False
-        """The loop sleeps until the poller is readable."""
+        """Whether the main loop is asleep in trio, waiting for the poller to become readable."""
         self.others_due_us = 0
-        """Until then nobody but the loop has to run; 0 when it is not busy."""
+        """Time until which a busy loop may run without yielding to other tasks, or 0 if the loop is not busy."""
         self.is_capacity_wanted = False
+        """Whether a reader is waiting for capacity. If so, the next ``take`` calls ``on_capacity``."""
         self._events_max = events_max
         self._events: deque[Event | LogCommitted] = deque()
         self._clock = clock
@@ -52,27 +53,31 @@ class Arrivals:
             self.wake()
 
     def wake(self) -> None:
-        """Let the loop take a turn even if nothing happened."""
+        """Wake the main loop if it is asleep, so that it takes a turn even without an event."""
         if self.is_awaited:
             self.is_awaited = False
             self.poller.wake()
 
     def read_now(self) -> None:
-        """Take in what there is, and wait for nothing."""
+        """Read the sockets that are ready, without blocking."""
         self.poller.read(self.has_room)
 
     def are_there(self) -> bool:
-        """Take in what there is, unless other tasks are due. True when a turn is to be taken, whatever the deadline."""
+        """Read the sockets that are ready, unless other tasks are due to run.
+
+        Returns whether there are events for a turn, and False if other tasks are due.
+        """
         if self._clock() >= self.others_due_us:
             return False
         self.poller.read(self.has_room)
         return len(self._events) > 0
 
     def come(self, deadline_us: int) -> bool:
-        """Wait for what arrives on sockets or comes from threads, until other tasks are due; whether a turn is.
+        """Block on the poller until an event arrives, ``deadline_us`` passes, or other tasks are due to run.
 
-        A busy host's next frame is there within a fraction of a millisecond, and a pass of trio's loop costs about
-        as much as reading it does.
+        Returns True if a turn should be taken, and False if the loop must yield to other tasks first. Blocking here is
+        cheaper than yielding: a busy host's next frame arrives within a fraction of a millisecond, and a pass of trio's
+        loop costs about as much as reading that frame.
         """
         now_us = self._clock()
         while now_us < self.others_due_us:
@@ -86,7 +91,7 @@ class Arrivals:
         return False
 
     def take(self, events_max: int) -> list[Event | LogCommitted]:
-        """The next events, at most ``events_max``."""
+        """Remove and return the oldest events, at most ``events_max``."""
         events = self._events
         if len(events) <= events_max:
             taken = list(events)

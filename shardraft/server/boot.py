@@ -1,4 +1,4 @@
-"""How a process gets its data directory: made once, opened ever after, refused when it is not its own."""
+"""Creates a process's data directory on its first start, and opens and validates it on later starts."""
 
 from __future__ import annotations
 
@@ -26,15 +26,18 @@ from shardraft.storage.store import DiskStore, open_store
 from shardraft.types import HostId
 
 VOTERS: Final = 3
-"""Of each shard of a new cluster, however many hosts it has."""
+"""Number of voters per shard in a new cluster, unless it has fewer hosts."""
 VOTERS_BEFORE: Final = 5
-"""The same where an earlier program made the cluster. Five hosts then begin with another map, so the id differs."""
+"""Number of voters per shard in clusters that an earlier version created.
+
+With more than three hosts this gives another initial shard map than ``VOTERS``, so the cluster ids differ too.
+"""
 
 
 def cluster_id_of(options: ServerOptions, voters_max: int = VOTERS) -> bytes:
-    """The 16-byte id of the cluster that these options describe; the same on every one of its hosts.
+    """Return the 16-byte cluster id that ``options`` imply. All hosts of a cluster compute the same id.
 
-    Endpoints are left out: a host may move. Two clusters on one network differ by their token.
+    Endpoints are not part of the id, because hosts may move. The token distinguishes two clusters on one network.
     """
     hosts = ",".join(str(host) for host, _ in sorted(options.peers))
     text = f"{options.cluster_token}|{hosts}|{options.shards}|{options.partitioning.name}"
@@ -44,16 +47,17 @@ def cluster_id_of(options: ServerOptions, voters_max: int = VOTERS) -> bytes:
 
 
 def shard_map_of(options: ServerOptions, cluster_id: bytes) -> ShardMap:
-    """The map with which a cluster begins; each host makes the same one from the same options."""
+    """Return the initial shard map. Each host computes the same map from the same options."""
     hosts = tuple(HostAddress(host, str(endpoint)) for host, endpoint in sorted(options.peers))
     voters_max = VOTERS if cluster_id == cluster_id_of(options) else VOTERS_BEFORE
     return ShardMap.bootstrap(cluster_id, hosts, options.shards, options.partitioning, voters_max=voters_max)
 
 
 def open_voter_store(options: ServerOptions) -> tuple[DiskStore, Recovered]:
-    """Open the data directory of a voter host, making it if there is none yet.
+    """Open the data directory of a voter host, and create it on the first start.
 
-    Raises ``StorageError`` with what to do when the directory is blank under a known id, foreign or damaged.
+    Raises ``StorageError``, with advice for the operator, if the directory has lost its contents, belongs to another
+    host or cluster, or is damaged.
     """
     if is_first_start(options.data_dir):
         create_data_directory(options.data_dir, cluster_id_of(options), options.host)
@@ -65,25 +69,26 @@ def open_voter_store(options: ServerOptions) -> tuple[DiskStore, Recovered]:
     if shard_map is None:
         recovered = _keep(store, shard_map_of(options, cluster_id))
     else:
-        # Hosts may listen elsewhere than before. Which hosts there are, later changes have said.
+        # The options may update addresses. The set of hosts comes from the stored map, which includes later changes.
         moved = _with_places(shard_map, _moved_peers(options, shard_map, book.given))
         recovered = recovered if moved == shard_map else _keep(store, moved)
-    # The map first: after a crash in between, the same peers have moved once more.
+    # Persist the --peer list after the map, so that a crash in between only repeats the address update.
     book.give({host: str(endpoint) for host, endpoint in options.peers})
     return store, recovered
 
 
 def _moved_peers(options: ServerOptions, shard_map: ShardMap, last: dict[HostId, str] | None) -> dict[HostId, str]:
-    """The peers whose addresses count for more than the map: those that differ from the list of the last start.
+    """Return the --peer addresses that override the shard map: those that changed since the last start.
 
-    The others stand there since the cluster was made, and an operator may have told the map a later address. Without
-    a last list all of them count if this host itself has moved: its whole cluster may have, while it was upgraded.
+    An unchanged address may date from the cluster's creation, and an operator may have stored a newer one in the map.
+    If no previous list is stored (``last`` is None), all addresses override the map if this host's own address has
+    changed, because the whole cluster may have moved during an upgrade.
     """
     given = {host: str(endpoint) for host, endpoint in options.peers}
     if last is not None:
         return {host: endpoint for host, endpoint in given.items() if endpoint != last.get(host)}
     if DataDirectory(options.data_dir).restored.exists():
-        return given  # The map has the addresses of the cluster that was saved.
+        return given  # The map has the addresses of the cluster that was backed up.
     own = shard_map.host_by_id(options.host)
     has_moved = own is not None and own.endpoint not in (str(options.place), given.get(options.host))
     return given if has_moved else {}
@@ -102,9 +107,10 @@ def _with_places(shard_map: ShardMap, endpoints: dict[HostId, str]) -> ShardMap:
 async def open_joining_store(
     options: ServerOptions, hear: Callable[[], Awaitable[ShardMap]]
 ) -> tuple[DiskStore, Recovered]:
-    """Open the data directory of a voter host that came to a running cluster; ``hear`` asks that for the map.
+    """Open the data directory of a voter host that joins a running cluster.
 
-    Raises ``StorageError`` for a directory that is not its own, and for an id that holds replicas already.
+    ``fetch_map`` requests the cluster's shard map, and is called only if none is stored. Raises ``StorageError`` if the
+    directory belongs to another host, or if it is empty although this host id is already a voter.
     """
     heard = None
     if is_first_start(options.data_dir):
@@ -123,7 +129,7 @@ async def open_joining_store(
         shard_map = attrs.evolve(
             heard,
             hosts=tuple(sorted([*others, own], key=lambda place: place.host)),
-            # A replica of its own is made when a leader speaks to it.
+            # This host's replicas are created when their leaders first contact it.
             shards=tuple(shard.without(options.host) for shard in heard.shards),
         )
     moved = _with_places(shard_map, {options.host: str(options.place)})
@@ -131,10 +137,11 @@ async def open_joining_store(
 
 
 def _lost_its_disk(options: ServerOptions, shard_map: ShardMap) -> bool:
-    """An id that votes and has no disk is a host that lost its disk, and with it votes that it gave.
+    """Returns whether this host, whose directory is empty, is a voter in ``shard_map``, and so has lost its votes.
 
-    One that is only staging never voted: it was added before it ran. If it did run, those who met it refuse it.
-    Raises ``StorageError`` instead of returning True, unless the host may rejoin.
+    A staging replica does not count: it has never voted, and its host may have been added before its first start. If
+    that host did run before, the peers that saw it reject it. Raises ``StorageError`` instead of returning True, unless
+    ``rejoin_if_empty`` is set.
     """
     for shard in shard_map.shards_on(options.host):
         membership = shard.membership
@@ -150,7 +157,11 @@ def _lost_its_disk(options: ServerOptions, shard_map: ShardMap) -> bool:
 
 
 def _kept_cluster_id(options: ServerOptions) -> bytes:
-    """The id in the directory, which must follow from the options unless a restore drew it."""
+    """Return the directory's cluster id.
+
+    Raises ``StorageError`` if it does not match the options, unless the directory was restored or the host has
+    rejoined.
+    """
     directory = DataDirectory(options.data_dir)
     cluster_id = check_directory(directory, None, None).cluster_id
     if directory.restored.exists() or cluster_id in (cluster_id_of(options), cluster_id_of(options, VOTERS_BEFORE)):
@@ -165,7 +176,10 @@ def _kept_cluster_id(options: ServerOptions) -> bytes:
 
 
 def open_learner_store(options: ServerOptions, cluster_id: bytes | None) -> tuple[DiskStore, Recovered]:
-    """Open the data directory of a learner, or make it for the cluster that its parent named (None: it exists)."""
+    """Open the data directory of a learner.
+
+    On the first start, pass the parent's ``cluster_id`` to create the directory. Pass None if it already exists.
+    """
     if cluster_id is not None:
         create_data_directory(options.data_dir, cluster_id, options.host)
     store = open_store(options.data_dir, cluster_id=cluster_id, host=options.host, limits=options.config.limits)
@@ -201,9 +215,9 @@ def prepare_rejoin(options: ServerOptions, plan: RejoinPlan) -> None:
 
 
 def is_first_start(data_dir: Path) -> bool:
-    """Whether the directory was never used: then it is made, and a learner hears first which cluster it joins.
+    """Returns whether the data directory has never been used, and so must be created.
 
-    Raises ``StorageError`` for one that holds part of a backup.
+    Raises ``StorageError`` if it holds an unfinished restore.
     """
     if DataDirectory(data_dir).restoring.exists():
         raise StorageError(f"the restore into {data_dir} was not finished: run shardraft restore again")

@@ -1,4 +1,4 @@
-"""A host's own certificates: whether they fit it, and what operators are told of them while it runs."""
+"""Checks a process's own certificates at startup, and reloads and monitors them while it runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ WARNING_REPEATS_SECONDS: Final = 3600
 
 
 def check_certificates(options: ServerOptions) -> None:
-    """Raises ``InvalidArgument`` where they are somebody else's, or the gateway has none of its own."""
+    """Raise ``InvalidArgument`` if the certificate is not this process's, or the gateway lacks a client certificate."""
     if options.credentials is None:
         return
     principal, role = options.credentials.certificate.principal, "learner" if options.parents else "host"
@@ -30,7 +30,7 @@ def check_certificates(options: ServerOptions) -> None:
 
 
 class CertificateWatch:
-    """``look`` is called about once a second: it takes up new files, warns, and returns gauges for the status."""
+    """Reloads changed certificate files, and logs warnings about them."""
 
     def __init__(self, credentials: Credentials, telemetry: Telemetry) -> None:
         self._credentials = credentials
@@ -48,6 +48,7 @@ class CertificateWatch:
         self.look(plain_connections)
 
     def look(self, plain_connections: int) -> dict[str, int]:
+        """Reload changed files, log any warning, and return gauges for the status. Called about once a second."""
         credentials = self._credentials
         credentials.refresh()
         certificate = credentials.certificate

@@ -1,4 +1,4 @@
-"""The garbage collector of a process that makes few cycles."""
+"""Garbage collector settings for a process that creates few reference cycles."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import gc
 from typing import Final
 
 _THRESHOLDS: Final = (50_000, 20, 100)
-"""Young objects of a turn die by reference count; full passes would stop everything for nothing."""
+"""Reference counting frees nearly all objects of a turn, so frequent collections would only pause the process."""
 
 
 def spare_the_collector() -> None:
-    """What lives as long as the process is looked at no more, and the rest more seldom."""
+    """Exclude the objects that exist at startup from garbage collection, and collect the rest less often."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(*_THRESHOLDS)

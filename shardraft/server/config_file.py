@@ -1,4 +1,4 @@
-"""Limits and timeouts from a TOML file: a table per part of ``HostConfig``, each name as it is in ``config``."""
+"""Reads limits and timeouts from a TOML file, which has one table for each part of ``HostConfig``."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ _UNITS: Final[dict[str, tuple[str, float]]] = {
     **dict.fromkeys(("min", "minutes"), ("milliseconds", 60_000)),
     **dict.fromkeys(("h", "hours"), ("milliseconds", 3_600_000)),
 }
-"""Units that people write, each as a multiple of ours. They serve for hints only."""
+"""Maps a unit that a user might write to the settings' base unit and a factor. Used only for hints in errors."""
 
 
 def read_config(path: Path) -> HostConfig:
-    """The defaults with what the file says otherwise.
+    """Return the default configuration, overridden by the settings in the file.
 
-    Raises ``InvalidArgument``, which names the file and what is wrong: no TOML, a table or name that does not
-    exist, a value that is no possible one.
+    Raises ``InvalidArgument``, naming the file and the problem, for invalid TOML, an unknown table or setting, or an
+    invalid value.
     """
     try:
         text = _text_of(path)
@@ -62,7 +62,7 @@ def read_config(path: Path) -> HostConfig:
 
 
 def _text_of(path: Path) -> str:
-    """As editors and shells save it: UTF-8 with or without a byte order mark, or UTF-16 with one."""
+    """Read the file as UTF-8 with an optional byte order mark, or as UTF-16 with one, as editors and shells save it."""
     with path.open("rb") as file:
         data = file.read(CONFIG_BYTES_MAX + 1)
     if len(data) > CONFIG_BYTES_MAX:
@@ -76,7 +76,7 @@ def _text_of(path: Path) -> str:
 
 
 def _check_depth(text: str) -> None:
-    """The parser recurses on brackets, and needs quadratic memory for dotted keys."""
+    """Reject deep nesting, because the parser recurses on brackets and needs quadratic memory for dotted keys."""
     structure = re.sub(r"""#.*|"(?:[^"\\\n]|\\.)*+"?|'[^'\n]*'?""", "", text)
     depths = accumulate(1 if bracket in "[{" else -1 for bracket in re.findall(r"[][{}]", structure))
     dots = (key.count(".") for key in re.split(r"[\n,=]", structure))
@@ -103,7 +103,7 @@ def _check_table(table: str, values: Any) -> None:
 
 
 def _unknown(name: str, value: object, table: str) -> str:
-    """What is wrong with a name that ``table`` does not have: its place, its unit or its spelling."""
+    """Return the error message for an unknown setting in ``table``, suggesting the right table, unit or spelling."""
     homes = {known: home for home, names in _NAMES.items() for known in names}
     homes |= dict.fromkeys(_NAMES.get(table, ()), table)
     home = homes.get(name) or next((each for each, former in FORMER_SETTINGS.items() if name in former), None)
@@ -122,7 +122,7 @@ def _unknown(name: str, value: object, table: str) -> str:
 
 
 def _split(name: str) -> tuple[set[str], str]:
-    """The words of a name that say what it is about, and its unit."""
+    """Split a setting's name into its significant words and its unit ("" if it has none)."""
     words = [word for word in re.split(r"[_-]", name.lower()) if word not in ("max", "min", "size")]
     return {word for word in words if word not in _UNITS}, next((word for word in words if word in _UNITS), "")
 
@@ -132,7 +132,7 @@ def _family(unit: str) -> str:
 
 
 def _write_instead(name: str, amount: str) -> str:
-    """The line that says an amount like "4 MiB" or "0.5s" in the unit of ``name``; empty if there is none."""
+    """Return a hint that converts an amount like "4 MiB" or "0.5s" to the unit of setting ``name``, or ""."""
     family = _family(_split(name)[1])
     found = re.fullmatch(r"(\d+(?:\.\d+)?) *([a-z]+)", amount.lower().strip())
     if not family or not found:
@@ -144,7 +144,10 @@ def _write_instead(name: str, amount: str) -> str:
 
 
 def _unit_in_line(text: str, error: tomllib.TOMLDecodeError) -> str:
-    """``heartbeat_ms = 2s`` is no TOML, and the parser only says where it gave up."""
+    """Return a hint if the TOML error is caused by a value with a unit, such as ``heartbeat_ms = 2s``, or else "".
+
+    The parser itself reports only the position.
+    """
     place = re.search(r"at line (\d+)", str(error))
     found = place and re.match(r"\s*(\w+)\s*=([^#]*)", text.split("\n")[int(place[1]) - 1])
     if not place or not found or not (instead := _write_instead(found[1], found[2])):
@@ -153,7 +156,11 @@ def _unit_in_line(text: str, error: tomllib.TOMLDecodeError) -> str:
 
 
 def _raise_limits_for_values(limits: dict[str, int]) -> None:
-    """A value travels in a batch and in a page: whoever raises its limit means that it shall get through."""
+    """Increase the default of ``batch_bytes_max`` to fit a larger ``value_bytes_max``.
+
+    A value must fit into a write batch and into a scan page. Raises ``ValueError`` if such a page would be too large
+    for clients.
+    """
     defaults = _DEFAULTS.limits
     value_bytes = limits.get("value_bytes_max", 0)
     if value_bytes <= defaults.value_bytes_max:

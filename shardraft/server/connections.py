@@ -1,4 +1,4 @@
-"""Who may connect as what, and what happens to the frames of each: clients, peers and children."""
+"""Admits and serves inbound connections from clients, peers and child learners."""
 
 from __future__ import annotations
 
@@ -43,19 +43,21 @@ from shardraft.wire.hello import Hello, HelloReply, Role
 from shardraft.wire.peer import SIGN_OF_LIFE, encode_link_frame
 
 ANSWERS_LEVEL: Final = 1
-"""Hosts of a lower feature level do not answer. Voters among them close a connection on which anything comes back."""
+"""The lowest feature level at which a host sends keepalives back on an inbound connection.
+
+A voter host of a lower level closes its outbound connection if it receives anything there.
+"""
 
 _DATA_RIGHTS: Final = (Right.READ, Right.WRITE)
 
 EncodeNotice: TypeAlias = Callable[[tuple[LevelNotice]], bytes]
-"""Makes the frame in which a kind of connection takes a notice."""
+"""Encodes a ``LevelNotice`` as a frame for one kind of connection: to a peer or to a child."""
 
 
 class Connections:
-    """Inbound connections of one process. ``admit`` and ``serve`` are what a ``Listener`` asks for.
+    """The inbound connections of one process. ``admit`` and ``serve`` are the callbacks of the ``Listener``.
 
-    Who may speak as a voter host, ``Host.addresses`` says. While ``gate`` is closed,
-    requests are refused as Unavailable, certainly not applied, so that a router takes them elsewhere.
+    ``Host.addresses`` decides which hosts may connect as voter hosts.
     """
 
     def __init__(
@@ -79,20 +81,27 @@ class Connections:
         self._address_checks = address_checks
         self._record = record
         self.gate = Gate()
+        """While the gate is closed, requests fail with ``Unavailable`` and are not applied, so routers retry
+        elsewhere.
+        """
         self.on_peer: Callable[[HostId], None] = lambda host: None
-        """Hears of each voter host that connects."""
+        """Called with the id of each voter host that connects."""
         self._numbers = 0
         self._peer_links: dict[HostId, Connection] = {}
+        """The newest inbound connection of each voter host."""
         self._others: dict[Connection, Hello] = {}
-        """Connections of voter hosts and of children."""
+        """The connections of voter hosts and child learners, with their hellos."""
 
     def next_number(self) -> int:
-        """A number for one more connection, never used before in this process."""
+        """Return a new connection number, unique within this process."""
         self._numbers += 1
         return self._numbers
 
     def admit(self, hello: Hello) -> HelloReply:
-        """Judge a hello (its version is fine); raises ``ProtocolError`` with what the other side is told."""
+        """Check a hello whose protocol version is supported, and return the reply.
+
+        Raises ``ProtocolError`` to reject the connection. The message is sent to the other side.
+        """
         if not self._answers_any_cluster_id(hello):
             self._book.check_newest(hello, self._identity.cluster_id)
             check_cluster(hello.cluster_id, self._identity.cluster_id)
@@ -129,13 +138,15 @@ class Connections:
             text = f"host {host} is not a voter host of this cluster other than host {self._identity.host}"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
         if hello.identity is None and not guard.may_dial(host) and places.lacks(host):
-            self._inbox.put(
-                HostDiscovered(now_us(), host, hello.endpoint)
-            )  # It is admitted once it has been probed there.
+            # Record the peer's address so that it can be probed. The peer is admitted only after that probe.
+            self._inbox.put(HostDiscovered(now_us(), host, hello.endpoint))
         guard.admit_peer(host, Start(hello.incarnation, hello.boot_nonce), hello.identity)
 
     def _answers_any_cluster_id(self, hello: Hello) -> bool:
-        """An empty host derives its cluster id from its options, which is wrong if the cluster was restored."""
+        """Returns whether ``hello`` is an empty host's probe that is accepted even if its cluster id differs.
+
+        An empty host derives its cluster id from its options, which gives the wrong id if the cluster was restored.
+        """
         if not hello.is_probe or hello.identity is None or hello.identity.founding_id:
             return False
         record = self._guard.record
@@ -158,15 +169,18 @@ class Connections:
         )
 
     def introduce(self, hello: Hello, peer: HostId) -> Hello:
-        """``hello`` with the identity that this process presents to ``peer``."""
+        """Return ``hello`` with the identity that this process presents to ``peer``."""
         return attrs.evolve(hello, identity=self._guard.present_to(peer))
 
     def note_conflict(self, peer: HostId, text: str) -> None:
-        """A peer, or a parent (``NO_HOST``), refused this process as one of another cluster."""
+        """Record that a peer, or a parent (``NO_HOST``), rejected this process as a member of another cluster."""
         self._guard.note_conflict(peer, text.removeprefix("refused the hello: "))
 
     def _check_endpoint(self, hello: Hello) -> None:
-        """Others would be told it. Where a voter host listens that is known already, its hello does not decide."""
+        """Raise ``ProtocolError`` if a host or learner advertises an invalid address, which would spread to others.
+
+        A known voter host is exempt, because its hello does not change its stored address.
+        """
         if hello.role is Role.CLIENT or not hello.endpoint or self._host.addresses.knows(hello.host):
             return
         try:
@@ -176,7 +190,7 @@ class Connections:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, text) from None
 
     async def serve(self, connection: Connection, hello: Hello) -> None:
-        """Take in the frames of one connection until it ends."""
+        """Serve one admitted connection until it closes."""
         if hello.is_probe:
             self.on_peer(hello.host)
             return
@@ -209,7 +223,7 @@ class Connections:
         former = self._peer_links.get(host)
         self._peer_links[host] = connection
         if former is not None:
-            former.close()  # Its host has given it up, which may never be heard on it.
+            former.close()  # The peer has abandoned its previous connection, and the close may never arrive.
         if self._host.addresses.lacks(host):
             self._inbox.put(HostDiscovered(now_us(), host, hello.endpoint))
         self._inbox.put(PeerConnected(now_us(), host))
@@ -221,14 +235,14 @@ class Connections:
             await connection.serve_frames(intake.take, self._inbox, intake.hear)
         finally:
             if self._peer_links.get(host) is connection:
-                # A later connection of the same host may have taken this one's place: then nothing was lost.
+                # Report a disconnect only if no newer connection of the same host has replaced this one.
                 del self._peer_links[host]
                 self._inbox.put(PeerDisconnected(now_us(), host))
 
     async def _serve_client(self, connection: Connection, number: int, hello: Hello) -> None:
         def refuse(request_id: int, error: ShardraftError) -> None:
             if not connection.send(encode_reply(ErrorReply(request_id, error))):
-                connection.close()  # It does not read its replies.
+                connection.close()  # The client does not read its replies.
 
         def check(request: AddressRequest) -> None:
             self._address_checks.begin(request, number, refuse)
@@ -264,7 +278,10 @@ class Connections:
     def _permits_early_client(
         self, connection: Connection, hello: Hello, request: ClientRequest, refuse: Refuse
     ) -> bool:
-        """For a client that connected before this process had a founding id, so that neither side could check it."""
+        """Returns whether to process a request from a client that connected before this process had a founding id.
+
+        Neither side could check the id during that handshake. If the result is False, an error reply has been sent.
+        """
         guard, right = self._guard, NEEDED[type(request)]
         if isinstance(request, StatusRequest) or right in (Right.MAP, Right.ADMINISTER):
             return True
@@ -290,7 +307,10 @@ class Connections:
         self._inbox.put(event)
 
     def judge(self, reply: HelloReply, expected: HostId) -> None:
-        """Judge the voter host that a dialer reached, as ``admit`` judges one that connects."""
+        """Check the hello reply of a voter host that this process dialed, as ``admit`` checks an inbound hello.
+
+        Raises ``ProtocolError`` to reject the peer.
+        """
         if reply.host != expected:
             text = f"host {expected} was expected there and host {reply.host} answered: a wrong address?"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
@@ -313,31 +333,38 @@ class Connections:
             raise ProtocolError(ErrorCode.UNIMPLEMENTED, text)
 
     def tell_level(self, connection: Connection, host: HostId, known: int, encode: EncodeNotice) -> None:
-        """Say how far this host is, before anything else that rests on it; cut off a program that does not go along."""
+        """Send this host's feature level notice, or close the connection if the other side's version is too old.
+
+        ``supported`` is the highest level that the other side supports. The notice must precede every message that
+        depends on the level.
+        """
         try:
             self._check_level(host, known)
         except ProtocolError as error:
             connection.fail(error)
             return
         if known and not connection.send(encode((self._host.levels.notice,))):
-            connection.close()  # What follows may not arrive without it.
+            connection.close()  # Later messages must not arrive without the notice.
 
     def tell_levels(self) -> None:
-        """The same to all who connected to this host. Voter hosts hear it on their own connections, from ``links``."""
+        """Send the level notice to all child learners, and disconnect peers that do not support the level in use.
+
+        Peers receive the notice on this host's outbound connections instead (``links``).
+        """
         for connection, hello in tuple(self._others.items()):
             if hello.role is Role.LEARNER:
                 self.tell_level(connection, hello.host, hello.feature_level, encode_link_frame)
             elif hello.feature_level < self._host.levels.in_use:
-                connection.close()  # It is told why when it connects again.
+                connection.close()  # The peer is sent the reason when it reconnects.
 
 
 def _answering(connection: Connection, hello: Hello) -> Callable[[], object]:
-    """How the host that made this connection is told that it is heard on it."""
+    """Return a function that sends a keepalive on ``connection``, or does nothing if the sender's level is too low."""
     return partial(connection.send, SIGN_OF_LIFE) if hello.feature_level >= ANSWERS_LEVEL else nothing
 
 
 def hello_of(identity: Identity, role: Role, endpoint: str) -> Hello:
-    """What this process says when it connects."""
+    """Return the hello that this process sends on its outbound connections."""
     return attrs.evolve(
         Hello(role=role),
         cluster_id=identity.cluster_id,

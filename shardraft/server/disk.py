@@ -1,9 +1,7 @@
-"""The disk threads: one for the state, one that makes copies, one for what the log does alone.
+"""The disk threads: one writes the state, one creates snapshots, and one does slow maintenance on the log.
 
-See docs/storage.md, "Threads".
-
-LMDB's write transactions stay on the thread that began them, so the state has exactly one. Most commits of the log need
-no thread of Python: ``storage.log.commits``.
+An LMDB write transaction must end on the thread that began it, so exactly one thread writes the state. Most log commits
+need no Python thread (``storage.log.commits``). See docs/storage.md, "Threads".
 """
 
 from __future__ import annotations
@@ -21,23 +19,27 @@ from shardraft.errors import StorageError
 from shardraft.storage.log.commits import Job
 
 STOP_SECONDS_MAX: Final = 5.0
-"""A thread that still works after this long hangs in a write that its disk does not finish."""
+"""How long ``stop`` waits for a thread. A thread that is still running then is assumed to hang in a disk write."""
 IDLE_SECONDS: Final = 60.0
-"""Without a job for so long a thread is at rest: longer than what was applied stays unflushed (``host.flushing``)."""
+"""A thread is idle after this long without a job. Longer than applied state stays unflushed (``host.flushing``)."""
 PAUSES_WHEN_IDLE: Final = 15
-"""A pause of a thread at rest is so many times as long as the piece of work before it, since others may be busy."""
+"""Ratio of the pause after a step of idle work to the step's duration. The pause leaves the CPU to other work."""
 CallSoon = Callable[[Callable[[], None]], object]
-"""Has something called on the loop soon; may be called on any thread."""
+"""Schedules a callback on the main loop. Safe to call from any thread."""
 
 
 class DiskThread:
-    """One dedicated thread that runs jobs in order and brings each result back to the loop.
+    """A dedicated thread that runs jobs in order, and schedules the callback that each returns on the main loop.
 
-    Any exception of a job is fatal: after a failed sync the next one lies. ``on_failure`` then hears it, on
-    the loop, and no further job runs. Once there was no job for ``idle_seconds``, ``when_idle`` is called until it
-    returns False or a job comes: it does a little of what can wait, at most some ten milliseconds, and is followed by
-    a pause, which a job ends. ``clock`` tells seconds. ``niceness`` is how much more of the processor others may have
-    when they want it, as in ``nice(2)``, where the system counts it for each thread (Linux).
+    Any exception in a job is fatal, because after a failed sync a later one may falsely report success. ``on_failure``
+    is then called on the main loop, and no further job runs.
+
+    After ``idle_seconds`` without a job, ``when_idle`` is called repeatedly until it returns False or a job arrives.
+    Each call should do about ten milliseconds of background work at most. It is followed by a pause, which a new job
+    interrupts.
+
+    ``clock`` returns seconds. ``niceness`` lowers the thread's priority as in ``nice(2)``, on systems where that
+    applies per thread (Linux).
     """
 
     def __init__(
@@ -63,11 +65,11 @@ class DiskThread:
         self._thread.start()
 
     def submit(self, job: Job) -> None:
-        """Run ``job`` after everything that was submitted before."""
+        """Queue ``job`` to run after all previously submitted jobs."""
         self._queue.put(job)
 
     async def stop(self) -> bool:
-        """Let what was submitted finish, then end the thread; False when it still works after ``STOP_SECONDS_MAX``."""
+        """Finish the submitted jobs and stop the thread. Returns whether it exited within ``STOP_SECONDS_MAX``."""
         self._queue.put(None)
         await trio.to_thread.run_sync(self._thread.join, STOP_SECONDS_MAX)
         return not self._thread.is_alive()
@@ -77,12 +79,13 @@ class DiskThread:
             os.nice(self._niceness)
             while (job := self._next_job()) is not None:
                 self._call_soon(job())
-        except BaseException as error:  # Whatever it is, the process must not go on.
+        except BaseException as error:  # Every error here must stop the process.
             failure = error
             try:
-                self._token.run_sync_soon(self._on_failure, failure)  # Also when the loop takes no turn any more.
+                # Use trio's token, not call_soon, because the main loop may have stopped taking turns.
+                self._token.run_sync_soon(self._on_failure, failure)
             except trio.RunFinishedError:
-                pass  # The process ends, and nobody waits for this any more.
+                pass  # The process is already exiting.
 
     def _next_job(self) -> Job | None:
         when_idle = self._when_idle
@@ -99,7 +102,7 @@ class DiskThread:
 
 
 def as_storage_error(error: BaseException) -> StorageError:
-    """The sentence with which a process ends after its disk failed."""
+    """Convert a disk failure to the ``StorageError`` that is logged when the process exits."""
     if isinstance(error, StorageError):
         return error
     return StorageError(

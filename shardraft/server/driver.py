@@ -1,4 +1,4 @@
-"""The main loop: drives one host with the inbox, the network and the disk."""
+"""The main loop: connects one host to the inbox, the network and the disk."""
 
 from __future__ import annotations
 
@@ -52,27 +52,33 @@ from shardraft.storage.log.writers import make_writer
 from shardraft.storage.pacing import LoopPace
 
 STATE_NICENESS: Final = 5
-"""Nobody waits for a flush while memory has room: a third of the processor, where loops want all of it."""
+"""Niceness of the state thread, which then gets about a third of the CPU time of a busy main loop.
+
+No request waits for a flush while the write buffer has capacity.
+"""
 
 
 class LoopStore(Store, LogStore, Protocol):
-    """A store whose log is committed from the loop."""
+    """A store whose log is committed from the main loop."""
 
     def sweep(self) -> bool:
-        """Delete some of what belongs to no replica, on the thread of the state; whether there is more of it."""
+        """Delete some data that no replica owns, on the state thread. Returns whether more may remain."""
         ...
 
     def merge_when_idle(self) -> bool:
-        """Do a little of what makes later reads cheaper, on the thread of the state; whether there is more of it."""
+        """Do one step of background merging to speed up reads, on the state thread. Returns whether more remains."""
         ...
 
 
 class Driver:
-    """Carries out turns. Understands nothing of what it carries.
+    """Runs a host's turns and executes their output, without interpreting the messages or data.
 
-    ``on_log_events`` hears what the host says, ``on_addresses`` to which hosts links are to be kept, ``on_levels`` that all
-    links are to be told how far the host is with feature levels; ``on_failure`` is called once when a disk fails, and
-    the caller then ends the process (docs/protocol.md, "Promises"). ``on_dial`` hears where to look for a parent.
+    - ``on_log_events`` receives the host's log events.
+    - ``on_failure`` is called once if a disk fails. The caller must then end the process (docs/protocol.md,
+      "Promises").
+    - ``on_addresses`` receives the addresses of the peers to stay connected to.
+    - ``on_levels`` must send the host's feature level notice on all links.
+    - ``on_dial`` receives the endpoint of a parent to connect to.
     """
 
     def __init__(
@@ -114,17 +120,18 @@ class Driver:
         )
 
     async def run(self, until: Callable[[], bool]) -> None:
-        """Take events, step, begin a turn, carry it out, until ``until()`` is true after a turn.
+        """Take turns until ``until()`` returns True.
 
-        ``Inbox.wake`` makes it look again. It may be cancelled between two turns, and run again.
+        ``until`` is checked after each turn, and ``Inbox.wake`` forces a turn. This method may be cancelled between
+        turns and called again.
         """
-        self._log.go_on()  # A start may find files that nobody needs.
+        self._log.go_on()  # Delete any unneeded log segments that were found at startup.
         while not until():
             await self._take_turn()
             self._turns.go_on(until)
 
     async def flush(self) -> None:
-        """Go on taking turns until everything that was applied is flushed."""
+        """Take turns until all applied state is flushed."""
         flushing = self._host.flushing
         while not flushing.idle:
             flushing.want()
@@ -200,7 +207,7 @@ class Driver:
         self._state.submit(job)
 
     def _remove_replica(self, command: RemoveReplica) -> None:
-        """Tombstone and state first, then the log on its own thread, behind every batch submitted so far."""
+        """Write the tombstone and remove the state. Then remove the log on the log thread, after all queued batches."""
 
         def job() -> Callable[[], None]:
             self._store.remove_replica(command.shard, command.replica)
@@ -215,7 +222,10 @@ class Driver:
         self._state.submit(self._sweep)
 
     def _sweep(self) -> Callable[[], None]:
-        """Give the room of a replica back now, piece by piece between other jobs: it may have left for want of room."""
+        """Delete one piece of a removed replica's data, and schedule the next piece behind the other jobs.
+
+        This does not wait until the thread is idle, because the replica may have been removed to free disk space.
+        """
         if not self._store.sweep():
             return nothing
         self._pace.give_way()
@@ -241,7 +251,7 @@ class Driver:
             event = SnapshotSpooled(now_us(), command.shard, command.snapshot_id, index, term, chunks)
             return lambda: self._inbox.put(event)
 
-        # Its read transaction needs no writer's thread, and a flush need not wait for it.
+        # Spooling needs only a read transaction, so it runs on its own thread and does not delay flushes.
         self._snapshots.submit(job)
 
     def _dropping(self, command: DropSnapshot) -> Callable[[], Callable[[], None]]:
@@ -256,7 +266,7 @@ class Driver:
             try:
                 self._store.stage_chunk(command.shard, command.number, command.data)
             except SnapshotRefused:
-                pass  # What was staged is gone with it, and the install that follows is refused and says why.
+                pass  # The staged chunks were discarded. The install that follows is rejected, and reports the reason.
             except SnapshotFailed as failed:
                 not_staged = SnapshotNotStaged(now_us(), command.shard, command.receipt, str(failed))
                 return lambda: self._inbox.put(not_staged)
@@ -268,7 +278,7 @@ class Driver:
         return job
 
     def _install(self, command: InstallSnapshot) -> None:
-        """State first, then the log is reset on its own thread, behind every batch submitted so far."""
+        """Install the snapshot into the state. Then reset the log on the log thread, after all queued batches."""
 
         def job() -> Callable[[], None]:
             try:
@@ -286,9 +296,9 @@ class Driver:
         self._state.submit(job)
 
     async def close(self) -> bool:
-        """Let the disk threads finish what they were given, and end them; False when one hangs.
+        """Finish the submitted disk jobs and stop the disk threads. Returns False if a thread hangs.
 
-        The store may be closed only after True: a thread that hangs is inside it.
+        Close the store only if this returns True, because a hanging thread is still using it.
         """
         with trio.CancelScope(shield=True):
             ended = [await thread.stop() for thread in (self._log_thread, self._state, self._snapshots)]

@@ -1,4 +1,6 @@
-"""Sends the probes and surveys that ``host.identity`` needs, and reports its decisions to the log and to readiness."""
+"""Sends the probes and report requests that ``host.identity`` needs, and publishes its decisions to the log and to
+readiness.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +37,19 @@ AskAll: TypeAlias = Callable[[ShardMap, Sequence[tuple[HostId, ClientRequest]]],
 
 _PROBE_SECONDS_MIN: Final = 0.02
 _PROBE_SECONDS_MAX: Final = 1.0
-"""The pause between two probes of a peer grows from one to the other while nothing changes."""
+"""The pause between two probes of a peer grows from the minimum to this maximum while nothing changes."""
 _SURVEY_SECONDS: Final = 0.25
 _DEFERRED_SURVEY_SECONDS: Final = 2.0
-"""While only other hosts' shards are unconfirmed, which lasts as long as their outage."""
+"""Interval between report requests while only other hosts' shards are unconfirmed, which lasts as long as their
+outage.
+"""
 
 
 class Enrollment:
-    """Decides when ``peer_links`` may dial whom. ``on_rejoin`` must stop the process and restart it with the plan."""
+    """Probes peers, and decides which of them ``peer_links`` may dial.
+
+    ``on_rejoin`` must stop the process and restart it with the plan.
+    """
 
     def __init__(
         self,
@@ -73,7 +80,7 @@ class Enrollment:
         self._decide()  # A cluster of one host is founded before it serves.
 
     async def run(self) -> None:
-        """Until cancelled. Raises ``StorageError`` when the disk fails, or when this host can never join."""
+        """Run until cancelled. Raises ``StorageError`` if the disk fails, or if this host can never join."""
         try:
             async with trio.open_nursery() as self._nursery:
                 self.refresh()
@@ -84,12 +91,12 @@ class Enrollment:
             self._nursery = None
 
     def connect_to(self, places: tuple[HostAddress, ...]) -> None:
-        """These are all the other voter hosts from now on."""
+        """Replace the list of the other voter hosts' addresses."""
         self._places = {place.host: place for place in places}
         self.refresh()
 
     def heard_from(self, peer: HostId) -> None:
-        """``peer`` has connected, so there is no need to wait before the next attempt to reach it."""
+        """Handle an inbound connection from ``peer``: it is up, so retry a failed probe or link immediately."""
         if peer in self._unreachable and peer in self._probing:
             self._unreachable.remove(peer)
             self._probing[peer].set()
@@ -97,14 +104,14 @@ class Enrollment:
         self._peer_links.call_back(peer)
 
     def look(self) -> None:
-        """Called about once a second."""
+        """Try to acquire a founding id, age the recorded conflicts, and refresh. Called about once a second."""
         if acquire_founding_id(self._host, self._guard, self._around.random, now_us()):
             self._around.inbox.put(Tick(now_us()))
         self._guard.age_conflicts()
         self.refresh()
 
     def refresh(self) -> None:
-        """Bring probes, links, the log and readiness in line with the guard."""
+        """Update probes, links, the log and readiness to match the identity guard's state."""
         for peer in self._places:
             if self._nursery is not None and peer not in self._probing and self._needs_probe(peer):
                 self._probing[peer] = trio.Event()

@@ -1,6 +1,6 @@
-"""The HTTP gateway as a child of a host, a learner or ``shardraft dev``.
+"""Runs the HTTP gateway as a child process of a host, a learner or ``shardraft dev``.
 
-The parent holds the listening socket, so callers only wait while the child starts or is started again.
+The parent holds the listening socket, so connections wait instead of failing while the child starts or restarts.
 """
 
 from __future__ import annotations
@@ -24,22 +24,23 @@ from shardraft.storage.identity_record import read_record
 from shardraft.types import Endpoint
 
 PORT_WAIT_SECONDS: Final = 5.0
-"""The gateway of a host that was killed holds the port for a moment; the next host waits this long for it."""
+"""How long a starting host waits for the HTTP port, which the gateway of a killed predecessor holds briefly."""
 EARLY_DEATHS_MAX: Final = 5
+"""After this many consecutive early exits of the gateway, the port is closed so that clients do not hang."""
 EARLY_SECONDS: Final = 10.0
-"""After so many deaths in a row, each so soon after the start, the port is closed: callers must not hang."""
+"""An exit of the gateway counts as early within this time after its start."""
 _STOP_SECONDS_MAX: Final = 4.0
 _PAUSE_SECONDS: Final = 0.1
 
 
 def listen_for_http(endpoint: Endpoint) -> socket.socket:
-    """Raises ``OSError``."""
+    """Return a socket that listens on ``endpoint``. Raises ``OSError``."""
     family = socket.AF_INET6 if ":" in endpoint.host else socket.AF_INET
     return socket.create_server((endpoint.host, endpoint.port), family=family, backlog=socket.SOMAXCONN)
 
 
 async def wait_for_port(endpoint: Endpoint) -> socket.socket:
-    """As ``listen_for_http``, with patience for a port that is about to be given up."""
+    """Like ``listen_for_http``, but retry for ``PORT_WAIT_SECONDS`` while the port is in use."""
     deadline = trio.current_time() + PORT_WAIT_SECONDS
     while True:
         try:
@@ -51,7 +52,10 @@ async def wait_for_port(endpoint: Endpoint) -> socket.socket:
 
 
 def gateway_arguments(options: ServerOptions) -> list[str]:
-    """For the gateway of a host or learner. It also knows others, which serve while its own process starts."""
+    """Return the command-line arguments for the gateway of a host or learner.
+
+    They include the endpoints of other hosts, so that the gateway can serve while its own host is starting.
+    """
     near = options.listen
     if near.is_everywhere:
         near = Endpoint("::1" if ":" in near.host else "127.0.0.1", near.port)
@@ -62,7 +66,7 @@ def gateway_arguments(options: ServerOptions) -> list[str]:
         arguments += ["--http-tunnel", *(f"--http-tunnel-allow={entry}" for entry in options.http_tunnel_allowed)]
         own = dict(options.peers).get(options.host, "")
         arguments += [f"--member={address}" for address in (options.told, own, *others) if address]
-    # The others may answer first, and may have founded another cluster on emptied volumes.
+    # Pin the founding id: other hosts may reply first, and may have founded another cluster on emptied volumes.
     arguments += [f"--founding-id={_stored_founding_id(options.data_dir).hex()}"]
     if options.dialing is not None:
         arguments += ["--certificates", str(options.http_certificates)]
@@ -81,7 +85,7 @@ def _stored_founding_id(data_dir: Path) -> bytes:
 
 
 class GatewayProcess:
-    """Keeps ``shardraft gateway`` with ``arguments`` running on ``listener``; ``warn`` hears of each death."""
+    """Runs ``shardraft gateway`` on ``listener``, and restarts it when it exits. ``warn`` receives each failure."""
 
     def __init__(self, listener: socket.socket, arguments: Sequence[str], warn: Callable[[str], None]) -> None:
         self.endpoint = Endpoint(*listener.getsockname()[:2])
@@ -92,7 +96,7 @@ class GatewayProcess:
         self._running = trio.Lock()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Until ``stop``, or until it is cancelled; started once the first child is."""
+        """Supervise the gateway until ``stop`` or cancellation. Reports started once the first child is spawned."""
         async with self._running:
             with self._listener, self._scope:
                 child = await self._spawn()
@@ -110,21 +114,22 @@ class GatewayProcess:
                     child = await self._spawn()
 
     async def stop(self) -> None:
-        """Close the port, and wait until the requests under way are answered."""
+        """Close the port, and wait until the requests in flight are answered."""
         self._scope.cancel()
         async with self._running:
             self._listener.close()
 
     async def _spawn(self) -> trio.Process | None:
         try:
-            # It stops when its input ends, however the parent went. In its own session Ctrl-C does not reach it.
+            # The child exits when its stdin closes, however the parent ended. Its own session shields it from Ctrl-C.
             return await trio.lowlevel.open_process(
                 self.command,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 pass_fds=[self._listener.fileno()],
                 start_new_session=True,
-                env={**child_environment(), "SHARDRAFT_CERTIFICATES": ""},  # Those are the operator's own.
+                # The gateway must not inherit the operator's certificates.
+                env={**child_environment(), "SHARDRAFT_CERTIFICATES": ""},
             )
         except OSError as error:
             self._warn(f"the HTTP gateway cannot be started: {error}")

@@ -1,4 +1,4 @@
-"""What the main loop waits for: its arrivals, a deadline, and that other tasks get their turn."""
+"""Lets the main loop wait for events or a deadline, and yield to the other trio tasks."""
 
 from __future__ import annotations
 
@@ -13,16 +13,19 @@ from shardraft.storage.log.clock import now_us
 from shardraft.types import NEVER_US
 
 OTHERS_WAIT_US_MAX: Final = 5_000
-"""The other tasks of the process run about this often, however busy the loop is; a turn is never cut short for them."""
+"""A busy main loop yields to the other tasks about this often. A turn is never interrupted for them."""
 SHORT_WAITS_OF_A_BUSY_LOOP: Final = 8
-"""A loop that waited for less than that so often in a row is busy; the few frames of a heartbeat make none."""
+"""The loop is busy after this many consecutive waits shorter than ``OTHERS_WAIT_US_MAX``.
+
+The few frames of a heartbeat round stay below this number.
+"""
 
 
 class Inbox:
-    """Events for the loop, from sockets that it reads itself, from threads, and from tasks of the same trio run.
+    """Collects the main loop's events from sockets, threads, and tasks of the same trio run.
 
-    ``put`` and ``wake`` are for tasks, ``call_soon`` for threads; ``add``, ``remove`` and ``capacity`` are a connection's
-    ``Readers``. All deadlines are on the host's own clock, ``clock``.
+    Tasks use ``put`` and ``wake``, and threads use ``call_soon``. ``add``, ``remove`` and ``capacity`` implement the
+    ``Readers`` protocol for connections. All deadlines refer to ``clock``, the host's clock.
     """
 
     def __init__(self, events_max: int, clock: Callable[[], int] = now_us) -> None:
@@ -35,7 +38,7 @@ class Inbox:
         self.add = self.arrivals.poller.add
         self.remove = self.arrivals.poller.remove
         self._short_waits = 0
-        """How often in a row events came soon after the ones before."""
+        """Number of consecutive waits that were shorter than ``OTHERS_WAIT_US_MAX``."""
         self._timer: trio.CancelScope | None = None
         self._timer_due = False
         self._dozing = trio.CancelScope()
@@ -48,20 +51,26 @@ class Inbox:
             await self._room.park()
 
     async def doze(self, earliest_us: int, latest_us: int) -> None:
-        """Sleep until the loop wakes anyway between the two times, or else until the latter. For one task."""
+        """Sleep until the main loop's first wake-up after ``earliest_us``, but no later than ``latest_us``.
+
+        Only one task may use this method.
+        """
         self._dozes_until_us = earliest_us
         with trio.CancelScope() as self._dozing:
             await trio.sleep(max(0, latest_us - self._clock()) / 1e6)
         self._dozes_until_us = NEVER_US
 
     async def wait(self, deadline_us: int) -> None:
-        """Return when something has arrived, at the deadline, or when somebody said ``wake``; ``arrivals`` has it."""
+        """Wait until ``arrivals`` has an event, the deadline passes, or ``wake`` is called."""
         if not self.arrivals.come(deadline_us):
             await self._let_others_run(deadline_us)
             self.arrivals.read_now()
 
     async def _let_others_run(self, deadline_us: int) -> None:
-        """Wait until there is something to do; when there is already, other tasks still get their turn."""
+        """Wait in trio until there is work.
+
+        Yields to the other tasks at least once, even if work is already pending.
+        """
         arrivals = self.arrivals
         begun_us = self._clock()
         if not arrivals.are_any and not self._timer_due and begun_us < deadline_us:
@@ -83,11 +92,11 @@ class Inbox:
         arrivals.others_due_us = ended_us + OTHERS_WAIT_US_MAX if is_busy else 0
 
     def close(self) -> None:
-        """Nobody takes from it any more, and no thread calls."""
+        """Close the poller. Call this only after the main loop and the disk threads have stopped."""
         self.arrivals.poller.close()
 
     async def run_timer(self) -> None:
-        """Wake the loop when the deadline it sleeps on has passed: one task instead of a timeout per turn."""
+        """Wake the main loop when its deadline passes. One long-lived task is cheaper than a timeout for each turn."""
         while True:
             with trio.CancelScope(deadline=math.inf) as self._timer:
                 await trio.sleep_forever()

@@ -1,6 +1,6 @@
-"""What becomes of the frames of each connection: decoded, with the time at which they came, they go to the inbox.
+"""Decodes the frames of each connection into timestamped events for the inbox.
 
-This module is compiled, since every frame passes through it; ``connections`` and ``links`` are what waits.
+This module is compiled, because every frame passes through it. The async code is in ``connections`` and ``links``.
 """
 
 from __future__ import annotations
@@ -27,17 +27,18 @@ from shardraft.wire.peer import decode_link_frame, decode_peer_frame
 
 
 class Gate:
-    """Whether requests are let in; one for all clients of a process."""
+    """Controls whether client requests are accepted. All client connections of a process share one gate."""
 
     def __init__(self) -> None:
         self.is_closed = False
 
 
 class SignsOfLife:
-    """What bytes say of whoever sends them, whatever is in them.
+    """Treats any received bytes as evidence that the sender is alive.
 
-    ``answer`` is called about once a second while any arrive (``host.silence``). When a frame is still not whole after
-    ``heartbeat_ms``, and as often again, ``put`` is given ``is_sending`` of ``number``, a host or a connection.
+    While bytes arrive, ``send_keepalive`` is called about once a second (``host.silence``). While a frame stays
+    incomplete, the event ``is_sending(time, number)`` is passed to ``put`` once per ``heartbeat_ms``. ``number`` is a
+    host id or a connection number.
     """
 
     def __init__(
@@ -55,14 +56,15 @@ class SignsOfLife:
         self._answer = answer
         self._answer_due_us = 0
         self._told_us = 0
+        """Time of the last complete frame or ``is_sending`` event."""
 
     def frames(self, time_us: int) -> None:
-        """Whole frames arrived."""
+        """Record that complete frames arrived."""
         self._told_us = time_us
         self._hear(time_us)
 
     def part(self, time_us: int) -> None:
-        """Bytes arrived that complete no frame."""
+        """Record that bytes arrived without completing a frame."""
         if time_us - self._told_us >= self._heartbeat_us:
             self._told_us = time_us
             self._put(self._is_sending(time_us, self._number))
@@ -75,7 +77,7 @@ class SignsOfLife:
 
 
 class PeerIntake:
-    """The frames of one voter host. ``take`` raises ``ProtocolError`` for what is none; see ``SignsOfLife``."""
+    """Turns the frames of one voter host into events. ``take`` raises ``ProtocolError`` for a malformed frame."""
 
     def __init__(
         self, put: Callable[[Event], None], host: HostId, heartbeat_ms: int, answer: Callable[[], object]
@@ -95,12 +97,12 @@ class PeerIntake:
         self._signs.frames(time_us)
 
     def hear(self) -> None:
-        """Bytes arrived that complete no frame."""
+        """Handle received bytes that do not complete a frame."""
         self._signs.part(now_us())
 
 
 class LinkIntake:
-    """The frames of one child or parent. ``take`` raises ``ProtocolError`` for what is none; see ``SignsOfLife``."""
+    """Turns the frames of one child or parent into events. ``take`` raises ``ProtocolError`` for a malformed frame."""
 
     def __init__(
         self, put: Callable[[Event], None], number: int, heartbeat_ms: int, answer: Callable[[], object]
@@ -120,15 +122,16 @@ class LinkIntake:
         self._signs.frames(time_us)
 
     def hear(self) -> None:
-        """Bytes arrived that complete no frame."""
+        """Handle received bytes that do not complete a frame."""
         self._signs.part(now_us())
 
 
 class ClientIntake:
-    """The requests of one client; ``refuse`` answers those that go no further. ``take`` raises ``ProtocolError``.
+    """Turns the requests of one client into events. ``take`` raises ``ProtocolError`` for a malformed frame.
 
-    ``check`` gets what says where a host listens: it goes on only once that host was found there. On a connection
-    with a certificate, ``permits`` sees each request first, and answers those that it does not let on.
+    - ``refuse`` sends an error reply for a request that is not passed to the host.
+    - ``check`` receives each ``AddressRequest`` with an endpoint, and passes it on only once the address is verified.
+    - ``permits``, if given, authorizes each request first, and itself replies to those that it rejects.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Asks who answers at an address: the cluster that a new process joins, or the host that an operator names."""
+"""One-off requests on short-lived connections: to learn about the cluster to join, or to verify a host's address."""
 
 from __future__ import annotations
 
@@ -30,12 +30,15 @@ Heard = TypeVar("Heard")
 
 _WAIT_SECONDS_MIN: Final = 0.1
 _WAIT_SECONDS_MAX: Final = 5.0
-"""The wait before those that may know are asked again doubles from the one to the other."""
+"""The wait between rounds of connection attempts doubles from the minimum up to this maximum."""
 
 CHECKS_AT_ONCE_MAX: Final = 16
-"""Further ones are refused as Overloaded: clients must not make a host connect to any number of places at once."""
+"""Limit on concurrent address checks, so that clients cannot make a host open unlimited connections.
+
+Further requests fail with ``Overloaded``.
+"""
 ANSWER_SECONDS_MAX: Final = 1.0
-"""Below ``RouterLimits.silence_ms_max``, after which a client gives up the host that looks."""
+"""Timeout of an address check. Below ``RouterLimits.silence_ms_max``, after which the client would disconnect."""
 
 RETRY_MS: Final = 200
 
@@ -43,7 +46,7 @@ Refuse: TypeAlias = Callable[[int, ShardraftError], None]
 
 
 async def hear_cluster_id(options: ServerOptions, telemetry: Telemetry) -> bytes:
-    """Ask the parents of a learner in turn, again and again, until one answers that belongs to a founded cluster."""
+    """Return the cluster id from a learner's parents, retrying until a parent of a founded cluster replies."""
 
     async def ask(connection: Connection) -> HelloReply:
         return await shake_hands_as_client(connection, Hello(role=Role.LEARNER, host=options.host, is_probe=True))
@@ -60,7 +63,7 @@ async def hear_cluster_id(options: ServerOptions, telemetry: Telemetry) -> bytes
 
 
 async def hear_shard_map(options: ServerOptions, telemetry: Telemetry) -> ShardMap:
-    """Ask the hosts that are to be joined in turn, again and again, until one of them tells the shard map."""
+    """Request the shard map from the ``--join`` hosts, retrying until one of them returns it."""
 
     async def ask(connection: Connection) -> ShardMap:
         await shake_hands_as_client(connection, Hello(role=Role.CLIENT))
@@ -104,9 +107,10 @@ async def converse_once(
     credentials: Credentials | None,
     via: TunnelUrl | None = None,
 ) -> Heard:
-    """What ``ask`` learns on a connection of its own.
+    """Open a connection to ``endpoint``, run ``ask`` on it, and return the result.
 
-    Raises ``ProtocolError`` when that is refused, ``OSError`` and ``trio.TooSlowError`` when nobody answers.
+    Raises ``ProtocolError`` if the connection is rejected or breaks, and ``OSError`` or ``trio.TooSlowError`` if the
+    endpoint is unreachable or does not reply in time.
     """
     timing = config.transport
     heard: list[Heard] = []
@@ -132,11 +136,10 @@ async def converse_once(
 
 
 class AddressChecks:
-    """Where an operator says that a host listens is looked at before anything changes: does that host answer there?
+    """Verifies an address from an operator by connecting to it, before the host stores it.
 
-    A slip would otherwise cut a host off that is well, and every client would be told it.
-
-    Lets a ``AddressRequest`` on to the host, by ``put``, once it proved true; ``run`` carries the checks.
+    Otherwise a typo would cut off a healthy host, and the wrong address would spread to every client. A verified
+    ``AddressRequest`` is passed to the host through ``put``. The checks run as tasks of ``run``.
     """
 
     def __init__(
@@ -158,13 +161,13 @@ class AddressChecks:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Check until cancelled."""
+        """Run the nursery for the checks until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             await trio.sleep_forever()
 
     def begin(self, request: AddressRequest, connection: int, refuse: Refuse) -> None:
-        """Look there in the background; ``refuse`` answers if the host that is named does not."""
+        """Start checking the address in the background. ``refuse`` sends the error reply if the check fails."""
         assert self._nursery is not None, "clients are served once checks can run"
         if self._in_flight == CHECKS_AT_ONCE_MAX:
             refuse(
@@ -176,7 +179,7 @@ class AddressChecks:
 
     async def _check(self, request: AddressRequest, connection: int, refuse: Refuse) -> None:
         try:
-            if is_endpoint(request.endpoint):  # What is none the host refuses in its own words.
+            if is_endpoint(request.endpoint):  # The host itself rejects a malformed address.
                 await self._find(request)
         except (Conflict, Overloaded) as wrong:
             refuse(request.request_id, wrong)
@@ -186,7 +189,11 @@ class AddressChecks:
             self._in_flight -= 1
 
     async def _find(self, request: AddressRequest) -> None:
-        """Raise ``Conflict`` when another answers there, and ``Overloaded`` while nobody does: it may be starting."""
+        """Check that the requested host replies at the address.
+
+        Raises ``Conflict`` if another process replies, and the retryable ``Overloaded`` if none does, because the host
+        may still be starting.
+        """
         endpoint, here = Endpoint.of(request.endpoint), self._identity
 
         async def ask(connection: Connection) -> HelloReply:

@@ -34,12 +34,12 @@ from shardraft.wire.hello import Hello, HelloReply
 from shardraft.wire.peer import SIGN_OF_LIFE, encode_peer_frame
 
 _LASTING_REFUSALS: Final = (ErrorCode.PERMISSION_DENIED, ErrorCode.UNIMPLEMENTED)
-"""A wrong id, cluster or certificate, or a version that is too old: trying again does not help."""
+"""Rejections that a retry cannot fix: a wrong host id, cluster or certificate, or a version that is too old."""
 
 
 @attrs.frozen(slots=True)
 class Surroundings:
-    """What a link needs of the process that it belongs to. ``greeting`` makes the hello of each attempt."""
+    """The parts of the process that outbound links share. ``make_hello`` builds the hello for each attempt."""
 
     connections: Connections
     inbox: Inbox
@@ -50,7 +50,7 @@ class Surroundings:
     telemetry: Telemetry
     credentials: Credentials | None = None
     refusals: dict[str, str] = attrs.Factory(dict)
-    """The endpoints that rejected the latest attempt for a lasting reason; see ``host.readiness``."""
+    """The reason by endpoint, for endpoints whose latest rejection a retry cannot fix. See ``host.readiness``."""
     via: TunnelUrl | None = None
 
     def _note(self, record: Record, log_event: TransportLogEvent) -> None:
@@ -63,7 +63,7 @@ class Surroundings:
     def dialer(
         self, endpoint: Endpoint, caller: Caller, greeting: Callable[[], Hello], record: Record, readers: Readers
     ) -> Dialer:
-        """What keeps the link connected."""
+        """Create the ``Dialer`` for a link to ``endpoint``."""
         config = self.config
         return Dialer(
             endpoint,
@@ -80,7 +80,10 @@ class Surroundings:
 
 
 class PatientReader:
-    """Has a connection read when it ends, and else when ``read_now`` is called: what arrives on it wakes nobody."""
+    """A ``Readers`` that reads a socket only on ``read_now`` or when the peer closes it.
+
+    Incoming data therefore does not wake the main loop.
+    """
 
     def __init__(self, inbox: Inbox) -> None:
         self._inbox = inbox
@@ -101,7 +104,7 @@ class PatientReader:
 
 
 class Watch:
-    """A connection that this host made, given up when nothing comes back on it; ``look`` is called once a second."""
+    """Closes an outbound connection on which the other side has stopped responding (``host.silence``)."""
 
     def __init__(self, connection: Connection, reply: HelloReply) -> None:
         self._connection = connection
@@ -110,7 +113,10 @@ class Watch:
         self._silence = Silence(connection.timing.unanswered_ms_max) if answers else None
 
     def look(self, received: int) -> None:
-        """So much has come back since the connection was made, counted in whatever unit."""
+        """Close the connection if it is unresponsive or its certificate is outdated. Called about once a second.
+
+        ``received`` is a counter, in any unit, that increases whenever the other side responds.
+        """
         connection, silence = self._connection, self._silence
         connection.end_if_outdated()
         if silence is None:
@@ -120,16 +126,15 @@ class Watch:
             connection.give_up(ProtocolError(ErrorCode.DEADLINE_EXCEEDED, text))
 
     def ask(self) -> None:
-        """Say something if what was said last was not answered."""
+        """Send a keepalive if earlier data is unanswered, to prompt a response."""
         if self._silence is not None and self._silence.is_doubtful:
             self._connection.send(SIGN_OF_LIFE)
 
 
 class PeerLink:
-    """This host's messages to one other voter host; what comes back says that the other is there, and nothing else.
+    """The outbound connection to one other voter host. The peer sends only keepalives back on it.
 
-    ``look`` is called about once a second, and connects anew where nothing comes back (``host.silence``).
-    ``on_stale`` is called with a sentence when the peer says that this host's own disk is not the newest.
+    ``on_stale`` is called with the reason if the peer rejects this host's data directory as outdated.
     """
 
     def __init__(
@@ -139,6 +144,7 @@ class PeerLink:
         self._surroundings = surroundings
         self._on_stale = on_stale
         self._answered = False
+        """Whether the peer accepted the hello of the current attempt."""
         self._connection: Connection | None = None
         self._watch: Watch | None = None
         self._feature_level = 0
@@ -163,7 +169,7 @@ class PeerLink:
         self._surroundings.telemetry.log("peer-connected", peer=self._host, remote=connection.remote)
 
     def tell_level(self) -> None:
-        """Say how far this host is with feature levels, if anybody is there to hear it."""
+        """Send this host's feature level notice, if connected."""
         if self._connection is not None:
             connections = self._surroundings.connections
             connections.tell_level(self._connection, self._host, self._feature_level, encode_peer_frame)
@@ -173,10 +179,10 @@ class PeerLink:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a voter host speaks on its own connection")
 
     def heard(self) -> None:
-        """An answer is so short that part of one says nothing."""
+        """Ignore a partial frame: keepalives are too short for partial progress to matter."""
 
     def look(self) -> None:
-        """Connect anew if the connection stands and the peer is not heard on it."""
+        """Read pending keepalives, and reconnect if the peer has stopped sending them. Called about once a second."""
         self._reader.read_now()
         if self._watch is not None and self._connection is not None:
             self._watch.look(self._connection.bytes_received)
@@ -184,7 +190,7 @@ class PeerLink:
     def disconnected(self) -> None:
         if self._connection is not None:
             peers = self._surroundings.network.peers
-            if peers.get(self._host) is self._connection:  # And not one that a later link made.
+            if peers.get(self._host) is self._connection:  # A newer link may have replaced this connection.
                 del peers[self._host]
             self._connection = self._watch = None
             self._surroundings.telemetry.log("peer-disconnected", peer=self._host)
@@ -195,8 +201,8 @@ class PeerLink:
 
     def _note(self, log_event: TransportLogEvent) -> None:
         self._surroundings.telemetry.record_transport(log_event)
-        # The same code after the hello was answered comes from ``judge``, is about the peer's disk, and is no
-        # reason to stop.
+        # After the peer has accepted the hello, STALE_DISK comes from ``check_peer``. It then refers to the peer's
+        # disk, and is no reason for this host to stop.
         if isinstance(log_event, ConnectionRefused) and log_event.code is ErrorCode.STALE_DISK and not self._answered:
             self._on_stale(log_event.text)
         if isinstance(log_event, ConnectionRefused) and log_event.code is ErrorCode.CONFLICT:
@@ -204,9 +210,9 @@ class PeerLink:
 
 
 class PeerLinks:
-    """A link to each other voter host that there is at the moment; ``connect_to`` says which these are.
+    """Maintains a link to each other voter host. ``connect_to`` sets the list of hosts.
 
-    ``on_stale`` is called with a sentence when one of them says that this host's own disk is not the newest.
+    ``on_stale`` is called with the reason if a peer rejects this host's data directory as outdated.
     """
 
     def __init__(self, surroundings: Surroundings, on_stale: Callable[[str], None]) -> None:
@@ -218,29 +224,29 @@ class PeerLinks:
         self._links: dict[HostAddress, PeerLink] = {}
 
     async def run(self) -> None:
-        """Keep the links until cancelled."""
+        """Maintain the links until cancelled."""
         async with trio.open_nursery() as self._nursery:
             self._follow()
             await trio.sleep_forever()
 
     def look(self) -> None:
-        """Connect anew where nothing comes back; called about once a second."""
+        """Reconnect the links whose peers have stopped responding. Called about once a second."""
         for link in self._links.values():
             link.look()
 
     def call_back(self, host: HostId) -> None:
-        """``host`` has connected, and hears nothing from here until this host has connected too."""
+        """Redial ``host`` without the backoff, because it has connected and gets no replies until this link is up."""
         for place, link in self._links.items():
             if place.host == host:
                 link.hurry()
 
     def connect_to(self, places: tuple[HostAddress, ...]) -> None:
-        """These are all the other hosts from now on; links to hosts, or places, that are gone end."""
+        """Replace the list of peer addresses. Links to addresses that are not in the list are closed."""
         self._places = places
         self._follow()
 
     def tell_levels(self) -> None:
-        """Say on each link how far this host is with feature levels."""
+        """Send this host's feature level notice on every link."""
         for link in self._links.values():
             link.tell_level()
 
@@ -257,7 +263,7 @@ class PeerLinks:
     def _start(self, place: HostAddress, nursery: trio.Nursery) -> None:
         try:
             endpoint = Endpoint.of(place.endpoint)
-        except ValueError as error:  # It was said by another host, or by an operator.
+        except ValueError as error:  # The address came from another host or an operator, so it may be invalid.
             self._surroundings.telemetry.warn("peer-place-refused", peer=place.host, reason=str(error))
             return
         link = self._links[place] = PeerLink(place.host, endpoint, self._surroundings, self._on_stale)
@@ -271,18 +277,16 @@ class PeerLinks:
 
 
 class ParentLink:
-    """A learner's link to the parent at ``endpoint``, both ways. Raises ``ValueError`` if that is no address.
-
-    ``look`` is called about once a second: a parent that is heard may still not hear this learner (``host.silence``).
-    """
+    """A learner's bidirectional link to the parent at ``endpoint``. Raises ``ValueError`` for an invalid address."""
 
     def __init__(self, endpoint: str, surroundings: Surroundings) -> None:
         self._endpoint = endpoint
         self._surroundings = surroundings
         self._number = 0
+        """The connection number, or 0 if the current attempt has not connected."""
         self._watch: Watch | None = None
         self._answers = 0
-        """How often the parent said that it hears this learner, or was in the middle of a long frame."""
+        """Number of keepalives and partial frames received from the parent."""
         self._intake = self._intake_of(0)
         self._dialer = surroundings.dialer(Endpoint.of(endpoint), self, self._greeting, self._note, surroundings.inbox)
 
@@ -295,7 +299,7 @@ class ParentLink:
             self._surroundings.connections.note_conflict(NO_HOST, log_event.text)
 
     async def run_once(self) -> bool:
-        """Connect, and serve the connection until it ends; whether there was one."""
+        """Connect, and serve the connection until it closes. Returns whether the link was established."""
         self._number = 0
         await self._dialer.run_once()
         return self._number != 0
@@ -320,7 +324,7 @@ class ParentLink:
 
     def received(self, frames: list[bytes]) -> None:
         if not self._number:
-            return  # They arrived with the hello of a parent that was refused.
+            return  # These frames arrived with the hello reply of a rejected parent.
         if SIGN_OF_LIFE in frames:
             self._answers += 1
             frames = [frame for frame in frames if frame != SIGN_OF_LIFE]
@@ -331,7 +335,11 @@ class ParentLink:
         self._intake.hear()
 
     def look(self) -> None:
-        """End the link if the parent does not hear what is said to it: it waits for what is never repeated."""
+        """Close the link if the parent has stopped acknowledging this learner's frames. Called about once a second.
+
+        The parent's frames may still arrive while the other direction is broken (``host.silence``). The parent would
+        then wait forever, because the learner does not resend its messages.
+        """
         if self._watch is not None:
             self._watch.look(self._answers)
             self._watch.ask()
@@ -346,21 +354,21 @@ class ParentLink:
 
 
 class ParentLinks:
-    """The connections that a learner's host asks for. Whom to try, and when again, is decided there."""
+    """Opens the parent connections that a learner requests. The host decides which parent to try, and when."""
 
     def __init__(self, surroundings: Surroundings) -> None:
         self._surroundings = surroundings
         self._send, self._dials = trio.open_memory_channel[str](math.inf)  # At most one attempt for each endpoint.
         self._running: list[ParentLink] = []
         self._failed: dict[str, ParentLink] = {}
-        """Used again, so that the log counts the attempts."""
+        """Links whose last attempt failed. They are reused so that the logged attempt count keeps increasing."""
 
     def dial(self, endpoint: str) -> None:
-        """Make one attempt; the host hears what came of it."""
+        """Start one connection attempt. The host receives ``ParentConnected`` or ``ParentUnreachable``."""
         self._send.send_nowait(endpoint)
 
     async def run(self) -> None:
-        """Keep the links until cancelled."""
+        """Run the requested connection attempts until cancelled."""
         async with trio.open_nursery() as nursery:
             async for endpoint in self._dials:
                 nursery.start_soon(self._attempt, endpoint)
@@ -369,7 +377,7 @@ class ParentLinks:
         around = self._surroundings
         try:
             link = self._failed.pop(endpoint, None) or ParentLink(endpoint, around)
-        except ValueError as error:  # Another host said it.
+        except ValueError as error:  # The address came from another host, so it may be invalid.
             around.telemetry.warn("parent-place-refused", reason=str(error))
         else:
             self._running.append(link)
@@ -381,6 +389,6 @@ class ParentLinks:
         around.inbox.put(ParentUnreachable(now_us(), endpoint))
 
     def look(self) -> None:
-        """End the links on which this learner is not heard; called about once a second."""
+        """Close the links whose parents have stopped responding. Called about once a second."""
         for link in self._running:
             link.look()

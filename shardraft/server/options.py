@@ -1,4 +1,4 @@
-"""What one process of a cluster is started with: the whole of the command line, checked, as one value."""
+"""The validated command-line options of one host or learner process."""
 
 from __future__ import annotations
 
@@ -15,56 +15,63 @@ from shardraft.types import LEVEL_NOT_HELD, Endpoint, HostId
 
 @attrs.frozen(slots=True, kw_only=True)
 class ServerOptions:
-    """Everything that ``shardraft.server.app.run`` needs to know.
+    """The options for ``shardraft.server.app.run``.
 
-    ``host`` is the process's own id and ``listen`` where it accepts connections; ``advertise`` is
-    what others are told instead when it is behind another address. ``peers`` names every voter
-    host with which the cluster was made, itself among them; ``join`` is where a voter host that came
-    later hears of the cluster, at its first start; ``parents`` is where a learner may attach, best
-    first. One of the three is given. ``shards``, ``partitioning`` and
-    ``cluster_token`` matter when a cluster is made and must not differ between its hosts: the
-    cluster's id comes from the token. ``insecure`` allows to listen off loopback without TLS.
-    With ``credentials``, ``tls`` is "allow" (takes both, dials plain), "prefer" (dials TLS) or "require".
-    ``http`` is where the process's HTTP gateway listens, if it has one; ``http_tunnel`` enables its tunnel.
-    ``via`` is the proxy or gateway through which this process connects to the others.
-    ``domain`` names what this host fails together with; without one, that is its address.
-    ``level_hold`` is the feature level above which this process does not raise its data directory.
-    ``no_bootstrap`` and ``rejoin_if_empty`` say what a voter host does on an empty directory (``host.identity``).
-    ``exit_with_parent``: the process stops gracefully when its standard input ends, because that is
-    the pipe which its supervisor holds; ``cli`` watches it and sends the process SIGTERM.
+    Exactly one of ``peers``, ``join`` and ``parents`` is given. ``shards``, ``partitioning`` and ``cluster_token`` are
+    used to create a cluster and derive its id, and must be equal on all its hosts.
     """
 
     data_dir: Path
     host: HostId
     listen: Endpoint
     advertise: Endpoint | None = None
+    """The address that others connect to, if it differs from ``listen``."""
     peers: tuple[tuple[HostId, Endpoint], ...] = ()
+    """All voter hosts that the cluster was created with, including this one."""
     join: tuple[Endpoint, ...] = ()
+    """The hosts from which a voter host that is added later fetches the shard map on its first start."""
     parents: tuple[Endpoint, ...] = ()
+    """The parents that a learner may attach to, in order of preference."""
     shards: int = 8
     partitioning: Partitioning = Partitioning.HASH
     cluster_token: str = "shardraft"
     http: Endpoint | None = None
+    """The listen address of the process's HTTP gateway, or None for no gateway."""
     http_allowed_hosts: tuple[str, ...] = ()
     http_tunnel: bool = False
+    """Whether the gateway serves the WebSocket tunnel."""
     http_tunnel_allowed: tuple[str, ...] = ()
     via: TunnelUrl | None = None
+    """The proxy or gateway through which this process connects to the others."""
     domain: str = ""
+    """The host's failure domain. If empty, the host's address is used."""
     insecure: bool = False
+    """Whether the process may listen on a non-loopback address without requiring TLS."""
     credentials: Credentials | None = None
     tls: str = "require"
+    """The TLS mode if there are ``credentials``: "allow", "prefer" or "require".
+
+    "allow" and "prefer" accept both TLS and plain connections. "allow" dials without TLS, and the other two with it.
+    """
     http_certificates: Path | None = None
     log_level: str = "info"
     log_format: str = "text"
     level_hold: int = LEVEL_NOT_HELD
+    """The feature level above which this process does not raise its data directory."""
     no_bootstrap: bool = False
+    """Whether a voter host with an empty directory takes no part in founding a cluster (``host.identity``)."""
     rejoin_if_empty: bool = False
+    """Whether a voter host whose directory was emptied rejoins its cluster instead of exiting (``host.identity``)."""
     exit_with_parent: bool = False
+    """Whether the process stops gracefully when its standard input, a pipe from its supervisor, closes.
+
+    ``cli`` watches the pipe and sends the process SIGTERM.
+    """
     config: HostConfig = attrs.field(factory=HostConfig)
 
     @property
     def dialing(self) -> Credentials | None:
-        """What this process connects to others with; None for plain text."""
+        """The credentials for outbound connections, or None to connect without TLS."""
         return None if self.tls == "allow" else self.credentials
 
     @property
@@ -77,11 +84,11 @@ class ServerOptions:
 
     @property
     def place(self) -> Endpoint:
-        """Where others reach this process."""
+        """The address at which others reach this process."""
         return self.advertise or self.listen
 
     @property
     def told(self) -> str:
-        """What others are told of that; nothing where they could not connect to it."""
+        """The address to announce to others, or "" if only a wildcard address is known."""
         place = dict(self.peers).get(self.host, self.place) if self.place.is_everywhere else self.place
         return "" if place.is_everywhere else str(place)

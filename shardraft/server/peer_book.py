@@ -1,4 +1,4 @@
-"""Keeps over restarts what a host was told of the others: their starts that it has met, and its last --peer list."""
+"""Persists what a host knows about its peers: their latest incarnations, and its last --peer list."""
 
 from __future__ import annotations
 
@@ -24,15 +24,18 @@ _AFTER_RESTORE: Final = {
 
 
 class PeerBook:
-    """Kept in the data directory; written when a host is met in a later start than before, which is rare.
+    """The file ``peers.json`` in the data directory. Writes are rare: mostly when a peer has restarted.
 
-    ``given`` is the --peer list of the last start, or None: an earlier program keeps none, and drops the one there is.
-    Raises ``StorageError`` when the file is damaged or of a newer format.
+    Raises ``StorageError`` if the file is damaged or has a newer format.
     """
 
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / _FILE_NAME
         self.given: dict[HostId, str] | None = None
+        """The --peer list of the last start, or None if none is stored.
+
+        Earlier versions do not store the list, and drop it when they rewrite the file.
+        """
         self.met = KnownIncarnations(self._read())
         self.is_restored = DataDirectory(data_dir).restored.exists()
 
@@ -57,15 +60,15 @@ class PeerBook:
         return starts
 
     def meet(self, host: HostId, start: Start) -> None:
-        """Judge a host by the start it shows and remember it.
+        """Check a peer's incarnation, and persist it if it is new.
 
-        Raises ``ProtocolError`` (STALE_DISK), and ``StorageError`` when it cannot be remembered.
+        Raises ``ProtocolError`` (STALE_DISK) if the peer's disk is outdated, and ``StorageError`` if the write fails.
         """
         if self.met.meet(host, start):
             self._write()
 
     def check_newest(self, hello: Hello, cluster_id: bytes) -> None:
-        """Raises ``ProtocolError`` with what to do for one who is left over from before a restore."""
+        """Raise ``ProtocolError``, with advice, if this cluster was restored and ``hello`` has another cluster id."""
         if hello.cluster_id not in (b"", cluster_id) and self.is_restored:
             raise ProtocolError(
                 ErrorCode.PERMISSION_DENIED,
@@ -74,13 +77,13 @@ class PeerBook:
             )
 
     def fence(self, hosts: Iterable[HostId]) -> None:
-        """Never let these hosts in again. Raises ``StorageError`` when that cannot be remembered."""
+        """Permanently reject these hosts. Raises ``StorageError`` if that cannot be persisted."""
         for host in hosts:
             self.met.fence(host)
         self._write()
 
     def give(self, peers: Mapping[HostId, str]) -> None:
-        """Remember the --peer list of this start. Raises ``StorageError`` when it cannot be."""
+        """Persist the --peer list of this start. Raises ``StorageError`` if the write fails."""
         if self.given != peers:
             self.given = dict(peers)
             self._write()

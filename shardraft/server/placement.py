@@ -1,7 +1,7 @@
-"""Carries the steward's surveys and requests to the hosts, as a client would.
+"""Sends the placement coordinator's requests to the hosts, as a client would.
 
-Each request has a connection of its own: they are rare, and a cluster at rest then keeps nothing open and sets no timer
-for the steward.
+Each request uses its own connection. Requests are rare, and this way an idle cluster has no open connection or timer
+for the coordinator.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from shardraft.wire.client import decode_reply, encode_request
 from shardraft.wire.hello import Hello, Role
 
 _PAUSES_PER_WORK: Final = 20
-"""With many shards the steward looks less often: planning takes a twentieth of a core at most."""
+"""Minimum ratio of the pause between planning rounds to their CPU time, which limits planning to 5 % of a core."""
 
 
 class PlacementDriver:
-    """``run`` sleeps until ``look`` finds that a survey is due."""
+    """Collects host reports, runs the planner and sends its requests. ``run`` sleeps until ``poll`` finds work due."""
 
     def __init__(
         self, host: Host, options: ServerOptions, telemetry: Telemetry, founding_id: Callable[[], bytes]
@@ -52,13 +52,14 @@ class PlacementDriver:
         self._due = trio.Event()
         self._work_seconds = 0.0
         self._said: set[tuple[int, tuple[HostId, ...]]] = set()
+        """The (shard, hosts to remove) of the waiting steps that have already been logged."""
 
     def look(self) -> None:
         if self._host.reporter.is_due(now_us()):
             self._due.set()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run planning rounds as they become due, until cancelled."""
         surveys, poll_ms = self._host.reporter, self._host.config.planner.poll_ms
         while True:
             await self._due.wait()
@@ -73,7 +74,7 @@ class PlacementDriver:
     async def _survey(self) -> Decision | None:
         shard_map, request = self._host.addresses.as_of(now_us()), self._host.reporter.begin()
         frames = await self.ask_all(shard_map, [(place.host, request) for place in shard_map.hosts])
-        # With a thousand shards this takes longer than heartbeats can wait.
+        # Plan in a thread: with a thousand shards, planning would delay heartbeats too long.
         return await trio.to_thread.run_sync(self._decide, frames)
 
     def _decide(self, frames: Sequence[bytes]) -> Decision | None:
@@ -108,7 +109,7 @@ class PlacementDriver:
         counters.planned_moves += step.action is Action.CHANGE
 
     async def ask_all(self, shard_map: ShardMap, requests: Sequence[tuple[HostId, ClientRequest]]) -> list[bytes]:
-        """The frame that answers each request; an empty one where none came in time."""
+        """Send the requests concurrently, and return the reply frame for each, or b"" if none arrived in time."""
         frames = [b""] * len(requests)
 
         async def one(number: int) -> None:
@@ -128,12 +129,12 @@ class PlacementDriver:
         async def ask(connection: Connection) -> bytes:
             hello = Hello(role=Role.CLIENT, cluster_id=shard_map.cluster_id, founding_id=self._founding_id())
             if (await shake_hands_as_client(connection, hello)).host != host:
-                return b""  # Its successor listens there.
+                return b""  # Another host has taken over the address.
             connection.send(encode_request(request))
             frames = await connection.receive_frames()
             return bytes(frames[0]) if frames else b""
 
-        # What a host advertises may be out of its own reach.
+        # A host may be unable to reach its own advertised address, so it connects to its listen address.
         endpoint, via = (self._listen, None) if host == self._host.host else (Endpoint.of(place.endpoint), self._via)
         try:
             return await converse_once(endpoint, config.limits.frame_bytes_max, ask, config, self._credentials, via)

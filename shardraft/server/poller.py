@@ -1,9 +1,10 @@
-"""Many sockets behind one: the loop is woken once for all that has arrived, and reads it without a task for each.
+"""One epoll instance for all sockets, so that the main loop wakes once and reads them all without a task for each.
 
-A task of its own for each connection costs a host more than the frames that it reads: it is scheduled, registers its
-socket anew, puts an event aside and wakes the loop, which is then scheduled in turn. Here the loop waits for one
-epoll that holds all sockets, and has their frames read right before its turn. This module is compiled, so nothing in
-it waits with trio: whoever does waits for ``fileno()``.
+A task per connection would cost more than the frames that it reads: it must be scheduled, register its socket again,
+queue an event and wake the main loop, which must then be scheduled too. Instead the main loop waits for one epoll
+instance, and reads the ready sockets right before its turn.
+
+This module is compiled, so it has no async functions. To wait in trio, wait for ``fileno()`` to become readable.
 """
 
 from __future__ import annotations
@@ -16,18 +17,20 @@ from typing import Final
 from shardraft.platform.polling import PEER_CLOSED, READABLE, Waker, new_epoll
 
 SHORT_SECONDS: Final = 0.002
-"""A sleep of less than that ends in time, and not up to a millisecond later: a block of the log may wait for it."""
+"""Shorter waits use ``select``, because epoll rounds up to milliseconds and a log block may be waiting for the
+timeout.
+"""
 AT_THE_END: Final = PEER_CLOSED
-"""What makes nobody wake for bytes that can wait."""
+"""Event mask for a socket that wakes the loop only when the peer closes it, not when data arrives."""
 SELECTED_MAX: Final = 1024
-"""``select`` knows no descriptors from this number on; that of the poller is among the first of a process."""
+"""``select`` supports only descriptors below this number. The poller is opened early, so its own normally is."""
 
 
 class Poller:
-    """Who is to be called when a socket is readable. One task waits; any thread may ``wake`` it or ``call_soon``.
+    """Calls a reader when its socket is readable. One task waits, and any thread may call ``wake`` or ``call_soon``.
 
-    A reader is called as long as there is something to read, and at times when there is nothing, so it must not
-    block. It may remove any of them.
+    A reader is called as long as its socket has data, and sometimes spuriously, so it must not block. A reader may
+    remove itself or any other reader.
     """
 
     def __init__(self) -> None:
@@ -35,44 +38,48 @@ class Poller:
         self._readers: dict[int, Callable[[], None]] = {}
         self._called: deque[Callable[[], None]] = deque()
         self._ready: deque[int] = deque()
-        """Those that were readable in this pass, or in the one before, and were not read yet."""
+        """Descriptors that were readable in this pass or the previous one, and have not been read yet."""
         self._waker = Waker()
         self._epoll.register(self._waker.descriptor, READABLE)
         self._readers[self._waker.descriptor] = self._hear_waker
 
     def fileno(self) -> int:
-        """Is readable when something that it polls is, or after ``wake``."""
+        """Return the epoll descriptor, which is readable when a registered socket is, or after ``wake``."""
         return self._epoll.fileno()
 
     def add(self, fd: int, read: Callable[[], None], events: int = READABLE) -> None:
-        """Call ``read`` whenever the socket ``fd`` is readable, or at its end; with ``AT_THE_END`` only then."""
+        """Call ``read`` whenever socket ``fd`` is readable or closed. With ``ON_CLOSE``, only when it is closed."""
         assert fd not in self._readers, "a socket has one reader"
         self._epoll.register(fd, events)
         self._readers[fd] = read
 
     def remove(self, fd: int) -> None:
-        """Call nobody for ``fd`` any more. Called before the socket is closed; twice is once."""
+        """Unregister ``fd``, which must happen before the socket is closed. Idempotent."""
         if self._readers.pop(fd, None) is not None:
             self._epoll.unregister(fd)
 
     def read(self, may_go_on: Callable[[], bool], seconds_max: float = 0.0) -> None:
-        """Call what threads asked for; then let those read that have something to read, while ``may_go_on``.
+        """Run the callbacks from threads, then call the readers of ready sockets while ``has_capacity()`` is true.
 
-        What threads bring is called however much there is: it is what others wait for. Those for
-        whom there is no room come first in the next pass, since the kernel names the same ones first each time.
-        If there is nothing at all, it is waited for, and no task runs meanwhile.
+        The callbacks run regardless of capacity, because other work waits for them. Sockets that are skipped for lack
+        of capacity are read first in the next pass; otherwise they could starve, because the kernel reports ready
+        sockets in the same order each time. If nothing is ready, this blocks for up to ``seconds_max``, and no trio
+        task runs meanwhile.
         """
         self._call()
         if self._ready:
             seconds_max = 0.0
             self._read_ready(may_go_on)
         if may_go_on():
-            # A thread whose call was made above has raised the counter by now or is about to, which ends the wait.
+            # A thread whose callback ran above has signalled the waker or is about to, so this wait ends promptly.
             self._ready.extend([fd for fd, _ in self._wait(seconds_max)])
             self._read_ready(may_go_on)
 
     def _wait(self, seconds_max: float) -> list[tuple[int, int]]:
-        """What becomes readable within ``seconds_max``. ``poll`` rounds that up to whole milliseconds."""
+        """Return the (descriptor, events) pairs that become ready within ``seconds_max``.
+
+        Short waits use ``select``, because ``epoll.poll`` rounds the timeout up to whole milliseconds.
+        """
         if 0.0 < seconds_max < SHORT_SECONDS and self._epoll.fileno() < SELECTED_MAX:
             if not select.select((self._epoll,), (), (), seconds_max)[0]:
                 return []
@@ -92,17 +99,17 @@ class Poller:
                 reader()
 
     def wake(self) -> None:
-        """Make it readable."""
+        """Make ``fileno()`` readable, to wake the main loop."""
         self._waker.wake()
 
     def call_soon(self, call: Callable[[], None]) -> None:
-        """Call it with the next ``read``, on the loop; for threads."""
+        """Schedule ``call`` to run on the main loop in the next ``read``. Safe to call from any thread."""
         self._called.append(call)
         self.wake()
 
     def _hear_waker(self) -> None:
         self._waker.clear()
-        # A thread adds its call before it raises the counter: whoever takes the counter makes the call.
+        # A thread queues its callback before it signals the waker, so running callbacks after the clear misses none.
         self._call()
 
     def close(self) -> None:

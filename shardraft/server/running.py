@@ -1,4 +1,4 @@
-"""A host at work: its connections, its main loop, and the order in which all of it ends."""
+"""A running host: assembles its connections and main loop, and shuts them down in order."""
 
 from __future__ import annotations
 
@@ -41,15 +41,15 @@ from shardraft.wire.client import CapnpBatchCodec
 from shardraft.wire.hello import Hello, Role
 
 _TRANSFER_SECONDS_MAX: Final = 2.0
-"""Leaderships that are not handed over by then (twice a handover's own limit) are left to an election."""
+"""Timeout for leadership transfers at shutdown, twice that of one transfer. The remaining shards hold elections."""
 _ANSWER_SECONDS_MAX: Final = 2.0
-"""Requests under way when a stop is asked for may take this long; what becomes of later ones is then unknown."""
+"""How long shutdown waits for requests in flight. The outcome of those that take longer is unknown to their clients."""
 _POLL_SLACK_US: Final = POLL_US // 5
-"""A look waits so long for the next round between hosts, to share its wake-up."""
+"""How long the periodic poll may be delayed to share a wake-up with the next heartbeat round between hosts."""
 
 
 class Running:
-    """Everything between an open data directory and a graceful end. ``on_failure`` hears once that the disk failed."""
+    """Runs a host from its opened store until a graceful stop. ``on_failure`` is called if the disk fails."""
 
     def __init__(
         self,
@@ -68,6 +68,7 @@ class Running:
         self._on_failure = on_failure
         self._stop_asked = False
         self._room: DiskUsage | None = None
+        """The disk usage that was last reported to the host."""
         self._random = Random(secrets.randbits(64))
         self._inbox = Inbox(config.limits.inbox_events_max)
         self._network = Network()
@@ -85,7 +86,7 @@ class Running:
         )
         telemetry.host_of = self._host_of
         self.rejoin_plan: RejoinPlan | None = None
-        """Set if ``serve`` returned so that the process can go on with a new data directory."""
+        """Set if ``serve`` returned so that the process can rejoin its cluster with a new data directory."""
         self._make_connections(recovered)
         self._driver = Driver(
             self._host,
@@ -147,7 +148,7 @@ class Running:
         )
 
     def request_stop(self) -> None:
-        """Let ``serve`` come to its graceful end."""
+        """Request a graceful stop, after which ``serve`` returns."""
         self._stop_asked = True
         self._inbox.wake()
 
@@ -158,7 +159,7 @@ class Running:
             self._certificates.reload(self._listener.plain_connections)
 
     async def serve(self, listeners: list[trio.SocketListener]) -> None:
-        """Serve until ``request_stop``, then hand over, answer, close and flush; returns when all of that is done."""
+        """Serve until ``request_stop``. Then transfer leaderships, finish requests, close connections and flush."""
         spare_the_collector()
         async with trio.open_nursery() as background:
             background.start_soon(self._inbox.run_timer)
@@ -176,11 +177,11 @@ class Running:
     async def _serve_and_stop(self) -> None:
         driver, host = self._driver, self._host
         await driver.run(until=lambda: self._stop_asked)
-        # Leaders first: while their successors take over, this host still serves, and then names them.
+        # Transfer leaderships first. This host keeps serving meanwhile, and redirects clients to the new leaders.
         self._inbox.put(StopAsked(now_us()))
         with trio.move_on_after(_TRANSFER_SECONDS_MAX):
             await driver.run(until=lambda: host.departure.is_done)
-        # Those who wait for an answer get it, so that no client is left with an unknown outcome.
+        # Finish the pending requests, so that no client is left with an unknown outcome.
         self._connections.gate.is_closed = True
         with trio.move_on_after(_ANSWER_SECONDS_MAX):
             await driver.run(until=lambda: not host.pending.count)
@@ -189,7 +190,7 @@ class Running:
         await driver.flush()
 
     async def close_disks(self) -> bool:
-        """End the disk threads; False when the disk hangs and one of them with it."""
+        """Stop the disk threads. Returns False if one of them hangs in a disk operation."""
         return await self._driver.close()
 
     def _say_started(self) -> None:
@@ -212,7 +213,7 @@ class Running:
         voter = self._host.voters.get(shard)
         return NO_HOST if voter is None else voter.host_of(replica)
 
-    # Connections to others.
+    # Outbound connections.
 
     async def _keep_links(self) -> None:
         with self._links:
@@ -244,13 +245,12 @@ class Running:
         self._connections.tell_levels()
         self._peer_links.tell_levels()
 
-    # What goes wrong.
+    # Failures and periodic checks.
 
     def _record(self, log_event: TransportLogEvent) -> None:
         if isinstance(log_event, HandlerFailed) and isinstance(log_event.error, StorageError):
-            self._on_failure(
-                log_event.error
-            )  # Serving that connection met a bad disk, which is no fault of the connection.
+            # A storage error while serving a connection is a failure of the disk, not of that connection.
+            self._on_failure(log_event.error)
         else:
             self._telemetry.record_transport(log_event)
 
@@ -263,7 +263,7 @@ class Running:
             self._on_failure(StorageError(text))
 
     async def _keep_looking(self) -> None:
-        """Look after the disk and the links to other hosts."""
+        """About once a second, check disk space, certificates, links, placement and enrollment."""
         due_us = now_us()
         while self._look_at_disk():
             if self._certificates is not None:
@@ -273,12 +273,12 @@ class Running:
             self._parent_links.look()
             self._placement.look()
             self._enrollment.look()
-            # Links count looks as seconds, so they keep their rate, and none is made up for after a pause.
+            # Links measure silence by counting polls. So keep a steady rate, and do not catch up after a pause.
             due_us = max(due_us, now_us() - _POLL_SLACK_US) + POLL_US
             await self._inbox.doze(due_us, due_us + _POLL_SLACK_US)
 
     def _look_at_disk(self) -> bool:
-        """Tell the host how much room the disk has; False when it cannot be asked."""
+        """Report the disk usage to the host if it has changed. Returns False if it cannot be read."""
         try:
             room = self._store.disk_usage()
         except (OSError, StorageError) as error:

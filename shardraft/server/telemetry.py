@@ -1,4 +1,4 @@
-"""What a host says, as log lines: one structured line per event that an operator cares about."""
+"""Structured logging: one line for each event that matters to an operator."""
 
 from __future__ import annotations
 
@@ -30,11 +30,13 @@ from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, Han
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Membership, ReplicaId, ShardId
 
 PROVOKED_LINES_MAX: Final = 20
+"""Limit on the lines per event name and window, for events that remote parties can trigger.
+
+This keeps outsiders from filling the disk. The event's next line reports the number of dropped lines as ``suppressed``.
+"""
 PROVOKED_WINDOW_SECONDS: Final = 60.0
-"""What others provoke gets at most so many lines of one event within so long: nobody outside may fill the disk.
-The next line of that event says how many were left out (``suppressed``)."""
 LIMITS_TOLD_MAX: Final = 64
-"""So many limits that others meet are remembered as told."""
+"""Number of distinct overload messages that are remembered, so that their repetitions are logged at DEBUG."""
 
 
 class _TextFormatter(logging.Formatter):
@@ -89,7 +91,7 @@ def log_to_stderr(level: str, log_format: str) -> None:
 
 
 class _Provoked:
-    """Counts the lines of one event in the present window."""
+    """Limits the number of lines that one event name may log in the current window."""
 
     __slots__ = ("began", "lines", "suppressed")
 
@@ -109,33 +111,32 @@ class _Provoked:
 
 
 class Telemetry:
-    """The process's log. Every line is an event name and fields named as in the glossary.
-
-    ``host_of`` says which host holds a replica, since operators know hosts and Raft knows replicas.
-    """
+    """The process's log. Each line has an event name, and fields that are named as in the glossary."""
 
     def __init__(self, host: int) -> None:
         self._logger = logging.getLogger("shardraft")
         self._host = host
         self.host_of: Callable[[ShardId, ReplicaId], HostId] = lambda shard, replica: NO_HOST
+        """Returns the host of a replica. Raft events name replicas, but operators know only hosts."""
         self._provoked: dict[str, _Provoked] = {}
         self._limits_told: dict[str, float] = {}
-        """When somebody last met a limit, by what was said of it."""
+        """The time at which each overload message last occurred, oldest first."""
         self._led: set[ShardId] = set()
+        """The shards that this host leads, according to the events logged so far."""
 
     def log(self, event: str, level: int = logging.INFO, **fields: object) -> None:
-        """One line: what happened and its fields."""
+        """Log one line with the event name and its fields."""
         self._logger.log(level, event, extra={"fields": {"host": self._host, **fields}})
 
     def warn(self, event: str, **fields: object) -> None:
         self.log(event, logging.WARNING, **fields)
 
     def fail(self, error: BaseException) -> None:
-        """Say in one line why the process ends."""
+        """Log the error that makes the process exit."""
         self.log("failed", logging.ERROR, reason=str(error))
 
     def last_line(self, error: BaseException) -> bytes:
-        """What ``fail`` would write, for who cannot wait for a lock of the log."""
+        """Return the line that ``fail`` would log, for a signal handler that cannot take the logging lock."""
         fields = {"fields": {"host": self._host, "reason": str(error)}}
         record = self._logger.makeRecord(self._logger.name, logging.ERROR, "", 0, "failed", (), None, extra=fields)
         handlers = logging.getLogger().handlers
@@ -143,7 +144,7 @@ class Telemetry:
         return f"{(formatter or _TextFormatter()).format(record)}\n".encode()
 
     def record_transport(self, log_event: TransportLogEvent) -> None:
-        """Write down what happened to a connection; of attempts that go on in vain only some."""
+        """Log a transport event, with rate limiting. Repeated failures are logged at DEBUG."""
         event = EVENT_NAMES[type(log_event)]
         if isinstance(log_event, HandlerFailed):
             if self._may_speak(event):
@@ -155,7 +156,11 @@ class Telemetry:
             self._warn_rate_limited(event, _fields_of(log_event))
 
     def _is_repeated(self, log_event: TransportLogEvent) -> bool:
-        """Whether an attempt in vain is neither the first nor a round one, or meets a limit that was told of lately."""
+        """Returns whether the event repeats an earlier one, and so is logged only at DEBUG.
+
+        This applies to failed attempts whose number is not a power of two, and to overload messages that occurred
+        recently.
+        """
         if isinstance(log_event, ConnectFailed):
             return log_event.attempt & (log_event.attempt - 1) != 0
         return (
@@ -173,7 +178,7 @@ class Telemetry:
         return is_told
 
     def record(self, log_events: tuple[HostLogEvent, ...]) -> None:
-        """Write down what the host said in one turn."""
+        """Log the host's events from one turn."""
         for log_event in log_events:
             event = EVENT_NAMES[type(log_event)]
             if isinstance(log_event, Refused | OutdatedBackup):
@@ -191,14 +196,14 @@ class Telemetry:
         if isinstance(log_event, DiskSpaceLogEvent | ShardForceRecovered):
             return logging.WARNING
         if isinstance(log_event, SnapshotImpossible):
-            # It is tried again for as long as somebody needs it: the first time is told, and each round one.
+            # The snapshot is retried as long as a replica needs it, so warn only on attempts 1, 2, 4, 8 and so on.
             return logging.DEBUG if log_event.attempt & (log_event.attempt - 1) else logging.WARNING
         if isinstance(log_event, BecameLeader):
             self._led.add(log_event.shard)
         elif isinstance(log_event, BecameFollower):
             led = log_event.shard in self._led
             self._led.discard(log_event.shard)
-            # Who follows nobody either led until then, which matters, or is about to say whom it follows.
+            # Log at INFO when this host steps down or a new leader is known, otherwise at DEBUG.
             return logging.INFO if led or log_event.leader != NO_REPLICA else logging.DEBUG
         return logging.INFO
 
@@ -230,13 +235,15 @@ class Telemetry:
 
 
 def _fields_of(log_event: HostLogEvent | TransportLogEvent) -> dict[str, object]:
-    """A note's ``host`` is somebody else's: the line's own ``host`` is who speaks."""
+    """Return the event's fields, with ``host`` renamed to ``about``, because a line's ``host`` is the logging host."""
     names = [field.name for field in attrs.fields(type(log_event))]
     return {"about" if name == "host" else name: getattr(log_event, name) for name in names}
 
 
 def _hosts_of(membership: Membership) -> dict[str, object]:
-    """A configuration as an operator knows it: which hosts vote, which did so far, and which are catching up."""
+    """Return a Raft configuration as log fields: the host ids of its voters, and of its outgoing, staging and leaving
+    replicas.
+    """
     host_of = {member.replica: member.host for member in membership.members}
     parts = {
         "voters": membership.voters,

@@ -1,7 +1,7 @@
-"""The main loop's turns: events into the host, messages, batches and replies out of it.
+"""Executes the main loop's turns: feeds events to the host, and sends out its messages, log batches and replies.
 
-This module is compiled, since a busy host does nothing else; ``Driver`` is what waits between turns, and what carries
-out that which is rare.
+This module is compiled, because a busy host spends nearly all its time here. ``Driver`` waits between turns, and
+executes the less frequent kinds of output.
 """
 
 from __future__ import annotations
@@ -22,28 +22,32 @@ from shardraft.wire.peer import SIGN_OF_LIFE, encode_link_frame, encode_peer_fra
 
 
 class FrameSink(Protocol):
-    """Something that takes whole frames without blocking; False means that it is full or gone."""
+    """Accepts complete frames without blocking. ``send`` returns False if the sink is full or closed."""
 
     def send(self, data: bytes) -> bool: ...
 
 
 class Closable(FrameSink, Protocol):
-    """A connection: a sink that can be closed at once."""
+    """A ``FrameSink`` that can be closed without waiting, such as a connection."""
 
     def close(self) -> None: ...
 
 
 class Network:
-    """Sends what a turn hands out. Never blocks: a full sink drops a peer's frame, a client is closed."""
+    """Sends a turn's output without blocking.
+
+    If an outbox is full, a frame to a peer is dropped, and any other connection is closed.
+    """
 
     def __init__(self) -> None:
         self.peers: dict[HostId, FrameSink] = {}
-        """Those that there is a connection to."""
+        """The outbound connection to each peer that is currently connected."""
         self.connections: dict[int, Closable] = {}
+        """The connections of clients, children and parents, by connection number."""
         self.frames_dropped = 0
 
     def send(self, messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...]) -> None:
-        """One frame per peer, unless it would be too large. What is dropped, Raft sends again."""
+        """Send each peer its messages in one frame. A frame that does not fit is dropped, and Raft retries."""
         by_host: dict[HostId, tuple[PeerMessage, ...]] = {}
         for host, of_host in messages:
             by_host[host] = by_host[host] + of_host if host in by_host else of_host
@@ -53,7 +57,10 @@ class Network:
                 self.frames_dropped += 1
 
     def send_links(self, messages: tuple[tuple[int, tuple[LinkMessage, ...]], ...]) -> None:
-        """A link is an ordered stream: one that cannot take a frame is closed, and attaches anew."""
+        """Send messages to parents and children.
+
+        A link must not have gaps, so it is closed if a frame does not fit. The learner then attaches again.
+        """
         for number, of_link in messages:
             connection = self.connections.get(number)
             if connection is None:
@@ -62,11 +69,11 @@ class Network:
                 connection.close()
 
     def reply(self, replies: tuple[tuple[int, tuple[ClientReply, ...]], ...]) -> None:
-        """A client that does not read its replies is closed when its outbox is full."""
+        """Send replies to clients. A client whose outbox is full is disconnected."""
         for number, of_client in replies:
             connection = self.connections.get(number)
             if connection is None:
-                continue  # It went away; its writes stand, its reads need no answer.
+                continue  # The client has disconnected. Its writes remain applied, and its replies are dropped.
             if not connection.send(b"".join([encode_reply(reply) for reply in of_client])):
                 connection.close()
 
@@ -77,10 +84,10 @@ class Network:
 
 
 class Turns:
-    """Takes turns of ``host`` over what has arrived.
+    """Runs the turns of ``host`` on the events in ``arrivals``.
 
-    ``commits`` takes the log batch of a turn, ``carry_out`` everything of it that is neither messages, replies nor log,
-    and ``carry_out_levels`` what it brings for the feature level, before anything else of it leaves.
+    ``commits`` receives each turn's log batch. ``execute`` handles all output other than messages, replies and the log
+    batch. ``execute_levels`` handles the feature level output, before anything else of that turn is sent.
     """
 
     def __init__(
@@ -102,18 +109,18 @@ class Turns:
         self._carry_out_levels = carry_out_levels
 
     def go_on(self, until: Callable[[], bool]) -> None:
-        """Take turns while there is one to take and no other task is due, for as long as ``until()`` is not true."""
+        """Take turns without yielding, until ``until()`` is true or other tasks are due to run."""
         arrivals = self._arrivals
         while not until() and (arrivals.are_there() or arrivals.come(self.next_deadline_us)):
             self.take()
 
     @property
     def next_deadline_us(self) -> int:
-        """When a turn is to be taken at the latest."""
+        """The latest time at which the next turn must be taken."""
         return min(self._host.next_deadline_us, self._commits.due_us)
 
     def take(self) -> None:
-        """Step what has arrived, begin a turn, carry it out."""
+        """Feed the queued events to the host, then begin a turn and execute it."""
         host = self._host
         self._commits.hear()
         durable: list[tuple[HostId, tuple[PeerMessage, ...]]] = []
@@ -126,9 +133,10 @@ class Turns:
         self.begin(durable)
 
     def begin(self, durable: list[tuple[HostId, tuple[PeerMessage, ...]]]) -> None:
-        """Begin a turn and carry it out. ``durable``: what rested on finished commits.
+        """Begin a turn and execute its output.
 
-        It shares the frames of this turn: a frame costs more than waiting for it.
+        ``durable`` holds the messages that finished log commits have released. They are sent in this turn's frames,
+        because a separate frame would cost more than the short delay.
         """
         turn = self._host.begin_turn(now_us())
         if turn.levels is not None:
@@ -138,7 +146,8 @@ class Turns:
         elif turn.messages:
             self._network.send(turn.messages)
         if turn.link_messages:
-            self._network.send_links(turn.link_messages)  # Before the replies: a writer may go and read there.
+            # Send to learners before replying, because a client may read its write from a learner next.
+            self._network.send_links(turn.link_messages)
         if turn.log_batch is not None:
             self._commits.commit(turn.number, turn.log_batch)
         elif self._commits.due_us <= now_us():
@@ -150,7 +159,7 @@ class Turns:
 
 
 def _has_more(turn: Turn) -> bool:
-    """Whether there is anything of it that is rare."""
+    """Returns whether the turn has any of the less frequent output that ``Driver`` executes."""
     if turn.state_batch is not None or turn.shard_map is not None or turn.addresses is not None:
         return True
     return bool(turn.snapshots or turn.replicas or turn.closes or turn.log_events or turn.dials or turn.fences)
