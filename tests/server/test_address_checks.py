@@ -1,4 +1,4 @@
-"""Where a host is said to listen counts once that host has answered there."""
+"""An address from an operator is accepted only after the named host has replied there."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HERE = Identity(b"c" * 16, 1, 1, 1)
 
 
 class Checks:
-    """Place checks of host 1 and what came of them: requests that went on, and refusals."""
+    """The address checks of host 1, with their outcomes: requests that were passed on, and errors."""
 
     def __init__(self) -> None:
         self.send, self.came = trio.open_memory_channel[Event | ShardraftError](100)
@@ -35,7 +35,7 @@ class Checks:
         while True:
             self.begin(AddressRequest(1, host, endpoint))
             outcome = await self.came.receive()
-            if "(no answer)" not in str(outcome):  # The machine was busy.
+            if "(no answer)" not in str(outcome):  # Retry after a timeout, which only means that the machine was busy.
                 return outcome
 
 
@@ -49,7 +49,7 @@ async def checks() -> AsyncIterator[Checks]:
 
 
 async def listening(nursery: trio.Nursery, reply: HelloReply | None) -> str:
-    """The place of somebody who answers every hello with this, or with silence."""
+    """Start a server that answers every hello with ``reply`` (None: never answers), and return its address."""
 
     async def answer(stream: trio.SocketStream) -> None:
         while await stream.receive_some():
@@ -60,7 +60,7 @@ async def listening(nursery: trio.Nursery, reply: HelloReply | None) -> str:
     return str(bound_endpoint(listeners[0]))
 
 
-async def test_only_the_host_that_is_named_is_right(checks: Checks) -> None:
+async def test_an_address_is_accepted_only_if_the_named_host_replies_there(checks: Checks) -> None:
     async with trio.open_nursery() as nursery:
         fourth = await listening(nursery, HelloReply(cluster_id=HERE.cluster_id, host=4))
         learner = await listening(nursery, HelloReply(cluster_id=HERE.cluster_id, host=101, tier=1))
@@ -80,18 +80,18 @@ async def test_only_the_host_that_is_named_is_right(checks: Checks) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_host_that_does_not_answer_yet_may_be_asked_for_again(checks: Checks) -> None:
+async def test_an_unreachable_address_gives_a_retryable_error(checks: Checks) -> None:
     refused = await checks.outcome(4, "127.0.0.1:1")
     assert isinstance(refused, Overloaded)
     said = "host 1 cannot reach host 4 at 127.0.0.1:1 (Connection refused): start it first, or correct the address"
     assert str(refused) == said
 
 
-async def test_what_is_no_address_is_left_to_the_host(checks: Checks) -> None:
+async def test_a_malformed_address_is_passed_to_the_host_unchecked(checks: Checks) -> None:
     assert isinstance(await checks.outcome(4, "http://d:1"), RequestReceived)
 
 
-async def test_only_so_many_places_are_looked_at_at_once(checks: Checks) -> None:
+async def test_concurrent_address_checks_are_limited(checks: Checks) -> None:
     async with trio.open_nursery() as nursery:
         silent = await listening(nursery, None)
         for _ in range(CHECKS_AT_ONCE_MAX):

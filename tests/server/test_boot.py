@@ -1,4 +1,4 @@
-"""How a voter host gets its data directory: made once for its cluster, or for the one that it joins."""
+"""Creating and reopening the data directory of a voter host that founds or joins a cluster."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def founder(directory: Path) -> ServerOptions:
 
 
 def kept_map(founding: ServerOptions) -> ShardMap:
-    """What a founder starts from."""
+    """Open a founder's store, and return its shard map."""
     store, recovered = open_voter_store(founding)
     store.close()
     assert recovered.shard_map is not None
@@ -39,15 +39,15 @@ def test_a_founder_begins_with_the_map_of_its_options(tmp_path: Path) -> None:
     assert kept_map(founding) == shard_map_of(founding, cluster_id_of(founding))
 
 
-def test_five_founders_begin_with_three_voters_unless_an_earlier_program_made_them(tmp_path: Path) -> None:
+def test_five_founders_start_with_three_voters_unless_an_older_version_created_them(tmp_path: Path) -> None:
     peers = tuple((host, Endpoint("10.0.0.1", 7000 + host)) for host in range(1, 6))
     new, old = (attrs.evolve(founder(tmp_path / name), peers=peers) for name in ("new", "old"))
     create_data_directory(old.data_dir, hashlib.blake2b(b"shardraft|1,2,3,4,5|2|HASH", digest_size=16).digest(), 1)
     assert [len(kept_map(each).shards[0].membership.voters) for each in (new, old)] == [3, 5]
 
 
-def test_hosts_that_came_and_went_stay_so_whatever_the_options_name(tmp_path: Path) -> None:
-    """The options must name the founders for good, since the cluster's id comes from them."""
+def test_added_hosts_survive_a_restart_with_the_original_peer_list(tmp_path: Path) -> None:
+    """The options must always list the founders, because the cluster id is derived from them."""
     founding = founder(tmp_path)
     begun = kept_map(founding)
     store, _ = open_voter_store(founding)
@@ -60,7 +60,7 @@ def test_hosts_that_came_and_went_stay_so_whatever_the_options_name(tmp_path: Pa
 
 
 async def opened(joining: ServerOptions, heard: ShardMap | None) -> ShardMap:
-    """What a newcomer starts from; without ``heard`` there is nobody to ask."""
+    """Open a joining host's store, and return its shard map. With None for the map, the host must not request one."""
 
     async def hear() -> ShardMap:
         assert heard is not None, "it knows its cluster already"
@@ -74,7 +74,7 @@ async def opened(joining: ServerOptions, heard: ShardMap | None) -> ShardMap:
 
 
 @pytest.mark.anyio
-async def test_a_newcomer_keeps_the_map_it_heard_with_itself_and_no_shard(tmp_path: Path) -> None:
+async def test_a_joining_host_stores_the_fetched_map_with_its_own_address_and_no_replica(tmp_path: Path) -> None:
     heard = kept_map(founder(tmp_path))
     joining = attrs.evolve(options(tmp_path, 4), join=(Endpoint("10.0.0.1", 7001),))
     first = await opened(joining, heard)
@@ -89,7 +89,7 @@ def places(shard_map: ShardMap) -> dict[int, str]:
 
 
 def tell(founding: ServerOptions, host: int, endpoint: str) -> None:
-    """What an operator says while the host runs."""
+    """Store a new address for ``host``, as an operator's request to a running host would."""
     store, recovered = open_voter_store(founding)
     assert recovered.shard_map is not None
     others = [place for place in recovered.shard_map.hosts if place.host != host]
@@ -98,7 +98,7 @@ def tell(founding: ServerOptions, host: int, endpoint: str) -> None:
     store.close()
 
 
-def test_what_an_operator_said_counts_for_more_than_the_first_list_of_peers(tmp_path: Path) -> None:
+def test_an_operators_address_overrides_an_unchanged_peer_list(tmp_path: Path) -> None:
     founding = founder(tmp_path)
     kept_map(founding)
     tell(founding, 3, "moved:7003")
@@ -108,8 +108,8 @@ def test_what_an_operator_said_counts_for_more_than_the_first_list_of_peers(tmp_
     assert places(kept_map(founding))[3] == "10.0.0.1:7003", "that list differs from the last one"
 
 
-def test_without_a_last_list_the_map_counts_unless_the_host_itself_has_moved(tmp_path: Path) -> None:
-    """An earlier program kept no list."""
+def test_without_a_stored_peer_list_the_map_wins_unless_the_host_itself_moved(tmp_path: Path) -> None:
+    """Earlier versions did not store the --peer list."""
     founding = founder(tmp_path)
     kept_map(founding)
     tell(founding, 3, "moved:7003")
@@ -129,7 +129,7 @@ def test_without_a_last_list_the_map_counts_unless_the_host_itself_has_moved(tmp
 
 @pytest.mark.anyio
 async def test_a_host_that_was_added_before_it_ran_joins(tmp_path: Path) -> None:
-    """It is staging, so it never voted. Its replicas are made when their leaders speak to them."""
+    """The host is staging, so it has never voted. Its replicas are created when their leaders contact it."""
     begun = kept_map(founder(tmp_path))
     membership = begun.shards[0].membership
     staging = attrs.evolve(membership, members=(*membership.members, Member(4, 4)), staging=(4,), leaving=(3,))
@@ -140,8 +140,8 @@ async def test_a_host_that_was_added_before_it_ran_joins(tmp_path: Path) -> None
 
 
 @pytest.mark.anyio
-async def test_an_id_that_votes_and_has_no_disk_is_refused(tmp_path: Path) -> None:
-    """It lost its disk, and with it votes that it gave."""
+async def test_a_voter_id_cannot_join_with_an_empty_directory(tmp_path: Path) -> None:
+    """The host has lost its disk, and with it the record of its votes."""
     heard = kept_map(founder(tmp_path))
     joining = attrs.evolve(options(tmp_path, 3), join=(Endpoint("10.0.0.1", 7001),))
     with pytest.raises(StorageError, match="start under an id that was never used"):

@@ -1,4 +1,4 @@
-"""A configuration file changes what it names, and a mistake in it is told in a sentence."""
+"""A configuration file overrides only the settings that it names, and errors in it get a clear message."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "limits.toml"
 
 
-def test_what_is_not_named_keeps_its_default(path: Path) -> None:
+def test_omitted_settings_keep_their_defaults(path: Path) -> None:
     path.write_text("[limits]\nlog_bytes_max = 1_000_000\n\n[raft]\nelection_timeout_ms = 2000\n")
     assert read_config(path) == HostConfig(
         limits=Limits(log_bytes_max=1_000_000), raft=RaftConfig(election_timeout_ms=2000)
@@ -29,7 +29,7 @@ def test_an_empty_file_changes_nothing(path: Path) -> None:
     assert read_config(path) == HostConfig()
 
 
-def test_every_limit_can_be_named(path: Path) -> None:
+def test_every_setting_can_be_set_in_the_file(path: Path) -> None:
     parts = attrs.asdict(HostConfig())
     path.write_text("\n".join(f"[{part}]\n" + "\n".join(map(" = ".join, _told(parts[part]))) for part in parts))
     assert read_config(path) == HostConfig()
@@ -59,14 +59,14 @@ def _told(values: dict[str, int]) -> list[tuple[str, str]]:
         ("[[", "Invalid"),
     ],
 )
-def test_a_mistake_is_told(path: Path, text: str, said: str) -> None:
+def test_an_invalid_file_is_rejected_with_an_explanation(path: Path, text: str, said: str) -> None:
     path.write_text(text)
     with pytest.raises(InvalidArgument) as told:
         read_config(path)
     assert str(told.value).startswith(f"{path}: {said}")
 
 
-def test_bytes_that_are_no_text_are_told(path: Path) -> None:
+def test_a_file_with_an_invalid_encoding_is_rejected(path: Path) -> None:
     path.write_bytes(b"\xff\xfe")
     with pytest.raises(InvalidArgument, match="utf-8"):
         read_config(path)
@@ -83,7 +83,7 @@ def test_bytes_that_are_no_text_are_told(path: Path) -> None:
         ("election_timeout_seconds = 1.5", "milliseconds: write election_timeout_ms = 1_500 in [raft]"),
     ],
 )
-def test_a_wrong_unit_is_worked_out(path: Path, line: str, hint: str) -> None:
+def test_the_error_for_a_wrong_unit_suggests_the_converted_value(path: Path, line: str, hint: str) -> None:
     path.write_text(f"[limits]\n{line}")
     with pytest.raises(InvalidArgument) as told:
         read_config(path)

@@ -1,4 +1,4 @@
-"""The disk threads: jobs in order, results on the loop, no second chance after a failure, no endless wait."""
+"""Disk threads run jobs in order, deliver results on the main loop, halt after a failure, and stop with a timeout."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def test_jobs_run_in_order_and_their_results_reach_the_loop_in_order() -> 
     assert done == list(range(100))
 
 
-async def test_a_thread_that_can_wait_gives_way_and_no_other_does() -> None:
+async def test_niceness_applies_only_to_the_thread_that_requests_it() -> None:
     found: list[int] = []
 
     def job() -> Callable[[], None]:
@@ -56,7 +56,7 @@ async def test_a_thread_that_can_wait_gives_way_and_no_other_does() -> None:
     assert os.getpriority(os.PRIO_PROCESS, 0) == before
 
 
-async def test_after_a_failure_nothing_runs_any_more() -> None:
+async def test_no_job_runs_after_a_failure() -> None:
     failures: list[BaseException] = []
     ran: list[int] = []
     failed = trio.Event()
@@ -87,7 +87,7 @@ async def test_a_disk_that_hangs_does_not_keep_the_process_from_ending(monkeypat
     answers.set()
 
 
-async def test_at_rest_a_thread_does_what_can_wait_until_none_is_left_or_a_job_comes() -> None:
+async def test_idle_work_runs_until_it_is_done_or_a_job_arrives() -> None:
     steps: list[str] = []
     rested, went_on = trio.Event(), threading.Event()
     call_soon = soon()
@@ -109,8 +109,8 @@ async def test_at_rest_a_thread_does_what_can_wait_until_none_is_left_or_a_job_c
     assert await thread.stop()
 
 
-async def test_a_piece_of_work_at_rest_is_followed_by_a_pause_many_times_as_long_that_a_job_ends() -> None:
-    """Other threads, and other processes, may have much to do."""
+async def test_idle_work_is_followed_by_a_long_pause_that_a_job_interrupts() -> None:
+    """The pause leaves the CPU to other threads and processes."""
     times = itertools.count(step=1000)
     pieces: list[str] = []
     rested = trio.Event()
@@ -122,7 +122,7 @@ async def test_a_piece_of_work_at_rest_is_followed_by_a_pause_many_times_as_long
         return True
 
     def clock() -> float:
-        return next(times)  # So a piece takes 1,000 s, and the pause after it hours.
+        return next(times)  # Each step of idle work seems to take 1,000 s, so the pause lasts hours.
 
     thread = DiskThread("disk", unreached, call_soon, when_idle=when_idle, idle_seconds=0.001, clock=clock)
     await rested.wait()
@@ -139,7 +139,7 @@ async def test_a_piece_of_work_at_rest_is_followed_by_a_pause_many_times_as_long
     assert pieces[:2] == ["rest", "job"]
 
 
-async def test_a_failure_at_rest_is_a_failure_of_the_disk() -> None:
+async def test_an_error_in_idle_work_is_a_disk_failure() -> None:
     failures: list[BaseException] = []
     failed = trio.Event()
 

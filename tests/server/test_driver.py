@@ -1,4 +1,4 @@
-"""Copies that fail on the disk threads: the host hears of it, and the process goes on."""
+"""A snapshot failure on a disk thread is reported to the host, and does not stop the process."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from shardraft.wire.client import CapnpBatchCodec
 pytestmark = pytest.mark.trio
 
 
-async def test_copies_without_room_and_chunks_that_are_refused_end_nothing(tmp_path: Path) -> None:
+async def test_a_snapshot_without_disk_space_or_a_rejected_chunk_is_not_fatal(tmp_path: Path) -> None:
     place = Endpoint.of("127.0.0.1:1")
     options = ServerOptions(data_dir=tmp_path / "h1", host=1, listen=place, peers=((1, place),), shards=1)
     store, recovered = open_voter_store(options)

@@ -1,4 +1,4 @@
-"""The inbox: the loop sleeps until something happens, and reads no more than there is room for."""
+"""The main loop sleeps until an event arrives, and reads sockets only while the inbox has capacity."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NEVER_US = 2**62
 
 
 class Clock:
-    """Stands still until it is told to go on."""
+    """A clock that advances only when a test sets ``now_us``."""
 
     def __init__(self) -> None:
         self.now_us = 1
@@ -45,19 +45,19 @@ def clock() -> Clock:
 
 @pytest.fixture
 async def still(clock: Clock) -> AsyncIterator[Inbox]:
-    """An inbox for which no time passes by itself."""
+    """An inbox with a manually advanced clock."""
     inbox = Inbox(EVENTS_MAX, clock)
     yield inbox
     inbox.close()
 
 
 async def take(inbox: Inbox, events_max: int, deadline_us: int) -> list[Event | LogCommitted]:
-    """What a turn takes: the next events, none once the clock passes the deadline."""
+    """Wait and take events as a turn does. Returns [] if the deadline passes first."""
     await inbox.wait(deadline_us)
     return inbox.arrivals.take(events_max)
 
 
-async def test_it_sleeps_until_an_event_is_put(inbox: Inbox) -> None:
+async def test_the_loop_sleeps_until_an_event_is_put(inbox: Inbox) -> None:
     taken: list[object] = []
     async with trio.open_nursery() as nursery:
 
@@ -71,14 +71,14 @@ async def test_it_sleeps_until_an_event_is_put(inbox: Inbox) -> None:
     assert taken == [Tick(1)]
 
 
-async def test_what_a_thread_has_called_wakes_it(inbox: Inbox) -> None:
+async def test_a_callback_from_a_thread_wakes_the_loop(inbox: Inbox) -> None:
     thread = threading.Thread(target=lambda: inbox.call_soon(lambda: inbox.put(Tick(2))))
     thread.start()
     assert await take(inbox, 10, NEVER_US) == [Tick(2)]
     thread.join()
 
 
-async def test_it_wakes_at_the_deadline_with_nothing(inbox: Inbox, autojump_clock: MockClock) -> None:
+async def test_the_loop_wakes_at_its_deadline_without_events(inbox: Inbox, autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(inbox.run_timer)
         await wait_all_tasks_blocked()
@@ -88,7 +88,7 @@ async def test_it_wakes_at_the_deadline_with_nothing(inbox: Inbox, autojump_cloc
         nursery.cancel_scope.cancel()
 
 
-async def test_a_socket_is_read_only_while_there_is_room(inbox: Inbox) -> None:
+async def test_a_socket_is_read_only_while_the_inbox_has_capacity(inbox: Inbox) -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         put: list[int] = []
@@ -110,7 +110,7 @@ async def test_a_socket_is_read_only_while_there_is_room(inbox: Inbox) -> None:
         inbox.remove(ours.fileno())
 
 
-async def test_readers_of_streams_wait_for_room(inbox: Inbox) -> None:
+async def test_stream_readers_wait_for_capacity(inbox: Inbox) -> None:
     for number in range(EVENTS_MAX):
         inbox.put(Tick(number))
     had_room = trio.Event()
@@ -134,7 +134,7 @@ async def make_busy(inbox: Inbox) -> None:
 
 
 class Bystander:
-    """Counts how often other tasks got their turn."""
+    """A task that counts how often it is scheduled."""
 
     def __init__(self) -> None:
         self.turns = 0
@@ -145,7 +145,7 @@ class Bystander:
             await trio.lowlevel.checkpoint()
 
 
-async def test_a_busy_loop_leaves_the_others_alone_until_they_are_due(still: Inbox, clock: Clock) -> None:
+async def test_a_busy_loop_yields_to_other_tasks_only_when_they_are_due(still: Inbox, clock: Clock) -> None:
     ours, theirs = socket.socketpair()
     bystander = Bystander()
     with ours, theirs:
@@ -158,7 +158,7 @@ async def test_a_busy_loop_leaves_the_others_alone_until_they_are_due(still: Inb
                 theirs.send(bytes([number]))
                 assert await take(still, 10, NEVER_US) == [Tick(number)]
             assert bystander.turns == turns
-            for number in (10, 11):  # In the first pass it is open who of the two comes first.
+            for number in (10, 11):  # Two passes, because trio may schedule either task first in the first one.
                 clock.now_us += OTHERS_WAIT_US_MAX
                 theirs.send(bytes([number]))
                 assert await take(still, 10, NEVER_US) == [Tick(number)]
@@ -167,7 +167,7 @@ async def test_a_busy_loop_leaves_the_others_alone_until_they_are_due(still: Inb
         still.remove(ours.fileno())
 
 
-async def test_what_a_thread_brings_ends_the_wait_of_a_busy_loop(still: Inbox, clock: Clock) -> None:
+async def test_a_callback_from_a_thread_ends_the_wait_of_a_busy_loop(still: Inbox, clock: Clock) -> None:
     await make_busy(still)
     thread = threading.Thread(target=lambda: still.call_soon(lambda: still.put(Tick(2))))
     thread.start()
@@ -175,12 +175,12 @@ async def test_what_a_thread_brings_ends_the_wait_of_a_busy_loop(still: Inbox, c
     thread.join()
 
 
-async def test_a_busy_loop_turns_at_its_deadline(still: Inbox, clock: Clock) -> None:
+async def test_a_busy_loop_takes_a_turn_at_its_deadline(still: Inbox, clock: Clock) -> None:
     await make_busy(still)
     assert await take(still, 10, clock.now_us) == []
 
 
-async def test_a_loop_with_little_to_do_sleeps_with_all_others(still: Inbox, clock: Clock) -> None:
+async def test_a_lightly_loaded_loop_sleeps_in_trio(still: Inbox, clock: Clock) -> None:
     for _ in range(SHORT_WAITS_OF_A_BUSY_LOOP - 1):
         still.put(Tick(1))
         await take(still, 10, NEVER_US)
@@ -194,7 +194,7 @@ async def test_a_loop_with_little_to_do_sleeps_with_all_others(still: Inbox, clo
         still.put(Tick(2))
 
 
-async def test_a_busy_loop_that_nothing_happens_to_sleeps_with_all_others(inbox: Inbox) -> None:
+async def test_a_busy_loop_sleeps_in_trio_once_events_stop(inbox: Inbox) -> None:
     await make_busy(inbox)
     async with trio.open_nursery() as nursery:
 
@@ -202,11 +202,13 @@ async def test_a_busy_loop_that_nothing_happens_to_sleeps_with_all_others(inbox:
         async def loop() -> None:
             await take(inbox, 10, NEVER_US)
 
-        await wait_all_tasks_blocked()  # It would not be blocked in a selector of its own.
+        await wait_all_tasks_blocked()  # This would never return if the loop blocked in its own poller.
         inbox.put(Tick(2))
 
 
-async def test_who_dozes_wakes_with_the_loop_once_it_is_time(still: Inbox, clock: Clock) -> None:
+async def test_a_coalesced_sleep_ends_with_the_first_wake_up_after_its_earliest_time(
+    still: Inbox, clock: Clock
+) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(still.doze, 100, NEVER_US)
         for clock.now_us in (99, 100):
@@ -215,6 +217,8 @@ async def test_who_dozes_wakes_with_the_loop_once_it_is_time(still: Inbox, clock
             await still.wait(0)
 
 
-async def test_who_dozes_wakes_without_the_loop_at_the_latest(still: Inbox, autojump_clock: MockClock) -> None:
+async def test_a_coalesced_sleep_ends_at_its_latest_time_if_the_loop_stays_asleep(
+    still: Inbox, autojump_clock: MockClock
+) -> None:
     await still.doze(1_000_001, 2_000_001)
     assert trio.current_time() == 2

@@ -1,4 +1,4 @@
-"""Links between voter hosts: what comes back on them, who waits for it, and when they are made anew."""
+"""Links to peers and parents: keepalives, detecting an unresponsive peer, and reconnecting."""
 
 from __future__ import annotations
 
@@ -57,19 +57,19 @@ NO_CHECKS = cast(AddressChecks, None)
 
 
 class NobodyIsWrong:
-    """In place of ``Connections``: every host is the one that was expected."""
+    """A stub for ``Connections`` that accepts every peer and parent."""
 
     def judge(self, reply: HelloReply, expected: HostId) -> None:
         assert reply.host == expected
 
     def judge_parent(self, reply: HelloReply) -> None:
-        """Every parent is of this cluster."""
+        """Accept every parent."""
 
     def introduce(self, hello: Hello, peer: HostId) -> Hello:
         return hello
 
     def tell_level(self, *_: object) -> None:
-        """Nobody here asks."""
+        """Send nothing, because these tests do not use feature level notices."""
 
     def next_number(self) -> int:
         return 5
@@ -77,7 +77,7 @@ class NobodyIsWrong:
 
 @attrs.define
 class Linked:
-    """A link of this host to a peer, which is played by the test."""
+    """A link from this host to a peer that the test simulates."""
 
     link: PeerLink
     network: Network
@@ -86,7 +86,7 @@ class Linked:
     feature_level: int = 1
 
     async def accepted(self) -> trio.SocketStream:
-        """The peer's side of the next connection, once it is in use."""
+        """Accept the next connection, complete its handshake, and return the peer's side."""
         theirs = await self.listener.accept()
         await theirs.receive_some()
         await theirs.send_all(encode_hello_reply(HelloReply(host=PEER, feature_level=self.feature_level)))
@@ -127,9 +127,9 @@ async def linked() -> AsyncIterator[Linked]:
     await listener.aclose()
 
 
-async def test_a_link_on_which_nothing_comes_back_is_made_anew(linked: Linked) -> None:
+async def test_a_link_without_keepalives_reconnects(linked: Linked) -> None:
     swallowed = await linked.accepted()
-    linked.speak_and_look(LOOKS + 1)  # The first finds the answer to the hello.
+    linked.speak_and_look(LOOKS + 1)  # The first poll sees the hello reply as a response.
     renewed = await linked.accepted()
     linked.speak_and_look(1)
     assert decode_peer_frame(bytes(await renewed.receive_some())) == MESSAGES
@@ -148,7 +148,7 @@ async def test_a_lasting_refusal_is_remembered_until_a_connection_succeeds(linke
         assert not refusals
 
 
-async def test_a_link_whose_peer_answers_is_kept(linked: Linked) -> None:
+async def test_a_link_stays_open_while_the_peer_sends_keepalives(linked: Linked) -> None:
     theirs = await linked.accepted()
     connection = linked.network.peers[PEER]
     for _ in range(3):
@@ -158,7 +158,7 @@ async def test_a_link_whose_peer_answers_is_kept(linked: Linked) -> None:
     await theirs.aclose()
 
 
-async def test_a_peer_that_knows_no_answers_owes_none(linked: Linked) -> None:
+async def test_a_peer_at_feature_level_0_need_not_send_keepalives(linked: Linked) -> None:
     linked.feature_level = 0
     theirs = await linked.accepted()
     connection = linked.network.peers[PEER]
@@ -168,7 +168,7 @@ async def test_a_peer_that_knows_no_answers_owes_none(linked: Linked) -> None:
     await theirs.aclose()
 
 
-async def test_an_answer_wakes_nobody_and_the_end_does(linked: Linked) -> None:
+async def test_a_keepalive_does_not_wake_the_loop_but_a_close_does(linked: Linked) -> None:
     theirs = await linked.accepted()
     await theirs.send_all(SIGN_OF_LIFE)
     with trio.move_on_after(0.05) as slept:
@@ -181,7 +181,7 @@ async def test_an_answer_wakes_nobody_and_the_end_does(linked: Linked) -> None:
         await trio.testing.wait_all_tasks_blocked()
 
 
-async def test_a_peer_that_says_more_than_that_it_is_there_is_left(linked: Linked) -> None:
+async def test_a_link_is_closed_if_the_peer_sends_anything_but_keepalives(linked: Linked) -> None:
     theirs = await linked.accepted()
     await theirs.send_all(encode_peer_frame(MESSAGES))
     while PEER in linked.network.peers:
@@ -199,7 +199,9 @@ ACKNOWLEDGEMENT = encode_link_frame((FeedAck(7, 9),))
     [([HEARTBEAT], False), ([HEARTBEAT, SIGN_OF_LIFE], True), (None, True)],
     ids=["heartbeats alone", "answers", "part of a long frame"],
 )
-async def test_a_parent_that_is_heard_and_does_not_hear_is_left(heard: list[bytes] | None, hears: bool) -> None:
+async def test_a_parent_link_is_closed_if_the_parent_sends_only_heartbeats(
+    heard: list[bytes] | None, hears: bool
+) -> None:
     inbox = Inbox(100)
     link = ParentLink("parent:1", surroundings_with(inbox, Network()))
     ours, theirs = trio.testing.memory_stream_pair()
@@ -224,7 +226,7 @@ async def test_a_parent_that_is_heard_and_does_not_hear_is_left(heard: list[byte
 
 
 class NobodyIsKnown:
-    """In place of a ``Host``, of which connections of voter hosts ask only this."""
+    """A stub for ``Host``, with only the attributes that serving a peer's connection needs."""
 
     config = HostConfig()
     fencing = SimpleNamespace()
@@ -235,7 +237,7 @@ class NobodyIsKnown:
             return False
 
 
-async def test_only_hosts_that_know_answers_get_them_and_a_new_connection_ends_the_former() -> None:
+async def test_keepalives_need_level_1_and_a_new_peer_connection_closes_the_previous_one() -> None:
     inbox = Inbox(100)
     identity = Identity(b"c" * 16, 1, 1, 1)
     connections = Connections(
@@ -261,7 +263,7 @@ async def test_only_hosts_that_know_answers_get_them_and_a_new_connection_ends_t
     inbox.close()
 
 
-async def test_a_learner_without_room_is_refused_with_the_reason_before_it_is_let_in(tmp_path: Path) -> None:
+async def test_a_learner_is_rejected_in_the_handshake_if_the_parent_has_no_capacity(tmp_path: Path) -> None:
     inbox, feed = Inbox(100), Feed(1, Limits(children_max=1), heartbeat_ms=50)
     feed.greet(1, ChildHello(50, "fifty:1", ()))
 
@@ -288,7 +290,7 @@ async def test_a_learner_without_room_is_refused_with_the_reason_before_it_is_le
     inbox.close()
 
 
-async def test_who_receives_much_answers_once() -> None:
+async def test_a_burst_of_frames_triggers_only_one_keepalive() -> None:
     answers: list[int] = []
     events: list[Event] = []
     intake = PeerIntake(events.append, PEER, 60_000, lambda: answers.append(1))
@@ -300,7 +302,7 @@ async def test_who_receives_much_answers_once() -> None:
     assert len(events) == 5, "a frame that arrives quickly is told of once it is whole"
 
 
-async def test_part_of_a_frame_is_answered_and_told_of() -> None:
+async def test_a_partial_frame_triggers_a_keepalive_and_a_peer_is_sending_event() -> None:
     answers: list[int] = []
     events: list[Event] = []
     PeerIntake(events.append, PEER, 1, lambda: answers.append(1)).hear()
@@ -308,13 +310,13 @@ async def test_part_of_a_frame_is_answered_and_told_of() -> None:
     assert [type(event) for event in events] == [PeerIsSending]
 
 
-async def test_a_frame_without_messages_says_that_its_sender_receives() -> None:
+async def test_an_empty_frame_becomes_a_peer_is_receiving_event() -> None:
     events: list[Event] = []
     PeerIntake(events.append, PEER, 1, lambda: None).take([SIGN_OF_LIFE])
     assert [type(event) for event in events] == [PeerIsReceiving]
 
 
-async def test_who_has_nothing_to_say_can_say_so() -> None:
+async def test_an_empty_message_list_is_sent_as_a_keepalive() -> None:
     sent: list[bytes] = []
 
     class Sink:
@@ -329,10 +331,10 @@ async def test_who_has_nothing_to_say_can_say_so() -> None:
     assert sent == [SIGN_OF_LIFE, encode_peer_frame(MESSAGES)]
 
 
-async def test_a_sign_of_life_is_a_frame_without_messages() -> None:
+async def test_a_keepalive_is_a_frame_without_messages() -> None:
     assert decode_peer_frame(SIGN_OF_LIFE) == decode_link_frame(SIGN_OF_LIFE) == ()
 
 
-async def test_answers_come_more_often_than_they_are_waited_for() -> None:
+async def test_a_keepalive_at_every_second_poll_prevents_the_timeout() -> None:
     silence = Silence(HostConfig().transport.unanswered_ms_max)
     assert not any(silence.is_too_long(look, look // 2) for look in range(1, 20))

@@ -1,4 +1,4 @@
-"""A process may open as many files as its connections need, or takes fewer connections and says so."""
+"""A process raises its open file limit to fit its connections, or lowers its connection limit and logs a warning."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ log_to_stderr("info", "text")
 config = fit_open_files(HostConfig(), Telemetry(1))
 print(config.limits.connections_max, resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 """
-"""In a process of its own, since a hard limit cannot be raised again."""
+"""This script runs in a subprocess, because a lowered hard limit cannot be raised again."""
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Every host remembers the starts that others showed it: who shows an earlier one runs from another disk."""
+"""A host persists each peer's latest incarnation, and rejects an earlier one, which indicates an outdated disk."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ def book(tmp_path: Path) -> PeerBook:
 
 
 @pytest.mark.parametrize("shown", [MET, Start(6, 1), Start(600, 77)])
-def test_the_same_start_and_later_ones_are_welcome(book: PeerBook, shown: Start) -> None:
+def test_the_same_or_a_later_incarnation_is_accepted(book: PeerBook, shown: Start) -> None:
     book.meet(2, shown)
     book.meet(2, shown)
 
 
 @pytest.mark.parametrize("shown", [Start(4, 77), Start(5, 78), Start(0, 0)])
-def test_an_earlier_start_or_another_one_of_the_same_number_is_refused(book: PeerBook, shown: Start) -> None:
+def test_an_earlier_incarnation_or_the_same_one_with_another_nonce_is_rejected(book: PeerBook, shown: Start) -> None:
     with pytest.raises(ProtocolError) as refused:
         book.meet(2, shown)
     assert refused.value.code is ErrorCode.STALE_DISK
@@ -35,7 +35,7 @@ def test_an_earlier_start_or_another_one_of_the_same_number_is_refused(book: Pee
     book.meet(2, MET)
 
 
-def test_it_is_remembered_over_a_restart(book: PeerBook, tmp_path: Path) -> None:
+def test_incarnations_survive_a_restart(book: PeerBook, tmp_path: Path) -> None:
     book.meet(2, Start(6, 1))
     book.meet(3, Start(1, 1))
     again = PeerBook(tmp_path)
@@ -44,7 +44,7 @@ def test_it_is_remembered_over_a_restart(book: PeerBook, tmp_path: Path) -> None
             again.meet(host, stale)
 
 
-def test_the_list_of_peers_is_remembered_with_the_starts(book: PeerBook, tmp_path: Path) -> None:
+def test_the_peer_list_is_persisted_with_the_incarnations(book: PeerBook, tmp_path: Path) -> None:
     assert PeerBook(tmp_path).given is None
     book.give({1: "a:1", 2: "b:1"})
     PeerBook(tmp_path).meet(3, Start(1, 1))
@@ -55,20 +55,20 @@ def test_the_list_of_peers_is_remembered_with_the_starts(book: PeerBook, tmp_pat
 
 
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"format": 1, "starts": {"x": [1, 1]}}', '{"format": 1}', "null"])
-def test_a_damaged_book_is_refused_with_what_to_do(book: PeerBook, tmp_path: Path, content: str) -> None:
+def test_a_damaged_file_is_rejected_with_advice(book: PeerBook, tmp_path: Path, content: str) -> None:
     (tmp_path / "peers.json").write_text(content)
     with pytest.raises(StorageError, match=r"is damaged .* restore it from a backup"):
         PeerBook(tmp_path)
 
 
-def test_a_book_of_a_newer_format_is_refused(book: PeerBook, tmp_path: Path) -> None:
+def test_a_file_in_a_newer_format_is_rejected(book: PeerBook, tmp_path: Path) -> None:
     path = tmp_path / "peers.json"
     path.write_text(path.read_text().replace('"format": 1', '"format": 2'))
     with pytest.raises(StorageError, match="has format 2 and this program knows 1: use the newer version"):
         PeerBook(tmp_path)
 
 
-def test_a_disk_that_does_not_take_it_ends_the_process(book: PeerBook, tmp_path: Path) -> None:
+def test_a_failed_write_raises_a_storage_error(book: PeerBook, tmp_path: Path) -> None:
     (tmp_path / "peers.json.tmp").mkdir()
     with pytest.raises(StorageError, match="cannot be written"):
         book.meet(3, Start(1, 1))

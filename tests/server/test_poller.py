@@ -1,4 +1,4 @@
-"""The poller: readers are called for what is there, the loop is woken for it, and threads are heard."""
+"""The poller wakes the loop, calls the readers of ready sockets, and runs callbacks from threads."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def pairs() -> Iterator[list[tuple[socket.socket, socket.socket]]]:
 Pairs = list[tuple[socket.socket, socket.socket]]
 
 
-async def test_only_those_read_that_have_something_to_read(poller: Poller, pairs: Pairs) -> None:
+async def test_only_the_readers_of_ready_sockets_are_called(poller: Poller, pairs: Pairs) -> None:
     heard: list[bytes] = []
     for ours, _ in pairs:
         poller.add(ours.fileno(), lambda ours=ours: heard.append(ours.recv(9)))
@@ -57,7 +57,7 @@ async def test_only_those_read_that_have_something_to_read(poller: Poller, pairs
     assert heard == [b"one"]
 
 
-async def test_what_was_not_read_is_read_next_time(poller: Poller, pairs: Pairs) -> None:
+async def test_unread_data_is_read_in_a_later_pass(poller: Poller, pairs: Pairs) -> None:
     heard: list[bytes] = []
     for ours, theirs in pairs:
         poller.add(ours.fileno(), lambda ours=ours: heard.append(ours.recv(1)))
@@ -72,7 +72,7 @@ async def test_what_was_not_read_is_read_next_time(poller: Poller, pairs: Pairs)
     assert sorted(heard) == [b"a"] * 3 + [b"b"] * 3
 
 
-async def test_the_end_of_a_socket_is_something_to_read(poller: Poller, pairs: Pairs) -> None:
+async def test_a_socket_closed_by_its_peer_is_readable(poller: Poller, pairs: Pairs) -> None:
     heard: list[bytes] = []
     ours, theirs = pairs[0]
 
@@ -88,7 +88,7 @@ async def test_the_end_of_a_socket_is_something_to_read(poller: Poller, pairs: P
     assert heard == [b""]
 
 
-async def test_who_wants_to_know_the_end_only_is_not_called_before(poller: Poller, pairs: Pairs) -> None:
+async def test_an_on_close_reader_is_not_called_before_the_peer_closes(poller: Poller, pairs: Pairs) -> None:
     heard: list[bytes] = []
     ours, theirs = pairs[0]
     poller.add(ours.fileno(), lambda: heard.append(ours.recv(1)), AT_THE_END)
@@ -118,7 +118,7 @@ async def test_a_reader_that_another_removed_in_the_same_pass_is_not_called(poll
     assert len(called) == 1
 
 
-async def test_waking_lets_the_wait_end_once(poller: Poller) -> None:
+async def test_a_wake_up_is_cleared_by_the_next_read(poller: Poller) -> None:
     poller.wake()
     await trio.lowlevel.wait_readable(poller.fileno())
     poller.read(always)
@@ -127,13 +127,13 @@ async def test_waking_lets_the_wait_end_once(poller: Poller) -> None:
     assert scope.cancelled_caught, "nothing wakes it any more"
 
 
-async def test_it_may_be_woken_without_end_while_nobody_waits(poller: Poller) -> None:
+async def test_repeated_wake_ups_without_a_waiter_do_not_block(poller: Poller) -> None:
     for _ in range(100_000):
         poller.wake()
     await trio.lowlevel.wait_readable(poller.fileno())
 
 
-async def test_what_threads_call_runs_on_the_loop_in_order(poller: Poller) -> None:
+async def test_callbacks_from_threads_run_on_the_loop_in_order(poller: Poller) -> None:
     loop, ran = threading.get_ident(), []
     numbers = range(1000)
 
@@ -150,7 +150,7 @@ async def test_what_threads_call_runs_on_the_loop_in_order(poller: Poller) -> No
     assert ran == [(loop, number) for number in numbers]
 
 
-async def test_a_call_that_comes_while_others_read_is_not_lost_with_the_byte_that_told_of_it(
+async def test_a_callback_queued_during_a_pass_is_not_lost_when_the_waker_is_cleared(
     poller: Poller, pairs: Pairs
 ) -> None:
     ran: list[int] = []
@@ -158,7 +158,7 @@ async def test_a_call_that_comes_while_others_read_is_not_lost_with_the_byte_tha
 
     def read() -> None:
         ours.recv(9)
-        poller.call_soon(lambda: ran.append(1))  # As a thread may, at any moment of a pass.
+        poller.call_soon(lambda: ran.append(1))  # A thread may do this at any point in a pass.
 
     poller.add(ours.fileno(), read)
     theirs.send(b"x")
@@ -170,8 +170,10 @@ async def test_a_call_that_comes_while_others_read_is_not_lost_with_the_byte_tha
             poller.read(always)
 
 
-async def test_those_that_a_pass_had_no_room_for_come_first_in_the_next(poller: Poller, pairs: Pairs) -> None:
-    """Selectors that tell again what was not read tell it in the same order: the first would be read for ever."""
+async def test_sockets_skipped_for_lack_of_capacity_are_read_first_in_the_next_pass(
+    poller: Poller, pairs: Pairs
+) -> None:
+    """The kernel reports unread sockets in the same order each time, so the first could otherwise starve the rest."""
     heard: list[int] = []
     for place, (ours, theirs) in enumerate(pairs):
         poller.add(ours.fileno(), lambda place=place, ours=ours: heard.append(place) if ours.recv(1) else None)
@@ -181,7 +183,7 @@ async def test_those_that_a_pass_had_no_room_for_come_first_in_the_next(poller: 
     assert [heard.count(place) for place in range(3)] == [10, 10, 10]
 
 
-async def test_one_that_was_removed_before_its_turn_came_is_not_read(poller: Poller, pairs: Pairs) -> None:
+async def test_a_skipped_socket_is_not_read_after_it_is_removed(poller: Poller, pairs: Pairs) -> None:
     heard: list[int] = []
     for place, (ours, theirs) in enumerate(pairs):
         poller.add(ours.fileno(), lambda place=place: heard.append(place))
@@ -193,7 +195,7 @@ async def test_one_that_was_removed_before_its_turn_came_is_not_read(poller: Pol
     assert len(heard) == 1
 
 
-async def test_what_threads_call_does_not_wait_for_room(poller: Poller) -> None:
+async def test_callbacks_from_threads_run_even_without_capacity(poller: Poller) -> None:
     ran: list[int] = []
     poller.call_soon(lambda: ran.append(1))
     await trio.lowlevel.wait_readable(poller.fileno())
@@ -211,8 +213,8 @@ async def test_a_wait_can_be_cancelled_and_begun_again(poller: Poller) -> None:
 
 
 @pytest.mark.parametrize("seconds_max", [0.001, 60.0])
-async def test_what_comes_ends_the_sleep(poller: Poller, pairs: Pairs, seconds_max: float) -> None:
-    """A short sleep is one of ``select``, a longer one of the poller's own."""
+async def test_incoming_data_ends_a_blocking_read(poller: Poller, pairs: Pairs, seconds_max: float) -> None:
+    """A short wait uses ``select``, and a longer one uses epoll."""
     ours, theirs = pairs[0]
     heard: list[bytes] = []
     poller.add(ours.fileno(), lambda: heard.append(ours.recv(9)))
@@ -222,7 +224,7 @@ async def test_what_comes_ends_the_sleep(poller: Poller, pairs: Pairs, seconds_m
     assert heard == [b"x"]
 
 
-async def test_a_poller_with_a_number_that_select_does_not_know_sleeps_too() -> None:
+async def test_short_waits_work_with_a_descriptor_too_high_for_select() -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], SELECTED_MAX + 64), limits[1]))
     taken = [os.open(os.devnull, os.O_RDONLY)]

@@ -1,4 +1,4 @@
-"""One structured line per event that an operator cares about, in text or JSON, and never a flood of them."""
+"""Structured log lines in text and JSON: their fields, levels and rate limits."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def logging_as_before() -> Iterator[None]:
 
 
 def speaker(level: str = "debug", log_format: str = "json") -> Telemetry:
-    """Of host 7, to standard error."""
+    """Return a ``Telemetry`` for host 7 that logs to standard error."""
     log_to_stderr(level, log_format)
     return Telemetry(7)
 
 
 def said(capsys: Captured) -> list[dict[str, object]]:
-    """What was logged since the last time, without the time."""
+    """Return the events logged since the last call, without their time and host fields."""
     events = [json.loads(line) for line in capsys.readouterr().err.splitlines()]
     for event in events:
         assert event.pop("host") == 7
@@ -57,7 +57,7 @@ def test_a_line_of_json_names_its_event_and_its_fields(capsys: Captured) -> None
     assert said(capsys) == [{"level": "info", "event": "started", **expected}]
 
 
-def test_a_line_of_text_can_be_split_again(capsys: Captured) -> None:
+def test_text_lines_quote_values_so_that_they_can_be_parsed(capsys: Captured) -> None:
     telemetry = speaker("info", "text")
     telemetry.warn(
         "odd", plain="x", spaced="two words", empty="", line="a\nb", quoted='say "x"', equal="a=b", none=None
@@ -67,7 +67,7 @@ def test_a_line_of_text_can_be_split_again(capsys: Captured) -> None:
     assert line.endswith(f" warning odd {told}")
 
 
-def test_the_level_is_kept_to(capsys: Captured) -> None:
+def test_events_below_the_log_level_are_dropped(capsys: Captured) -> None:
     telemetry = speaker("warning")
     telemetry.log("started")
     telemetry.record((BecameLeader(1, 1),))
@@ -83,7 +83,7 @@ def test_a_leader_is_named_by_its_host(capsys: Captured) -> None:
     assert said(capsys) == [{"level": "info", "event": "became-follower", **expected}]
 
 
-def test_a_configuration_is_told_in_hosts(capsys: Captured) -> None:
+def test_a_configuration_is_logged_with_host_ids(capsys: Captured) -> None:
     telemetry = speaker()
     members = (Member(1, 11), Member(2, 12), Member(3, 13), Member(4, 14))
     joint = Membership(members, voters=(2, 3, 4), voters_outgoing=(1, 2, 3))
@@ -95,7 +95,7 @@ def test_a_configuration_is_told_in_hosts(capsys: Captured) -> None:
     ]
 
 
-def test_losing_the_lead_is_told_and_the_steps_of_an_election_are_for_debugging(capsys: Captured) -> None:
+def test_leadership_changes_are_logged_at_info_and_election_steps_at_debug(capsys: Captured) -> None:
     telemetry = speaker()
     lost, unknown = BecameFollower(1, 2, 0, "no quorum"), BecameFollower(2, 2, 0, "a later term was seen")
     telemetry.record((Campaigned(1, 1, True), BecameLeader(1, 1), unknown, lost, lost))
@@ -124,7 +124,7 @@ def test_a_forced_recovery_is_a_warning(capsys: Captured) -> None:
     assert said(capsys) == [{"level": "warning", "event": "shard-force-recovered", "shard": 1, "index": 9}]
 
 
-def test_a_note_about_a_whole_link_names_no_shard(capsys: Captured) -> None:
+def test_an_event_about_a_whole_link_has_no_shard_field(capsys: Captured) -> None:
     telemetry = speaker()
     telemetry.record((LearnerLogEvent(WHOLE_LINK, 2, "attached"), LearnerLogEvent(3, 2, "diverged")))
     assert said(capsys) == [
@@ -133,7 +133,7 @@ def test_a_note_about_a_whole_link_names_no_shard(capsys: Captured) -> None:
     ]
 
 
-def test_attempts_to_connect_are_told_ever_more_rarely(capsys: Captured) -> None:
+def test_failed_connection_attempts_warn_only_at_powers_of_two(capsys: Captured) -> None:
     telemetry = speaker()
     for attempt in range(1, 10):
         telemetry.record_transport(ConnectFailed("h:1", attempt, "Connection refused"))
@@ -141,7 +141,7 @@ def test_attempts_to_connect_are_told_ever_more_rarely(capsys: Captured) -> None
     assert told == [1, 2, 4, 8]
 
 
-def test_copies_that_fail_again_and_again_are_told_ever_more_rarely(capsys: Captured) -> None:
+def test_failed_snapshot_attempts_warn_only_at_powers_of_two(capsys: Captured) -> None:
     speaker("info").record(tuple(SnapshotImpossible(3, attempt, "no room") for attempt in range(1, 10)))
     assert said(capsys) == [
         {"level": "warning", "event": "copy-impossible", "shard": 3, "attempt": attempt, "reason": "no room"}
@@ -149,7 +149,7 @@ def test_copies_that_fail_again_and_again_are_told_ever_more_rarely(capsys: Capt
     ]
 
 
-def test_a_limit_that_is_met_again_and_again_is_told_once(capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_repeated_overload_message_warns_only_once(capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
     telemetry = speaker("info")
     now = 1000.0
     monkeypatch.setattr(module.time, "monotonic", lambda: now)
@@ -162,14 +162,14 @@ def test_a_limit_that_is_met_again_and_again_is_told_once(capsys: Captured, monk
     assert [event["text"] for event in said(capsys)] == [f"no room for learner {child}" for child in (8, 9, 8)]
 
 
-def test_limits_that_were_told_are_not_remembered_without_end(capsys: Captured) -> None:
+def test_the_number_of_remembered_overload_messages_is_bounded(capsys: Captured) -> None:
     telemetry = speaker()
     for number in range(3 * LIMITS_TOLD_MAX):
         telemetry.record_transport(ConnectionRefused("h:1", ErrorCode.OVERLOADED, f"no room for learner {number}"))
     assert len(telemetry._limits_told) == LIMITS_TOLD_MAX
 
 
-def test_a_fault_of_this_program_is_told_with_its_traceback(capsys: Captured) -> None:
+def test_an_unexpected_exception_is_logged_with_its_traceback(capsys: Captured) -> None:
     telemetry = speaker()
     telemetry.record_transport(HandlerFailed("h:1", RuntimeError("oops")))
     (event,) = said(capsys)
@@ -178,7 +178,7 @@ def test_a_fault_of_this_program_is_told_with_its_traceback(capsys: Captured) ->
 
 
 @pytest.mark.parametrize("by", ["connections", "messages"])
-def test_what_others_provoke_does_not_fill_the_disk(capsys: Captured, monkeypatch: pytest.MonkeyPatch, by: str) -> None:
+def test_remotely_triggered_events_are_rate_limited(capsys: Captured, monkeypatch: pytest.MonkeyPatch, by: str) -> None:
     telemetry = speaker()
     now = 1000.0
     monkeypatch.setattr(module.time, "monotonic", lambda: now)
