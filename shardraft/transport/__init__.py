@@ -1,7 +1,17 @@
-"""Frames over any trio stream: connections with bounded outboxes, a listener, a dialer.
+"""Framed connections over any ``trio.abc.Stream``, with bounded outboxes.
 
-What this room does: accepts and makes connections, exchanges the hello, cuts received bytes into
-frames, joins what is sent into one write per wake-up, and confines every fault to its own connection.
-What it never does: decode a frame other than the hello, know shards or requests, log (it gives typed
-notes to its caller), or buffer without a limit. It takes any ``trio.abc.Stream``.
+An error on one connection never affects another. This package decodes no frame other than the hello, does not interpret
+shards or requests, and never buffers without a limit. It does not log, but passes typed log events to its caller.
+
+Start reading at ``connection``.
+
+- ``connection``: one connection's reader, writer and shutdown.
+- ``flow``: the non-blocking part of a connection: framing, encryption and the outbox.
+- ``handshake``: the hello exchange, and the pacing of TLS handshakes.
+- ``listener``: accepts and serves inbound connections.
+- ``dialer``: maintains an outbound connection, with backoff.
+- ``via``: opens a stream directly or through a proxy.
+- ``sockets``: TCP listening, connecting and dead connection detection.
+- ``at_once``, ``socket_calls``: non-blocking socket reads and writes, in Python and in C.
+- ``log_events``: the events that the caller logs.
 """

@@ -1,8 +1,7 @@
-"""Reading and writing sockets that do not wait: in C where that was compiled, else in Python; the same tests for both.
+"""Non-blocking socket reads and writes: in C in a compiled build, otherwise in Python. Both pass the same tests.
 
-The functions in C keep the interpreter's lock. A call of the kernel that does not wait takes some microseconds. Whoever
-lets the lock go for it gives it to a thread that flushes, which keeps it a hundred times as long
-(docs/architecture.md, "The main loop").
+The C functions do not release the GIL. A non-blocking system call takes a few microseconds, whereas releasing the GIL
+would hand it to the flush thread for a hundred times as long (docs/architecture.md, "The main loop").
 """
 
 from __future__ import annotations
@@ -11,11 +10,11 @@ import os
 from typing import Final
 
 _RECEIVE_BYTES: Final = 64 << 10
-"""What one receive in Python takes at most; in C it is 256 KiB, since it needs no memory for what does not come."""
+"""Maximum size of one read in Python. The C version reads up to 256 KiB, because it allocates only what arrives."""
 
 
 def read_in_python(fd: int) -> bytes | None:
-    """What is there to read; b"" at the end, however it came; None when there is nothing."""
+    """Return the available bytes, None if there are none yet, or b"" at end of file or on any error."""
     try:
         return os.read(fd, _RECEIVE_BYTES)
     except BlockingIOError:
@@ -25,7 +24,10 @@ def read_in_python(fd: int) -> bytes | None:
 
 
 def write_in_python(fd: int, data: bytes) -> int:
-    """Give the kernel what it takes of ``data``; how many bytes that was, 0 where the connection is broken."""
+    """Write as much of ``data`` as the kernel accepts.
+
+    Returns the byte count, or 0 if the write would block or fails.
+    """
     try:
         return os.write(fd, data)
     except OSError:
@@ -34,7 +36,7 @@ def write_in_python(fd: int, data: bytes) -> int:
 
 try:
     from shardraft.transport.socket_calls import read_at_once, write_at_once
-except ModuleNotFoundError:  # A source tree has none; one that is there and cannot be loaded is an error.
+except ModuleNotFoundError:  # A source checkout has no extension module. Any other import failure is an error.
     read_at_once, write_at_once = read_in_python, write_in_python
 
 __all__ = ["read_at_once", "write_at_once"]

@@ -1,4 +1,4 @@
-"""One connection: frames in, a bounded outbox out, and an end that is the same whoever caused it."""
+"""One framed connection with a bounded outbox. It shuts down in the same way whichever side closes it."""
 
 from __future__ import annotations
 
@@ -31,26 +31,27 @@ _GONE: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
 
 
 class Readers(Protocol):
-    """Calls those who read when there is something to read for them."""
+    """A registry that calls a reader whenever its socket has data."""
 
     def add(self, fd: int, read: Callable[[], None]) -> None:
-        """Call ``read`` whenever the socket ``fd`` is readable, or at its end."""
+        """Call ``read`` whenever socket ``fd`` is readable or closed by the peer."""
         ...
 
     def remove(self, fd: int) -> None:
-        """Call nobody for ``fd`` any more; twice is once."""
+        """Unregister ``fd``. Idempotent."""
         ...
 
     async def capacity(self) -> None:
-        """Wait until more may be read: for streams that are no sockets and read themselves."""
+        """Wait until more frames may be read. This is the backpressure for streams that are not sockets."""
         ...
 
 
 class Connection:
-    """Frames over any stream. One task receives, ``run`` sends; any task may ``send`` and ``close``.
+    """Sends and receives frames over any stream. One task receives, and any task may call ``send`` and ``close``.
 
-    ``remote`` names the other side for a person. ``send`` queues whole frames and never waits: see ``Flow.send``.
-    With ``dialing`` it speaks TLS, as the side that connected. ``websocket`` has completed its handshake on ``stream``.
+    ``send`` queues complete frames without blocking (see ``Flow.send``), and ``run`` writes them. ``remote`` names the
+    other side in logs and errors. With ``dialing``, the connection uses TLS as the client. ``websocket``, if given,
+    must have completed its handshake on ``stream``.
     """
 
     def __init__(
@@ -83,31 +84,31 @@ class Connection:
         self._writer_ended = trio.Event()
         self._fault: ProtocolError | None = None
         self._acknowledged_bytes = 0
-        """All that was sent when the other machine was last seen to have it all."""
+        """The value of ``bytes_sent`` when the kernel last had no unacknowledged data."""
 
     @property
     def bytes_received(self) -> int:
-        """Bytes that arrived, whatever they were."""
+        """Total number of bytes received, including incomplete frames."""
         return self._flow.bytes_received
 
     @property
     def bytes_sent(self) -> int:
-        """Bytes that were given to the kernel."""
+        """Total number of bytes passed to the kernel."""
         return self._flow.bytes_sent
 
     @property
     def incomplete_since(self) -> float | None:
-        """The trio time at which the frame that is not complete yet began, or None."""
+        """The trio time at which the incomplete frame began or last made enough progress, or None if there is none."""
         return self._flow.incomplete_since
 
     @property
     def outbox_bytes(self) -> int:
-        """Bytes accepted by ``send`` and not given to the kernel yet."""
+        """Number of bytes accepted by ``send`` but not yet passed to the kernel."""
         return self._flow.outbox_bytes
 
     @property
     def closing(self) -> bool:
-        """Whether nothing more is accepted by ``send``."""
+        """Whether the connection is closing, so that ``send`` rejects all data."""
         return self._flow.is_closing
 
     @property
@@ -117,7 +118,7 @@ class Connection:
 
     @property
     def tls(self) -> TlsSession | None:
-        """None on a plain connection."""
+        """The TLS session, or None on a plain connection."""
         return self._flow.tls
 
     async def accept_websocket(self) -> None:
@@ -138,9 +139,10 @@ class Connection:
             self.send(b"")
 
     async def accept_tls(self, credentials: Credentials, turn: Callable[[bytes, bool], Awaitable[None]]) -> None:
-        """Shake hands if the other side begins so. Raises ``ProtocolError``.
+        """Perform the TLS handshake if the other side begins one. Raises ``ProtocolError``.
 
-        Before each step ``turn`` is awaited, with the first bytes and whether these were answered already.
+        ``wait_for_slot`` is awaited before each handshake step. Its arguments are the connection's first bytes, and
+        whether this side has already responded to them.
         """
         self._may_begin_tls = True
         first = data = await self._receive_payload()
@@ -149,7 +151,8 @@ class Connection:
             await turn(first, False)
             more = None if self._socket is None else read_at_once(self._socket.fileno())
             if more == b"":
-                self._flow.has_ended = self._flow.is_closing = True  # Nobody to tell, or to wait for.
+                # The peer is gone, so skip the error reply and the drain.
+                self._flow.has_ended = self._flow.is_closing = True
                 raise ProtocolError(ErrorCode.UNAVAILABLE, "closed while its TLS handshake waited")
             self._flow.bytes_received += len(more or b"")
             data += self._flow.unwrap(more or b"")
@@ -175,18 +178,21 @@ class Connection:
         raise ProtocolError(ErrorCode.UNAVAILABLE, "closed before it said hello")
 
     def end_if_outdated(self) -> None:
-        """Close if the other side's certificate might not be let in any more; it connects again if it is."""
+        """Close the connection if the peer's certificate may have become invalid.
+
+        If it is valid, the peer reconnects.
+        """
         if self.tls is not None and (reason := self.tls.why_outdated()):
             self.fail(ProtocolError(ErrorCode.UNAVAILABLE, reason))
 
     def set_frame_bytes_max(self, frame_bytes_max: int) -> None:
-        """The largest frame accepted from here on; small until the hello is over."""
+        """Set the size limit for received frames. The limit is small until the hello is accepted."""
         self._flow.decoder.frame_bytes_max = frame_bytes_max
 
     async def receive_frames(self) -> list[bytes]:
-        """All frames that one receive completes, at least one; [] once the other side is gone.
+        """Wait for at least one complete frame and return all that are available, or [] once the connection is closed.
 
-        Raises ``ProtocolError`` for bytes that are no frames. A frame cut off by the end is dropped.
+        Raises ``ProtocolError`` for invalid framing. An incomplete frame at the end of the stream is dropped.
         """
         if self._unread:
             frames, self._unread = self._unread, []
@@ -199,7 +205,7 @@ class Connection:
                 return completed
 
     async def _complete_some(self) -> list[bytes] | None:
-        """The frames that one receive completes, maybe none; None once the other side is gone."""
+        """Receive once, and return the frames that this completes (possibly none), or None if the stream has ended."""
         try:
             data = await self._receive()
         except _GONE:
@@ -209,10 +215,10 @@ class Connection:
     async def serve_frames(
         self, take: Callable[[list[bytes]], None], readers: Readers, hear: Callable[[], None] = nothing
     ) -> None:
-        """Give all frames to ``take``, as they arrive, until the other side is gone; ``readers`` says when to read.
+        """Pass received frames to ``take`` until the other side closes the connection. ``readers`` schedules the reads.
 
-        ``hear`` is called for bytes that complete no frame: they are a sign of life. Raises what the two raised, and
-        ``ProtocolError`` for bytes that are no frames.
+        ``on_partial`` is called when bytes arrive without completing a frame, because they still show that the peer is
+        alive. Raises ``ProtocolError`` for invalid framing, and propagates errors from both callbacks.
         """
         if self._unread:
             take(await self.receive_frames())
@@ -227,10 +233,10 @@ class Connection:
             await readers.capacity()
 
     async def _receive(self) -> bytes:
-        """What one receive brings; b"" at the end.
+        """Receive some bytes, or return b"" at the end of the stream.
 
-        trio tries to read before it waits, and a connection that waits for the next frame has nothing to read
-        yet: that attempt, and what handles its failure, cost as much as the receive itself.
+        This waits for the socket before reading. trio would try to read first, which usually fails between frames, and
+        the failed attempt costs as much as the receive itself.
         """
         if self._peeked:
             first, self._peeked = self._peeked, b""
@@ -250,7 +256,7 @@ class Connection:
         self._unread = frames
 
     async def run_writer(self) -> None:
-        """Send what is queued, joined into one write per wake-up, until closed and empty, or broken."""
+        """Write the queued data, in one write per wake-up, until the connection is closed and drained, or breaks."""
         flow = self._flow
         try:
             while True:
@@ -269,16 +275,18 @@ class Connection:
             self._writer_ended.set()
 
     def close(self) -> None:
-        """End the connection soon: nothing more is received or accepted, what is queued still leaves.
+        """Start a graceful close: stop receiving, reject further sends, and cancel the body of ``run``.
 
-        It has ``linger_ms`` for that. Under ``run``, the body is cancelled.
+        Data that is already queued is still sent, for up to ``linger_ms``.
         """
         self._flow.is_closing = True
         self._body_scope.cancel()
         self._wakeup.unpark_all()
 
     def fail(self, fault: ProtocolError, last_words: bytes = b"") -> None:
-        """Close because of ``fault``, which ``run`` then raises; ``last_words`` still leave, if there is room."""
+        """Close the connection, and make ``run`` raise ``fault``. ``final_frame`` is sent first if the outbox has
+        capacity.
+        """
         if self._fault is None:
             self._fault = fault
         if last_words:
@@ -286,12 +294,15 @@ class Connection:
         self.close()
 
     def give_up(self, fault: ProtocolError) -> None:
-        """Close at once because of ``fault``: nobody is there to hear what is queued."""
+        """Like ``fail``, but do not wait for queued data to be sent, because the peer is unresponsive."""
         self._linger_seconds = 0.0
         self.fail(fault)
 
     def end_if_cut_off(self) -> None:
-        """Close if the other machine is gone, and acknowledges nothing any more. Cheap while nothing is sent."""
+        """Close the connection if the peer's machine has stopped sending TCP acknowledgements.
+
+        This is cheap while nothing is being sent.
+        """
         socket, sent = self._socket, self._flow.bytes_sent
         if socket is None or sent == self._acknowledged_bytes or self._flow.is_closing:
             return
@@ -303,16 +314,16 @@ class Connection:
             self.give_up(ProtocolError(ErrorCode.DEADLINE_EXCEEDED, text))
 
     async def aclose(self) -> None:
-        """End the connection at once; what is queued is dropped."""
+        """Close the connection immediately, and drop the queued data."""
         self._flow.outbox.clear()
         self.close()
         await self._close_stream()
 
     async def run(self, body: Callable[[Connection], Awaitable[None]]) -> None:
-        """Run ``body`` with the writer beside it; when either ends, send what is queued and close the stream.
+        """Run ``body`` and the writer concurrently. When either ends, send the queued data and close the stream.
 
-        Raises what ``body`` raised, or the ``ProtocolError`` given to ``fail``. A connection that breaks
-        is no error: ``receive_frames`` returns [] or the body is cancelled.
+        Raises the exception from ``body``, or the ``ProtocolError`` given to ``fail``. A broken connection is not an
+        error: ``receive_frames`` returns [], or the body is cancelled.
         """
         failure: Exception | None = None
         try:
@@ -321,7 +332,7 @@ class Connection:
                 with self._body_scope:
                     try:
                         await body(self)
-                    except Exception as error:  # Raised below, outside the nursery: no ExceptionGroup of one.
+                    except Exception as error:  # Raised outside the nursery, to avoid an ExceptionGroup.
                         failure = error
                 self.close()
                 nursery.cancel_scope.deadline = trio.current_time() + self._linger_seconds
@@ -338,10 +349,10 @@ class Connection:
         await trio.aclose_forcefully(self._stream)
 
     async def _drain(self) -> None:
-        """Say that nothing follows, and swallow what still arrives.
+        """Send EOF, and discard the data that still arrives.
 
-        Closing a TCP socket with unread bytes resets it, and the other side may then never see the
-        refusal that was sent last.
+        Closing a TCP socket with unread data resets the connection, and the other side might then never see the final
+        error reply.
         """
         if self._flow.has_ended or not isinstance(self._stream, HalfCloseableStream):
             return
@@ -356,7 +367,7 @@ class Connection:
 
 
 class _Reader:
-    """One connection whose frames are read when its ``Readers`` says so, while its task waits for the end."""
+    """Registers a connection's socket with ``Readers``, and suspends the connection's task until reading ends."""
 
     def __init__(
         self,
@@ -375,7 +386,8 @@ class _Reader:
         self._is_over = False
 
     async def to_the_end(self) -> None:
-        # Not an attribute: it knows this reader, and the two would keep what the connection held until a collection.
+        # Do not store the Reading on self: it refers to this object, and the cycle would keep the connection's buffers
+        # alive until the next garbage collection.
         self._readers.add(self._fd, Reading(self._flow, self._take, self._hear, self._end).read)
         await trio.lowlevel.wait_task_rescheduled(self._abandon)
 
@@ -386,7 +398,7 @@ class _Reader:
 
     def _end(self, error: Exception | None) -> None:
         if self._is_over:
-            return  # Whoever took the frames closed the connection, before one of them was refused.
+            return  # The ``take`` callback closed the connection before it raised, so the task is already rescheduled.
         self._is_over = True
         self._readers.remove(self._fd)
         trio.lowlevel.reschedule(self._task, outcome.Value(None) if error is None else outcome.Error(error))

@@ -1,4 +1,4 @@
-"""Keeps one outbound connection alive: connect, say hello, serve, wait, again."""
+"""Maintains one outbound connection: connects, exchanges hellos, serves it, and reconnects with backoff."""
 
 from __future__ import annotations
 
@@ -22,31 +22,31 @@ from shardraft.wire.hello import Hello, HelloReply
 
 
 class Caller(Protocol):
-    """What a dialer tells its owner. ``connected`` and ``disconnected`` come in pairs and must not raise."""
+    """The callbacks of a dialer's owner. ``connected`` and ``disconnected`` are called in pairs, and must not raise."""
 
     def connected(self, connection: Connection, reply: HelloReply) -> None:
-        """The hello was answered; ``connection`` may be sent to."""
+        """Called when the hello is accepted. From then on, frames may be sent on ``connection``."""
         ...
 
     def received(self, frames: list[bytes]) -> None:
-        """Frames in order. A ``ProtocolError`` from here closes the connection."""
+        """Called with received frames, in order. Raising ``ProtocolError`` closes the connection."""
         ...
 
     def heard(self) -> None:
-        """Bytes arrived that complete no frame."""
+        """Called when bytes arrive without completing a frame."""
         ...
 
     def disconnected(self) -> None:
-        """The connection is gone; the next attempt follows after a wait."""
+        """Called when the connection has closed. The next attempt follows after a backoff."""
         ...
 
 
 class Dialer:
-    """One outbound connection to ``endpoint`` for as long as ``run`` runs.
+    """Maintains one outbound connection to ``endpoint`` while ``run`` is running.
 
-    ``greeting`` makes the hello of each attempt, ``readers`` says when to read what follows. Between attempts it
-    waits from ``reconnect_ms_min``, doubling up to ``reconnect_ms_max``, each wait shortened by up to half at
-    ``random``. A connection that ends before ``settled_ms_min`` counts as one more attempt in vain.
+    ``make_hello`` builds the hello for each attempt, and ``readers`` schedules the reads after the handshake. The
+    backoff between attempts doubles from ``reconnect_ms_min`` up to ``reconnect_ms_max``, and jitter shortens it by up
+    to half. A connection that closes within ``settled_ms_min`` counts as a failed attempt.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class Dialer:
 
     @property
     def connected(self) -> bool:
-        """Whether the hello was answered on a connection that still stands."""
+        """Whether a connection is open and its hello was accepted."""
         return self._connection is not None
 
     def close(self) -> None:
@@ -90,20 +90,23 @@ class Dialer:
             self._connection.close()
 
     async def run(self) -> NoReturn:
-        """Connect again and again until cancelled."""
+        """Connect, and reconnect after each failure, until cancelled."""
         while True:
             self._is_up = trio.Event()
             was_reached = await self.run_once()
             with trio.move_on_after(self._wait_seconds()):
-                # Two that reach and refuse each other must not hurry each other on.
+                # Skip the backoff only after an unreachable attempt. Otherwise two hosts that reject each other would
+                # redial in a tight loop.
                 await (trio.sleep_forever() if was_reached else self._is_up.wait())
 
     def hurry(self) -> None:
-        """The other side is known to be up: if it could not be reached, try again without the rest of the wait."""
+        """Retry immediately if the last attempt could not reach the endpoint. Call this when the peer is known to be
+        up.
+        """
         self._is_up.set()
 
     async def run_once(self) -> bool:
-        """Make one attempt, and serve the connection until it ends; whether anybody listened there."""
+        """Make one attempt, and serve the connection until it closes. Returns whether the endpoint was reachable."""
         dialed = await self._open()
         if dialed is not None:
             await self._serve(dialed)
@@ -136,7 +139,7 @@ class Dialer:
         except ProtocolError as error:
             self._record(ConnectionRefused(remote, error.code, str(error)))
         except Exception as error:
-            # What the other side sent must not end this process (docs/protocol.md, "Promises").
+            # Data from the other side must never crash this process (docs/protocol.md, "Promises").
             self._record(HandlerFailed(remote, error))
 
     async def _converse(self, connection: Connection) -> None:

@@ -1,6 +1,6 @@
-"""What a connection does without waiting: it reads, cuts into frames, writes, and keeps what the socket did not take.
+"""The non-blocking part of a connection: reading, framing, writing, and queueing what the socket does not accept.
 
-This module is compiled, so nothing in it waits; ``Connection`` is what waits.
+This module is compiled, so it has no async functions. Those are in ``Connection``.
 """
 
 from __future__ import annotations
@@ -16,17 +16,18 @@ if TYPE_CHECKING:
     from shardraft.tunnel.websocket import WebSocket
 
 RECEIVE_BYTES: Final = 64 << 10
-"""What one receive of a stream that is no socket takes at most."""
+"""Maximum size of one receive from a stream that is not a socket."""
 PROGRESS_BYTES: Final = 64 << 10
-"""An incomplete frame that grew by so much counts as begun anew: on a slow line a large one may take its time."""
+"""An incomplete frame's timeout restarts each time it grows by this much, so large frames can pass slow links."""
 NO_SOCKET: Final = -1
-"""In place of a descriptor, for a stream that only its own methods read and write."""
+"""Used as the descriptor of a stream that is not a socket, and must be accessed through its own methods."""
 
 
 class Flow:
-    """The bytes of one connection, over the socket ``fd`` or, with ``NO_SOCKET``, over a stream that others serve.
+    """The byte stream of one connection, on socket ``fd``. With ``NO_SOCKET``, the caller does the I/O.
 
-    ``clock`` tells in seconds when an incomplete frame began; ``on_queued`` is called when bytes wait for the writer.
+    ``clock`` returns seconds, and is used to time incomplete frames. ``on_queued`` is called when data is queued for
+    the writer.
     """
 
     def __init__(
@@ -48,20 +49,20 @@ class Flow:
         self.bytes_sent = 0
         self.incomplete_since: float | None = None
         self._progress_due = 0
-        """At so many bytes received the incomplete frame has grown enough."""
+        """The value of ``bytes_received`` at which ``incomplete_since`` is next reset."""
         self.has_ended = False
-        """The other side is gone."""
+        """Whether the other side has closed the connection, or it has broken."""
         self.is_closing = False
-        """Nothing more is accepted."""
+        """Whether the connection is closing, so that ``send`` rejects all data."""
         self.outbox: list[bytes] = []
         self.outbox_bytes = 0
-        """Bytes accepted and not given to the kernel yet, those that the writer has taken included."""
+        """Number of bytes accepted by ``send`` but not yet passed to the kernel, including the write in progress."""
         self.outbox_bytes_max = outbox_bytes_max
 
     def complete(self, data: bytes) -> list[bytes] | None:
-        """The frames that ``data`` completes, maybe none; None when it says that the other side is gone.
+        """Process received ``data``, and return the frames that it completes (possibly none).
 
-        Raises ``ProtocolError`` for bytes that are no frames.
+        Returns None if the other side has closed the connection. Raises ``ProtocolError`` for invalid framing.
         """
         self.bytes_received += len(data)
         websocket = self.websocket
@@ -88,7 +89,7 @@ class Flow:
         return data
 
     def decode(self, data: bytes) -> list[bytes]:
-        """The frames that unwrapped ``data`` completes."""
+        """Decrypt ``data``, which has no WebSocket layer, and return the frames that it completes."""
         tls = self.tls
         frames = self.decoder.feed(data if tls is None else self._open(tls, data))
         if not self.decoder.pending_bytes:
@@ -104,24 +105,24 @@ class Flow:
         try:
             return tls.open(data)
         finally:
-            self.send(b"")  # The next step of the handshake, or why it failed.
+            self.send(b"")  # Send the next handshake message, or the alert that reports its failure.
 
     def read(self) -> list[bytes] | None:
-        """What ``complete`` says of one read of the socket, which does not wait."""
+        """Read the socket once without blocking. Returns the completed frames, or None at the end of the stream."""
         data = read_at_once(self._fd)
         return [] if data is None else self.complete(data)
 
     def send(self, data: bytes) -> bool:
-        """Queue one or several whole frames; never waits.
+        """Send or queue one or more complete frames, without blocking.
 
-        False, and nothing queued, when more than ``outbox_bytes_max`` bytes would wait or the connection
-        is closing: a peer's frames are then lost (Raft sends again), a client is to be closed.
+        Returns False, and queues nothing, if the outbox would exceed ``outbox_bytes_max`` or the connection is closing.
+        The caller then drops the frames of a peer (Raft retries), or closes the connection of a client.
         """
         if self.is_closing or self.outbox_bytes + len(data) > self.outbox_bytes_max:
             return False
         tls = self.tls
         if tls is not None:
-            data = tls.seal(data)  # Only now that there is room: what is sealed cannot be dropped.
+            data = tls.seal(data)  # Encrypt only after the capacity check, because a TLS record cannot be dropped.
         websocket = self.websocket
         if websocket is not None:
             data = websocket.seal(data)
@@ -136,41 +137,41 @@ class Flow:
         return True
 
     def _send_at_once(self, data: bytes) -> int:
-        """Give the kernel what it takes without waiting; how many bytes that was.
+        """Write as much as the kernel accepts without blocking, and return the number of bytes written.
 
-        Nearly every frame fits the socket's buffer, and waking the writer for it would cost more than the write.
-        A broken connection takes nothing: the writer finds out and ends it.
+        Nearly every frame fits into the socket buffer, and waking the writer task would cost more than the write. On a
+        broken connection this returns 0, and the writer then detects the error and closes the connection.
         """
         sent = write_at_once(self._fd, data)
         self.bytes_sent += sent
         return sent
 
     def take_outbox(self) -> bytes:
-        """All that waits, joined; it counts as waiting until ``sent`` says that it left."""
+        """Remove and return all queued data. It counts towards ``outbox_bytes`` until ``sent`` is called."""
         waiting = self.outbox
         self.outbox = []
         return waiting[0] if len(waiting) == 1 else b"".join(waiting)
 
     def sent(self, count: int) -> None:
-        """So many bytes that the writer took have left."""
+        """Record that the writer has sent ``count`` bytes from ``take_outbox``."""
         self.outbox_bytes -= count
         self.bytes_sent += count
 
     def close_socket(self) -> None:
-        """The socket is closed, and its number may soon be another's."""
+        """Stop using the descriptor, because the socket is being closed and its number may be reused."""
         self._fd = NO_SOCKET
         self.is_closing = True
 
 
 def nothing() -> None:
-    """For those whom bytes without a whole frame tell nothing."""
+    """A callback that does nothing."""
 
 
 class Reading:
-    """Has the frames of a flow taken when it is called, and says once how that ended.
+    """Reads a flow on demand, and passes its frames to ``take``.
 
-    ``hear`` is called for bytes that complete no frame. ``on_end`` hears None when the other side is gone, and else
-    what reading, ``take`` or ``hear`` raised.
+    ``on_partial`` is called when bytes arrive without completing a frame. ``on_end`` is called once: with None when the
+    other side closes the connection, or with the exception that reading or a callback raised.
     """
 
     def __init__(
@@ -186,7 +187,7 @@ class Reading:
         self._on_end = on_end
 
     def read(self) -> None:
-        """Read once, without waiting."""
+        """Read the socket once, without blocking."""
         flow = self._flow
         try:
             bytes_before = flow.bytes_received
@@ -196,7 +197,7 @@ class Reading:
             elif flow.bytes_received > bytes_before:
                 self._hear()
         except Exception as error:
-            self._on_end(error)  # It is the connection's, and raised in its task.
+            self._on_end(error)  # The error is raised in the connection's task, not in the main loop.
             return
         if frames is None:
             self._on_end(None)

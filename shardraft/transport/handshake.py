@@ -1,8 +1,7 @@
-"""The hello on both sides (docs/protocol.md, "Connections"): one message each way before anything else is said.
+"""The hello exchange: one message in each direction, before any other frame (docs/protocol.md, "Connections").
 
-The side that connected sends nothing after its hello before it has the answer, so a stranger's first
-bytes are bounded by ``HELLO_BYTES_MAX``. Both functions need the connection's writer running and a
-timeout around them.
+The connecting side sends nothing more until it has the reply, so ``HELLO_BYTES_MAX`` bounds what an unknown peer may
+send. Both handshake functions need the connection's writer to be running, and the caller must apply a timeout.
 """
 
 from __future__ import annotations
@@ -29,18 +28,21 @@ from shardraft.wire.hello import (
 )
 
 Admission: TypeAlias = Callable[[Hello], HelloReply]
-"""Decides about a hello whose version is fine; refuses with a ``ProtocolError``. The version is filled in after it."""
+"""Returns the reply to a hello with a supported version, or raises ``ProtocolError`` to reject it.
+
+The caller fills in the reply's version.
+"""
 
 STEPS_PER_TURN: Final = 4
-"""Steps of TLS handshakes, about a millisecond each, between two turns of the main loop; the others wait."""
+"""Number of TLS handshake steps, about a millisecond each, that may run between two turns of the main loop."""
 TURN_SECONDS: Final = 0.005
 
 
 class TlsAcceptor:
-    """Lets connections in by TLS, so few at a time that heartbeats go on however many come. ``run`` gives the turns.
+    """Accepts TLS connections, and paces their handshakes so that a burst of clients cannot delay heartbeats.
 
-    Hosts go first, then handshakes that are half done. Of the others the newest does: in a rush, those who waited
-    longest have given up already.
+    ``run`` grants the slots for handshake steps: first to hosts, then to handshakes in progress, then to new clients.
+    The newest client goes first, because in a burst the oldest ones have probably timed out.
     """
 
     def __init__(self, credentials: Credentials, *, takes_plain: bool) -> None:
@@ -52,7 +54,10 @@ class TlsAcceptor:
         self._idle = trio.lowlevel.ParkingLot()
 
     async def accept(self, connection: Connection) -> None:
-        """Raises ``ProtocolError``."""
+        """Perform the TLS handshake, if any.
+
+        Raises ``ProtocolError`` if it fails, or if TLS is required and missing.
+        """
         await connection.accept_tls(self._credentials, self.turn)
         if connection.tls is None and not self._takes_plain:
             text = "this port requires TLS and got plain text: connect with --certificates or SHARDRAFT_CERTIFICATES"
@@ -78,10 +83,10 @@ class TlsAcceptor:
 
 
 async def shake_hands_as_server(connection: Connection, admit: Admission, tls: TlsAcceptor | None = None) -> Hello:
-    """Receive a hello and answer it.
+    """Receive a hello, send the reply, and return the hello.
 
-    Raises ``ProtocolError`` when the other side closed, sent anything else, or was refused; a refusal has
-    then been queued for it.
+    Raises ``ProtocolError`` if the other side closes the connection, sends something else, or is rejected. An error
+    reply has then been queued.
     """
     try:
         await connection.accept_websocket()
@@ -105,10 +110,10 @@ async def shake_hands_as_server(connection: Connection, admit: Admission, tls: T
 
 
 async def shake_hands_as_client(connection: Connection, hello: Hello) -> HelloReply:
-    """Say hello and wait for the answer.
+    """Send ``hello``, and return the reply.
 
-    Raises ``ProtocolError`` when the other side closed, refused, answered anything else, or is of another
-    cluster than the one that ``hello`` names.
+    Raises ``ProtocolError`` if the other side closes the connection, rejects the hello, sends an invalid reply, or
+    belongs to another cluster than ``hello`` names.
     """
     connection.send(encode_hello(hello))
     frames = await connection.receive_frames()
@@ -129,12 +134,12 @@ async def shake_hands_as_client(connection: Connection, hello: Hello) -> HelloRe
 
 
 def check_cluster(theirs: bytes, ours: bytes) -> None:
-    """Refuse another cluster than ours; an empty id means that the other side does not know its cluster yet."""
+    """Raise ``ProtocolError`` if the cluster ids differ. An empty ``theirs`` (cluster not yet known) is accepted."""
     if theirs and theirs != ours:
         text = f"of cluster {theirs.hex()}, and {THIS_IS_CLUSTER} {ours.hex()}: a wrong address?"
         raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
 
 
 def refuse(connection: Connection, error: ProtocolError) -> None:
-    """Queue the answer that refuses a hello."""
+    """Queue a hello reply that rejects the connection with ``error``."""
     connection.send(encode_hello_reply(HelloReply(error=HelloRefused(error.code, str(error)))))

@@ -1,4 +1,4 @@
-"""Accepts connections and serves each in its own task; no fault of one reaches another.
+"""Accepts connections and serves each in its own task, so that an error on one never affects another.
 
 See docs/protocol.md, "Promises".
 """
@@ -22,15 +22,15 @@ from shardraft.wire.client import encode_reply, refusal_of
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role
 
 Handler: TypeAlias = Callable[[Connection, Hello], Awaitable[None]]
-"""Serves one connection whose hello was admitted, until it returns or the connection ends (it is then cancelled)."""
+"""Serves one connection whose hello was accepted. The handler is cancelled if the connection closes first."""
 
 
 class Listener:
-    """Serves connections: ``admit`` decides about a hello, ``handle`` does the rest.
+    """Serves inbound connections: ``admit`` checks each hello, and ``handle`` then serves the connection.
 
-    ``Limits`` bounds the number of connections, their frames and their outboxes; ``TransportConfig`` how
-    long a hello and a frame may take. A ``ProtocolError`` from ``handle`` is told to a client before the
-    close; any other exception is a fault of this program and still ends only this connection.
+    ``Limits`` bounds the number of connections and the sizes of frames and outboxes. ``TransportConfig`` has the
+    timeouts for the hello and for a frame. A ``ProtocolError`` from ``handle`` is sent to a client before its
+    connection is closed. Any other exception is a bug, but still closes only that connection.
     """
 
     def __init__(
@@ -57,12 +57,12 @@ class Listener:
 
     @property
     def connections(self) -> int:
-        """Connections being served."""
+        """The number of connections being served."""
         return len(self._connections)
 
     @property
     def plain_connections(self) -> int:
-        """Those of them that speak without TLS."""
+        """The number of connections that do not use TLS."""
         return sum(each.is_plain for each in self._connections.values())
 
     async def serve(
@@ -85,13 +85,13 @@ class Listener:
                     task_status.started()
 
     def stop(self) -> None:
-        """Accept nothing more, and close every connection once what is queued for it has left."""
+        """Stop accepting, and close every connection after its queued data is sent."""
         self._accepting.cancel()
         for connection in self._connections.values():
             connection.close()
 
     async def serve_stream(self, stream: trio.abc.Stream) -> None:
-        """Serve one accepted stream to its end; raises nothing but cancellation."""
+        """Serve one accepted stream until it closes. Errors are recorded, and only cancellation propagates."""
         connection = self._connection(stream)
         if self._accepting.cancel_called:
             await connection.aclose()
@@ -107,7 +107,7 @@ class Listener:
         except ProtocolError as error:
             self._record(ConnectionRefused(connection.remote, error.code, str(error)))
         except Exception as error:
-            # Whatever a stranger's bytes provoke must not end the process (docs/protocol.md, "Promises").
+            # Data from an untrusted peer must never crash the process (docs/protocol.md, "Promises").
             self._record(HandlerFailed(connection.remote, error))
         finally:
             del self._connections[number]
@@ -168,14 +168,16 @@ class Listener:
             self._refusing -= 1
 
     async def _keep_looking(self) -> NoReturn:
-        """One task for all connections, since a timeout per receive would cost more than the receive."""
+        """Check all connections periodically in one task, because a timeout per receive would cost more than the
+        receive.
+        """
         while True:
             await trio.sleep(self._timing.frame_timeout_ms / 1000 / 4)
             for connection in list(self._connections.values()):
                 self._look(connection)
 
     def _look(self, connection: Connection) -> None:
-        """Close a connection whose frame goes on too slowly, or whose other side is gone."""
+        """Close the connection if a frame has timed out, the peer is gone or its certificate is outdated."""
         seconds = self._timing.frame_timeout_ms / 1000
         since = connection.incomplete_since
         if since is not None and since <= trio.current_time() - seconds:
@@ -189,5 +191,8 @@ class Listener:
 
 
 def _last_words(fault: ProtocolError) -> bytes:
-    """A client is told why its connection ends; hosts and learners find it in the log of the one that closes."""
+    """Encode the error reply that a client receives before its connection is closed.
+
+    Hosts and learners get no such reply. For them, the reason is only in this process's log.
+    """
     return encode_reply(ErrorReply(0, refusal_of(fault)))

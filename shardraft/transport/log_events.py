@@ -1,4 +1,4 @@
-"""What the transport has to say to an operator; the caller logs and counts."""
+"""The transport's log events. The caller logs and counts them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shardraft.errors import ErrorCode
 
 @attrs.frozen(slots=True)
 class ConnectionRefused:
-    """The connection with ``remote`` was closed: it broke the protocol, missed a deadline or met a limit."""
+    """The connection with ``remote`` was closed because of a protocol violation, a timeout or a limit."""
 
     remote: str
     code: ErrorCode
@@ -21,7 +21,7 @@ class ConnectionRefused:
 
 @attrs.frozen(slots=True)
 class HandlerFailed:
-    """Serving ``remote`` raised what it should not, a fault of this program; only that connection was closed."""
+    """Serving ``remote`` raised an unexpected exception, which is a bug. Only that connection was closed."""
 
     remote: str
     error: Exception
@@ -29,7 +29,7 @@ class HandlerFailed:
 
 @attrs.frozen(slots=True)
 class ConnectFailed:
-    """Attempt number ``attempt`` (from 1) to reach ``remote`` failed; the next follows after a wait."""
+    """An attempt to connect to ``remote`` failed, and will be retried. ``attempt`` counts from 1."""
 
     remote: str
     attempt: int
@@ -38,7 +38,7 @@ class ConnectFailed:
 
 @attrs.frozen(slots=True)
 class RequestDenied:
-    """The certificate of ``remote`` does not allow what it asked for; its connection goes on."""
+    """A request from ``remote`` was denied because its certificate does not allow it. The connection stays open."""
 
     remote: str
     text: str
@@ -46,7 +46,7 @@ class RequestDenied:
 
 @attrs.frozen(slots=True)
 class ClientCertificateEnds:
-    """``remote`` was let in with a certificate that is due for renewal."""
+    """``remote`` was admitted with a certificate that is due for renewal."""
 
     remote: str
     text: str

@@ -1,7 +1,7 @@
-/* Reads and writes sockets without waiting and without giving the interpreter away: see at_once.py.
+/* Non-blocking socket reads and writes that do not release the GIL. See at_once.py.
 
-   A call of the kernel that does not wait takes some microseconds. `os.read` and `os.write` let other threads have the
-   interpreter meanwhile, and one that flushes then keeps it for as long as it may, many times a turn. */
+   A non-blocking system call takes a few microseconds. `os.read` and `os.write` release the GIL for it, and the flush
+   thread then holds the GIL for a whole switch interval. That would happen many times per turn. */
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
@@ -12,10 +12,10 @@
 
 #define RECEIVE_BYTES (256 << 10)
 
-/* Whoever uses it holds the interpreter's lock, and lets nobody else have it until the bytes are copied. */
+/* The receive buffer. The GIL protects it, and is held until the received bytes are copied out. */
 static char received[RECEIVE_BYTES];
 
-/* -1, which the kernel refuses, stands for a socket that is closed; any other is no descriptor, and an error. */
+/* Convert `number` to a descriptor. -1 (a closed socket) is allowed; other out-of-range values set an exception. */
 static int fd_of(PyObject *number) {
     long fd = PyLong_AsLong(number);
     if (fd >= -1 && fd <= INT_MAX)

@@ -1,4 +1,4 @@
-"""What is particular to TCP: where it is safe to listen, how to connect, and when to give a silent line up."""
+"""TCP-specific code: safe listen addresses, connecting, and detecting dead connections."""
 
 from __future__ import annotations
 
@@ -17,22 +17,23 @@ from shardraft.platform.tcp import set_tcp_option, tcp_info
 from shardraft.types import Endpoint
 
 ACCEPTS_PER_PASS: Final = 16
-"""Further connections wait in the kernel for the next pass of the event loop."""
+"""Connections accepted per pass of the event loop. The rest wait in the kernel's backlog."""
 _KEEPALIVE_IDLE_SECONDS: Final = 30
 _KEEPALIVE_INTERVAL_SECONDS: Final = 5
 _KEEPALIVE_PROBES_MAX: Final = 3
 _TRIES_MIN: Final = 5
-"""The kernel waits twice as long before each: five in vain take more than six seconds."""
+"""Unanswered retransmissions or probes before a connection counts as dead. With backoff, five take over six seconds."""
 _TCP_STATE: Final = struct.Struct("=2x2B52xI")
-"""The beginning of the kernel's ``tcp_info``: retransmissions and window probes in vain, then the milliseconds since
-the last acknowledgement."""
+"""The start of the kernel's ``tcp_info``: unanswered retransmissions, unanswered window probes, and milliseconds since
+the last acknowledgement.
+"""
 
 
 def check_listen_address(host: str, *, insecure: bool) -> None:
-    """Refuse to listen where others than this machine can connect, unless ``insecure`` (docs/protocol.md, "Promises").
+    """Raise ``InvalidArgument`` if other machines could connect to ``host``, unless ``insecure`` is set.
 
-    Raises ``InvalidArgument``. A name other than "localhost" counts as reachable by others, since what it
-    resolves to can change; so does the empty name, which is every address.
+    Any name other than "localhost" counts as reachable from outside, because its resolution can change. So does the
+    empty name, which means every address. See docs/protocol.md, "Promises".
     """
     if insecure or _is_loopback(host):
         return
@@ -52,19 +53,19 @@ def _is_loopback(host: str) -> bool:
 
 
 async def open_listeners(endpoint: Endpoint, *, insecure: bool = False) -> list[trio.SocketListener]:
-    """Listen on every address of ``endpoint``; port 0 takes a free one (see ``bound_endpoint``).
+    """Listen on every address of ``endpoint``. Port 0 selects a free port (see ``bound_endpoint``).
 
-    Raises ``InvalidArgument`` as ``check_listen_address`` does, and ``OSError`` when the port is taken.
+    Raises ``InvalidArgument`` as ``check_listen_address`` does, and ``OSError`` if the port is in use.
     """
     check_listen_address(endpoint.host, insecure=insecure)
     return await trio.open_tcp_listeners(endpoint.port, host=endpoint.host or None)
 
 
 class EagerListener(trio.abc.Listener[trio.SocketStream]):
-    """Accepts several connections in one pass of the event loop, where trio's own takes one.
+    """Accepts several connections per pass of the event loop, whereas trio's listener accepts one.
 
-    Handshakes make passes long. The kernel's queue is first in, first out: once it takes longer than clients wait,
-    only those who have given up come out of it, and their next attempts keep it so.
+    TLS handshakes make passes slow, and the kernel's backlog is FIFO. Once the wait in the backlog exceeds the clients'
+    timeout, only abandoned connections are accepted, and the clients' retries keep the backlog full.
     """
 
     def __init__(self, listener: trio.SocketListener) -> None:
@@ -76,7 +77,7 @@ class EagerListener(trio.abc.Listener[trio.SocketStream]):
     async def accept(self) -> trio.SocketStream:
         if self._left:
             self._left -= 1
-            with suppress(OSError):  # Nobody is there, or it is an error that trio knows how to take.
+            with suppress(OSError):  # If the backlog is empty or accept fails, fall back to trio.
                 return trio.SocketStream(trio.socket.from_stdlib_socket(self._socket.accept()[0]))
         self._left = ACCEPTS_PER_PASS - 1
         return await self._listener.accept()
@@ -87,15 +88,15 @@ class EagerListener(trio.abc.Listener[trio.SocketStream]):
 
 
 def bound_endpoint(listener: trio.SocketListener) -> Endpoint:
-    """Where a listener listens."""
+    """Return the address that ``listener`` is bound to."""
     address = listener.socket.getsockname()
     return Endpoint(address[0], address[1])
 
 
 async def connect_tcp(endpoint: Endpoint) -> trio.SocketStream:
-    """A connection to ``endpoint``, whose name is resolved anew each time.
+    """Connect to ``endpoint``, resolving its name on every call.
 
-    Raises ``OSError``, also for what resolvers refuse with errors of other kinds: others may have said the endpoint.
+    Raises only ``OSError``, even if the resolver raises another type, because the endpoint may come from another host.
     """
     try:
         stream = await trio.open_tcp_stream(endpoint.host, endpoint.port)
@@ -104,8 +105,8 @@ async def connect_tcp(endpoint: Endpoint) -> trio.SocketStream:
     except Exception as error:
         raise OSError(f"{endpoint} cannot be used") from error
     if stream.socket.getsockname() == stream.socket.getpeername():
-        # TCP lets a socket connect to itself when nobody listens on a port of the ephemeral range; that would
-        # also keep the host that belongs there from listening.
+        # A TCP socket can connect to itself if nothing listens on a port in the ephemeral range. That connection would
+        # also prevent the real host from binding the port.
         await trio.aclose_forcefully(stream)
         raise OSError(errno.ECONNREFUSED, "nobody listens there")
     tune(stream)
@@ -113,9 +114,9 @@ async def connect_tcp(endpoint: Endpoint) -> trio.SocketStream:
 
 
 def tune(stream: trio.SocketStream) -> None:
-    """Make the kernel give up a dead line on which nothing is sent; ``is_cut_off`` finds the others.
+    """Enable TCP keepalive, which detects dead idle connections. ``is_cut_off`` detects those with data in flight.
 
-    TCP_USER_TIMEOUT would find them too, and also end connections to those who live and do not read for a while.
+    TCP_USER_TIMEOUT would detect these too, but would also close connections to live peers that pause reading.
     """
     with suppress(OSError):
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -125,33 +126,33 @@ def tune(stream: trio.SocketStream) -> None:
 
 
 def is_cut_off(tcp: trio.socket.SocketType, unacknowledged_ms_max: int) -> bool:
-    """Whether the kernel sends again and again on ``tcp``, and the other machine has not answered for that long.
+    """Returns whether the kernel keeps retransmitting, and has had no acknowledgement for ``unacknowledged_ms_max``.
 
-    The kernel alone would go on for a quarter of an hour, more and more rarely.
+    The kernel itself would keep retrying for about 15 minutes.
     """
     told = tcp_info(tcp, _TCP_STATE.size)
     return told is not None and is_given_up(told, unacknowledged_ms_max)
 
 
 def is_given_up(told: bytes, unacknowledged_ms_max: int) -> bool:
-    """``is_cut_off`` as the kernel's ``tcp_info`` tells it."""
+    """Returns whether the kernel's ``tcp_info`` structure shows a dead connection (see ``is_cut_off``)."""
     retransmissions, probes, silence_ms = _TCP_STATE.unpack_from(told)
     tries: int = max(retransmissions, probes)
     return tries >= _TRIES_MIN and bool(silence_ms >= unacknowledged_ms_max)
 
 
 def why_not_connected(error: Exception) -> str:
-    """Why ``connect_tcp`` failed or took too long, in the operating system's words."""
+    """Return the operating system's description of why ``connect_tcp`` failed or timed out."""
     cause: BaseException = error
     while (deeper := cause.exceptions[0] if isinstance(cause, BaseExceptionGroup) else cause.__cause__) is not None:
-        cause = deeper  # An attempt per address: trio reports them as a group behind an error of its own.
+        cause = deeper  # trio tries each address, and reports the errors as a group that causes its own error.
     if isinstance(cause, OSError) and cause.errno is not None and cause.errno > 0:
         return os.strerror(cause.errno)
     return str(cause) or "no answer"
 
 
 def remote_name(stream: trio.abc.Stream) -> str:
-    """The other side of a stream for a person; "" when it is no socket or gone already."""
+    """Return the peer's address for logs, or "" if the stream is not a connected TCP socket."""
     if not isinstance(stream, trio.SocketStream):
         return ""
     try:

@@ -22,7 +22,11 @@ Dialed: TypeAlias = tuple[trio.abc.Stream, "WebSocket | None"]
 
 
 async def dial(endpoint: Endpoint, via: TunnelUrl | None, credentials: Credentials | None, connect: Connect) -> Dialed:
-    """Raises ``OSError``, also if the proxy refuses: the member has then not been reached, and has refused nothing."""
+    """Open a stream to ``endpoint``, and return it with its WebSocket (None for a direct connection).
+
+    Raises ``OSError``, also if the proxy rejects the request: that means the member is unreachable, not that it
+    rejected this process.
+    """
     if via is None:
         return await connect(endpoint), None
     try:
