@@ -1,4 +1,4 @@
-"""A test that waits for what never comes fails instead of hanging."""
+"""Gives each async test a deadline, so that it fails instead of hanging."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the tests of the transport share: small frames, connections over memory, a record of notes."""
+"""Helpers for the transport tests: small frames, in-memory connections, and a server that records log events."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def connection_over(
 
 
 class SpaceForAll:
-    """Readers of streams that read themselves, and may go on at once. ``rooms`` counts how often they asked."""
+    """A ``Readers`` for in-memory streams that always has capacity. ``capacity_calls`` counts the requests for it."""
 
     def __init__(self) -> None:
         self.rooms = 0
@@ -63,7 +63,7 @@ async def echo(connection: Connection, _: Hello) -> None:
 
 
 class NobodyCalls(trio.abc.Listener[trio.abc.Stream]):
-    """A listener at which nobody ever arrives: connections are handed to the server directly."""
+    """A listener that never accepts a connection. Tests pass streams to the server directly."""
 
     async def accept(self) -> trio.abc.Stream:
         await trio.sleep_forever()
@@ -82,13 +82,13 @@ class Server:
     log_events: list[TransportLogEvent]
 
     def dial(self) -> trio.StapledStream[trio.testing.MemorySendStream, trio.testing.MemoryReceiveStream]:
-        """The client's side of one more connection."""
+        """Open a new connection, and return the client's side."""
         ours, theirs = trio.testing.memory_stream_pair()
         self.nursery.start_soon(self.listener.serve_stream, theirs)
         return ours
 
     async def greeted(self, role: Role = Role.CLIENT) -> Connection:
-        """A connection whose hello was answered; its writer runs in the nursery."""
+        """Return a connection whose hello was accepted. Its writer runs in the nursery."""
         connection = connection_over(self.dial())
         self.nursery.start_soon(connection.run_writer)
         connection.send(encode_hello(Hello(role=role)))

@@ -1,4 +1,4 @@
-"""Sockets that are read and written without waiting, by the functions in Python and, where they were compiled, in C."""
+"""Non-blocking socket reads and writes, with the Python functions and, in a compiled build, the C functions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ COMPILED = "shardraft.transport.socket_calls"
 
 @attrs.frozen
 class Functions:
-    """One kind of both functions."""
+    """One implementation of the read and write functions."""
 
     read: Callable[[int], bytes | None]
     write: Callable[[int, bytes], int]
@@ -38,7 +38,7 @@ def functions(request: pytest.FixtureRequest) -> Functions:
 
 @pytest.fixture
 def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
-    """Two ends of one connection over loopback, which do not block."""
+    """Both ends of a non-blocking loopback connection."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         left = socket.create_connection(server.getsockname())
         right, _ = server.accept()
@@ -48,18 +48,18 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield left, right
 
 
-def test_those_in_use_are_the_compiled_ones_where_there_are_any() -> None:
+def test_the_c_functions_are_used_if_they_were_compiled() -> None:
     assert (at_once.read_at_once, at_once.write_at_once) == (BOTH[-1].read, BOTH[-1].write)
 
 
-def test_what_was_written_is_read(functions: Functions, pair: tuple[socket.socket, socket.socket]) -> None:
+def test_written_bytes_are_read_back(functions: Functions, pair: tuple[socket.socket, socket.socket]) -> None:
     left, right = pair
     assert functions.write(left.fileno(), b"") == 0
     assert functions.write(left.fileno(), b"some bytes") == 10
     assert functions.read(right.fileno()) == b"some bytes"
 
 
-def test_nothing_to_read_is_none_and_the_end_is_empty(
+def test_a_read_returns_none_without_data_and_empty_bytes_at_eof(
     functions: Functions, pair: tuple[socket.socket, socket.socket]
 ) -> None:
     left, right = pair
@@ -68,7 +68,7 @@ def test_nothing_to_read_is_none_and_the_end_is_empty(
     assert functions.read(right.fileno()) == b""
 
 
-def test_the_kernel_takes_what_it_has_room_for_and_all_of_it_arrives_in_order(
+def test_partial_writes_arrive_completely_and_in_order(
     functions: Functions, pair: tuple[socket.socket, socket.socket]
 ) -> None:
     left, right = pair
@@ -84,7 +84,7 @@ def test_the_kernel_takes_what_it_has_room_for_and_all_of_it_arrives_in_order(
     assert b"".join(received) == data[:sent]
 
 
-def test_a_broken_connection_takes_nothing_and_is_at_its_end(
+def test_a_reset_connection_reads_as_eof_and_writes_nothing(
     functions: Functions, pair: tuple[socket.socket, socket.socket]
 ) -> None:
     left, right = pair
@@ -94,7 +94,7 @@ def test_a_broken_connection_takes_nothing_and_is_at_its_end(
     assert functions.write(right.fileno(), b"some bytes") == 0
 
 
-def test_a_descriptor_that_is_none_is_an_end_too(functions: Functions) -> None:
+def test_a_closed_descriptor_reads_as_eof_and_writes_nothing(functions: Functions) -> None:
     with socket.socket() as closed:
         fd = closed.fileno()
     for number in (fd, -1):
@@ -102,7 +102,7 @@ def test_a_descriptor_that_is_none_is_an_end_too(functions: Functions) -> None:
         assert functions.write(number, b"some bytes") == 0
 
 
-def test_the_functions_in_c_refuse_what_is_no_descriptor_and_what_are_no_bytes() -> None:
+def test_the_c_functions_reject_invalid_arguments() -> None:
     for module in IN_C:
         for number in (-2, 1 << 31, 1 << 64):
             with pytest.raises((ValueError, OverflowError)):
@@ -116,7 +116,7 @@ def test_the_functions_in_c_refuse_what_is_no_descriptor_and_what_are_no_bytes()
                 module.write_at_once(*wrong)
 
 
-def test_the_functions_in_c_do_not_wait_for_a_socket_that_blocks(pair: tuple[socket.socket, socket.socket]) -> None:
+def test_the_c_functions_do_not_block_on_a_blocking_socket(pair: tuple[socket.socket, socket.socket]) -> None:
     left, right = pair
     left.setblocking(True)
     right.setblocking(True)

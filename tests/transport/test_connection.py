@@ -1,4 +1,4 @@
-"""A connection: frames in, a bounded outbox out, one end."""
+"""A connection: receiving frames, the bounded outbox, and shutdown."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def for_ever(_: Connection) -> None:
     await trio.sleep_forever()
 
 
-async def test_all_frames_of_one_receive_come_together_and_the_end_is_an_empty_list() -> None:
+async def test_receive_frames_returns_all_complete_frames_and_an_empty_list_at_eof() -> None:
     ours, theirs = memory_stream_pair()
     connection = connection_over(ours)
     await theirs.send_all(b"".join(FRAMES))
@@ -40,7 +40,7 @@ async def test_all_frames_of_one_receive_come_together_and_the_end_is_an_empty_l
     assert connection.bytes_received == len(b"".join(FRAMES)) + 20
 
 
-async def test_a_frame_in_pieces_is_waited_for() -> None:
+async def test_a_fragmented_frame_is_reassembled() -> None:
     ours, theirs = memory_stream_pair()
     connection = connection_over(ours)
     async with trio.open_nursery() as nursery:
@@ -54,7 +54,7 @@ async def test_a_frame_in_pieces_is_waited_for() -> None:
         assert await connection.receive_frames() == [FRAMES[0]]
 
 
-async def test_it_is_known_since_when_a_frame_is_incomplete(autojump_clock: MockClock) -> None:
+async def test_incomplete_since_records_when_a_partial_frame_began(autojump_clock: MockClock) -> None:
     ours, theirs = memory_stream_pair()
     connection = connection_over(ours)
     assert connection.incomplete_since is None
@@ -71,7 +71,7 @@ async def test_it_is_known_since_when_a_frame_is_incomplete(autojump_clock: Mock
     assert connection.incomplete_since is None
 
 
-async def test_a_large_frame_may_take_its_time_while_it_grows(autojump_clock: MockClock) -> None:
+async def test_progress_on_a_large_frame_restarts_its_timeout(autojump_clock: MockClock) -> None:
     ours, theirs = memory_stream_pair()
     connection = connection_over(ours)
     await theirs.send_all(b"\0\0\0\0" + (LARGE // 8 - 1).to_bytes(4, "little"))
@@ -85,14 +85,14 @@ async def test_a_large_frame_may_take_its_time_while_it_grows(autojump_clock: Mo
         assert connection.incomplete_since == began + 2 * number - 1
 
 
-async def test_a_stream_closed_under_its_reader_is_an_end_like_any_other() -> None:
+async def test_a_locally_closed_stream_reads_as_eof() -> None:
     ours, _theirs = memory_stream_pair()
     connection = connection_over(ours)
     await trio.aclose_forcefully(ours)
     assert await connection.receive_frames() == []
 
 
-async def test_what_was_put_back_comes_first() -> None:
+async def test_unread_frames_are_returned_first() -> None:
     ours, theirs = memory_stream_pair()
     connection = connection_over(ours)
     connection.unread(FRAMES[:2])
@@ -101,7 +101,7 @@ async def test_what_was_put_back_comes_first() -> None:
     assert await connection.receive_frames() == [FRAMES[2]]
 
 
-async def test_everything_queued_leaves_in_one_write() -> None:
+async def test_all_queued_frames_are_sent_in_one_write() -> None:
     ours, theirs = memory_stream_pair()
     writes: list[int] = []
     deliver = ours.send_stream.send_all_hook
@@ -124,7 +124,7 @@ async def test_everything_queued_leaves_in_one_write() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_full_outbox_refuses_and_keeps_what_it_has() -> None:
+async def test_a_full_outbox_rejects_new_frames_and_keeps_the_queued_ones() -> None:
     ours, theirs = memory_stream_pair()
     size = len(FRAMES[0])
     connection = connection_over(ours, outbox_bytes_max=2 * size)
@@ -140,7 +140,7 @@ async def test_a_full_outbox_refuses_and_keeps_what_it_has() -> None:
     assert await read_to_end(theirs) == FRAMES[0] + FRAMES[1] + FRAMES[4]
 
 
-async def test_bytes_on_their_way_count_as_waiting() -> None:
+async def test_a_write_in_progress_counts_towards_the_outbox_limit() -> None:
     ours, _theirs = lockstep_stream_pair()
     connection = connection_over(ours, outbox_bytes_max=len(FRAMES[0]))
     async with trio.open_nursery() as nursery:
@@ -151,7 +151,7 @@ async def test_bytes_on_their_way_count_as_waiting() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_what_is_queued_still_leaves_when_the_body_ends() -> None:
+async def test_queued_frames_are_sent_after_the_body_returns() -> None:
     ours, theirs = memory_stream_pair()
 
     async def speak(connection: Connection) -> None:
@@ -163,7 +163,7 @@ async def test_what_is_queued_still_leaves_when_the_body_ends() -> None:
         await theirs.aclose()
 
 
-async def test_close_ends_the_body_and_accepts_nothing_more() -> None:
+async def test_close_cancels_the_body_and_rejects_further_sends() -> None:
     ours, theirs = memory_stream_pair()
     connection = connection_over(ours)
     async with trio.open_nursery() as nursery:
@@ -176,7 +176,7 @@ async def test_close_ends_the_body_and_accepts_nothing_more() -> None:
         await theirs.aclose()
 
 
-async def test_a_reader_that_does_not_read_keeps_a_closed_connection_for_the_linger_only(
+async def test_a_peer_that_does_not_read_delays_the_close_by_at_most_the_linger_time(
     autojump_clock: MockClock,
 ) -> None:
     ours, _theirs = lockstep_stream_pair()
@@ -187,8 +187,8 @@ async def test_a_reader_that_does_not_read_keeps_a_closed_connection_for_the_lin
     assert trio.current_time() - started == pytest.approx(TIMING.linger_ms / 1000)
 
 
-async def test_what_still_arrives_after_a_close_is_swallowed() -> None:
-    """Closing a TCP socket with unread bytes resets it and destroys the refusal that was sent last."""
+async def test_data_that_arrives_after_a_close_is_discarded() -> None:
+    """Closing a TCP socket with unread data resets the connection, which could discard the final error reply."""
     ours, theirs = memory_stream_pair()
     connection = connection_over(ours)
     connection.send(FRAMES[0])
@@ -201,7 +201,7 @@ async def test_what_still_arrives_after_a_close_is_swallowed() -> None:
         await theirs.aclose()
 
 
-async def test_a_broken_line_cancels_the_body_and_is_no_error() -> None:
+async def test_a_broken_connection_cancels_the_body_without_an_error() -> None:
     ours, theirs = memory_stream_pair()
     connection = connection_over(ours)
     async with trio.open_nursery() as nursery:
@@ -211,7 +211,7 @@ async def test_a_broken_line_cancels_the_body_and_is_no_error() -> None:
     assert connection.closing
 
 
-async def test_an_error_of_the_body_leaves_as_itself() -> None:
+async def test_an_error_in_the_body_is_raised_without_an_exception_group() -> None:
     async def fail(_: Connection) -> None:
         raise KeyError("a fault")
 
@@ -221,7 +221,7 @@ async def test_an_error_of_the_body_leaves_as_itself() -> None:
         await connection_over(ours).run(fail)
 
 
-async def test_bytes_that_are_no_frames_end_the_body_with_a_typed_error() -> None:
+async def test_invalid_framing_raises_a_protocol_error() -> None:
     ours, theirs = memory_stream_pair()
     await theirs.send_all(b"GET / HTTP/1.1\r\n\r\n")
     await theirs.send_eof()
@@ -230,7 +230,7 @@ async def test_bytes_that_are_no_frames_end_the_body_with_a_typed_error() -> Non
     await theirs.aclose()
 
 
-async def test_a_fault_found_by_another_task_is_raised_by_run() -> None:
+async def test_run_raises_the_first_error_passed_to_fail() -> None:
     ours, theirs = memory_stream_pair()
     connection = connection_over(ours)
     raised: list[ProtocolError] = []

@@ -1,4 +1,4 @@
-"""A dialer keeps one connection alive: it connects, says hello, serves, waits, and begins again."""
+"""A dialer connects, exchanges hellos, serves the connection, and reconnects with backoff."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FAULTY_FRAME = FRAMES[3]
 
 @attrs.define
 class Told:
-    """A caller that keeps what it is told."""
+    """A ``Caller`` that records its callbacks."""
 
     events: list[object] = attrs.field(factory=list)
     connection: Connection | None = None
@@ -59,7 +59,7 @@ class Told:
 
 @attrs.define
 class Network:
-    """Where a dialer connects to: in turn refuses, or hands out the server's side of a memory stream."""
+    """A fake network that refuses the first ``refusals`` attempts, and connects later ones to in-memory streams."""
 
     refusals: int = 0
     attempts: list[float] = attrs.field(factory=list)
@@ -75,7 +75,7 @@ class Network:
         return ours
 
     async def accept(self, nursery: trio.Nursery, number: int) -> Connection:
-        """The server's side of connection ``number``, once its hello is answered."""
+        """Wait for connection ``number``, answer its hello, and return the server's side."""
         while len(self.accepted) <= number:
             with trio.move_on_after(0.01):
                 await trio.sleep_forever()
@@ -87,7 +87,7 @@ class Network:
 
 @attrs.define
 class Line:
-    """A dialer with everything around it."""
+    """A dialer with its fake network, caller and log events."""
 
     dialer: Dialer
     network: Network
@@ -111,7 +111,7 @@ def line(network: Network | None = None, limits: Limits | None = None) -> Line:
     return Line(dialer, network, told, log_events)
 
 
-async def test_it_says_hello_and_passes_frames_both_ways(autojump_clock: MockClock) -> None:
+async def test_a_dialer_sends_its_hello_and_passes_frames_both_ways(autojump_clock: MockClock) -> None:
     it = line()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(it.dialer.run)
@@ -137,7 +137,7 @@ async def test_a_full_outbox_drops_frames(autojump_clock: MockClock) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_lost_connection_is_made_again(autojump_clock: MockClock) -> None:
+async def test_a_lost_connection_is_reopened(autojump_clock: MockClock) -> None:
     it = line()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(it.dialer.run)
@@ -151,7 +151,7 @@ async def test_a_lost_connection_is_made_again(autojump_clock: MockClock) -> Non
     assert it.log_events == []
 
 
-async def test_waits_grow_to_their_limit_and_are_jittered(autojump_clock: MockClock) -> None:
+async def test_the_backoff_grows_to_its_limit_and_is_jittered(autojump_clock: MockClock) -> None:
     it = line(Network(refusals=12))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(it.dialer.run)
@@ -165,7 +165,7 @@ async def test_waits_grow_to_their_limit_and_are_jittered(autojump_clock: MockCl
     assert it.log_events == [ConnectFailed("b.example:4002", number, "nobody listens there") for number in range(1, 13)]
 
 
-async def test_a_connection_that_lasts_makes_the_next_wait_short_again(autojump_clock: MockClock) -> None:
+async def test_a_long_lived_connection_resets_the_backoff(autojump_clock: MockClock) -> None:
     it = line(Network(refusals=8))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(it.dialer.run)
@@ -179,7 +179,7 @@ async def test_a_connection_that_lasts_makes_the_next_wait_short_again(autojump_
     assert it.network.attempts[-1] - lost <= TIMING.reconnect_ms_min / 1000 + 0.001
 
 
-async def test_who_is_let_in_and_sent_away_again_waits_longer_each_time(autojump_clock: MockClock) -> None:
+async def test_short_lived_connections_increase_the_backoff(autojump_clock: MockClock) -> None:
     it = line()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(it.dialer.run)
@@ -191,7 +191,7 @@ async def test_who_is_let_in_and_sent_away_again_waits_longer_each_time(autojump
     assert all(wait >= TIMING.reconnect_ms_max / 2000 for wait in waits[5:])
 
 
-async def test_an_attempt_that_hangs_is_given_up(autojump_clock: MockClock) -> None:
+async def test_a_hanging_connection_attempt_times_out(autojump_clock: MockClock) -> None:
     async def hang(_: Endpoint) -> trio.abc.Stream:
         await trio.sleep_forever()
         raise AssertionError("never woken")
@@ -203,7 +203,7 @@ async def test_an_attempt_that_hangs_is_given_up(autojump_clock: MockClock) -> N
     assert it.log_events == [ConnectFailed("b.example:4002", 1, "no answer")]
 
 
-async def test_a_host_that_does_not_answer_the_hello_is_given_up(autojump_clock: MockClock) -> None:
+async def test_an_unanswered_hello_times_out(autojump_clock: MockClock) -> None:
     it = line()
     with trio.move_on_after((TIMING.handshake_timeout_ms + TIMING.linger_ms) / 1000 + 0.001):
         await it.dialer.run()
@@ -213,7 +213,7 @@ async def test_a_host_that_does_not_answer_the_hello_is_given_up(autojump_clock:
     assert it.told.events == []
 
 
-async def test_frames_that_break_the_protocol_end_the_connection_and_it_is_made_again(
+async def test_an_error_in_a_received_frame_closes_and_reopens_the_connection(
     autojump_clock: MockClock,
 ) -> None:
     it = line()
@@ -248,7 +248,7 @@ async def test_close_drops_the_connection_and_run_connects_again(autojump_clock:
         nursery.cancel_scope.cancel()
 
 
-async def test_an_impossible_host_name_is_a_failed_attempt(autojump_clock: MockClock) -> None:
+async def test_an_invalid_host_name_is_a_failed_attempt(autojump_clock: MockClock) -> None:
     log_events: list[TransportLogEvent] = []
     dialer = Dialer(
         Endpoint("a..b", 1),
@@ -268,7 +268,7 @@ async def test_an_impossible_host_name_is_a_failed_attempt(autojump_clock: MockC
     assert isinstance(log_events[0], ConnectFailed)
 
 
-async def test_it_is_hurried_where_nobody_listened_and_not_where_it_was_turned_away(mock_clock: MockClock) -> None:
+async def test_the_backoff_can_be_skipped_only_after_an_unreachable_attempt(mock_clock: MockClock) -> None:
     it = line(Network(refusals=2))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(it.dialer.run)

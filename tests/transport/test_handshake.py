@@ -1,4 +1,4 @@
-"""The hello on both sides: nothing is said before it, and every refusal is a sentence that arrives."""
+"""The hello exchange: no frame may precede it, and the reason for every rejection reaches the other side."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ HELLO = Hello(role=Role.PEER, cluster_id=CLUSTER, host=2, endpoint="127.0.0.1:40
 
 
 async def refusal_by_server(first_bytes: bytes, admit: Admission = admit_everybody) -> tuple[ProtocolError, HelloReply]:
-    """What the server raises, and what it answers, when these bytes arrive first."""
+    """Send ``first_bytes`` to a server, and return the error that it raises and the reply that it sends."""
     ours, theirs = memory_stream_pair()
     raised: list[ProtocolError] = []
 
@@ -43,7 +43,7 @@ async def refusal_by_server(first_bytes: bytes, admit: Admission = admit_everybo
 
 
 async def refusal_by_client(answer: bytes, hello: Hello = HELLO) -> ProtocolError:
-    """What the client raises when it is answered with these bytes and then with the end."""
+    """Return the error that a client raises when it receives ``answer`` followed by EOF."""
     ours, theirs = memory_stream_pair()
     await theirs.send_all(answer)
     await theirs.send_eof()
@@ -71,7 +71,7 @@ async def test_both_sides_learn_who_the_other_is() -> None:
     assert heard == [HELLO]
 
 
-async def test_what_comes_along_with_the_answer_is_kept() -> None:
+async def test_frames_that_arrive_with_the_hello_reply_are_not_lost() -> None:
     ours, theirs = memory_stream_pair()
     connection = connection_over(ours)
     await theirs.send_all(encode_hello_reply(HelloReply(cluster_id=CLUSTER, host=1)) + FRAMES[0] + FRAMES[1])
@@ -79,7 +79,7 @@ async def test_what_comes_along_with_the_answer_is_kept() -> None:
     assert await connection.receive_frames() == FRAMES[:2]
 
 
-async def test_a_newer_client_is_told_which_versions_there_are() -> None:
+async def test_a_client_that_is_too_new_is_sent_the_supported_versions() -> None:
     error, reply = await refusal_by_server(encode_hello(Hello(role=Role.CLIENT, version_min=2, version_max=3)))
     assert error.code is ErrorCode.UNIMPLEMENTED
     assert reply.error is not None
@@ -98,7 +98,7 @@ async def test_a_newer_client_is_told_which_versions_there_are() -> None:
         (encode_hello(HELLO) + FRAMES[0], ErrorCode.INVALID_ARGUMENT, "before its hello was answered"),
     ],
 )
-async def test_anything_but_a_hello_is_refused_with_a_sentence(
+async def test_anything_but_a_hello_is_rejected_with_a_reason(
     first_bytes: bytes, code: ErrorCode, sentence: str
 ) -> None:
     error, reply = await refusal_by_server(first_bytes)
@@ -118,7 +118,7 @@ async def test_a_refused_admission_reaches_the_other_side() -> None:
     assert reply.error.text == "host 2 was removed"
 
 
-async def test_a_side_that_closes_without_a_word_is_no_hello() -> None:
+async def test_closing_before_the_hello_raises_unavailable() -> None:
     ours, theirs = memory_stream_pair()
     await ours.aclose()
     with pytest.raises(ProtocolError, match="before it said hello") as caught:
@@ -142,7 +142,7 @@ async def test_a_wrong_answer_is_refused(answer: bytes, code: ErrorCode, sentenc
     assert sentence in str(error)
 
 
-async def test_a_client_that_knows_no_cluster_yet_takes_any() -> None:
+async def test_a_client_without_a_cluster_id_accepts_any_cluster() -> None:
     ours, theirs = memory_stream_pair()
     await theirs.send_all(encode_hello_reply(HelloReply(cluster_id=CLUSTER, host=1)))
     reply = await shake_hands_as_client(connection_over(ours), Hello(role=Role.CLIENT))

@@ -1,4 +1,4 @@
-"""A listener: every fault ends its own connection, with a sentence where one can arrive, and no other."""
+"""An error closes only the connection that caused it, and the reason is sent to the other side where possible."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def refused_hello(stream: trio.abc.HalfCloseableStream) -> HelloReply:
     return decode_hello_reply(answer)
 
 
-async def test_a_greeted_connection_is_served() -> None:
+async def test_a_connection_is_served_after_its_hello() -> None:
     async with trio.open_nursery() as nursery:
         server = server_in(nursery)
         connection = await server.greeted()
@@ -40,7 +40,7 @@ async def test_a_greeted_connection_is_served() -> None:
         assert server.log_events == []
 
 
-async def test_a_side_that_says_nothing_is_closed_at_the_handshake_timeout(autojump_clock: MockClock) -> None:
+async def test_a_silent_connection_is_closed_at_the_handshake_timeout(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         server = server_in(nursery)
         started = trio.current_time()
@@ -54,7 +54,7 @@ async def test_a_side_that_says_nothing_is_closed_at_the_handshake_timeout(autoj
         assert log_event.text == "said no hello within 5 s"
 
 
-async def test_a_hello_byte_by_byte_does_not_stretch_the_handshake(autojump_clock: MockClock) -> None:
+async def test_a_hello_sent_byte_by_byte_does_not_extend_the_handshake_timeout(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         server = server_in(nursery)
         stream = server.dial()
@@ -72,8 +72,8 @@ async def test_a_hello_byte_by_byte_does_not_stretch_the_handshake(autojump_cloc
         nursery.cancel_scope.cancel()
 
 
-async def test_a_stranger_may_send_no_more_than_a_hello() -> None:
-    """Until the hello is answered a frame is 4 KiB at most, whatever the limit for others."""
+async def test_the_first_frame_is_limited_to_the_size_of_a_hello() -> None:
+    """Until the hello is accepted, a frame is limited to 4 KiB regardless of ``frame_bytes_max``."""
     async with trio.open_nursery() as nursery:
         server = server_in(nursery)
         stream = server.dial()
@@ -83,7 +83,7 @@ async def test_a_stranger_may_send_no_more_than_a_hello() -> None:
         assert reply.error.code is ErrorCode.TOO_LARGE
 
 
-async def test_a_client_is_told_when_its_frame_is_too_slow_and_others_are_not_closed(autojump_clock: MockClock) -> None:
+async def test_a_slow_frame_gets_an_error_reply_and_idle_connections_stay_open(autojump_clock: MockClock) -> None:
     seconds = TIMING.frame_timeout_ms / 1000
     async with trio.open_nursery() as nursery:
         server = server_in(nursery)
@@ -141,7 +141,7 @@ async def test_bad_frames_of_a_client_are_answered_and_end_its_connection_only(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_frame_cut_off_by_the_end_is_dropped_quietly() -> None:
+async def test_an_incomplete_frame_at_eof_is_dropped_silently() -> None:
     async with trio.open_nursery() as nursery:
         server = server_in(nursery)
         connection = await server.greeted()
@@ -161,7 +161,7 @@ async def test_a_peer_that_breaks_the_protocol_is_closed_without_a_reply_of_the_
         nursery.cancel_scope.cancel()
 
 
-async def test_a_fault_of_the_handler_ends_one_connection() -> None:
+async def test_an_exception_in_the_handler_closes_only_its_connection() -> None:
     async def stumble(connection: Connection, hello: Hello) -> None:
         if hello.role is Role.LEARNER:
             raise ZeroDivisionError("a fault")
@@ -181,7 +181,7 @@ async def test_a_fault_of_the_handler_ends_one_connection() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_protocol_error_of_the_handler_is_told_to_the_client() -> None:
+async def test_a_protocol_error_in_the_handler_is_sent_to_the_client() -> None:
     async def refuse(_: Connection, __: Hello) -> None:
         raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the frame is not a request of this protocol")
 
@@ -194,7 +194,7 @@ async def test_a_protocol_error_of_the_handler_is_told_to_the_client() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_one_connection_too_many_is_told_so_and_the_others_stay() -> None:
+async def test_a_connection_over_the_limit_is_rejected_and_the_others_stay_open() -> None:
     async with trio.open_nursery() as nursery:
         server = server_in(nursery, limits=Limits(connections_max=2))
         first, second = await server.greeted(), await server.greeted()
@@ -210,7 +210,7 @@ async def test_one_connection_too_many_is_told_so_and_the_others_stay() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_so_many_too_many_that_they_are_closed_without_a_word(autojump_clock: MockClock) -> None:
+async def test_connections_beyond_refusals_max_are_closed_without_a_reply(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         server = server_in(nursery, limits=Limits(connections_max=1), timing=TransportConfig(refusals_max=2))
         await server.greeted()
@@ -240,7 +240,7 @@ async def test_a_client_that_never_reads_costs_one_outbox_and_is_closed(autojump
         await connection.aclose()
 
 
-async def test_stop_sends_what_is_queued_and_returns_when_all_are_gone(autojump_clock: MockClock) -> None:
+async def test_stop_sends_queued_frames_and_closes_all_connections(autojump_clock: MockClock) -> None:
     async def wait(connection: Connection, _: Hello) -> None:
         connection.send(FRAMES[0])
         await trio.sleep_forever()
@@ -293,12 +293,12 @@ async def test_a_refusal_survives_unread_bytes_on_a_real_socket() -> None:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.8.9.10", "::1", "localhost"])
-async def test_loopback_needs_no_permission(host: str) -> None:
+async def test_a_loopback_address_does_not_need_the_insecure_flag(host: str) -> None:
     check_listen_address(host, insecure=False)
 
 
 @pytest.mark.parametrize("host", ["", "0.0.0.0", "::", "10.0.0.1", "a.example", "localhost.example", "2001:db8::1"])
-async def test_anything_else_must_be_called_insecure_by_name(host: str) -> None:
+async def test_a_non_loopback_address_needs_the_insecure_flag(host: str) -> None:
     check_listen_address(host, insecure=True)
     with pytest.raises(InvalidArgument, match=r"refusing to listen on .*--insecure"):
         check_listen_address(host, insecure=False)

@@ -1,4 +1,4 @@
-"""Serving frames: a socket is read when its readers say so, other streams read themselves; all ends are the task's."""
+"""``serve_frames``: ``Readers`` schedules the socket reads, and EOF and errors surface in the connection's task."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.trio
 
 
 class Loop:
-    """Readers over real sockets; ``turn`` does what a host's loop does before its turn."""
+    """A ``Readers`` for real sockets. ``turn`` polls them as a host's main loop does before its turn."""
 
     def __init__(self) -> None:
         self.poller = Poller()
@@ -81,7 +81,7 @@ async def served() -> AsyncIterator[Served]:
     await theirs.aclose()
 
 
-async def test_frames_are_taken_when_the_readers_are_told_and_not_before(served: Served) -> None:
+async def test_frames_are_delivered_only_when_the_poller_reads(served: Served) -> None:
     await served.theirs.send_all(b"".join(FRAMES[:2]))
     await wait_all_tasks_blocked()
     assert served.taken == []
@@ -89,7 +89,7 @@ async def test_frames_are_taken_when_the_readers_are_told_and_not_before(served:
     assert served.taken == FRAMES[:2]
 
 
-async def test_a_frame_in_pieces_is_taken_when_it_is_whole(served: Served) -> None:
+async def test_a_fragmented_frame_is_delivered_once_it_is_complete(served: Served) -> None:
     for place in range(len(FRAMES[0])):
         assert served.taken == []
         await served.theirs.send_all(FRAMES[0][place : place + 1])
@@ -98,7 +98,7 @@ async def test_a_frame_in_pieces_is_taken_when_it_is_whole(served: Served) -> No
     assert served.taken == [FRAMES[0]]
 
 
-async def test_it_ends_when_the_other_side_is_gone(served: Served) -> None:
+async def test_serve_frames_returns_when_the_peer_closes(served: Served) -> None:
     await served.theirs.send_all(FRAMES[0])
     await served.theirs.aclose()
     while not served.ended:
@@ -107,29 +107,29 @@ async def test_it_ends_when_the_other_side_is_gone(served: Served) -> None:
     assert (served.taken, served.ended) == ([FRAMES[0]], [None])
 
 
-async def test_bytes_that_are_no_frames_are_an_error_of_its_task(served: Served) -> None:
+async def test_invalid_framing_is_raised_in_the_connections_task(served: Served) -> None:
     await served.theirs.send_all(b"\xff" * 64)
     await served.loop.turn()
     await wait_all_tasks_blocked()
     assert isinstance(served.ended[0], ProtocolError)
 
 
-async def test_what_taking_a_frame_raises_is_an_error_of_its_task(served: Served) -> None:
+async def test_an_error_in_the_callback_is_raised_in_the_connections_task(served: Served) -> None:
     await served.theirs.send_all(FRAMES[4])
     await served.loop.turn()
     await wait_all_tasks_blocked()
     assert isinstance(served.ended[0], ZeroDivisionError)
 
 
-async def test_whoever_takes_frames_may_close_the_connection_and_then_refuse_one(served: Served) -> None:
-    """The loop must not meet either: it would end the process."""
+async def test_the_callback_may_cancel_the_connection_and_then_raise(served: Served) -> None:
+    """The exception must not reach the main loop, where it would stop the process."""
     await served.theirs.send_all(FRAMES[3] + FRAMES[4])
     await served.loop.turn()
     await wait_all_tasks_blocked()
     assert (served.taken, served.ended) == ([], [None])
 
 
-async def test_after_its_end_nothing_is_read_any_more(served: Served) -> None:
+async def test_nothing_is_read_after_an_error(served: Served) -> None:
     await served.theirs.send_all(FRAMES[4])
     await served.loop.turn()
     await served.theirs.send_all(FRAMES[0])
@@ -139,7 +139,7 @@ async def test_after_its_end_nothing_is_read_any_more(served: Served) -> None:
     assert (served.taken, len(served.ended)) == ([], 1)
 
 
-async def test_a_cancelled_one_is_not_read_any_more_either() -> None:
+async def test_nothing_is_read_after_cancellation() -> None:
     ours, theirs = (trio.SocketStream(each) for each in trio.socket.socketpair())
     loop, taken = Loop(), list[bytes]()
     async with trio.open_nursery() as nursery:
@@ -156,15 +156,15 @@ async def test_a_cancelled_one_is_not_read_any_more_either() -> None:
 
 
 class Taker:
-    """Takes frames, and can be watched going."""
+    """A frame callback whose lifetime a test can observe through a weak reference."""
 
     def __call__(self, frames: list[bytes]) -> None:
         raise AssertionError("no frame is ever whole")
 
 
 @pytest.mark.parametrize("is_theirs", [True, False])
-async def test_what_a_connection_held_goes_with_it_and_not_with_the_collector(is_theirs: bool) -> None:
-    """Part of a frame may be large, and the collector of a host comes seldom (``server.collector``)."""
+async def test_a_closed_connection_is_freed_without_the_garbage_collector(is_theirs: bool) -> None:
+    """A partial frame may be large, and a host collects garbage rarely (``server.collector``)."""
     ours, theirs = (trio.SocketStream(each) for each in trio.socket.socketpair())
     loop, taker = Loop(), Taker()
     gone = weakref.ref(taker)
@@ -190,7 +190,7 @@ async def test_what_a_connection_held_goes_with_it_and_not_with_the_collector(is
     loop.poller.close()
 
 
-async def test_nothing_is_sent_to_a_file_that_got_the_number_of_a_closed_socket(tmp_path: Path) -> None:
+async def test_nothing_is_written_to_a_reused_descriptor_after_a_close(tmp_path: Path) -> None:
     ours, theirs = (trio.SocketStream(each) for each in trio.socket.socketpair())
     connection, number = connection_over(ours), ours.socket.fileno()
     assert connection.send(FRAMES[0])
@@ -215,7 +215,7 @@ async def test_frames_that_came_with_the_hello_are_taken_first() -> None:
     assert taken == FRAMES[:3]
 
 
-async def test_bytes_that_complete_no_frame_are_heard() -> None:
+async def test_a_partial_frame_on_a_socket_is_reported() -> None:
     ours, theirs = (trio.SocketStream(each) for each in trio.socket.socketpair())
     loop, taken, heard = Loop(), list[bytes](), list[int]()
     async with trio.open_nursery() as nursery:
@@ -232,7 +232,7 @@ async def test_bytes_that_complete_no_frame_are_heard() -> None:
     loop.poller.close()
 
 
-async def test_they_are_heard_on_a_stream_that_is_no_socket_too() -> None:
+async def test_a_partial_frame_on_a_memory_stream_is_reported() -> None:
     ours, theirs = memory_stream_pair()
     heard: list[int] = []
     await theirs.send_all(FRAMES[0][:9])
@@ -241,7 +241,7 @@ async def test_they_are_heard_on_a_stream_that_is_no_socket_too() -> None:
     assert heard == [1]
 
 
-async def test_a_stream_that_is_no_socket_reads_on_when_there_is_room() -> None:
+async def test_a_memory_stream_waits_for_capacity_after_each_read() -> None:
     ours, theirs = memory_stream_pair()
     readers, taken = SpaceForAll(), list[bytes]()
     await theirs.send_all(FRAMES[0])

@@ -1,4 +1,4 @@
-"""When a line counts as dead: no acknowledgement for long although the kernel tries, and not for slow readers."""
+"""A connection is dead after a long time of unacknowledged retransmissions, but not because its peer reads slowly."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PATIENCE_MS = 10_000
 
 
 def told(retransmissions: int, probes: int, silence_ms: int) -> bytes:
-    """The beginning of ``struct tcp_info`` of linux/tcp.h: eight bytes, then numbers of 32 bits."""
+    """Build the start of ``struct tcp_info`` from linux/tcp.h: eight bytes, followed by 32-bit integers."""
     numbers = [0] * 13
     numbers[12] = silence_ms
     return struct.pack("=8B13I", 1, 0, retransmissions, probes, 0, 0, 0, 0, *numbers)
@@ -34,11 +34,11 @@ def told(retransmissions: int, probes: int, silence_ms: int) -> bytes:
     ],
     ids=["cut", "cut while it had no room", "not for long", "one loss after an idle hour", "no room for an hour"],
 )
-async def test_a_line_is_dead_when_the_kernel_has_tried_in_vain_for_long(state: bytes, is_dead: bool) -> None:
+async def test_a_connection_is_dead_after_long_unacknowledged_retransmissions(state: bytes, is_dead: bool) -> None:
     assert is_given_up(state, PATIENCE_MS) is is_dead
 
 
-async def test_a_side_that_does_not_read_is_no_dead_line() -> None:
+async def test_a_peer_that_does_not_read_is_not_considered_dead() -> None:
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     ours = await trio.open_tcp_stream("127.0.0.1", listener.socket.getsockname()[1])
     theirs = await listener.accept()
