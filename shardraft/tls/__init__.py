@@ -1,5 +1,11 @@
-"""Mutual TLS and roles, for hosts, routers and gateways alike (docs/tls.md).
+"""Mutual TLS and role-based authorization, shared by hosts, routers and gateways (docs/tls.md).
 
-What this room does: reads and makes certificates, encrypts bytes in memory, and says who may do what.
-What it never does: touch a socket, wait, or log.
+This package works on bytes in memory. It never touches a socket, waits or logs.
+
+Start reading at ``roles`` for authorization, or at ``session`` for encryption.
+
+- ``roles``: the identity in a certificate, and the rights of each role.
+- ``session``: one side of a TLS connection.
+- ``credentials``: loads and reloads a directory of certificates.
+- ``authority``: creates a CA and issues certificates.
 """

@@ -25,12 +25,12 @@ from shardraft.types import NO_HOST, HostId
 
 CA_KEY: Final = "ca.key"
 _SKEW: Final = timedelta(hours=1)
-"""Certificates begin so much earlier, for clocks that are behind."""
+"""Certificates are backdated by this much, to tolerate clocks that are behind."""
 _PEM: Final = serialization.Encoding.PEM
 
 
 class Authority:
-    """The CA in ``folder``, whose ``ca.crt`` may list others too. Raises ``InvalidArgument`` where there is none."""
+    """The CA in ``folder``, whose ``ca.crt`` may also list other CAs. Raises ``InvalidArgument`` if there is no CA."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -56,7 +56,7 @@ class Authority:
         if (folder / CA_KEY).exists() or (folder / TRUSTED).exists():
             raise Conflict(f"there is a CA in {folder} already; a new one needs a folder of its own")
         key = ec.generate_private_key(ec.SECP256R1())
-        # CAs are looked up by name, and two of one cluster are trusted while it changes over.
+        # Make the name unique: CAs are looked up by name, and a cluster trusts two during a CA rotation.
         name = _name(cluster, f"shardraft CA {secrets.token_hex(4)}")
         builder = _builder(name, key, datetime.now(UTC), days, is_ca=True).issuer_name(name)
         _write(folder / CA_KEY, _pem_of(key), 0o600)
@@ -74,7 +74,10 @@ class Authority:
         days: float = 365,
         begins: datetime | None = None,
     ) -> Path:
-        """Make or renew the folder ``name``. ``serves`` are the names and addresses of an HTTP gateway."""
+        """Issue or renew a certificate in the subdirectory ``name``, and return its path.
+
+        ``serves`` lists the DNS names and IP addresses of an HTTP gateway.
+        """
         if not re.fullmatch(r"\w[\w.@-]{0,63}", name, re.ASCII):
             raise InvalidArgument(f"a name is 1 to 64 letters, digits, dots and dashes, not {name!r}")
         principal = Principal.named([str(Principal(self.cluster, role, host, prefix))])
@@ -142,7 +145,7 @@ def _pem_of(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 def _write(path: Path, data: bytes, mode: int) -> None:
-    """Whole or not at all, since a process may be reading the folder; a key is at no time readable by others."""
+    """Replace the file atomically, because a process may be reading it. A key is never readable by other users."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
         file.write(data)

@@ -1,4 +1,4 @@
-"""A folder with a certificate, its key and the CAs to trust, read anew whenever it changes."""
+"""Loads a directory with a certificate, its key and the trusted CAs, and reloads it when the files change."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from shardraft.tls.roles import Principal
 TRUSTED: Final = "ca.crt"
 CERTIFICATE: Final = "tls.crt"
 KEY: Final = "tls.key"
-"""The names in a Kubernetes secret, which can so be mounted as it is."""
+"""These file names match those of a Kubernetes TLS secret, so that a secret can be mounted directly."""
 HOST_PROTOCOL: Final = "shardraft-host"
-"""Hosts and learners offer it by ALPN, and their handshakes go first. It grants nothing."""
+"""The ALPN protocol that hosts and learners offer to get priority for their handshakes. It grants no rights."""
 WARNING_SECONDS: Final = 30 * 86_400
-"""So long before its end a certificate is warned of; a short-lived one in the last fifth of its life."""
+"""How long before a certificate expires to warn about it, but at most a fifth of its lifetime."""
 _IGNORE_DATES: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME."""
 
@@ -33,7 +33,7 @@ def date_of(seconds: float) -> str:
 
 @attrs.frozen(slots=True)
 class Certificate:
-    """What matters of one: times are seconds since 1970, and ``names`` its DNS names."""
+    """The relevant fields of a certificate. ``begins`` and ``ends`` are Unix times, and ``names`` are its DNS names."""
 
     principal: Principal
     begins: int
@@ -42,7 +42,7 @@ class Certificate:
 
     @classmethod
     def of(cls, decoded: Mapping[str, Any]) -> Certificate:
-        """From what ``getpeercert`` returns. Raises ``InvalidArgument``."""
+        """Convert the result of ``getpeercert``. Raises ``InvalidArgument`` if the certificate names no role."""
         names = decoded.get("subjectAltName", ())
         return cls(
             Principal.named(name for kind, name in names if kind == "URI"),
@@ -52,7 +52,7 @@ class Certificate:
         )
 
     def warning(self) -> str:
-        """What is wrong with its dates, or soon will be; empty when nothing is."""
+        """Return a warning if the certificate is not yet valid, has expired or expires soon, or else ""."""
         now, subject = time.time(), f"the certificate {self.principal}"
         if now < self.begins:
             return f"{subject} is not yet valid: it begins on {date_of(self.begins)}"
@@ -64,15 +64,15 @@ class Certificate:
 
 
 class Credentials:
-    """Raises ``InvalidArgument`` for a folder that cannot be used.
+    """The TLS contexts for the certificates in ``folder``. Raises ``InvalidArgument`` if the files are unusable.
 
-    When it becomes so later, as in the middle of a renewal, what was read before stays, and ``fault`` says why.
-    ``for_http``: callers may come without a certificate.
+    With ``for_http``, clients may connect without a certificate.
     """
 
     def __init__(self, folder: Path, *, for_http: bool = False) -> None:
         self.folder = folder.absolute()
         self.fault = ""
+        """Why the last reload failed, as it may during a renewal, or "". The previously loaded files stay in use."""
         self._for_http = for_http
         self._stamp = self._stamp_now()
         self._load(None)
@@ -97,7 +97,7 @@ class Credentials:
     def _load(self, former: Principal | None) -> None:
         try:
             for name in (TRUSTED, CERTIFICATE, KEY):
-                (self.folder / name).open("rb").close()  # OpenSSL would not say which file it is.
+                (self.folder / name).open("rb").close()  # OpenSSL's error would not name the unreadable file.
             dialing, accepting = self._context(ssl.PROTOCOL_TLS_CLIENT), self._context(ssl.PROTOCOL_TLS_SERVER)
             decoded = self._decode_certificate()
             certificate = Certificate.of(decoded)
@@ -118,7 +118,7 @@ class Credentials:
         self.dialing, self.accepting = dialing, accepting
 
     def _decode_certificate(self) -> Any:
-        """Our own certificate, in the form of ``getpeercert``. Clients should not need another library for this."""
+        """Decode our own certificate into the format of ``getpeercert``, without a third-party library."""
         decode = getattr(sys.modules.get("_ssl"), "_test_decode_cert", None)
         if decode is not None:
             return decode(str(self.folder / CERTIFICATE))
@@ -135,10 +135,13 @@ class Credentials:
         return server.getpeercert()
 
     def _context(self, protocol: int) -> ssl.SSLContext:
-        """A new one each time, since a context never forgets a CA. The default one refuses many ordinary CAs."""
+        """Create a new context, because a CA cannot be removed from an existing one.
+
+        ``ssl.create_default_context`` is not used, because its settings reject many ordinary CAs.
+        """
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname = False  # Hosts move; who answers is told by the URI name.
+        context.check_hostname = False  # Hosts may move, so the certificate's URI name identifies the peer.
         context.verify_mode = ssl.CERT_REQUIRED
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         context.load_verify_locations(self.folder / TRUSTED)

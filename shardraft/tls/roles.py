@@ -1,4 +1,4 @@
-"""Who a certificate names, and all that it may do. What no table here allows is refused."""
+"""The identity that a certificate names, and its rights. Anything that these tables do not allow is denied."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ _TO_CONNECT: Final = {Role.CLIENT: Right.MAP, Role.PEER: Right.VOTE, Role.LEARNE
 
 @attrs.frozen(slots=True)
 class Principal:
-    """The holder of a certificate. ``role`` is a key of ``RIGHTS``; only a client has a ``prefix``, and no ``host``."""
+    """The holder of a certificate.
+
+    ``role`` is a key of ``RIGHTS``. Only hosts and learners have a ``host``, and only clients may have a ``prefix``.
+    """
 
     cluster: str
     role: str
@@ -48,7 +51,7 @@ class Principal:
 
     @classmethod
     def named(cls, uris: Iterable[str]) -> Principal:
-        """From the URI names of a certificate. Raises ``InvalidArgument`` unless exactly one of them is ours."""
+        """Parse a certificate's URI names. Raises ``InvalidArgument`` unless exactly one is a valid shardraft URI."""
         ours = [uri for uri in uris if uri.startswith(SCHEME)]
         found = _URI.fullmatch(ours[0]) if len(ours) == 1 else None
         if found is None:
@@ -66,7 +69,10 @@ class Principal:
         return f"{SCHEME}{self.cluster}/{self.role}{tail}"
 
     def check(self, right: Right, keys: Iterable[KeyRange] = ()) -> None:
-        """The one check, for hosts and gateways: ``PermissionDenied`` unless it has ``right`` on these user keys."""
+        """Raise ``PermissionDenied`` unless this principal has ``right`` on these ranges of user keys.
+
+        Hosts and gateways both authorize through this method.
+        """
         if right not in RIGHTS[self.role] or (self.prefix and right is Right.COPY):
             raise PermissionDenied(f"the role of the certificate {self} may not {right.value}")
         if self.prefix and not all(map(self._covers, keys)):
@@ -81,7 +87,10 @@ class Principal:
         return any(first.startswith(head) and keys.overlap(prefix_range(head)) == keys for head in heads)
 
     def check_request(self, request: requests.ClientRequest, slot_bytes: int | None) -> None:
-        """Raises a ``ShardraftError``. ``slot_bytes`` is that of the cluster's partitioning, if that is known."""
+        """Raise a ``ShardraftError`` unless this principal may send ``request``.
+
+        ``slot_bytes`` is the length of the slot prefix in the cluster's routing keys, or None if it is not known yet.
+        """
         right = NEEDED.get(type(request))
         if right is None:
             raise PermissionDenied(f"no role may send a {type(request).__name__}")
@@ -95,7 +104,7 @@ class Principal:
         self.check(right, _keys_of(request, slot_bytes) if self.prefix else ())
 
     def check_hello(self, hello: Hello) -> None:
-        """Whether it may connect as that, and so send that kind of frames. Raises ``ProtocolError``."""
+        """Raise ``ProtocolError`` unless this principal may connect with the role and host id in ``hello``."""
         try:
             self.check(_TO_CONNECT[hello.role])
         except PermissionDenied as error:
@@ -104,9 +113,10 @@ class Principal:
             self._check_is("host" if hello.role is Role.PEER else "learner", hello.host)
 
     def check_answer(self, reply: HelloReply, asked_as: Role = Role.CLIENT) -> None:
-        """Whether it may answer a hello so. Raises ``ProtocolError``.
+        """Raise ``ProtocolError`` unless this principal may send ``reply`` to a hello with the role ``asked_as``.
 
-        A host believes a voter that calls its disk stale, so even a refusal must come from one.
+        A host trusts a peer that rejects its disk as stale, so even a rejection of a peer's hello must come from a
+        voter host.
         """
         if asked_as is Role.PEER:
             self._check_is("host", self.host)
@@ -133,7 +143,7 @@ def only(key: bytes) -> KeyRange:
 
 
 def _keys_of(request: requests.ClientRequest, slot_bytes: int | None) -> Iterator[KeyRange]:
-    """The user keys that a request can touch; all of them where that cannot be told."""
+    """Yield the ranges of user keys that a request can touch, or the entire key space if they are unknown."""
     if NEEDED[type(request)] not in (Right.READ, Right.WRITE) or isinstance(request, requests.StatusRequest):
         return
     if slot_bytes is None:
@@ -150,7 +160,7 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int | None) -> Iterato
     elif isinstance(request, requests.LockRequest):
         yield prefix_range(request.prefix[slot_bytes:])
     elif isinstance(request, requests.ChangesRequest) and request.slot_bytes == slot_bytes:
-        # Without bounds it goes on with those that were checked on the same connection.
+        # A poll without bounds reuses the bounds that were checked earlier on the same connection.
         yield from (KeyRange(*request.bounds[start : start + 2]) for start in range(0, len(request.bounds), 2))
     else:
         yield KeyRange()

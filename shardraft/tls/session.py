@@ -1,4 +1,4 @@
-"""One side of a TLS connection, in memory: whoever has the socket moves the bytes."""
+"""One side of a TLS connection, in memory. The caller does the socket I/O."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from shardraft.tls.roles import Principal
 from shardraft.wire.hello import decode_hello_reply
 
 HANDSHAKE_BYTES_MAX: Final = 64 << 10
-"""A handshake that is not over after so many bytes ends its connection."""
+"""The connection is closed if its handshake is still incomplete after this many bytes."""
 _RECORD_BYTES: Final = 16 << 10
 _PIECE_BYTES: Final = 64 << 10
-"""So much is sealed at once, since OpenSSL's buffer keeps the largest size that it ever had."""
+"""Maximum number of bytes encrypted in one call, because OpenSSL's output buffer never shrinks."""
 
 _UNTRUSTED: Final = f"is signed by a CA that is not in {TRUSTED} here"
 _VERDICTS: Final = {
@@ -25,7 +25,7 @@ _VERDICTS: Final = {
     10: "has expired",
     **dict.fromkeys((2, 7, 18, 19, 20, 21), _UNTRUSTED),
 }
-"""By OpenSSL's ``X509_V_ERR`` numbers."""
+"""Descriptions of certificate verification errors, by OpenSSL's ``X509_V_ERR`` code."""
 _REASONS: Final = {
     "UNKNOWN_CA": f"this side's certificate is signed by a CA that is not in the other side's {TRUSTED}",
     "CERTIFICATE_EXPIRED": "the other side says that this side's certificate has expired",
@@ -37,15 +37,16 @@ _REASONS: Final = {
 
 
 def begins_tls(data: bytes) -> bool:
-    """Whether the first bytes of a connection are a handshake or an alert; neither a hello nor HTTP begins so."""
+    """Returns whether a connection's first bytes are a TLS handshake or alert. No hello or HTTP request starts so."""
     return data.startswith((b"\x16", b"\x15"))
 
 
 class TlsSession:
-    """Send what ``seal`` returns, all of it and in order, and give all that arrives to ``open``.
+    """Encrypts and decrypts one connection. Send all that ``seal`` returns, in order, and pass received bytes to
+    ``open``.
 
-    During the handshake also send ``output()`` after each ``open``, even one that raised: it tells the other side why.
-    What is sealed meanwhile is held back until the other side has proved who it is.
+    During the handshake, also send ``output()`` after each ``open``, even if it raised: the output then has the alert
+    for the other side. Data sealed during the handshake is held back until the other side is authenticated.
     """
 
     def __init__(self, credentials: Credentials, *, accepts: bool = False) -> None:
@@ -67,13 +68,13 @@ class TlsSession:
 
     @property
     def principal(self) -> Principal:
-        """Who the other side is. Raises ``ProtocolError`` if it has not proved that."""
+        """The authenticated identity of the other side. Raises ``ProtocolError`` if it has presented no certificate."""
         if self.peer is None:
             raise _denied("the other side showed no certificate")
         return self.peer.principal
 
     def why_outdated(self) -> str:
-        """Why the handshake proves nothing any more, so that the connection is to be made anew; else empty."""
+        """Return why the connection must be authenticated again (an expired certificate or a removed CA), or ""."""
         if self.peer is not None and time.time() > self.peer.ends:
             return self.peer.warning()
         return "" if self._trusted <= self._credentials.trusted else f"a CA was taken out of {TRUSTED}"
@@ -91,7 +92,7 @@ class TlsSession:
         return self._outgoing.read()
 
     def open(self, data: bytes) -> bytes:
-        """All plain text that ``data`` completes, maybe none. Raises ``ProtocolError``, which names the cause."""
+        """Return the plaintext that ``data`` completes, possibly none. Raises ``ProtocolError`` with the cause."""
         if self.is_over:
             return b""
         incoming = self._incoming
@@ -113,7 +114,10 @@ class TlsSession:
         return b"".join(pieces)
 
     def close(self) -> bytes:
-        """What says that nothing follows. Frames need none; an HTTP answer that ends with its connection does."""
+        """End the session, and return the close_notify alert to send.
+
+        Framed connections do not need the alert, but an HTTP response that is delimited by the connection's end does.
+        """
         self.is_over = True
         with suppress(ssl.SSLError):
             self._ssl.unwrap()
@@ -124,7 +128,8 @@ class TlsSession:
             raise _plain_answer(data)
         self._handshake_bytes += len(data)
         self._ssl.do_handshake()
-        self.is_established = self._accepts  # Who accepts may now say why it refuses; who dials says nothing yet.
+        # From here a server may send an encrypted rejection. A client sends nothing until the checks below pass.
+        self.is_established = self._accepts
         if decoded := self._ssl.getpeercert():
             try:
                 peer = Certificate.of(decoded)
@@ -147,7 +152,11 @@ def _denied(text: str) -> ProtocolError:
 
 
 def _plain_answer(data: bytes) -> ProtocolError:
-    """A host that is full says so without a handshake. Anybody may have sent it, so its words are not passed on."""
+    """Return the error for a plaintext reply to a TLS handshake.
+
+    An overloaded host rejects connections without a handshake. Such a reply is unauthenticated, so its text is not
+    passed on.
+    """
     with suppress(ProtocolError):
         refusal = decode_hello_reply(data).error
         if refusal is not None and refusal.code in (ErrorCode.OVERLOADED, ErrorCode.DEADLINE_EXCEEDED):
