@@ -1,4 +1,4 @@
-"""Real processes with TLS: the wire, prefixes, commands, the gateway, and the way there from plain text."""
+"""Real processes with TLS: encryption on the wire, key prefixes, commands, the gateway, and migration to TLS."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from shardraft import testing
 from shardraft.cli.main import run
 from shardraft.errors import PermissionDenied, Unavailable
 from shardraft.gateway.routes import ROUTES, UI_ROUTES
-from shardraft.local.layout import LOOPBACK, SHARDRAFT, Layout, Place, free_ports
+from shardraft.local.layout import LOOPBACK, SHARDRAFT, Layout, LocalNode, free_ports
 from shardraft.requests import StatusReply
 from shardraft.tls.authority import Authority
 from shardraft_router import blocking, open_router
@@ -35,7 +35,7 @@ SECRET = b"for nobody else's eyes"
 
 @contextmanager
 def tapped(port: int, wire: list[bytes]) -> Iterator[str]:
-    """An endpoint that passes everything on to ``port``, and writes it down."""
+    """Yield the endpoint of a proxy that forwards to ``port``, and records all traffic in ``wire``."""
 
     class Tap(socketserver.BaseRequestHandler):
         def handle(self) -> None:
@@ -54,7 +54,7 @@ def tapped(port: int, wire: list[bytes]) -> Iterator[str]:
 
 
 class TappedHost:
-    """One host with a gateway, which everybody is told to reach through a tap."""
+    """One host with a gateway. The host advertises the address of a recording proxy."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         ports = free_ports(())
@@ -91,8 +91,8 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TappedHost]:
 
 
 @pytest.mark.parametrize("face", ["trio", "asyncio", "blocking"])
-def test_no_face_shows_plain_text(host: TappedHost, face: str, tmp_path: Path) -> None:
-    values = {SECRET + bytes([number]): SECRET * 40_000 for number in range(6)}  # More than a socket takes at once.
+def test_no_client_api_sends_plaintext(host: TappedHost, face: str, tmp_path: Path) -> None:
+    values = {SECRET + bytes([number]): SECRET * 40_000 for number in range(6)}  # More than fits into a socket buffer.
 
     async def use() -> None:
         async with open_router(host.endpoint, certificates=host.admin, timeout_seconds=60) as router:
@@ -112,7 +112,7 @@ def test_no_face_shows_plain_text(host: TappedHost, face: str, tmp_path: Path) -
     assert (SECRET in heard, b"shrdraft" in heard) == (False, False)
 
 
-def test_a_router_that_is_refused_says_why_and_gets_in_once_renewed(host: TappedHost) -> None:
+def test_a_router_with_an_expired_certificate_reports_it_and_connects_after_renewal(host: TappedHost) -> None:
     folder = host.ca.issue("late", "read", begins=datetime.now(UTC) - timedelta(400))
     with blocking.open_router(host.endpoint, certificates=folder, timeout_seconds=60) as router:
 
@@ -143,7 +143,7 @@ def test_status_shows_a_new_certificate_and_warns(host: TappedHost, capsys: pyte
 
 
 @pytest.mark.parametrize("role", ["", "host", "learner", "read", "write", "admin"])
-def test_every_route_by_every_role(host: TappedHost, role: str) -> None:
+def test_each_http_route_is_authorized_by_role_and_prefix(host: TappedHost, role: str) -> None:
     is_client = role in ("read", "write", "admin")
     folder = role and host.ca.issue("web", role, host=0 if is_client else 7, prefix=b"shop/" if is_client else b"")
     for route in ROUTES:
@@ -215,7 +215,7 @@ def test_three_rolling_restarts_move_a_cluster_to_tls(tmp_path: Path, monkeypatc
     ca, plain_command = Authority.create(tmp_path, "prod"), Layout.command_of
     admin = ca.issue("ops", "admin")
 
-    def command_of(layout: Layout, place: Place, data_dir: Path) -> tuple[str, ...]:
+    def command_of(layout: Layout, place: LocalNode, data_dir: Path) -> tuple[str, ...]:
         folder = ca.issue(place.name, "host", host=place.host)
         return *plain_command(layout, place, data_dir), "--certificates", str(folder), "--tls", mode
 
@@ -229,7 +229,7 @@ def test_three_rolling_restarts_move_a_cluster_to_tls(tmp_path: Path, monkeypatc
             with blocking.open_router(cluster.endpoints, certificates=certificates, timeout_seconds=60) as router:
                 for number in (1, 2, 3):
                     cluster.kill(number)
-                    total = router.add(b"restarts", 1)  # Only if the other two understand each other.
+                    total = router.add(b"restarts", 1)  # Succeeds only if the other two hosts can communicate.
                     cluster._launch(number)
                     eventually(lambda: len(plain_connections()) == 3)
                 if mode == "allow":
@@ -241,14 +241,15 @@ def test_three_rolling_restarts_move_a_cluster_to_tls(tmp_path: Path, monkeypatc
             eventually(lambda: all("requires TLS" in str(each) for each in router.status()))
 
 
-def test_the_steward_and_a_recovery_speak_tls() -> None:
+def test_the_placement_coordinator_and_forced_recovery_work_over_tls() -> None:
     with testing.cluster(shards=1, tls=True, config={"planner": {"settle_ms": 100}}) as cluster:
         target = [f"--endpoint={cluster.endpoint}", f"--certificates={cluster.certificates}", "--timeout=60"]
 
         def has_stepped() -> bool:
             return any("planner-step " in cluster.log_of(number) for number in cluster.pids)
 
-        # The shard returns to its preferred leader without a step of the planner, and only one host may be away.
+        # Wait until the shard is back at its preferred leader. That needs no planner step, and only one host may be in
+        # maintenance.
         eventually(lambda: cluster.leader() == 1, within_seconds=120)
         assert run(["away", "1", "--for", "10m", *target]) == 0
         eventually(has_stepped, within_seconds=120)

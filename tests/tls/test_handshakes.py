@@ -1,4 +1,4 @@
-"""Who is let in, what both sides are told, and what a handshake may cost; in memory."""
+"""In-memory TLS handshakes: which peers are admitted, the errors on both sides, and resource limits."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ def host(ca: Authority) -> Credentials:
 
 
 def meet(host: Credentials | None, guest: Path | None, says: Hello | bytes = CLIENT) -> tuple[str, str]:
-    """What the host logs and what its guest is told; both empty when it was let in. After bytes it says no more."""
+    """Connect ``guest`` to ``host``, and return the error that the host logs and the one that the guest receives.
+
+    Both are "" if the guest is admitted. If ``says`` is bytes, the guest sends only those instead of a hello.
+    """
     logged, told = [""], [""]
     ours, theirs = trio.testing.memory_stream_pair()
 
@@ -83,14 +86,16 @@ def both_say(words: str, sides: tuple[str, str]) -> None:
 
 
 @pytest.mark.parametrize(("days", "words"), [(-400, "has expired"), (2, "not yet valid")])
-def test_dates(ca: Authority, host: Credentials, days: int, words: str) -> None:
+def test_an_expired_or_not_yet_valid_certificate_is_rejected(
+    ca: Authority, host: Credentials, days: int, words: str
+) -> None:
     untimely = ca.issue("untimely", "host", host=1, begins=datetime.now(UTC) + timedelta(days))
     both_say(words, meet(host, untimely))
     both_say(words, meet(Credentials(untimely), host.folder))
     assert words in Credentials(untimely).certificate.warning()
 
 
-def test_wrong_host_role_cluster_and_protocol(ca: Authority, host: Credentials) -> None:
+def test_a_wrong_host_role_cluster_or_protocol_is_rejected(ca: Authority, host: Credentials) -> None:
     second, admin = ca.issue("host-2", "host", host=2), ca.issue("ops", "admin")
     assert meet(host, second, Hello(role=Role.PEER, host=2)) == ("", "")
     both_say("host/2 is not that of host 3", meet(host, second, Hello(role=Role.PEER, host=3)))
@@ -131,7 +136,7 @@ def test_a_change_of_ca_needs_no_restart(ca: Authority, host: Credentials, tmp_p
     assert "taken out" in standing.why_outdated()
 
 
-def test_an_end_is_warned_of_and_outdates_connections(
+def test_an_expiring_certificate_causes_a_warning_and_expiry_outdates_its_connections(
     ca: Authority, host: Credentials, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     guest = ca.issue("app", "read", begins=datetime.now(UTC) - timedelta(340))
@@ -170,7 +175,7 @@ def test_a_shared_ca_grants_only_what_a_uri_names(tmp_path: Path) -> None:
     assert "names no role" in meet(host, guest)[1]
 
 
-def test_bytes_arrive_however_they_are_cut_and_not_if_changed(host: Credentials) -> None:
+def test_records_decrypt_however_they_are_split_and_corruption_is_detected(host: Credentials) -> None:
     server, client = pair(host, host.folder)
     plain = bytes(range(256)) * 1000
     for size in (7, 16_406, 1 << 20):
@@ -187,7 +192,7 @@ def test_a_handshake_that_never_ends_is_bounded(host: Credentials) -> None:
     assert f"not over after {HANDSHAKE_BYTES_MAX} bytes" in meet(host, None, endless)[0]
 
 
-def test_of_500_clients_a_few_go_in_each_turn_and_a_host_before_them(host: Credentials) -> None:
+def test_handshakes_are_paced_and_hosts_go_before_clients(host: Credentials) -> None:
     acceptor, turns = TlsAcceptor(host, takes_plain=False), {}
     of_a_host = TlsSession(host).output()
     assert HOST_PROTOCOL.encode() in of_a_host
@@ -210,7 +215,7 @@ def test_of_500_clients_a_few_go_in_each_turn_and_a_host_before_them(host: Crede
 
 
 @pytest.mark.trio
-async def test_a_rush_leaves_the_kernel_in_batches_and_who_gave_up_costs_no_handshake(host: Credentials) -> None:
+async def test_a_burst_is_accepted_in_batches_and_abandoned_connections_skip_the_handshake(host: Credentials) -> None:
     async def until_it_left(*_: object) -> None:
         await trio.lowlevel.wait_readable(streams[0].socket)
 
@@ -231,7 +236,7 @@ async def test_a_rush_leaves_the_kernel_in_batches_and_who_gave_up_costs_no_hand
 
 
 @pytest.mark.parametrize("code", [ErrorCode.OVERLOADED, ErrorCode.DEADLINE_EXCEEDED, ErrorCode.STALE_DISK])
-def test_of_a_refusal_in_plain_text_only_overload_is_believed(host: Credentials, code: ErrorCode) -> None:
+def test_only_overload_is_trusted_in_a_plaintext_rejection(host: Credentials, code: ErrorCode) -> None:
     with pytest.raises(ProtocolError) as refused:
         TlsSession(host).open(encode_hello_reply(HelloReply(error=HelloRefused(code, "no"))))
     assert refused.value.code is (ErrorCode.PERMISSION_DENIED if code is ErrorCode.STALE_DISK else ErrorCode.OVERLOADED)

@@ -1,4 +1,4 @@
-"""Every request, message and route by every role. The expectations are written out, not taken from the product."""
+"""Authorization of every request and message for every role. The expectations are not derived from the product."""
 
 from __future__ import annotations
 
@@ -102,8 +102,8 @@ def test_a_host_answers_each_request_of_each_role_as_the_table_says(monkeypatch:
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_who_may_connect_answer_and_speak_as_a_host_or_learner(role: str) -> None:
-    """All messages between voters travel on connections that began with a peer's hello, and on no other."""
+def test_only_a_matching_certificate_may_act_as_a_host_or_learner(role: str) -> None:
+    """Checking the hello is enough for voters, because their messages use only connections with a peer's hello."""
     principal = Principal("c", role, ROLES[role])
     assert passes(principal.check_hello, Hello(role=Role.CLIENT))
     for host in (0, 7, 8):
@@ -153,11 +153,11 @@ def test_no_scan_or_poll_reaches_beyond_a_prefix() -> None:
     "tails",
     ["", "root", "host", "host/0", "host/1?prefix=a", "read?prefix=", "read?prefx=a", "read?prefix=.", "read admin"],
 )
-def test_a_name_that_is_not_quite_a_role_grants_nothing(tails: str) -> None:
+def test_a_malformed_role_uri_grants_nothing(tails: str) -> None:
     with pytest.raises(InvalidArgument):
         Principal.named(["spiffe://c/admin", *(f"shardraft://c/{tail}" for tail in tails.split())])
 
 
-def test_any_prefix_survives_its_name() -> None:
+def test_any_prefix_round_trips_through_the_uri() -> None:
     principal = Principal("c", "read", prefix=bytes(range(256)))
     assert Principal.named([str(principal)]) == principal
