@@ -17,7 +17,10 @@ _RECORD_BYTES: Final = 16 << 10
 
 @lru_cache(maxsize=8)
 def _context(cluster_cas: frozenset[bytes], *_variables: str | None) -> ssl.SSLContext:
-    """Cached, because loading the system's CAs takes tens of milliseconds. OpenSSL reads the variables itself."""
+    """Return a client context, cached because loading the system's CAs takes tens of milliseconds.
+
+    ``_variables`` are OpenSSL's environment variables. They only key the cache, because OpenSSL reads them itself.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.options |= ssl.OP_NO_RENEGOTIATION  # So that a write never has to wait for a read.
@@ -29,7 +32,7 @@ def _context(cluster_cas: frozenset[bytes], *_variables: str | None) -> ssl.SSLC
 
 
 class HttpsSession:
-    """The client side, in memory. It verifies the server's name and presents no certificate."""
+    """The client side of an HTTPS connection, in memory. It verifies the server's name and presents no certificate."""
 
     def __init__(self, server: Endpoint, credentials: Credentials | None) -> None:
         if credentials is not None:
@@ -45,7 +48,7 @@ class HttpsSession:
             self._ssl.do_handshake()
 
     def seal(self, data: bytes) -> bytes:
-        """The bytes to send, including any step of the handshake."""
+        """Encrypt ``data`` and return the bytes to send, including any pending handshake message."""
         if not self._is_established:
             self._held += data
         elif data and not self._is_over:
@@ -53,7 +56,7 @@ class HttpsSession:
         return self._outgoing.read()
 
     def open(self, data: bytes) -> bytes:
-        """The plain text that ``data`` completes. Raises ``ProtocolError``."""
+        """Decrypt ``data`` and return the plaintext that it completes. Raises ``ProtocolError``."""
         if self._is_over:
             return b""
         self._incoming.write(data)

@@ -30,7 +30,7 @@ class TunnelUrl:
 
     @classmethod
     def parse(cls, text: str) -> TunnelUrl:
-        """Raises ``InvalidArgument``. The message never repeats a password or a query."""
+        """Parse a tunnel URL. Raises ``InvalidArgument``, whose message never includes a password or a query."""
         found = re.fullmatch(r"([A-Za-z][\w+.-]*)://([^/]*)(.*)", text.strip(), re.DOTALL)
         if found is None:
             raise InvalidArgument("a tunnel URL must start with http:// or https://")
@@ -52,7 +52,9 @@ class TunnelUrl:
         return f"{self.scheme}://{self.authority}{self.path}"
 
     def proxy_for(self, member: Endpoint | None) -> Endpoint:
-        """Where to open the TCP connection. Raises ``OSError`` if the member's name does not fit into the URL."""
+        """Return the proxy address to connect to for ``member``. Raises ``OSError`` if the result is not a valid
+        address.
+        """
         authority = self.authority
         if member is not None:
             authority = authority.replace(HOST_PLACEHOLDER, str(member).rpartition(":")[0])

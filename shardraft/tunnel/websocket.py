@@ -31,9 +31,11 @@ MESSAGE_BYTES_MAX: Final = 0xFFFF
 RECEIVED_MESSAGE_BYTES_MAX: Final = 1 << 20
 HANDSHAKE_BYTES_MAX: Final = 64 << 10
 SLOW_FRAMES_MAX: Final = 256
-"""Control frames, fragments and tiny frames that a server accepts in one read. A flood would stall a host's loop."""
+"""Limit on the control frames, fragments and tiny frames in one read of a server. A flood would stall a host's loop."""
 PROGRESS_SECONDS: Final = 0.25
-"""While a message arrives slowly, a server sends a pong this often. The sender's socket only shows the first hop."""
+"""While a message arrives slowly, a server sends a pong this often, because the sender sees only the first hop's
+progress.
+"""
 BROWSERS_REFUSED: Final = "the tunnel refuses browsers: the request has an Origin header"
 
 _BINARY: Final = 0x82
@@ -46,9 +48,11 @@ _apply_mask: Final = frames.apply_mask  # type: ignore[attr-defined]
 
 
 class WebSocket:
-    """Send all that ``seal`` returns, in order, and pass all that arrives to ``open``.
+    """One side of a WebSocket, without I/O. Send all that ``seal`` returns, in order, and pass received bytes to
+    ``open``.
 
-    Whenever ``has_output`` is set, also send ``seal(b"")``. Data sealed during the handshake is held until it is over.
+    Whenever ``has_output`` is set, also send ``seal(b"")``. Data sealed during the handshake is held until it
+    completes.
     """
 
     def __init__(self, protocol: Protocol, https: HttpsSession | None = None) -> None:
@@ -63,7 +67,7 @@ class WebSocket:
         self._held = b""
         self._handshake_bytes = 0
         self._partial = b""
-        """The start of an HTTP head or frame header."""
+        """The received part of an incomplete HTTP head or frame header."""
         self._remaining = 0
         """Payload bytes of the current frame that have not arrived."""
         self._is_fast = self._is_fragmented = False
@@ -80,7 +84,8 @@ class WebSocket:
         elif not self.is_established:
             self._held, data = self._held + data, b""
         elif size and self._is_client:
-            if not self._masks:  # A system call for each frame would also release the interpreter's lock.
+            # Fetch masks in bulk, because each os.urandom call is a system call and releases the GIL.
+            if not self._masks:
                 pool = os.urandom(_MASK_POOL_BYTES)
                 self._masks = [pool[at : at + 4] for at in range(0, _MASK_POOL_BYTES, 4)]
             mask = self._masks.pop()
@@ -99,7 +104,7 @@ class WebSocket:
         return encrypt(control) + self.seal(held) + encrypt(frame)
 
     def open(self, data: bytes) -> bytes:
-        """The payload in ``data``, which may be empty. Raises ``ProtocolError``."""
+        """Process received ``data`` and return its payload, which may be empty. Raises ``ProtocolError``."""
         if self._https is not None:
             data = self._https.open(data)
         if self._partial:
@@ -172,7 +177,10 @@ class WebSocket:
         return b""
 
     def _take_control(self) -> None:
-        """Replaces an unsent ping or pong, as RFC 6455 allows, so that a peer that does not read costs no memory."""
+        """Queue the library's pending control output.
+
+        It replaces an unsent ping or pong, as RFC 6455 allows, so that a peer that does not read costs no memory.
+        """
         if control := b"".join(self._protocol.data_to_send()):
             self._control, self.has_output = control, True
 
@@ -195,7 +203,7 @@ class WebSocket:
         self.close_reason = self.close_reason or "the tunnel was closed"
 
     def _receive_handshake(self, data: bytes) -> bytes:
-        """Returns what follows the handshake, which the library must not see."""
+        """Process handshake bytes, and return the data after the handshake, which must not be fed to the library."""
         raise NotImplementedError
 
     def _feed_handshake(self, data: bytes) -> Request | Response | Frame | None:
@@ -207,7 +215,7 @@ class WebSocket:
 
 
 class ClientWebSocket(WebSocket):
-    """The side that connects, to ``path`` at ``proxy``."""
+    """The client side of a WebSocket, which connects to ``path`` at ``proxy``."""
 
     def __init__(self, proxy: Endpoint, path: str, https: HttpsSession | None) -> None:
         uri = parse_uri(f"{'ws' if https is None else 'wss'}://{proxy}{path}")
@@ -220,7 +228,7 @@ class ClientWebSocket(WebSocket):
         self._take_control()
 
     def _receive_handshake(self, data: bytes) -> bytes:
-        self.has_output = True  # The next step of HTTPS, or the data that was held.
+        self.has_output = True  # There may be an HTTPS handshake message or held data to send.
         if self._handshake_bytes:
             head, rest = data, b""  # The body of an error response.
         elif not b"HTTP/".startswith(data[:5]):
@@ -244,7 +252,7 @@ class ClientWebSocket(WebSocket):
 
 
 class ServerWebSocket(WebSocket):
-    """The side that accepts. ``open`` answers a request as soon as it is complete, and raises if it is refused."""
+    """The server side of a WebSocket. ``open`` answers a complete request, and raises if it rejects the request."""
 
     def __init__(self) -> None:
         self._server = ServerProtocol(max_size=RECEIVED_MESSAGE_BYTES_MAX, logger=_LOGGER)
@@ -285,7 +293,7 @@ def _explain(response: Response) -> str:
 
 
 def _printable(text: str) -> str:
-    """Text from a peer that is not authenticated, made safe for a log or terminal."""
+    """Truncate and sanitize text from an unauthenticated peer, for a log or terminal."""
     return "".join(letter if letter.isprintable() else " " for letter in text[:300])
 
 
