@@ -1,4 +1,4 @@
-"""Clients and commands through a gateway's tunnel, and its guards."""
+"""Clients and commands that connect through a gateway's tunnel, and the tunnel's access checks."""
 
 import select
 import socket
@@ -133,7 +133,8 @@ def test_gateways_and_hosts_refuse_browsers(cluster, call):
 
 
 def test_connections_are_limited_and_a_refusal_leaves_the_others_open():
-    with socket.create_server(("127.0.0.1", 0)) as member:  # Unlike a host, it never closes a silent connection.
+    # Unlike a host, this socket never closes a silent connection.
+    with socket.create_server(("127.0.0.1", 0)) as member:
         gateway = Gateway(f"127.0.0.1:{member.getsockname()[1]}", tunnel=True, limits=GatewayLimits(tunnels_max=1))
         with served(gateway) as call:
             with call.connect(upgrade("/raft")) as first:
@@ -143,7 +144,7 @@ def test_connections_are_limited_and_a_refusal_leaves_the_others_open():
             eventually(lambda: call.raw(upgrade("/raft")).status == 101)
 
 
-def test_a_proxy_names_its_sub_path(call):
+def test_a_proxy_can_declare_its_sub_path_in_a_header(call):
     assert call("PUT", "/store/v1/kv/a//b", b"1", Shardraft_Root="/store").status == 200
     assert call("GET", "/v1/kv?key=a//b").body == b"1"
     assert call.raw(upgrade("/store/raft", "Shardraft-Root: /store")).status == 101

@@ -42,7 +42,7 @@ def parsed(data, side=Side.CLIENT):
 
 
 @pytest.mark.parametrize("is_client", [False, True])
-def test_the_library_reads_what_is_sent(is_client):
+def test_the_websockets_library_parses_the_sent_frames(is_client):
     sender = connected(is_client)
     for data in map(Random(1).randbytes, SIZES):
         frames = parsed(sender.seal(data), Side.SERVER if is_client else Side.CLIENT)
