@@ -1,21 +1,40 @@
-"""What survives: log, applied state, copies and identity of one host, behind the ``Store`` port.
+"""Persistence for one host: its log, applied state, snapshots and identity, behind the ``host.ports.Store`` interface.
 
-What this room does: keeps the log in segments that are only appended to (``log/``) and the applied state in an LMDB
-environment (``state/``), synced, all of a commit or nothing; checks everything it reads; knows whose disk it is;
-makes and takes in copies of a shard's state. What it never does: start threads, decide what is written or when, or go
-on after a disk said no: it raises ``StorageError`` with a sentence that says what is wrong and what to do.
+Every commit is atomic and synced, and stored data is verified with checksums. This package never decides what is
+written or when, and never writes to the log or the state again after a write to it has failed. It raises
+``StorageError`` with a message that says what is wrong and what the operator should do. The host must then exit, unless
+the error is a ``SnapshotFailed``, which affects only one snapshot.
 
-A data directory::
+- ``store``: ``open_store`` and ``DiskStore``; reconciles the log and the state at startup.
+- ``log``: the write-ahead log of all shards, in append-only segments.
+- ``state``: the applied state of all shards, in LMDB.
+- ``snapshots``: creating and installing snapshots of a shard.
+- ``identity``: creating a data directory, and checking and advancing its identity at each start.
+- ``identity_record``: the file ``founding.json``.
+- ``directory``: the paths in a data directory, its lock, and atomic file replacement.
+- ``environment``: a wrapper of LMDB that rejects all writes after a failed one.
+- ``layout``: the byte formats of LMDB keys and metadata records.
+- ``inspection``: checks of the files before they are opened, and their eviction from the page cache.
+- ``verify``: a child process that reads an LMDB file that may be truncated.
+- ``pacing``: pauses that keep background work from starving the log and the main loop.
+- ``backup_file``: writing and verifying backup files.
+- ``restore``: creating data directories from a backup.
 
-    lock            held by the one process that uses the directory; names its pid
-    identity        cluster id, host id, incarnation, boot nonce (``identity``)
-    log/            entries, hard states and compaction bases of all shards (``log``); whose it is
-    state/          keys and machine states of all shards, the shard map (``state``)
-    copies/         snapshots being sent or received; emptied at each start (``copies``)
+Start with docs/storage.md, then ``store.open_store``. The entry points are ``identity.create_data_directory`` and
+``store.open_store``. A data directory contains, among other files::
 
-``identity.create_data_directory`` and ``store.open_store`` are the doors. Threads: ``begin_commit`` and ``end_commit``
-belong to the loop; ``commit_log``, ``reset_log`` and ``remove_log`` to the log's thread, while nothing that was begun
-is under way; ``commit_state``, ``save_shard_map``, ``install_snapshot``, ``create_replica``, ``remove_replica``,
-``raise_level`` and ``hold_level`` to the state's; ``get``, ``scan``, ``read_entries`` and ``read_chunk`` may be called
-on any.
+    lock            locked by the one process that uses the directory; contains its pid
+    identity        cluster id, host id, incarnation, boot nonce
+    log/            entries, hard states and compaction bases of all shards, and the identity
+    state/          keys and machine states of all shards, the shard map, and the identity
+    copies/         snapshots being sent or received; emptied at each start
+
+Each method of ``DiskStore`` must be called on the right thread:
+
+- The main loop: ``begin_commit``, ``end_commit`` and ``pin_snapshots``.
+- The log thread, while no commit from ``begin_commit`` is in flight: ``commit_log``, ``reset_log`` and ``remove_log``.
+- The state thread: ``commit_state``, ``save_shard_map``, ``stage_chunk``, ``install_snapshot``, ``split_shard``,
+  ``create_replica``, ``remove_replica``, ``raise_level``, ``hold_level``, ``sweep`` and ``merge_when_idle``.
+- The snapshot thread: ``spool_snapshot`` and ``drop_snapshot``.
+- Any thread: ``get``, ``scan``, ``read_entries`` and ``read_chunk``.
 """

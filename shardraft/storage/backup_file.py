@@ -1,16 +1,16 @@
-"""A backup: the shard map and one snapshot of each shard, in one file.
+"""The backup file format: the shard map and one snapshot of each shard, in one file.
 
-After ``MAGIC`` and a version (u32) it consists of *parts*, little-endian::
+``MAGIC`` and a format version (u32) are followed by *parts*. All numbers are little-endian::
 
     checksum u32 | kind u8 | bytes u32 | payload
 
-    kind 1, the first:  the time of day at which it was begun, microseconds u64 | shard map (``wire.stored``)
-    kind 2:             a chunk of a snapshot (``copies``); the snapshots follow each other in the order of the map
-    kind 3, the last:   SHA-256 of all that precedes this part
+    kind 1, the first:  wall-clock time when the backup began, microseconds u64 | shard map (``wire.stored``)
+    kind 2:             a snapshot chunk (``snapshots.files``); the snapshots are in the order of the shard map
+    kind 3, the last:   SHA-256 of all bytes before this part
 
 In version 2, the cluster's founding id (16 bytes) follows the time. A cluster without one writes version 1.
 
-The checksum is CRC-32 of the payload: it says where a file is damaged, and the hash that nothing else is.
+Each checksum is the CRC-32 of its payload, and locates corruption. The final hash verifies the file as a whole.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from shardraft.wire.stored import decode_shard_map, encode_shard_map
 MAGIC: Final = b"shardraft backup"
 FORMAT_VERSION: Final = 2
 PART_BYTES_MAX: Final = 1 << 30
-"""A part that claims more is damaged, and is not read into memory."""
+"""A part whose header states a larger size is treated as corrupt, and is not read into memory."""
 
 _HEAD, _CHUNK, _END = 1, 2, 3
 _VERSION: Final = struct.Struct("<I")
@@ -50,17 +50,19 @@ _PART: Final = struct.Struct("<IBI")
 _TIME: Final = struct.Struct("<Q")
 
 Advance = Callable[[int], None]
-"""Hears how many more bytes are done."""
+"""A progress callback. It receives the number of bytes processed since its previous call."""
 
 
 @attrs.frozen(slots=True)
 class SavedShard:
-    """A snapshot in a backup: its ``chunks`` begin at ``offset``. The state is without its sessions."""
+    """One shard's snapshot in a backup file."""
 
     state: MachineState
+    """The shard's machine state, with its sessions removed."""
     keys: int
     chunks: int
     offset: int
+    """The file offset of the snapshot's first chunk."""
     size_bytes: int
 
 
@@ -77,7 +79,7 @@ class Backup:
     founding_id: bytes = b""
 
     def chunks_of(self, saved: SavedShard) -> Iterator[bytes]:
-        """Read one snapshot again. Raises ``StorageError`` and ``OSError``."""
+        """Yield the chunks of one snapshot, reading them from the file. Raises ``StorageError`` and ``OSError``."""
         with self.path.open("rb") as file:
             file.seek(saved.offset)
             reader = _Reader(file, lambda count: None)
@@ -132,7 +134,10 @@ class BackupFile:
         self._file.truncate()
 
     def finish(self) -> Backup:
-        """Raises ``StorageError`` if verification fails."""
+        """Write the trailer, sync and verify the file, and rename it to its final path.
+
+        Raises ``StorageError`` if verification fails.
+        """
         self._part(_END, self._hash.digest())
         self._file.flush()
         files.sync(self._file.fileno())
@@ -155,7 +160,7 @@ class BackupFile:
 
 
 class _Reader:
-    """The parts of a file, one after the other."""
+    """Reads the parts of a backup file in order, checking their checksums and hashing all bytes read."""
 
     def __init__(self, file: BinaryIO, advance: Advance) -> None:
         self.file = file
@@ -179,7 +184,10 @@ class _Reader:
 
 
 def read_backup(path: str | os.PathLike[str], advance: Advance = lambda count: None) -> Backup:
-    """Read a whole file and check every key in it. Raises ``StorageError`` with what is wrong, and ``OSError``."""
+    """Read an entire backup file and verify every record in it.
+
+    Raises ``StorageError`` if the file is corrupt, too new or not a backup, and ``OSError`` if it cannot be read.
+    """
     path = Path(path)
     with path.open("rb") as file:
         lead = file.read(len(MAGIC) + _VERSION.size)

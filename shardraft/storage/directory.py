@@ -1,4 +1,4 @@
-"""A data directory as files: its lock, its paths, atomic replacement of a file, free space."""
+"""File-level operations on a data directory: its paths, its lock, atomic file replacement and free space."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ RESTORED_NAME: Final = "restored"
 
 @attrs.frozen(slots=True)
 class DataDirectory:
-    """The names inside one data directory."""
+    """The paths of the files and subdirectories in one data directory."""
 
     path: Path
 
@@ -36,12 +36,14 @@ class DataDirectory:
 
     @property
     def starting(self) -> Path:
-        """The identity that a start under way moves to (``identity``)."""
+        """The file that holds the next identity while a start is in progress (see ``storage.identity``)."""
         return self.path / STARTING_NAME
 
     @property
     def creating(self) -> Path:
-        """Stands while the directory is being made: nothing was ever promised from it."""
+        """A marker file that exists while the directory is being created. No host has voted or acknowledged from it
+        yet.
+        """
         return self.path / CREATING_NAME
 
     @property
@@ -58,30 +60,30 @@ class DataDirectory:
 
     @property
     def superseded(self) -> Path:
-        """Why this directory must never be used again; there is no such file in one that may (``condemn``)."""
+        """A marker file that forbids starting from this directory, and contains the reason (``mark_superseded``)."""
         return self.path / SUPERSEDED_NAME
 
     @property
     def restoring(self) -> Path:
-        """Stands while the directory is filled from a backup, and then becomes ``restored``."""
+        """A marker file that exists while the directory is filled from a backup. It is then renamed to ``restored``."""
         return self.path / RESTORING_NAME
 
     @property
     def restored(self) -> Path:
-        """Says that the cluster's id was drawn by a restore, and does not follow from the command line."""
+        """A marker file: a restore generated the cluster id, so the id is not derived from the command line."""
         return self.path / RESTORED_NAME
 
     def free_bytes(self) -> int:
-        """What an ordinary process may still write to this file system, bytes."""
+        """Return the free disk space that an unprivileged process can use on this file system."""
         status = os.statvfs(self.path)
         return status.f_bavail * status.f_frsize
 
 
 class DirectoryLock:
-    """Held by the one process that uses a data directory; given up by ``release`` or by the end of the process."""
+    """An exclusive lock on a data directory, held until ``release`` is called or the process exits."""
 
     def __init__(self, directory: DataDirectory) -> None:
-        """Take the lock. Raises ``StorageError`` when another process holds it, and names its pid."""
+        """Acquire the lock. Raises ``StorageError``, with the holder's pid, if another process holds it."""
         path = directory.path / LOCK_NAME
         try:
             self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -106,7 +108,7 @@ class DirectoryLock:
 
 
 def replace_file(path: Path, content: bytes) -> None:
-    """Give ``path`` this content, durably and at once: after a crash it holds the old or the new, never a part."""
+    """Write ``content`` to ``path`` atomically and durably. After a crash the file has its old or its new content."""
     temporary = path.with_name(path.name + ".tmp")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
@@ -120,13 +122,13 @@ def replace_file(path: Path, content: bytes) -> None:
 
 
 def rename_file(source: Path, target: Path) -> None:
-    """Rename within one directory, durably."""
+    """Rename a file and sync the target's directory. The source's directory is not synced if it is a different one."""
     source.rename(target)
     sync_directory(target.parent)
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable."""
+    """Sync a directory, so that the creation, renaming and deletion of its files are durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         sync(descriptor)

@@ -1,4 +1,4 @@
-"""One LMDB environment: opened in one way only, written in whole transactions, never again after a failure."""
+"""A wrapper of one LMDB environment: fixed options, synced transactions, and no more writes after a failed one."""
 
 from __future__ import annotations
 
@@ -23,12 +23,15 @@ Database: TypeAlias = Any
 """py-lmdb does not export the type of a database handle."""
 
 NEW_MAP_BYTES: Final = 16 << 20
-"""Addresses reserved for an environment while it is made."""
+"""The LMDB map size (reserved address space) while an environment is being created."""
 META: Final = b"meta"
 READERS_MAX: Final = 126
-"""Read transactions at one time: one on the loop, a few on threads that make copies. More is a StorageError."""
+"""The limit on concurrent read transactions; exceeding it raises ``StorageError``.
+
+The main loop needs one, and the threads that create snapshots need a few.
+"""
 PUT_RECORDS_MAX: Final = 1024
-"""Records given to LMDB in one call: about 1 ms of work that other threads may have to wait for."""
+"""The most records passed to LMDB in one call. That takes about 1 ms, during which other threads may have to wait."""
 _SPARE_TRANSACTIONS: Final = 8
 _DISK_FULL_BYTES: Final = 1 << 20
 KEPT: Final = "what was acknowledged before is kept"
@@ -36,10 +39,10 @@ CHANGED: Final = "the disk changed it; replace this host under a new id and chec
 
 
 class Environment:
-    """``path`` is its directory. Each ``writing`` block is one transaction on the thread that calls it.
+    """The LMDB environment in the directory ``path``. Each ``writing`` block is one transaction on the calling thread.
 
-    LMDB does not remember that a sync failed: the next commit says that all is well (fsyncgate). So the
-    first error is kept, and every later transaction is refused with it.
+    LMDB does not remember that a sync failed, so the next commit would report success although data was lost
+    (fsyncgate). This class therefore records the first write error and rejects every later write transaction with it.
     """
 
     def __init__(
@@ -52,18 +55,21 @@ class Environment:
         create: bool = False,
         made_at_need: tuple[bytes, ...] = (),
     ) -> None:
-        """Open the environment, or make it with ``create``. Raises ``StorageError``.
+        """Open the environment, or create it if ``create`` is set. Raises ``StorageError``.
 
-        ``databases`` must be there; those ``made_at_need`` are created empty where they are not.
+        ``databases`` must exist in an existing environment. ``optional_databases`` are created empty if they are
+        missing.
         """
         self.path = path
         self._purpose = purpose
         self._map_bytes = map_bytes
         self._failure: str | None = None
+        """The message of the first failed write. Once it is set, it is never cleared and no write is attempted."""
         self.level = 0
-        """The feature level to which it is raised, once ``check_format`` was called."""
+        """The feature level to which the environment is raised. Valid only after ``check_format``."""
         try:
-            # Never writemap (a full disk becomes SIGBUS), never less than the default sync (votes would be lost).
+            # Never use writemap, which turns a full disk into SIGBUS. Never weaken LMDB's default sync, or a crash
+            # could lose committed data.
             self.lmdb = lmdb.open(
                 str(path),
                 map_size=map_bytes,
@@ -94,9 +100,10 @@ class Environment:
 
     @contextmanager
     def writing(self) -> Iterator[Transaction]:
-        """One synced write transaction; durable when the block has ended. Raises ``StorageError``.
+        """Run a write transaction that is committed and durable when the block ends.
 
-        An error of the caller's own leaves the block as itself, and nothing was written.
+        Raises ``StorageError`` if this write fails or an earlier one has failed. If the block raises an exception other
+        than ``lmdb.Error`` or ``OSError``, the transaction is aborted and the exception propagates unchanged.
         """
         if self._failure is not None:
             raise StorageError(self._failure)
@@ -109,26 +116,26 @@ class Environment:
             raise StorageError(self._failure) from error
 
     def reading(self, database: bytes) -> Transaction:
-        """A read transaction; the caller ends it soon, since it keeps old pages from being used again."""
+        """Begin a read transaction. The caller should end it soon, because it prevents the reuse of freed pages."""
         try:
             return self.lmdb.begin(self._databases[database])
         except lmdb.Error as error:
             raise self.unreadable(error) from error
 
     def unreadable(self, error: lmdb.Error) -> StorageError:
-        """What to raise when LMDB could not read."""
+        """Return the exception to raise for a failed LMDB read."""
         return StorageError(f"{self.path} cannot be read ({error}): check the disk, then start the host again")
 
     @contextmanager
     def naming(self, what: str) -> Iterator[None]:
-        """A ``StorageError`` of the block says where it was: this environment, and ``what`` in it."""
+        """Prefix the message of any ``StorageError`` from the block with this environment's path and ``what``."""
         try:
             yield
         except StorageError as error:
             raise StorageError(f"{self.path}, {what}: {error}") from error
 
     def write_format(self, identity: Identity) -> None:
-        """What stands first in an environment: its format and whose it is."""
+        """Initialize a new environment with its format record and the host's identity."""
         with self.writing() as transaction:
             transaction.put(FORMAT_KEY, encode_format(self._purpose), db=self._databases[META])
             transaction.put(IDENTITY_KEY, encode_identity(identity), db=self._databases[META])
@@ -150,19 +157,19 @@ class Environment:
             return transaction.get(key) or b""
 
     def free_bytes(self) -> int:
-        """How much the file may still grow before the map is full. Pages free inside the file are not counted."""
+        """Return by how much the file can grow before the map is full. Free pages inside the file are not included."""
         page_bytes: int = self.lmdb.stat()["psize"]
         return self._map_bytes - (self.lmdb.info()["last_pgno"] + 1) * page_bytes
 
     def unused_bytes(self) -> int:
-        """What is free inside the file, about: pages that nothing lies on any more."""
+        """Return the approximate total size of the free pages inside the file."""
         with self.reading(META) as transaction:
             each = [self.lmdb.stat(), *map(transaction.stat, self._databases.values())]
         used = sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in each)
         return max(0, self.used_bytes() - (2 + used) * each[0]["psize"])
 
     def used_bytes(self) -> int:
-        """How long the file is, pages free inside it included."""
+        """Return the size of the file up to its last allocated page, including the free pages inside it."""
         return self._map_bytes - self.free_bytes()
 
     def close(self) -> None:
@@ -178,7 +185,7 @@ class Environment:
 
 
 def explain_failure(path: Path, error: Exception) -> str:
-    """What to say when a write to ``path`` failed, after which nothing may be written there."""
+    """Return the error message for a failed write to ``path``, after which nothing more may be written there."""
     if getattr(error, "code", getattr(error, "errno", 0)) == errno.ENOSPC or _disk_is_full(path):
         return f"the disk under {path} is full, {KEPT}: free some disk space and start the host again"
     return (
@@ -188,9 +195,9 @@ def explain_failure(path: Path, error: Exception) -> str:
 
 
 def _disk_is_full(path: Path) -> bool:
-    # LMDB reports a short write as an I/O error (seen with 0.9.36), so the disk itself is asked.
+    # LMDB reports a short write as an I/O error (seen with 0.9.36), so check the file system's free space.
     try:
         status = os.statvfs(path)
     except OSError:
-        return False  # A disk that fails may fail here too; the error that is explained says more.
+        return False  # A failing disk may fail here too. The original write error is more informative.
     return status.f_bavail * status.f_frsize < _DISK_FULL_BYTES

@@ -1,16 +1,17 @@
-"""Whose disk it is: the identity file, the same identity in log and state, and the start that raises it.
+"""The identity of a data directory: creating the directory, checking its identity, and advancing it at each start.
 
-An identity stands in three places and they must agree, since a voter that starts from a blank, foreign or
-older disk votes twice (docs/protocol.md, "Host identity"). Each start moves all three to the next
-incarnation with another boot nonce, in four steps, each durable before the next:
+The identity is stored three times: in the ``identity`` file, in the log and in the state. All three must agree, because
+a voter that starts from an empty, foreign or outdated disk could vote twice in one term (docs/protocol.md, "Host
+identity"). Each start advances all three to the next incarnation, with a new boot nonce. It takes four steps, and each
+is durable before the next begins:
 
-1. ``identity.starting`` is written with the next identity,
-2. the log takes it over,
-3. the state takes it over,
-4. ``identity.starting`` is renamed to ``identity``.
+  1. Write the next identity to ``identity.starting``.
+  2. Write it to the log.
+  3. Write it to the state.
+  4. Rename ``identity.starting`` to ``identity``.
 
-After a crash in between, each of the two holds the identity of one of the two files, and the next start
-finishes the steps first. A log or a state with any other identity does not belong here.
+After a crash between two steps, the log and the state each match one of the two files, and the next start first
+completes the remaining steps. A log or state with any other identity is rejected.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ _NAMES_IN_BLANK: Final = frozenset({LOCK_NAME, CREATING_NAME, f"{CREATING_NAME}.
 
 
 class IdentityBearer(Protocol):
-    """The log or the state, as far as it knows whom it belongs to."""
+    """A log or state whose stored identity can be read."""
 
     @property
     def path(self) -> Path: ...
@@ -50,13 +51,16 @@ class IdentityBearer(Protocol):
 
 
 class IdentityHolder(IdentityBearer, Protocol):
-    """One that takes over the identity of a start."""
+    """A log or state whose stored identity can also be replaced, as each start does."""
 
     def write_identity(self, identity: Identity) -> None: ...
 
 
 def read_identity_file(path: Path) -> Identity | None:
-    """The identity in a file; None when there is no such file. Raises ``StorageError`` when it is damaged."""
+    """Return the identity in a file, or None if the file does not exist.
+
+    Raises ``StorageError`` if the file is unreadable, empty or corrupt.
+    """
     try:
         content = path.read_bytes()
     except FileNotFoundError:
@@ -74,15 +78,15 @@ def read_identity_file(path: Path) -> Identity | None:
 
 
 def has_identity(directory: Path) -> bool:
-    """Whether a host ever had this data directory, so that it must be opened and never created."""
+    """Returns whether the directory has an identity file. If so, it must be opened and never created again."""
     return DataDirectory(directory).identity.exists()
 
 
 def create_data_directory(directory: Path, cluster_id: bytes, host: HostId, incarnation: int = 0) -> None:
-    """Make the empty data directory of a host that never ran. Raises ``StorageError`` when anything is there.
+    """Create the data directory of a host that has never run. Raises ``StorageError`` if the directory holds data.
 
-    ``directory`` may exist if it is empty (a fresh file system's ``lost+found`` does not count), or if an
-    earlier making of it was interrupted.
+    ``directory`` may already exist if it is empty (apart from ``lost+found``), or if an earlier attempt to create it
+    was interrupted.
     """
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -100,7 +104,10 @@ def create_data_directory(directory: Path, cluster_id: bytes, host: HostId, inca
 
 
 def discard_unused(directory: Path) -> None:
-    """Let ``create_data_directory`` start over in a directory that never joined a cluster. Raises ``StorageError``."""
+    """Mark a directory that never joined a cluster as incomplete, so that ``create_data_directory`` overwrites it.
+
+    Raises ``StorageError``.
+    """
     places = DataDirectory(directory)
     try:
         replace_file(places.creating, b"")
@@ -112,7 +119,7 @@ def discard_unused(directory: Path) -> None:
 
 def _check_blank(places: DataDirectory) -> None:
     if places.creating.exists() and not places.identity.exists():
-        # Nothing ran from it: the identity is written last.
+        # An interrupted creation. No host has run from this directory, because the identity file is written last.
         shutil.rmtree(places.log, ignore_errors=True)
         shutil.rmtree(places.state, ignore_errors=True)
         return
@@ -142,10 +149,10 @@ def _fill(places: DataDirectory, identity: Identity) -> None:
 
 
 def condemn(directory: DataDirectory, reason: str) -> None:
-    """Let no process ever start from this directory again, because others know a later start of its host.
+    """Permanently forbid starting from this directory, because other hosts have seen a later incarnation of its host.
 
-    Without that an old copy would be taken for the newest once it was started often enough, since every
-    start counts. Raises ``StorageError`` when the disk does not take it.
+    Every start increments the incarnation, so without this marker enough restarts would make an outdated disk look
+    current. Raises ``StorageError`` if the marker cannot be written.
     """
     try:
         replace_file(directory.superseded, reason.encode())
@@ -164,9 +171,10 @@ def _check_not_superseded(directory: DataDirectory) -> None:
 
 
 def check_directory(directory: DataDirectory, cluster_id: bytes | None, host: HostId | None) -> Identity:
-    """The identity of a data directory, which must be that of the given cluster and host (None: any).
+    """Return the identity of a data directory, after checking that it belongs to ``cluster_id`` and ``host``.
 
-    Raises ``StorageError`` for a directory without one, or of somebody else.
+    None matches any cluster or host. Raises ``StorageError`` if the directory has no identity, belongs to another
+    cluster or host, or is marked as superseded.
     """
     identity = read_identity_file(directory.identity)
     if identity is None and directory.creating.exists():
@@ -207,7 +215,10 @@ def _without_identity(directory: DataDirectory) -> str:
 def begin_incarnation(
     directory: DataDirectory, current: Identity, holders: tuple[IdentityHolder, ...], boot_nonce: int
 ) -> Identity:
-    """Check that all three places agree, then move them to the next incarnation, which is returned."""
+    """Check that the identity file, the log and the state agree, and advance all three to the next incarnation.
+
+    An interrupted earlier start is completed first. Returns the new identity.
+    """
     starting = read_identity_file(directory.starting)
     if starting is not None:
         check_holders(directory, (current, starting), holders)
@@ -224,7 +235,7 @@ def begin_incarnation(
 def check_holders(
     directory: DataDirectory, expected: tuple[Identity, ...], holders: tuple[IdentityBearer, ...]
 ) -> None:
-    """Raises ``StorageError`` unless each holder has one of the ``expected`` identities, the newest of them last."""
+    """Raise ``StorageError`` unless each holder stores one of the ``expected`` identities, which are oldest first."""
     if any((its.cluster_id, its.host) != (expected[0].cluster_id, expected[0].host) for its in expected):
         raise StorageError(f"{directory.starting} belongs to another host than {directory.identity}: {REPLACE_HOST}")
     for holder in holders:

@@ -1,4 +1,4 @@
-"""The file that holds a directory's ``IdentityRecord``. Programs before 0.2.0 ignore it and leave it unchanged."""
+"""The file that holds a directory's ``IdentityRecord``. Versions before 0.2.0 ignore it and leave it unchanged."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _FORMAT_VERSION: Final = 1
 
 
 def write_record(data_dir: Path, record: IdentityRecord) -> None:
-    """Durable when it returns. Raises ``StorageError``."""
+    """Replace the directory's record atomically and durably. Raises ``StorageError``."""
     content = {
         "format": _FORMAT_VERSION,
         "founding_id": record.founding_id.hex(),
@@ -39,7 +39,10 @@ def write_record(data_dir: Path, record: IdentityRecord) -> None:
 
 
 def read_record(data_dir: Path) -> IdentityRecord | None:
-    """None if the directory has no record. Raises ``StorageError`` if it is unreadable, damaged or too new."""
+    """Return the directory's record, or None if it has none.
+
+    Raises ``StorageError`` if the file is unreadable, corrupt or of a newer format.
+    """
     path = data_dir / RECORD_NAME
     try:
         content = json.loads(path.read_bytes())

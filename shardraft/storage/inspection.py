@@ -1,16 +1,19 @@
-"""Looks at an environment before it is opened, because opening a damaged one can kill the process.
+"""Checks that run before an LMDB environment is opened, because opening a corrupt one can crash the process.
 
-LMDB maps its file. Reading a page beyond the end of a truncated file is a SIGBUS, a page of zeros an
-assertion of the library (SIGABRT), and a file of length zero opens as an *empty database*, which for a
-voter is a second vote. So two steps come first:
+LMDB maps its file into memory. Reading a page beyond the end of a truncated file causes SIGBUS, and a page of zeros
+fails an assertion in the library (SIGABRT). A file of length zero opens as an *empty database*, so the host would
+silently lose its data. Two checks therefore come first:
 
-1. ``inspect_data_file`` reads the two meta pages as a file (0.1 ms, nothing is mapped) and refuses what they
-   rule out: no file, an empty one, garbage, another LMDB engine.
-2. ``dry_run`` has a child process open and read the environment, and refuses what that dies of. It takes about 50 ms
-   and 0.5 us per record, so it is done only when the file is shorter than
-   its meta page allows: LMDB writes no page that a transaction allocated last and freed again, so a short
-   file may be whole, and only a walk can tell. A file that is not short cannot raise SIGBUS, and damage
-   inside is noticed by ``pages``, and by the checksum of each record when it is read.
+- ``inspect_data_file`` reads the two meta pages without mapping the file (0.1 ms). It rejects a file that is missing,
+  empty, overwritten, or written by an incompatible LMDB version.
+- ``dry_run`` reads the environment in a child process, and rejects it if the child fails. That takes about 50 ms plus
+  0.5 us per record, so it runs only if the file is shorter than its meta page states. A short file may still be intact,
+  because LMDB does not write pages that a transaction allocated at the end of the file and freed again.
+
+A file of full length cannot cause SIGBUS. Corruption inside it is detected by ``state.pages``, and by each record's
+checksum when the record is read.
+
+``drop_cached`` makes sure that startup reads the files from the disk and not from the page cache.
 """
 
 from __future__ import annotations
@@ -52,7 +55,10 @@ _PAGE_BYTES_MIN: Final = 256
 _PAGE_BYTES_MAX: Final = 32_768
 
 _NEVER_BELIEVED: Final = frozenset({LOCK_NAME, "lock.mdb"})
-"""Locks mean something to running processes only: a write to them that failed keeps nobody from starting."""
+"""Files that ``drop_cached`` skips.
+
+Locks matter only to running processes, so a failed write must not block a start.
+"""
 
 _FS_IOC_FIEMAP: Final = 0xC020660B
 _FIEMAP: Final = struct.Struct("=QQIII4x")
@@ -62,9 +68,9 @@ _EXTENT_DELALLOC: Final = 0x4
 
 
 def inspect_data_file(environment: Path) -> bool:
-    """Check the file of an environment by its meta pages; True when it is as long as they say.
+    """Validate the meta pages of an environment's data file. Returns whether the file is as long as they state.
 
-    False means that only a walk of its pages can tell whether it was truncated. Raises ``StorageError``.
+    If it is not, only ``dry_run`` can determine whether it was truncated. Raises ``StorageError``.
     """
     path = environment / DATA_NAME
     try:
@@ -84,7 +90,7 @@ def inspect_data_file(environment: Path) -> bool:
 
 
 def _newest_meta(path: Path, head: bytes) -> tuple[int, int]:
-    """The page size and the last page that the committed meta page names, as LMDB chooses it."""
+    """Return the page size and the last page number from the meta page that LMDB would use: the more recent one."""
     if len(head) < _META_BYTES:
         raise StorageError(f"{path} was truncated to {len(head)} bytes: {REPLACE_HOST}")
     page_bytes: int = _PAGE_BYTES.unpack_from(head, _PAGE_BYTES_AT)[0]
@@ -107,7 +113,7 @@ def _newest_meta(path: Path, head: bytes) -> tuple[int, int]:
 
 
 def dry_run(environment: Path) -> None:
-    """Have a child process read the whole environment. Raises ``StorageError`` when it cannot, or dies of it."""
+    """Read the entire environment in a child process. Raises ``StorageError`` if the child fails or crashes."""
     finished = subprocess.run(
         [sys.executable, "-m", "shardraft.storage.verify", str(environment)],
         env=child_environment(),
@@ -129,15 +135,14 @@ def dry_run(environment: Path) -> None:
 
 
 def drop_cached(*directories: Path) -> None:
-    """Sync every file that lies in these directories, and their names, and have the next reads come from the disk.
+    """Sync these directories and their files, and evict the files from the page cache, so that reads go to the disk.
 
-    A page that could not be written stays in the page cache and is marked clean. The sync that failed says so once;
-    after that reads show the page, syncs succeed, and on ext4 even what is written to it later may never reach the
-    disk. All of that ends when the page cache lets go of the file, so a start has it do that before it believes
-    anything.
+    When Linux fails to write a page, it leaves the page in the cache and marks it clean. Only one sync reports the
+    error. Afterwards reads return the unwritten page, syncs succeed, and on ext4 even later writes to that page may
+    never reach the disk. Eviction ends all of that, so startup does it before trusting any file.
 
-    For whoever holds the lock, before anything is read that counts. What cannot be opened is skipped: whoever reads it
-    next says why. Raises ``StorageError`` when a sync fails.
+    The caller must hold the directory lock. A file that cannot be opened is skipped, and its next reader reports the
+    error. Raises ``StorageError`` if a sync fails.
     """
     for directory in directories:
         try:
@@ -155,7 +160,7 @@ def _drop(path: Path) -> None:
     except OSError:
         return
     try:
-        files.sync(descriptor)  # First: pages that are not written yet are not let go of.
+        files.sync(descriptor)  # Sync first, because the kernel does not evict dirty pages.
         if not path.is_dir():
             files.drop_cached_pages(descriptor)
             _clear_lost_writes(path, descriptor)
@@ -166,10 +171,10 @@ def _drop(path: Path) -> None:
 
 
 def _clear_lost_writes(path: Path, descriptor: int) -> None:
-    """Put zeros where the first write to a block failed and ext4 now fails each read, until it is mounted again.
+    """Write zeros to each block whose first write failed, and which ext4 now refuses to read until it is remounted.
 
-    Zeros are what it would show then. This is no bad sector, which may have held what was acknowledged: although the
-    file was just synced, the file system says that these blocks have no place on the disk.
+    After a remount such a block would read as zeros anyway. It cannot be a bad sector that held acknowledged data: the
+    file was just synced, and the file system reports that the block was never allocated on disk.
     """
     block_bytes = os.fstatvfs(descriptor).f_frsize
     for start, end in list(_unplaced(descriptor)):
@@ -185,7 +190,10 @@ def _clear_lost_writes(path: Path, descriptor: int) -> None:
 
 
 def _unplaced(descriptor: int) -> Iterator[tuple[int, int]]:
-    """The ranges of a file that were written and have no place on the disk; none where the file system does not say."""
+    """Yield the byte ranges of a file that were written but have no blocks allocated on disk.
+
+    Yields nothing if the file system does not support FIEMAP.
+    """
     at, size = 0, os.fstat(descriptor).st_size
     while at < size and sys.platform == "linux":
         question = _FIEMAP.pack(at, size - at, 0, 0, _EXTENTS_AT_ONCE) + bytes(_EXTENTS_AT_ONCE * _EXTENT.size)

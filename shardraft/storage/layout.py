@@ -1,25 +1,25 @@
-"""How keys and records look in the state environment, and what the log shares. Bytes only; knows no files.
+"""The byte formats of keys and records in the state environment. The log shares some of them. This module does no I/O.
 
-State environment::
+The databases of the state environment, where *ns* is the number of a key namespace (``state.namespaces``)::
 
     meta         b"format", b"identity", b"shard_map", b"runs", b"digests", b"level_hold", b"next_home"
-                 b"replica" | shard u32 BE    -> this host's replica of the shard, or its tombstone
-    machines     shard u32 BE                     -> ``wire.stored`` machine state
-    keys         home u32 BE | routing key        -> the key's record (``kv.records``)
-    expiries     home u32 BE | expires u64 BE | routing key -> checksum u32 of the row's key: when a key may end
-                 home u32 BE | 8 bytes 0xff | routing key   -> a renewal of a large value (``renewals``)
-    run0 ..      a leaf's last key in ``keys``    -> a leaf of rows, with empty records for deletions: flushes that
-                 are not merged into ``keys`` yet (``runs``, ``octets.pack_leaves``)
+                 b"replica" | shard u32 BE                -> this host's replica id for the shard, or its tombstone
+    machines     shard u32 BE                             -> machine state (``wire.stored``)
+    keys         ns u32 BE | routing key                  -> the key's record (``kv.records``); the *main tree*
+    expiries     ns u32 BE | expires u64 BE | routing key -> checksum u32 of this row's key; the expiry index
+                 ns u32 BE | 8 bytes 0xff | routing key   -> a renewal of a large value (``state.renewals``)
+    run0 ..      the last database key in the leaf        -> a leaf of flushed rows that are not yet merged into
+                                                             ``keys`` (``state.runs``, ``octets.pack_leaves``)
 
-The *home* of a shard is its number, or one of a counter, ``next_home`` (``namespaces``).
+A shard's namespace is either its shard id or a number from the counter ``next_home``. In a leaf, an empty record is a
+deletion.
 
-The format record of the state environment tells the feature level to which the data directory is *raised*
-(``Store.raise_level``): its version is 1 and that level. A program that knows only lower levels refuses a newer
-version, and with it whatever it would not understand in state, log or copies.
+The state's format record stores the feature level to which the data directory is *raised* (``Store.raise_level``): its
+format version is 1 plus that level. A version of shardraft that supports only lower levels refuses the directory, and
+so never reads state, log or snapshot data that it would not understand.
 
-Numbers in keys are big-endian, so that bytes sort as numbers do; numbers in records are
-little-endian. A *base* is the entry just before the first that the log holds. Every record begins
-with a CRC-32, because LMDB does not notice a flipped byte.
+Numbers in keys are big-endian, so that they sort numerically. Numbers in records are little-endian. A log's *base* is
+the entry just before its first stored entry. Every record begins with a CRC-32, because LMDB has no checksums.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ REPLICA_PREFIX: Final = b"replica"
 
 SHARD_KEY: Final = struct.Struct(">I")
 ROUTING_KEY_BYTES_MAX: Final = 511 - SHARD_KEY.size
-"""LMDB keys are 1 to 511 bytes; our longest routing key has 482 by default, so the prefix fits."""
+"""LMDB keys have 1 to 511 bytes. The longest routing key has 482 by default, so the namespace prefix fits."""
 
 EXPIRY_KEY: Final = struct.Struct(">IQ")
 RENEWAL_MARK: Final = b"\xff" * 8
@@ -54,9 +54,9 @@ RENEWAL_MARK: Final = b"\xff" * 8
 
 _CHECKSUM: Final = struct.Struct("<I")
 _VERSION_MAX: Final = 255
-"""Of a format record any version is read, so that the refusal of a newer one names the level."""
+"""The state's format record is decoded at any version, so that the error for a newer one can name its feature level."""
 
-# checksum u32 | format u8 | kind u8 | reserved u16 | ..., the envelope of wire.stored with kinds of its own.
+# Records begin with checksum u32 | format u8 | kind u8 | reserved u16, as in wire.stored, but with different kinds.
 _BASE_KIND: Final = 16
 _FORMAT_KIND: Final = 17
 _RUNS_KIND: Final = 18
@@ -72,11 +72,12 @@ FORMAT_BYTES: Final = _FORMAT.size
 _RUNS_HEAD: Final = struct.Struct("<BBH")
 _RUNS_AT: Final = _CHECKSUM.size + _RUNS_HEAD.size
 _RUNS_FORMAT: Final = 3
-"""Lists of formats 1 and 2 are of runs of rows (``runs.take_over_runs``), and at least so many bytes long."""
+"""The format in which the list of runs is written. Formats 1 and 2 list legacy runs (``runs.migrate_legacy_runs``)."""
 _SUMMED_RUNS_FORMAT: Final = 4
-"""Only read: a list with the sum of each run behind all their numbers. Sums are written with the ``Digests``."""
+"""A format that is read but never written: the run numbers are followed by each run's sum, which is in ``Digests``."""
 _RUN_SUM: Final = struct.Struct("<II")
 _FORMER_RUNS_BYTES_MIN: Final = 8
+"""In formats 1 and 2, the run numbers are padded to at least this length."""
 _REPLICA_BODY: Final = struct.Struct("<BBHI")
 _REPLICA: Final = struct.Struct("<IBBHI")
 _LEVEL_HOLD_BODY: Final = struct.Struct("<BBH")
@@ -84,43 +85,46 @@ _LEVEL_HOLD: Final = struct.Struct("<IBBH")
 _NEXT_NAMESPACE_BODY: Final = struct.Struct("<BBHI")
 _NEXT_NAMESPACE: Final = struct.Struct("<IBBHI")
 _DIGESTS_HEAD: Final = struct.Struct("<BBHIIII")
-"""Behind format and kind: the number of runs, the start, the numbers of shards and of homes in each tree."""
+"""Format, kind, number of runs, identity CRC, number of shards, and numbers of namespaces with keys and expiries."""
 _DIGESTED_RUN: Final = struct.Struct("<BII")
 _DIGESTED_SHARD: Final = struct.Struct("<IQ")
 _DIGESTED_NAMESPACE: Final = struct.Struct("<4s16s")
 
 NamespaceDigests: TypeAlias = dict[bytes, int]
-"""``octets.digest_rows`` of each home that has rows in a tree, by its prefix."""
+"""Maps the prefix of each namespace that has rows in a tree to ``octets.digest_rows`` of those rows."""
 RunSum: TypeAlias = tuple[int, int]
-"""How many leaves a run has, and the CRC-32 over the keys and leaves of all of them."""
+"""A run's digest: its number of leaves, and the CRC-32 of all its leaves and their keys."""
 EMPTY_SUM: Final[RunSum] = (0, 0)
 
 shard_key = SHARD_KEY.pack
 
 
 def encode_base(index: Index, term: Term) -> bytes:
-    """Where a log was cut: the index just before its first entry, and the term there."""
+    """Encode a log's base: the index and term of the entry just before its first stored entry."""
     body = _BASE_BODY.pack(FORMAT_VERSION, _BASE_KIND, 0, index, term)
     return _CHECKSUM.pack(crc32(body)) + body
 
 
 def decode_base(record: bytes) -> tuple[Index, Term]:
-    """The index and term of ``encode_base``; raises ``StorageError``."""
+    """Return the index and term from a record of ``encode_base``. Raises ``StorageError``."""
     _check(record, _BASE.size, _BASE_KIND, "start of a log")
     _, _, _, _, index, term = _BASE.unpack(record)
     return index, term
 
 
 def encode_format(purpose: bytes, level: int = 0) -> bytes:
-    """What stands first in an environment; ``purpose`` is b"log" or b"state", and only this one has a ``level``."""
+    """Encode a format record.
+
+    ``purpose`` is b"log" or b"state", and only the state's record has a feature ``level``.
+    """
     body = _FORMAT_BODY.pack(FORMAT_VERSION + level, _FORMAT_KIND, 0, purpose)
     return _CHECKSUM.pack(crc32(body)) + body
 
 
 def check_format(record: bytes, purpose: bytes) -> int:
-    """The level to which an environment is raised.
+    """Validate a format record, and return the feature level to which the environment is raised.
 
-    Raises ``StorageError`` unless it is of this purpose, and of a format that this program understands.
+    Raises ``StorageError`` if the record is corrupt, has another purpose, or is too new for this version.
     """
     version_max = _VERSION_MAX if purpose == b"state" else FORMAT_VERSION
     _check(record, _FORMAT.size, _FORMAT_KIND, "format record", version_max)
@@ -140,13 +144,13 @@ def check_format(record: bytes, purpose: bytes) -> int:
 
 
 def encode_runs(runs: tuple[int, ...]) -> bytes:
-    """Which runs hold flushed records, the newest first (``storage.state.runs``)."""
+    """Encode the numbers of the runs that hold flushed records, newest first (``storage.state.runs``)."""
     body = _RUNS_HEAD.pack(_RUNS_FORMAT, _RUNS_KIND, len(runs)) + bytes(runs)
     return _CHECKSUM.pack(crc32(body)) + body
 
 
 def decode_runs(record: bytes | None) -> tuple[int, ...]:
-    """The runs of ``encode_runs``, none before the first flush; raises ``StorageError``."""
+    """Return the run numbers, newest first. ``record`` is None if no run was ever written. Raises ``StorageError``."""
     if record is None:
         return ()
     count = int.from_bytes(record[6:_RUNS_AT], "little")
@@ -157,7 +161,7 @@ def decode_runs(record: bytes | None) -> tuple[int, ...]:
 
 
 def decode_run_sums(record: bytes | None) -> dict[int, RunSum]:
-    """The sums of the runs of ``decode_runs``, without those that are not known."""
+    """Return the sums stored in a list of runs, by run number. Only format 4 has sums, and it may lack some."""
     if record is None or record[4] != _SUMMED_RUNS_FORMAT:
         return {}
     runs = decode_runs(record)
@@ -166,33 +170,37 @@ def decode_run_sums(record: bytes | None) -> dict[int, RunSum]:
 
 
 def are_former_runs(record: bytes | None) -> bool:
-    """Whether the runs of ``decode_runs`` consist of rows."""
+    """Returns whether a list of runs describes legacy runs, which consist of single rows instead of leaves."""
     return record is not None and record[4] < _RUNS_FORMAT
 
 
 @attrs.define(slots=True)
 class Digests:
-    """What the state holds when each shard is at its index in ``indexes`` (``storage.state.digests``).
-
-    ``runs`` has the newest first. ``start`` is the CRC-32 of the identity that was stored beside them. Each start
-    changes that, so digests are known to be outdated after a program that does not keep them.
-    """
+    """The digests that the stored state must match (``storage.state.digests``)."""
 
     start: int
+    """The CRC-32 of the identity record at the time when the digests were written.
+
+    Every start changes the identity. So if this value does not match, a version without digests has run since, and the
+    digests are outdated.
+    """
     indexes: dict[ShardId, Index]
+    """For each shard, the ``last_applied`` index that these digests describe."""
     runs: dict[int, RunSum]
+    """The sum of each visible run, by run number, newest run first."""
     keys: NamespaceDigests
     expiries: NamespaceDigests
 
 
 def encode_digests(digests: Digests) -> bytes:
-    """One record, so that a disk cannot keep a part of it."""
+    """Encode all digests as a single record, so that its checksum detects a partial write."""
     counts = len(digests.indexes), len(digests.keys), len(digests.expiries)
     parts = [_DIGESTS_HEAD.pack(FORMAT_VERSION, _DIGESTS_KIND, len(digests.runs), digests.start, *counts)]
     parts += [_DIGESTED_RUN.pack(run, leaves, digest) for run, (leaves, digest) in digests.runs.items()]
     parts += [_DIGESTED_SHARD.pack(shard, index) for shard, index in digests.indexes.items()]
     for namespaces in (digests.keys, digests.expiries):
-        # Signed: deleting a row that a disk brought back takes away more than was added.
+        # Signed, because a digest can become negative: deleting a stale row that the disk brought back subtracts more
+        # than was added.
         parts += [
             _DIGESTED_NAMESPACE.pack(namespace, of.to_bytes(16, "little", signed=True))
             for namespace, of in namespaces.items()
@@ -202,7 +210,7 @@ def encode_digests(digests: Digests) -> bytes:
 
 
 def decode_digests(record: bytes) -> Digests:
-    """What ``encode_digests`` was given; raises ``StorageError``."""
+    """Decode a record of ``encode_digests``. Raises ``StorageError``."""
     runs_at = _CHECKSUM.size + _DIGESTS_HEAD.size
     _, _, runs, start, shards, keys, expiries = _DIGESTS_HEAD.unpack_from(record.ljust(runs_at), _CHECKSUM.size)
     shards_at = runs_at + runs * _DIGESTED_RUN.size
@@ -220,39 +228,39 @@ def decode_digests(record: bytes) -> Digests:
 
 
 def encode_replica(replica: ReplicaId, *, is_removed: bool) -> bytes:
-    """The number of this host's replica of a shard; ``is_removed`` makes it a tombstone."""
+    """Encode the id of this host's replica of a shard. With ``is_removed``, the record is a tombstone."""
     body = _REPLICA_BODY.pack(FORMAT_VERSION, _REPLICA_KIND, is_removed, replica)
     return _CHECKSUM.pack(crc32(body)) + body
 
 
 def decode_replica(record: bytes) -> tuple[ReplicaId, bool]:
-    """The number of ``encode_replica``, and whether it is removed; raises ``StorageError``."""
+    """Return the replica id, and whether the record is a tombstone. Raises ``StorageError``."""
     _check(record, _REPLICA.size, _REPLICA_KIND, "number of a replica")
     _, _, _, is_removed, replica = _REPLICA.unpack(record)
     return replica, bool(is_removed)
 
 
 def encode_level_hold(level: int) -> bytes:
-    """The feature level at which an operator holds this host, ``LEVEL_NOT_HELD`` for none."""
+    """Encode the feature level at which an operator holds this host, or ``LEVEL_NOT_HELD``."""
     body = _LEVEL_HOLD_BODY.pack(FORMAT_VERSION, _LEVEL_HOLD_KIND, level)
     return _CHECKSUM.pack(crc32(body)) + body
 
 
 def decode_level_hold(record: bytes) -> int:
-    """The level of ``encode_level_hold``; raises ``StorageError``."""
+    """Return the feature level from a record of ``encode_level_hold``. Raises ``StorageError``."""
     _check(record, _LEVEL_HOLD.size, _LEVEL_HOLD_KIND, "hold of the feature level")
     level: int = _LEVEL_HOLD.unpack(record)[3]
     return level
 
 
 def encode_next_namespace(number: int) -> bytes:
-    """The lowest home that no shard was ever given."""
+    """Encode the namespace counter: the next namespace number to allocate."""
     body = _NEXT_NAMESPACE_BODY.pack(FORMAT_VERSION, _NEXT_NAMESPACE_KIND, 0, number)
     return _CHECKSUM.pack(crc32(body)) + body
 
 
 def decode_next_namespace(record: bytes) -> int:
-    """The number of ``encode_next_namespace``; raises ``StorageError``."""
+    """Return the next namespace number to allocate. Raises ``StorageError``."""
     _check(record, _NEXT_NAMESPACE.size, _NEXT_NAMESPACE_KIND, "count of storage prefixes")
     number: int = _NEXT_NAMESPACE.unpack(record)[4]
     return number

@@ -1,4 +1,6 @@
-"""Pauses in the work of disk threads: of a flush, so that the log gets the disk; of a copy, so that the loop runs."""
+"""Throttling of the disk threads: a flush pauses so that the log can sync, and snapshot work so that the loop
+can run.
+"""
 
 from __future__ import annotations
 
@@ -10,19 +12,23 @@ from typing import Final
 from shardraft.platform.clock import other_thread_cpu_seconds
 
 PAUSE_SECONDS_MAX: Final = 0.02
-"""A pause is as long as the transaction before it took, and no longer than this."""
+"""The longest pause between two transactions of a flush.
+
+A pause otherwise lasts as long as the previous transaction.
+"""
 SHARE_OF_IDLE_TIME: Final = 0.5
-"""Pauses of one flush may take so much of the time in which nothing was flushed lately."""
+"""A flush may pause, in total, for this fraction of the idle time since the previous flush began."""
 SNAPSHOT_PAUSE_SECONDS_MAX: Final = 0.05
+"""The longest single pause in snapshot work."""
 SNAPSHOT_PAUSES_PER_WORK: Final = 6
-"""Beside a busy loop a copy pauses so many times as long as it worked, and no longer than this at a time."""
+"""While the main loop is busy, snapshot work pauses for this multiple of the CPU time that it has just used."""
 
 
 class Pace:
-    """How long to pause, for one thread that flushes now and then. ``clock`` and ``sleep`` are in seconds.
+    """Pauses the flush thread between the transactions of a flush. ``clock`` and ``sleep`` use seconds.
 
-    A flush that follows the one before closely never pauses: writes that fill memory faster than the disk takes them
-    would wait for it (``host.flushing``).
+    The pauses are budgeted from the idle time before the flush, so back-to-back flushes hardly pause. Otherwise writes
+    that fill the buffer faster than it is flushed would have to wait for the pauses (``host.flushing``).
     """
 
     def __init__(
@@ -33,14 +39,14 @@ class Pace:
         self._flush_begun: float | None = None
         self._transaction_begun: float | None = None
         self._work_seconds = 0.0
-        """What the transactions of this flush took, pauses not counted."""
+        """The time spent in the completed transactions of the current flush, excluding pauses."""
         self._left_seconds = 0.0
-        """What its pauses may still take."""
+        """The remaining pause budget of the current flush."""
         self.is_pressed = False
-        """Since the flush before began there was more work than rest."""
+        """Whether the thread worked longer than it was idle between the starts of the last two flushes."""
 
     def begin_flush(self) -> None:
-        """The next flush begins."""
+        """Start a flush, and compute its pause budget from the idle time since the previous flush began."""
         now = self._clock()
         self._left_seconds = 0.0
         if self._flush_begun is not None:
@@ -52,7 +58,7 @@ class Pace:
         self._work_seconds = 0.0
 
     def begin_transaction(self) -> None:
-        """Pause, if another transaction of this flush came before."""
+        """Pause before a transaction, unless it is the first of its flush or the budget is used up."""
         now = self._clock()
         if self._transaction_begun is not None:
             took = now - self._transaction_begun
@@ -66,7 +72,7 @@ class Pace:
 
 
 def loop_seconds() -> float:
-    """The processor time of the main thread, which runs the loop; none where that is who asks."""
+    """Return the CPU time of the main thread, which runs the loop, or 0.0 if called on the main thread."""
     main = threading.main_thread()
     if main is threading.current_thread() or main.ident is None:
         return 0.0
@@ -74,10 +80,12 @@ def loop_seconds() -> float:
 
 
 class LoopPace:
-    """Lets a thread that makes, stores or deletes a copy give way to the loop, which needs the same interpreter.
+    """Throttles a thread that creates, stores or deletes snapshot data, because it competes with the main loop for the
+    GIL.
 
-    Bytes say little of what that costs: a megabyte of small keys takes ten times as long as one of large values. So a
-    pause follows the processor time of the work, or of the loop meanwhile if that is less: an idle host does not wait.
+    Byte counts predict that cost poorly: a megabyte of small keys takes ten times as long as a megabyte of large
+    values. So each pause is proportional to the CPU time of the work, or to the CPU time that the main loop used
+    meanwhile if that is less. An idle host therefore does not pause.
     """
 
     def __init__(
@@ -92,7 +100,7 @@ class LoopPace:
         self._own = self._others = 0.0
 
     def give_way(self) -> None:
-        """A piece of work is done."""
+        """Pause in proportion to the CPU time used since the previous call. Call this after each step of work."""
         own, others = self._own_seconds(), self._others_seconds()
         pause = SNAPSHOT_PAUSES_PER_WORK * min(own - self._own, others - self._others)
         self._own, self._others = own, others

@@ -1,4 +1,4 @@
-"""The data directories of a new cluster, made from a backup (docs/protocol.md, "Lineage")."""
+"""Creates the data directories of a new cluster from a backup (docs/protocol.md, "Lineage")."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ from shardraft.storage.store import DiskStore, open_store
 from shardraft.types import FEATURE_LEVEL, HostId, Index
 
 TICKET_SECONDS_MAX: Final = 24 * 3600
-"""An older ticket is refused: kept in a script, it would give a second cluster the id and numbers of the first."""
+"""The maximum age of a ticket.
+
+A ticket that is reused, say from a script, would give a second cluster the id, indexes and revisions of the first.
+"""
 
 _TICKET: Final = struct.Struct("<16sQ")
 _SEAL_BYTES: Final = 6
@@ -41,21 +44,25 @@ _FIRST_TERM: Final = 1
 
 @attrs.frozen(slots=True)
 class Restore:
-    """One restore of a backup, with what was drawn for it: all of its hosts are made from equal ones."""
+    """The parameters of one restore of a backup. All hosts of the new cluster must be restored with equal values."""
 
     backup: Backup
     hosts: tuple[HostAddress, ...]
     cluster_id: bytes
     drawn_us: int
+    """The wall-clock time when the restore was generated. It determines the first index and revision (``start``)."""
 
     @classmethod
     def draw(cls, backup: Backup, hosts: Sequence[HostAddress], wall_us: int) -> Restore:
-        """A new cluster."""
+        """Begin the restore of a new cluster, with a random cluster id."""
         return cls(backup, tuple(hosts), secrets.token_bytes(16), wall_us)
 
     @classmethod
     def of_ticket(cls, backup: Backup, hosts: Sequence[HostAddress], ticket: str, wall_us: int) -> Restore:
-        """The cluster that was drawn on another machine. Raises ``InvalidArgument`` for the ticket of another."""
+        """Reconstruct from its ticket a restore that was generated on another machine.
+
+        Raises ``InvalidArgument`` if the ticket is malformed or expired, or is for another backup or other host ids.
+        """
         ticket = ticket.strip().lower()
         try:
             restore = cls(backup, tuple(hosts), *_TICKET.unpack(base64.b32decode(ticket.upper())[:-_SEAL_BYTES]))
@@ -71,7 +78,9 @@ class Restore:
 
     @property
     def ticket(self) -> str:
-        """What was drawn, as a word that fits this backup and these host ids only."""
+        """The cluster id and creation time as a string, with a hash that ties them to this backup and these
+        host ids.
+        """
         drawn = _TICKET.pack(self.cluster_id, self.drawn_us)
         hosts = ",".join(str(place.host) for place in self.hosts).encode()
         if self.placed_hosts != self.hosts:
@@ -81,12 +90,12 @@ class Restore:
 
     @property
     def founding_id(self) -> bytes:
-        """Derived from the ticket, so that all hosts of one restore have it without a vote."""
+        """The new cluster's founding id. It is derived from the ticket, so all hosts agree on it without a vote."""
         return RESTORED + hashlib.blake2b(self.ticket.encode(), digest_size=FOUNDING_ID_BYTES - 1).digest()
 
     @property
     def start(self) -> Index:
-        """Indexes and revisions of all shards go on above this."""
+        """The number from which the indexes and revisions of all restored shards continue."""
         highest = max(max(saved.state.last_applied, saved.state.revision) for saved in self.backup.shards)
         return first_number(highest, self.drawn_us)
 
@@ -106,7 +115,7 @@ class Restore:
 
     @property
     def shard_map(self) -> ShardMap:
-        """The shards of the backup, spread over the hosts like those of a cluster that is just made."""
+        """The new cluster's shard map: the backup's shards, placed on the hosts as in a newly bootstrapped cluster."""
         old = self.backup.shard_map
         voters_max = 5 if any(len(shard.membership.voters) >= 5 for shard in old.shards) else 3
         new = ShardMap.bootstrap(
@@ -120,12 +129,15 @@ class Restore:
         return attrs.evolve(new, epoch=old.epoch, hosts=self.hosts, shards=shards, marks=marks, splits=old.splits)
 
     def bytes_on(self, host: HostId) -> int:
-        """How much of the backup goes to ``host``."""
+        """Return the total size of the snapshots that ``host`` restores."""
         held = {shard.shard for shard in self.shard_map.shards_on(host)}
         return sum(saved.size_bytes for saved in self.backup.shards if saved.state.shard in held)
 
     def fill(self, directory: Path, host: HostId, limits: Limits, advance: Advance) -> None:
-        """Make the data directory of ``host``; none starts from it before ``finish``. Raises ``StorageError``."""
+        """Create the data directory of ``host`` from the backup. Raises ``StorageError``.
+
+        No host can start from the directory until ``finish`` is called.
+        """
         check_vacant(directory)
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         discard(directory)
@@ -148,7 +160,7 @@ class Restore:
             replica = shard.membership.replica_on(host)
             if not replica:
                 continue
-            if shard_map.ancestors_of(shard.shard):  # Keeping the map has created the founding shards only.
+            if shard_map.ancestors_of(shard.shard):  # ``save_shard_map`` does not create shards that came from a split.
                 store.create_replica(replica, empty_state(shard_map, shard.shard))
             for number, chunk in enumerate(self.backup.chunks_of(saved)):
                 store.stage_chunk(shard.shard, number, chunk)
@@ -159,7 +171,11 @@ class Restore:
 
 
 def _restored_state(shard: Shard, start: Index, saved: MachineState) -> MachineState:
-    """The register of splits starts empty: the map has all that happened, and an unfinished one is dropped."""
+    """Convert a machine state from the backup into the first state of a new recovery epoch.
+
+    Transactions in progress are dropped. So is the split state: the shard map records every completed split, and an
+    unfinished split is abandoned.
+    """
     state, membership = attrs.evolve(saved, splits=b"", transactions=b""), shard.membership
     return begin_recovery_epoch(
         state, start, _FIRST_TERM, encode_membership(membership), membership.members[-1].replica
@@ -167,7 +183,7 @@ def _restored_state(shard: Shard, start: Index, saved: MachineState) -> MachineS
 
 
 def check_vacant(directory: Path) -> None:
-    """Raises ``StorageError`` unless nothing is there, or only what an interrupted restore left."""
+    """Raise ``StorageError`` unless the directory is missing, is empty, or holds only an interrupted restore."""
     if not directory.exists() or DataDirectory(directory).restoring.exists():
         return
     found = sorted(path.name for path in directory.iterdir() if path.name not in (LOCK_NAME, "lost+found"))
@@ -179,13 +195,16 @@ def check_vacant(directory: Path) -> None:
 
 
 def finish(directory: Path) -> None:
-    """Let a host start from a directory that is filled."""
+    """Mark the restore of a directory as complete, so that a host can start from it."""
     places = DataDirectory(directory)
     rename_file(places.restoring, places.restored)
 
 
 def discard(directory: Path) -> None:
-    """Give back the room of a restore that was not finished, if there is one. Still no host starts from there."""
+    """Delete the data of an unfinished restore, if there is one, to free its disk space.
+
+    The ``restoring`` marker stays, so still no host can start from the directory.
+    """
     places = DataDirectory(directory)
     if not places.restoring.exists():
         return

@@ -1,4 +1,7 @@
-"""The ``Store`` port on segments and LMDB, and the door to it, ``open_store``. ``identity`` makes data directories."""
+"""``DiskStore``, which implements the ``Store`` interface with a segmented log and LMDB, and ``open_store``.
+
+Data directories are created by ``storage.identity``.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +38,23 @@ from shardraft.storage.state.writing import StateEnvironment
 from shardraft.types import NO_REPLICA, HostId, Identity, Index, ReplicaId, ShardId, Term
 
 MAP_OF_STATE: Final = 2
-"""Addresses are reserved for so many times ``state_bytes_max``. The file grows only as it is filled, but what is free
-inside may lie in pieces that are too small, and what was taken before the state was full is yet to be written."""
+"""The LMDB map size (reserved address space) as a multiple of ``state_bytes_max``.
+
+The file grows only as it is filled. It needs headroom because its free pages may be too fragmented to use, and because
+writes that were accepted before the state became full must still be flushed.
+"""
 MAP_BYTES_MIN: Final = 1 << 30
-"""The same for a small state: what waits in memory is no smaller."""
+"""The smallest map size. A small state needs the same headroom, because its write buffer is no smaller."""
 SMALL_DISK_BYTES: Final = 1 << 30
-"""Of a smaller disk, copies and merges leave a quarter free at most: the whole reserve might leave them nothing."""
+"""On a disk below this size, snapshots and merges reserve at most a quarter of the disk.
+
+The full ``disk_free_bytes_min`` might leave them no space at all.
+"""
 MERGE_FREE_BYTES_MIN: Final = 32 << 20
-"""A merge that is to make room stops so far above the reserve for deletes: it takes room before it gives any."""
+"""A merge that runs to free disk space stops when free space is within this margin of ``delete_free_bytes_min``.
+
+Merging consumes disk space before it frees any.
+"""
 
 
 def open_store(
@@ -54,17 +66,17 @@ def open_store(
     boot_nonce: int | None = None,
     limits: Limits | None = None,
 ) -> DiskStore:
-    """Open the data directory of a host that ran or was created before, and begin its next incarnation.
+    """Open an existing data directory and begin the host's next incarnation.
 
-    ``cluster_id`` and ``host`` are what the caller expects, None to take what the directory says. ``boot_nonce`` is
-    drawn when not given, and ``map_bytes`` follows from ``state_bytes_max``. Raises ``StorageError`` for a directory
-    that is blank, foreign, damaged, of a newer format or in use, with what to do about it.
+    ``cluster_id`` and ``host`` are the expected identity; None accepts whatever the directory has. By default
+    ``boot_nonce`` is random, and ``map_bytes`` is derived from ``state_bytes_max``. Raises ``StorageError``, with
+    advice for the operator, if the directory is empty, foreign, corrupt, of a newer format or in use.
     """
     limits = limits or Limits()
     if map_bytes is None:
         map_bytes = max(MAP_OF_STATE * limits.state_bytes_max, MAP_BYTES_MIN)
     places = DataDirectory(directory)
-    # Twice, so that a directory which belongs to nobody is left as it is, without a lock file.
+    # Check before locking too, so that no lock file is left in a directory that is not this host's data directory.
     check_directory(places, cluster_id, host)
     lock = DirectoryLock(places)
     try:
@@ -86,9 +98,9 @@ def open_store(
 
 
 def shrink_state(directory: Path, limits: Limits) -> tuple[int, int]:
-    """Write the state of a host that does not run anew, without its free pages; its bytes before and after.
+    """Rewrite the state file of a stopped host without its free pages. Returns the file's size before and after.
 
-    This is no start: the identity stays, so an old copy gains nothing by it. Raises ``StorageError``.
+    The incarnation is not incremented, so this cannot make an outdated disk look newer. Raises ``StorageError``.
     """
     places = DataDirectory(directory)
     check_directory(places, None, None)
@@ -130,10 +142,10 @@ def _copy_compactly(places: DataDirectory, limits: Limits) -> None:
 
 
 def _clear_snapshots(places: DataDirectory) -> None:
-    """Delete what a crash left of copies: they are of a process's life only, and whoever was sent one asks again.
+    """Delete the snapshot files of an earlier process. They never outlive it, and an interrupted transfer is retried.
 
-    It comes before anything is written, since they may be what fills the disk. Where no directory can be made for new
-    ones, the host runs without copies, and says why each time that one is wanted.
+    This runs before anything is written, because those files may be what fills the disk. If the directory cannot be
+    recreated, the host still starts, and each snapshot that needs a file fails with an error.
     """
     shutil.rmtree(places.snapshots, ignore_errors=True)
     with suppress(OSError):
@@ -169,10 +181,9 @@ def _mostly_deletes(batch: StateBatch) -> bool:
 
 
 class DiskStore:
-    """``shardraft.host.ports.Store`` on files and LMDB; made by ``open_store``.
+    """The ``host.ports.Store`` implementation on real files. Use ``open_store`` to create one.
 
-    ``identity`` is that of this start, ``directory`` the data directory. Which thread may call what is said in
-    the package.
+    The package docstring lists which thread may call each method.
     """
 
     def __init__(
@@ -185,6 +196,7 @@ class DiskStore:
         limits: Limits,
     ) -> None:
         self.identity = identity
+        """The identity of the current incarnation."""
         self.directory = places.path
         self._places = places
         self._lock = lock
@@ -196,12 +208,13 @@ class DiskStore:
         )
         self._limits = limits
         self._disk_free_bytes_min = limits.disk_free_bytes_min
+        """The disk space that snapshots and idle merges must leave free for the log and the state."""
         if (disk_bytes := shutil.disk_usage(places.path).total) < SMALL_DISK_BYTES:
             self._disk_free_bytes_min = min(limits.disk_free_bytes_min, disk_bytes // 4)
         self._incoming = IncomingSnapshots(
             places.snapshots, state, self.space_for_snapshots, self.space_for_state, chunk_bytes, frame_bytes_max
         )
-        # The hot paths, without a call in between.
+        # Bind the hot paths directly, which saves a method call each.
         self.get = state.get
         self.get_many = state.get_many
         self.read_entries = log.read_entries
@@ -212,7 +225,10 @@ class DiskStore:
         self.has_unneeded_log = log.has_unneeded
 
     def recover(self) -> Recovered:
-        """Read and verify everything, and reset the logs that a copy's install left behind. Before any commit."""
+        """Read and verify the log and the state, and complete any interrupted snapshot install or replica removal.
+
+        Must be called before any commit. Raises ``StorageError``.
+        """
         try:
             shard_map, states, replicas = self._state.recover()
             logs = self._log.recover()
@@ -223,7 +239,7 @@ class DiskStore:
         )
         for tombstone in tombstones:
             if logs.pop(tombstone.shard, None) is not None:
-                self._log.remove(tombstone.shard)  # The process ended between the halves of a removal.
+                self._log.remove(tombstone.shard)  # A crash came between ``remove_replica`` and ``remove_log``.
         check_known(logs, states)
         shards = tuple(
             recover_shard(
@@ -248,7 +264,9 @@ class DiskStore:
         self._state.hold_level(level)
 
     def save_shard_map(self, shard_map: ShardMap) -> None:
-        """Keep the map and create, empty, the shards in it that belong on this host (a learner holds all)."""
+        """Persist the shard map, and create empty states for its shards that belong on this host (all, on a
+        learner).
+        """
         if shard_map.cluster_id != self.identity.cluster_id:
             raise StorageError(
                 f"{self._places.path} belongs to cluster {self.identity.cluster_id.hex()}, the shard map to "
@@ -272,7 +290,8 @@ class DiskStore:
     def commit_state(self, batch: StateBatch) -> None:
         self._state.commit(batch)
         if self._is_low_on_space() and _mostly_deletes(batch):
-            # A deletion in a run frees nothing, and no host comes to rest while an operator deletes.
+            # A deletion frees no space until its run is merged, and a host that keeps receiving deletes never becomes
+            # idle. So merge immediately.
             reserve_bytes = self._limits.delete_free_bytes_min + MERGE_FREE_BYTES_MIN
             while self._places.free_bytes() >= reserve_bytes and self._state.merge_when_idle():
                 pass
@@ -283,14 +302,14 @@ class DiskStore:
         return left_bytes < limits.disk_regained_bytes
 
     def sweep(self) -> bool:
-        """Delete some of what belongs to nobody; whether there may be more. It belongs to the state's thread."""
+        """Delete a batch of rows that no shard owns. Returns whether there may be more. Call on the state thread."""
         return self._state.sweep()
 
     def merge_when_idle(self) -> bool:
-        """Delete some of what belongs to nobody, or merge a piece of what was flushed; whether there is more to do.
+        """Do one step of idle work: sweep unowned rows, merge runs or scrub. Returns whether more work remains.
 
-        It belongs to the state's thread. Merging is never worth the last of a disk: what is merged takes room until the
-        merge has ended, at worst in pages that are half full.
+        Call on the state thread. Merging and scrubbing are skipped unless twice the size of the runs is free beyond the
+        reserve: until a merge ends its rows are stored twice, at worst in half-full pages.
         """
         if self._state.sweep():
             return True
@@ -331,17 +350,20 @@ class DiskStore:
         self._log.reset(shard, index, term)
 
     def condemn(self, reason: str) -> None:
-        """Let no process ever start from this directory again: others know a later start of this host."""
+        """Permanently forbid starting from this directory, because other hosts have seen a later incarnation."""
         condemn(self._places, reason)
 
     def free_bytes(self) -> int:
-        """How much more can be written before the disk or the map is full, at least; a few microseconds."""
+        """Return how many more bytes can be written, at least, before the disk or the LMDB map is full.
+
+        The call takes a few microseconds.
+        """
         return min(self._places.free_bytes(), self._state.free_bytes())
 
     def space_for_snapshots(self) -> int:
-        """How much the files of copies may still take: the log and the state need what is kept in reserve.
+        """Return the disk space available for snapshot files: the free space minus the reserve for the log and state.
 
-        Raises ``SnapshotFailed`` when the disk does not say.
+        Raises ``SnapshotFailed`` if the free space cannot be determined.
         """
         return max(0, self._disk_bytes() - self._disk_free_bytes_min)
 
@@ -352,10 +374,10 @@ class DiskStore:
             raise SnapshotFailed(f"{self.directory} does not say how much is free ({error}): check the disk") from error
 
     def space_for_state(self) -> int:
-        """How much of a copy the state may still take, also where nothing lies any more inside its file.
+        """Return how many bytes of a snapshot can be written into the state, counting the free pages inside its file.
 
-        That room may be in pieces which are too small for large values. So half of the reserve is never counted on.
-        Raises ``SnapshotFailed`` like ``space_for_snapshots``.
+        Those pages may be too fragmented for large values, so the result is 0 unless the file system itself has half of
+        the reserve free. Raises ``SnapshotFailed`` if the free space cannot be determined.
         """
         free_bytes = self._disk_bytes()
         if free_bytes < self._disk_free_bytes_min // 2:
@@ -364,13 +386,16 @@ class DiskStore:
         return max(0, above_reserve + self._state.unused_bytes())
 
     def disk_usage(self) -> DiskUsage:
-        """What there is room for, and what takes the rest; some microseconds."""
+        """Return the free space on the disk and in the state file, and the sizes of the state and the log.
+
+        The call takes a few microseconds.
+        """
         unused_bytes = self._state.unused_bytes()
         state_bytes = self._state.used_bytes() - unused_bytes
         return DiskUsage(self._places.free_bytes(), unused_bytes, state_bytes, self._log.held_bytes)
 
     def close(self) -> None:
-        """Give the directory back. No other thread uses the store any more."""
+        """Close all files and release the directory lock. All other threads must have stopped using the store."""
         self._outgoing.close()
         self._incoming.close()
         self._log.close()
@@ -379,14 +404,13 @@ class DiskStore:
 
 
 def recover_shard(log: SegmentedLog, stored: StoredLog, state: MachineState, replica: ReplicaId) -> RecoveredShard:
-    """Brings log and state together at start: nothing is atomic across the two.
+    """Reconcile one shard's log and state at startup, since no write is atomic across the two.
 
-    The state may be ahead of the log in one way only: a copy was installed (state first) and the process ended
-    before the log was reset. Then the log ends below ``last_applied``, or has another term there, and is reset there
-    (docs/protocol.md, "Snapshot transfers"). Everything else that does not fit means that one of the two is not the one
-    that was written last.
+    The state can legitimately be ahead of the log in only one case: a snapshot was installed, which writes the state
+    first, and the process crashed before resetting the log. The log then ends below ``last_applied`` or has another
+    term there, so it is durably reset to that index (docs/protocol.md, "Snapshot transfers").
 
-    One shard with its log reset where it must be, durably. Raises ``StorageError``.
+    Any other mismatch means that the log or the state is outdated, and raises ``StorageError``.
     """
     summary, hard_state = stored.summary, stored.hard_state
     index, term = state.last_applied, state.last_applied_term
@@ -399,7 +423,7 @@ def recover_shard(log: SegmentedLog, stored: StoredLog, state: MachineState, rep
         hard_state = log.reset(state.shard, index, term)
         summary = LogSummary(index + 1, term)
     if hard_state.commit_index < index:
-        # It is written along with other writes only; what was applied was committed.
+        # The commit index is persisted only along with other writes, so it may lag. Every applied entry is committed.
         hard_state = attrs.evolve(hard_state, commit_index=index)
     if hard_state.commit_index > last_index(summary):
         raise StorageError(
@@ -414,7 +438,9 @@ def last_index(summary: LogSummary) -> Index:
 
 
 def term_at(summary: LogSummary, index: Index) -> Term | None:
-    """The term of the entry at ``index``, or of the one just before the first; None beyond the log."""
+    """Return the term at ``index``, which may be the index just before the first entry, or None if it is out of
+    range.
+    """
     offset = index - summary.first_index
     if offset == -1:
         return summary.previous_term
@@ -422,7 +448,7 @@ def term_at(summary: LogSummary, index: Index) -> Term | None:
 
 
 def check_known(logs: dict[int, StoredLog], states: dict[int, MachineState]) -> None:
-    """Raises ``StorageError`` for a log whose shard has no state: states are made first."""
+    """Raise ``StorageError`` if a shard has a log but no state. A replica's state is always created before its log."""
     unknown = sorted(logs.keys() - states.keys())
     if unknown:
         raise StorageError(

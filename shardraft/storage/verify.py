@@ -1,9 +1,8 @@
-"""Reads everything in an environment once, so that a file which kills its reader kills this process only.
+"""Reads every record of an LMDB environment, so that a corrupt file crashes this process instead of the host.
 
-``python -m shardraft.storage.verify ENVIRONMENT`` is what a start has a child process do before it opens
-an environment itself (``inspection.dry_run``), and what an operator may run on the ``state`` of a stopped host.
-Exit code 0: every record could be read; their checksums are the readers' business. It imports next to
-nothing, because a start waits for it.
+At startup, ``inspection.dry_run`` runs ``python -m shardraft.storage.verify ENVIRONMENT`` as a child process. An
+operator may also run it on the ``state`` directory of a stopped host. Exit code 0 means that every record could be
+read; checksums are not verified. The module has few imports, because startup waits for it.
 """
 
 from __future__ import annotations
@@ -13,13 +12,13 @@ import sys
 import lmdb
 
 DATABASES_MAX = 64
-"""LMDB names no more than it was told that there may be, and says nothing of the others."""
+"""Must exceed the number of databases in the state: LMDB lists at most ``max_dbs``, and silently omits the rest."""
 
 
 def read_environment(path: str) -> int:
-    """Touch every page of every record of an environment; how many records there are.
+    """Touch every page of every record in an environment, and return the number of records.
 
-    Nothing is written, not even a lock file: whoever asks makes sure that nobody else writes meanwhile.
+    This writes nothing, not even a lock file, so the caller must ensure that no other process writes meanwhile.
     """
     records = 0
     with lmdb.open(path, readonly=True, lock=False, create=False, max_dbs=DATABASES_MAX, lib_version=0) as environment:
@@ -29,7 +28,7 @@ def read_environment(path: str) -> int:
                 for _, value in transaction.cursor():
                     records += 1
                     if value:
-                        # A record may lie on several pages, of which LMDB itself touches only the first.
+                        # A record may span several pages, and LMDB itself touches only the first.
                         bytes(value[::4096])
                         value[-1]
     return records

@@ -1,6 +1,6 @@
-"""Copies of a shard's state (snapshots) as files: spooled chunk by chunk, staged chunk by chunk.
+"""The chunk format of snapshots, and the temporary file that holds a snapshot's chunks.
 
-A chunk is what travels and what lies in a file, little-endian::
+A chunk has the same format on the wire and in a file. All numbers are little-endian::
 
     checksum u32 | format u8 | kind u8 | reserved u16 | number u32 | payload
 
@@ -9,18 +9,18 @@ A chunk is what travels and what lies in a file, little-endian::
     kind 33, records:
         (key_bytes u16 | record_bytes u32 | routing key | record) ... , ascending by routing key
 
-The machine state remembers results of clients and may outgrow a message. So where feature level 1 is in use it lies in
-chunks of its own, between a manifest of another kind and the records::
+The machine state includes the cached results of client sessions, so it may exceed the size limit of a message. From
+feature level 1 on, it therefore has its own chunks, between a shorter manifest and the records::
 
-    kind 34, the manifest, always number 0:
-        shard u32 | chunks u32 | keys u64 | digest u32 | state_bytes u32 | bytes of all other chunks u64
-    kind 35, the next bytes of the machine state
-    kind 36, behind the records, rows of keys that expire:
+    kind 34, the short manifest, always number 0:
+        shard u32 | chunks u32 | keys u64 | digest u32 | state_bytes u32 | total size of all other chunks u64
+    kind 35, the next part of the machine state
+    kind 36, expiry rows, after the records:
         (expires_ms u64 | key_bytes u16 | routing key) ... , ascending
 
-``chunks`` counts the manifest as well. The checksum is CRC-32 over everything after it; ``digest`` is CRC-32 over the
-checksums of all chunks but the manifest in order, so that chunks of two copies are never mixed. A record is whole in
-one chunk and is exactly what lies in the state environment (``kv.records``), with its own checksum.
+``chunks`` includes the manifest. ``checksum`` is the CRC-32 of the rest of the chunk. ``digest`` is the CRC-32 of the
+checksums of all other chunks, in order, so a mix of chunks from two snapshots is detected. A record is never split
+across chunks. It has the same bytes as in the state environment (``kv.records``), including its own checksum.
 """
 
 from __future__ import annotations
@@ -63,24 +63,24 @@ _MIB: Final = 1 << 20
 
 Record = tuple[bytes, bytes]
 SpaceBytes = Callable[[], int]
-"""How many bytes may still be written."""
+"""A callback that returns how many more bytes may be written to disk."""
 
 
 @attrs.frozen(slots=True)
 class Manifest:
-    """What chunk 0 says of a copy. ``chunks`` counts chunk 0 as well.
-
-    ``state`` is empty where the ``state_bytes`` of the machine state follow in chunks of their own. Only then it is
-    said how many bytes all further chunks have together; else ``following_bytes`` is 0.
-    """
+    """The contents of chunk 0, which describes a snapshot."""
 
     shard: ShardId
     chunks: int
+    """The number of chunks, including the manifest."""
     keys: int
     digest: int
+    """The CRC-32 of the checksums of all other chunks, in order."""
     state_bytes: int
     state: bytes = b""
+    """The encoded machine state. Empty in a short manifest, where its ``state_bytes`` follow in separate chunks."""
     following_bytes: int = 0
+    """The total size of all other chunks. Only a short manifest transmits it; otherwise it is decoded as 0."""
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
@@ -91,7 +91,7 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(chunk: bytes) -> Manifest:
-    """Chunk 0 of a copy. Raises ``SnapshotRefused``."""
+    """Decode chunk 0 of a snapshot. Raises ``SnapshotRefused``."""
     is_short = chunk[_KIND_AT : _KIND_AT + 1] == bytes([_SHORT_MANIFEST_KIND])
     payload = _open(chunk, _SHORT_MANIFEST_KIND if is_short else _MANIFEST_KIND, 0)
     if len(payload) < _MANIFEST.size:
@@ -106,18 +106,21 @@ def decode_manifest(chunk: bytes) -> Manifest:
 
 
 def encode_state(state: bytes, chunk_bytes: int) -> Iterator[bytes]:
-    """Chunks 1 and up of a copy that has its machine state in chunks."""
+    """Split an encoded machine state into chunks, numbered from 1, to follow a short manifest."""
     for number, at in enumerate(range(0, len(state), chunk_bytes), 1):
         yield _enclose(_STATE_KIND, number, state[at : at + chunk_bytes])
 
 
 def decode_state(chunk: bytes, number: int) -> bytes:
-    """What chunk ``number`` has of the machine state. Raises ``SnapshotRefused``."""
+    """Return the part of the machine state in chunk ``number``. Raises ``SnapshotRefused``."""
     return _open(chunk, _STATE_KIND, number)
 
 
 def encode_records(records: Iterable[Record], chunk_bytes: int, number: int = 1) -> Iterator[tuple[bytes, int]]:
-    """The chunks of a copy from ``number`` on, each with its count of records; one ends once it has ``chunk_bytes``."""
+    """Yield chunks of ``records``, numbered from ``number``, each with its record count.
+
+    A chunk ends with the record that brings it to at least ``chunk_bytes``.
+    """
     parts: list[bytes] = []
     size = count = 0
     for key, record in records:
@@ -134,12 +137,12 @@ def encode_records(records: Iterable[Record], chunk_bytes: int, number: int = 1)
 
 
 def encoded_bytes(records: Iterable[Record]) -> int:
-    """What ``records`` take in a copy, but for the few bytes around each chunk."""
+    """Return the size of ``records`` in a snapshot, excluding the chunk headers."""
     return sum(_RECORD.size + len(key) + len(record) for key, record in records)
 
 
 def decode_records(chunk: bytes, number: int) -> list[Record]:
-    """The routing keys and records of chunk ``number``. Raises ``SnapshotRefused``."""
+    """Return the (routing key, record) pairs in chunk ``number``. Raises ``SnapshotRefused``."""
     payload = _open(chunk, _RECORDS_KIND, number)
     records = []
     at, end = 0, len(payload)
@@ -156,7 +159,7 @@ def decode_records(chunk: bytes, number: int) -> list[Record]:
 
 
 def encode_expiries(expiries: Iterable[Expiry], chunk_bytes: int, number: int) -> Iterator[bytes]:
-    """The chunks of a copy from ``number`` on that hold these rows."""
+    """Yield chunks of expiry rows, numbered from ``number``."""
     parts: list[bytes] = []
     size = 0
     for expires_ms, key in expiries:
@@ -176,7 +179,7 @@ def holds_expiries(chunk: bytes) -> bool:
 
 
 def decode_expiries(chunk: bytes, number: int) -> list[Expiry]:
-    """The rows in chunk ``number``. Raises ``SnapshotRefused``."""
+    """Return the expiry rows in chunk ``number``. Raises ``SnapshotRefused``."""
     payload = _open(chunk, _EXPIRIES_KIND, number)
     expiries = []
     at = 0
@@ -198,12 +201,12 @@ def chunk_checksum(chunk: bytes) -> int:
 
 
 def add_to_digest(digest: int, chunk: bytes) -> int:
-    """The digest of a copy whose record chunks so far have ``digest``, with one more."""
+    """Return the running ``digest`` of a snapshot, extended by the checksum of its next chunk."""
     return crc32(chunk[: _CHECKSUM.size], digest)
 
 
 def check_chunk(chunk: bytes, number: int) -> None:
-    """Raises ``SnapshotRefused`` unless this is, undamaged, a chunk of that number."""
+    """Raise ``SnapshotRefused`` unless the chunk is intact and has the given number."""
     _open(chunk, None, number)
 
 
@@ -227,7 +230,7 @@ def _open(chunk: bytes, kind: int | None, number: int) -> bytes:
 
 
 def no_space(shard: ShardId, size: str, room_bytes: int) -> SnapshotFailed:
-    """What to raise when a copy does not fit."""
+    """Return the exception to raise for a snapshot that does not fit on the disk."""
     return SnapshotFailed(
         f"a snapshot of shard {shard} takes {size}, and the disk has {in_mib(room_bytes)} "
         "above what is kept free for the log and the state: free some disk space"
@@ -239,15 +242,17 @@ def in_mib(size_bytes: int) -> str:
 
 
 class ChunkFile:
-    """Chunks of one copy in a file, each written once, readable by number. Not synced: it does not outlive the process.
+    """A temporary file with the chunks of one snapshot. Each chunk is written once and can be read by its number.
 
-    Reading (``pread``) may happen on another thread than writing.
+    The file is not synced, because it does not outlive the process. Reads use ``pread``, so they may run on another
+    thread than writes.
     """
 
     def __init__(self, path: Path) -> None:
-        """Make the file, empty. Raises ``SnapshotFailed``, like all that is done with it."""
+        """Create an empty file. Raises ``SnapshotFailed`` on an I/O error, as do ``write`` and ``read``."""
         self.path = path
         self._places: dict[int, tuple[int, int]] = {}
+        """The file offset and size of each chunk, by chunk number."""
         self._size = 0
         try:
             self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
@@ -277,7 +282,7 @@ class ChunkFile:
         self._size += len(chunk)
 
     def read(self, number: int) -> bytes:
-        """The chunk as it was written. Raises ``SnapshotFailed`` when there is none of that number."""
+        """Return a chunk without verifying it. Raises ``SnapshotFailed`` if it was never written or cannot be read."""
         if number not in self._places:
             raise SnapshotFailed(f"{self.path} has no chunk {number}")
         offset, size = self._places[number]
@@ -287,7 +292,7 @@ class ChunkFile:
             raise SnapshotFailed(f"{self.path} cannot be read ({error.strerror}): check the disk") from error
 
     def remove(self) -> None:
-        """Give its room back; what a broken disk leaves of it is deleted by the next start."""
+        """Delete and close the file. Errors are ignored, because the next start deletes any leftover file."""
         for give_up in (self.path.unlink, partial(os.close, self._file)):
             with suppress(OSError):
                 give_up()

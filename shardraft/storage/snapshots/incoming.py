@@ -1,12 +1,14 @@
-"""Copies of a shard's state on their way in: what is checked of them, and how they take the place of the old state.
+"""Incoming snapshots: verifying their chunks, staging them, and replacing a shard's state with them.
 
-Each chunk is checked by itself, and the whole by its digest before anything of it can be read. Both ways need a few
-megabytes of memory, however large the copy is:
+Each chunk is verified on arrival, and the snapshot's digest is verified before any of its data becomes visible. There
+are two ways of staging. Both need only a few megabytes of memory, whatever the size of the snapshot:
 
-- Where the data directory is raised to feature level 1, the records of each chunk go to the state at once, into a new
-  home (``namespaces``). The last transaction gives that home to the shard. So a copy needs its size on disk, once.
-- Before that a shard's keys have one place only. There the chunks wait in a file, and the copy is written like a flush
-  that also deletes (``StateEnvironment.replace_shard``). That takes the copy's size twice, beside the old state.
+- If the data directory is raised to feature level 1, records are written as they arrive into a new key namespace
+  (``state.namespaces``). The last transaction assigns that namespace to the shard. This needs the snapshot's size in
+  disk space.
+- At level 0 a shard has only one namespace. The chunks are collected in a file, and then written like a flush that also
+  deletes the old keys (``StateEnvironment.replace_shard``). This needs twice the snapshot's size, in addition to the
+  old state.
 """
 
 from __future__ import annotations
@@ -37,20 +39,24 @@ from shardraft.types import Index, ShardId, Term
 from shardraft.wire.stored import decode_machine_state
 
 SWEEPS_MAX: Final = 64
-"""Where a copy lacks room, so many pieces of what belongs to nobody go before it is refused: up to a second."""
+"""The most sweeps of unowned rows that are run to free space before a snapshot is rejected.
+
+They take up to a second.
+"""
 
 
 class CheckedSnapshot:
-    """The chunks of one copy, checked one after the other. Each method raises ``SnapshotRefused`` for what is wrong."""
+    """Verifies the chunks of one snapshot in order. Invalid or out-of-order data raises ``SnapshotRefused``."""
 
     def __init__(self, shard: ShardId, manifest: bytes) -> None:
         self._manifest = decode_manifest(manifest)
         if self._manifest.shard != shard:
             raise SnapshotRefused(f"a snapshot of shard {self._manifest.shard} came for shard {shard}")
         self.chunks = self._manifest.chunks
-        """How many there are, the manifest included."""
+        """The number of chunks in the snapshot, including the manifest."""
         self.next_number = 1
         self._missing_bytes = self._manifest.following_bytes
+        """The total size of the chunks not yet received, or 0 if the manifest does not state it."""
         self._digest = self._keys = 0
         self._last_key = b""
         self._state_parts: list[bytes] = []
@@ -67,16 +73,16 @@ class CheckedSnapshot:
         return state
 
     def bytes_to_come(self, chunk: bytes, chunk_bytes: int) -> int:
-        """How many bytes ``chunk``, the next one, and all after it have at least.
+        """Estimate a lower bound for the total size of ``chunk``, which is the next chunk, and all later chunks.
 
-        Where the manifest does not say so, none but the first and the last is smaller than the sender's
-        ``snapshot_chunk_bytes``, which is most likely ours.
+        A short manifest states the size. Otherwise the estimate relies on every chunk but the manifest and the last
+        having at least the sender's ``snapshot_chunk_bytes``, which is assumed to equal the local ``chunk_bytes``.
         """
         following = max(0, self.chunks - self.next_number - 1)
         return self._missing_bytes or len(chunk) + following * min(len(chunk), chunk_bytes)
 
     def take(self, number: int, chunk: bytes) -> tuple[list[Record], list[Expiry]]:
-        """The records in the next chunk, and the rows of keys that expire."""
+        """Verify the next chunk, and return the records and the expiry rows in it."""
         shard = self._manifest.shard
         if number != self.next_number:
             raise SnapshotRefused(
@@ -120,7 +126,7 @@ class CheckedSnapshot:
         return records
 
     def whole_state(self) -> MachineState:
-        """The machine state, if everything came."""
+        """Return the machine state, after checking that the chunk count, digest and key count match the manifest."""
         manifest, state = self._manifest, self._state
         if state is None or self.next_number != manifest.chunks or self._digest != manifest.digest:
             raise SnapshotRefused(
@@ -134,7 +140,9 @@ class CheckedSnapshot:
         return state
 
     def finish(self, index: Index, term: Term) -> MachineState:
-        """The same, if it is the shard's state at that entry."""
+        """Return the machine state, after checking that the snapshot is complete and was taken at ``index``,
+        ``term``.
+        """
         state = self.whole_state()
         if (state.last_applied, state.last_applied_term) != (index, term):
             raise SnapshotRefused(
@@ -145,13 +153,13 @@ class CheckedSnapshot:
 
 
 class _Arrival(Protocol):
-    """One copy as far as it came."""
+    """A snapshot that is being received, and the storage for the chunks received so far."""
 
     copy: CheckedSnapshot
     room_bytes: SpaceBytes
 
     def needed_bytes(self, to_come: int) -> int:
-        """What is to be written yet, where so many bytes are to come."""
+        """Return the disk space still needed to install the snapshot, if ``remaining`` bytes are yet to arrive."""
         ...
 
     def take(self, number: int, chunk: bytes) -> None: ...
@@ -162,7 +170,7 @@ class _Arrival(Protocol):
 
 
 class _InNewNamespace:
-    """A copy whose records go to the state as they come."""
+    """Stages a snapshot by writing its records into a new key namespace as they arrive (feature level 1 and above)."""
 
     def __init__(self, copy: CheckedSnapshot, state: StateEnvironment, room_bytes: SpaceBytes) -> None:
         self.copy = copy
@@ -199,7 +207,7 @@ class _InNewNamespace:
 
 
 class _InFile:
-    """A copy whose chunks wait in a file until all are there."""
+    """Stages a snapshot in a file until all its chunks have arrived (feature level 0)."""
 
     def __init__(
         self, copy: CheckedSnapshot, manifest: bytes, state: StateEnvironment, path: Path, room_bytes: SpaceBytes
@@ -211,6 +219,7 @@ class _InFile:
         self._file.write(0, manifest)
 
     def needed_bytes(self, to_come: int) -> int:
+        # The remaining chunks are appended to the file, and then the entire snapshot is written to the state.
         return to_come + self._file.size + to_come
 
     def take(self, number: int, chunk: bytes) -> None:
@@ -229,7 +238,7 @@ class _InFile:
         return state
 
     def _records(self, shard: ShardId) -> Iterator[Record]:
-        """The records, chunk by chunk, read back and checked once more."""
+        """Yield the snapshot's records from the file, verifying each chunk again."""
         again = CheckedSnapshot(shard, self._file.read(0))
         for number in range(1, again.chunks):
             yield from again.take(number, self._file.read(number))[0]
@@ -239,9 +248,10 @@ class _InFile:
 
 
 class IncomingSnapshots:
-    """At most one copy per shard. Belongs to the state's thread.
+    """Stages and installs incoming snapshots, at most one per shard. Used only on the state thread.
 
-    ``space_for_files`` tells how much may be written beside the state, ``space_for_state`` how much into it.
+    ``space_for_files`` returns the disk space available for staging files, and ``space_for_state`` the space available
+    inside the state.
     """
 
     def __init__(
@@ -261,10 +271,13 @@ class IncomingSnapshots:
         self._chunk_bytes_max = chunk_bytes_max
         self._arrivals: dict[ShardId, _Arrival] = {}
         self._refused: dict[ShardId, SnapshotRefused] = {}
-        """Why a copy was dropped of which more comes, until it is to be installed."""
+        """For each shard, the first reason why its snapshot was rejected, saved so that ``install`` can report it."""
 
     def stage(self, shard: ShardId, number: int, data: bytes) -> None:
-        """Keep one chunk: 0 starts anew, any other follows the last. Raises ``SnapshotFailed`` and forgets the copy."""
+        """Verify and stage one chunk. Chunk 0 starts a new snapshot, and all others must arrive in order.
+
+        On failure, discards the staged snapshot and raises ``SnapshotFailed``.
+        """
         try:
             if len(data) > self._chunk_bytes_max:
                 raise SnapshotRefused(
@@ -302,7 +315,7 @@ class IncomingSnapshots:
         arrival.take(number, data)
 
     def _check_room(self, shard: ShardId, least_bytes: int, room_bytes: SpaceBytes) -> None:
-        """Refuse a copy as soon as what is to come of it will not fit."""
+        """Raise ``SnapshotFailed`` if ``least_bytes`` do not fit on the disk, even after sweeping unowned rows."""
         sweeps = 0
         while least_bytes > room_bytes():
             if sweeps == SWEEPS_MAX or not self._state.sweep():
@@ -310,7 +323,7 @@ class IncomingSnapshots:
             sweeps += 1
 
     def install(self, shard: ShardId, index: Index, term: Term, convert: Convert) -> MachineState:
-        """Put the copy in place of the shard's state. Raises ``SnapshotFailed``; the old state then stays."""
+        """Replace the shard's state with its staged snapshot. On ``SnapshotFailed``, the old state is unchanged."""
         arrival = self._arrivals.get(shard)
         refused = self._refused.pop(shard, None)
         if arrival is None:
@@ -321,7 +334,7 @@ class IncomingSnapshots:
             self.forget(shard)
 
     def forget(self, shard: ShardId) -> None:
-        """Drop what came of a copy of ``shard``, if anything."""
+        """Discard the staged snapshot of ``shard``, if there is one."""
         arrival = self._arrivals.pop(shard, None)
         if arrival is not None:
             arrival.forget()

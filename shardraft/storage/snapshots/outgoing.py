@@ -1,6 +1,7 @@
-"""Copies of a shard's state on their way out: snapshots in files, chunk by chunk.
+"""Outgoing snapshots: spooling a shard's flushed state to a file of chunks.
 
-They keep to the room that the log and the state leave them, and ask for it before each chunk: others write, too.
+A snapshot file must not use the disk space that is reserved for the log and the state. Free space is checked before
+each chunk, because other writers share the disk.
 """
 
 from __future__ import annotations
@@ -38,13 +39,15 @@ from shardraft.types import Index, ShardId, Term
 from shardraft.wire.stored import encode_machine_state
 
 _ENVELOPE_BYTES_MAX: Final = 64 << 10
-"""What is around a chunk in its message, at most."""
+"""An upper bound on the overhead of the message that carries a chunk."""
 
 
 class OutgoingSnapshots:
-    """Snapshots by copy id. ``spool`` and ``drop`` may run on any one thread, ``pin`` and ``read`` on the loop.
+    """Spooled snapshots, by id. ``spool`` and ``drop`` must share one thread; ``pin`` and ``read`` run on the main
+    loop.
 
-    A machine state that does not fit into a message of ``frame_bytes_max`` can be copied from feature level 1 on.
+    Below feature level 1, a shard has no snapshot if its machine state does not fit into one message of
+    ``frame_bytes_max``.
     """
 
     def __init__(
@@ -63,10 +66,10 @@ class OutgoingSnapshots:
         self._chunk_bytes_max = frame_bytes_max - _ENVELOPE_BYTES_MAX
         self._snapshots: dict[int, ChunkFile] = {}
         self._pinned: dict[int, tuple[Transaction, set[int]]] = {}
-        """A read transaction, and the copy ids that still share it."""
+        """For each pinned snapshot id: its read transaction, and the ids of all snapshots that still share it."""
 
     def pin(self, snapshot_ids: list[int]) -> None:
-        """Open the read transaction from which these copies will be spooled."""
+        """Open one read transaction for these snapshots, so that ``spool`` later reads the state as it is now."""
         if snapshot_ids:
             self._pinned.update(dict.fromkeys(snapshot_ids, (self._state.reading(KEYS), set(snapshot_ids))))
 
@@ -87,10 +90,11 @@ class OutgoingSnapshots:
             self._unpin(snapshot_id)
 
     def spool(self, shard: ShardId, snapshot_id: int, level: int = 0) -> tuple[Index, Term, int]:
-        """Write the flushed state of a shard to a file, from one read transaction; its index, term and chunks.
+        """Write a shard's flushed state to a file, from one read transaction. Returns its index, term and chunk count.
 
-        Whoever knows the feature ``level`` can read it. Raises ``SnapshotFailed`` where there is no room for it or the file
-        cannot be written, and ``StorageError`` when a record is damaged or missing: damage is not passed on.
+        The snapshot is readable by every version that supports the feature ``level``. Raises ``SnapshotFailed`` if disk
+        space is lacking or the file cannot be written. Raises ``StorageError`` if a record is corrupt or missing, so
+        that corruption never spreads to another host.
         """
         assert snapshot_id not in self._snapshots, "a copy id is used once"
         file = ChunkFile(self._directory / f"outgoing-{snapshot_id}")
@@ -144,16 +148,19 @@ class OutgoingSnapshots:
         file.write(number, chunk)
 
     def _check_room(self, transaction: Transaction, shard: ShardId, namespace: KeyNamespace) -> None:
-        """Refuse at once what will not fit. Only where room is scarce is the shard read once more to measure it."""
+        """Raise ``SnapshotFailed`` before writing anything if the snapshot will not fit on the disk.
+
+        Measuring the shard takes an extra scan, so that is done only when disk space is scarce.
+        """
         room_bytes = self._room_bytes()
         if self._state.used_bytes() <= room_bytes:
-            return  # Not even all shards together take more.
+            return  # The whole state fits, so this shard does.
         size_bytes = encoded_bytes(self._state.records(transaction, namespace))
         if size_bytes > room_bytes:
             raise no_space(shard, in_mib(size_bytes), room_bytes)
 
     def read(self, snapshot_id: int, number: int) -> bytes:
-        """One chunk. Raises ``SnapshotFailed`` when there is no such copy or chunk, or the disk changed it."""
+        """Return a verified chunk. Raises ``SnapshotFailed`` if the snapshot or chunk is missing, or it is corrupt."""
         file = self._snapshots.get(snapshot_id)
         if file is None:
             raise SnapshotFailed(f"{self._directory} holds no copy {snapshot_id}")

@@ -1,1 +1,29 @@
-"""The applied state in LMDB."""
+"""The applied state of all shards of a host, in one LMDB environment (docs/storage.md, "The state").
+
+The code maintains these invariants:
+
+- A shard's visible keys are exactly its state at ``last_applied``. Flushed keys become visible in the transaction that
+  writes the machine state, so a crash leaves either the old state or the new.
+- Merging runs and sweeping unowned rows never change the result of a read of a shard's keys.
+- Every transaction that changes the visible rows or a machine state also updates the digests. The only exception is
+  the migration of legacy runs, after which the digests are computed from the data.
+- Only the state thread writes. Any thread may read.
+
+Detected corruption always raises ``StorageError``. It must never be reported as an absent key, or be given a new
+checksum.
+
+A *row* is a pair of a database key and a record. In the main tree (the ``keys`` database) and in runs, the *database
+key* is a namespace prefix followed by a routing key. ``storage.layout`` has the formats.
+
+- ``reading``: ``StateReader``, for gets, scans, and the reads of snapshots and recovery.
+- ``writing``: ``StateEnvironment``, for flushes, merges, snapshot installs, splits and sweeps.
+- ``runs``: flushed rows that are not yet merged into the main tree.
+- ``namespaces``: the key prefix and range of each shard, and this host's replica ids.
+- ``expiries``: the index of keys by expiry time.
+- ``renewals``: new expiry times for large values, stored without rewriting the value.
+- ``digests``: row counts and checksum sums that detect lost or stale rows.
+- ``pages``: the structural check of all LMDB pages at startup.
+- ``scrubbing``: verification of failed lookups, and the daily check of all rows.
+
+Start with the docstring of ``runs``, then ``StateEnvironment.commit`` and ``StateReader.get_many``.
+"""

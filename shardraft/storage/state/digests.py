@@ -1,9 +1,9 @@
-"""Digests of the trees of keys and of expiries: what proves that no row is missing, or older than it was written.
+"""Digests of the main tree and the expiry index, which detect missing and stale rows.
 
-A record's checksum speaks for that record only. A disk that drops a write leaves an earlier page in its place, whose
-records are all whole. So each home has a *digest* in each tree: the number of its rows and the sum of their checksums.
-A write adds what it brings and takes away what it replaces, in its own transaction, so a wrong row stays noticed even
-after it is overwritten. See docs/storage.md, "Digests".
+A record's checksum covers only that record. If the disk drops a write, an older page remains, and all its records have
+valid checksums. So each key namespace has a *digest* in each tree: the number of its rows and the sum of their
+checksums. A write adds the rows that it stores and subtracts the rows that it replaces, in the same transaction. A
+wrong row therefore remains detectable even after it is overwritten. See docs/storage.md, "Digests".
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from shardraft.storage.state.namespaces import BEHIND_ALL
 from shardraft.storage.state.runs import Row, put_rows
 
 STEP_ROWS_MAX: Final = 1024
-"""Rows that are read at a time, in a few milliseconds; fewer once they have ``STEP_BYTES_MAX`` bytes."""
+"""The most rows read in one step, which takes a few milliseconds. A step also ends at ``STEP_BYTES_MAX`` bytes."""
 STEP_BYTES_MAX: Final = 4 << 20
 DELETED_BYTES_MAX: Final = 32 << 20
-"""What is deleted has to be read for its checksums: so much in one transaction, and the rest in the next."""
+"""The limit on record bytes per ``DigestedTree.delete``. Deleted records must be read to subtract their checksums."""
 
 _place_of: Final = itemgetter(0)
 _checksum_in: Final = itemgetter(slice(4))
 
 
 class DigestedTree:
-    """A database whose rows lie in homes and whose records begin with a checksum. Belongs to the state's thread.
+    """An LMDB database, together with the digests of its key namespaces. Used only on the state thread.
 
-    ``digests`` follow each write at once, so a transaction that fails must be the last.
+    Every key must begin with a namespace prefix, and every record with a checksum.
     """
 
     def __init__(self, environment: Environment, name: bytes, digests: NamespaceDigests) -> None:
@@ -43,31 +43,45 @@ class DigestedTree:
         self.name = name
         self.database = environment.database(name)
         self.digests = digests
+        """The expected digest of each namespace.
+
+        It is updated before the transaction commits and is never rolled back, so no write may follow a failed
+        transaction.
+        """
         self.audited_to = b""
-        """The last place that an audit has read. Writes up to there count for it too, so it never begins anew."""
+        """The last database key that the current audit has read, or empty if no audit is in progress."""
         self._audited: NamespaceDigests = {}
+        """The digests of the rows up to ``audited_to``.
+
+        Writes in that range update them, so an audit never restarts.
+        """
 
     def put(self, transaction: Transaction, rows: Sequence[Row]) -> None:
-        """Write ascending rows that this transaction has not touched yet; an empty record deletes."""
+        """Write rows, in ascending order, and update the digests. An empty record deletes its key.
+
+        The transaction must not have modified these keys already, because their old checksums are read from the last
+        committed state.
+        """
         entries = transaction.stat(self.database)["entries"]
         put_rows(transaction.cursor(self.database), rows)
         self._count(rows, 1)
         if transaction.stat(self.database)["entries"] < entries + len(rows):
-            # Only then was anything replaced, and a reader still finds it.
+            # Some rows replaced or deleted existing rows. A new read transaction still sees the old records.
             with self._environment.reading(self.name) as before:
                 places = list(map(_place_of, rows))
                 checksums = map(_checksum_in, map(before.cursor().get, places, repeat(b"")))
                 self._count(list(zip(places, checksums, strict=True)), -1)
 
     def fill(self, transaction: Transaction, rows: Sequence[Row]) -> None:
-        """Write ascending rows at places that have none."""
+        """Insert rows, in ascending order, and update the digests. None of their keys may exist yet."""
         cursor = transaction.cursor(self.database)
-        # Where these are the last of all, LMDB leaves no page half empty behind it.
+        # If the rows sort after all existing keys, append them: LMDB then fills pages instead of leaving them half
+        # empty.
         cursor.putmulti(rows, append=bool(rows) and (not cursor.last() or cursor.key() < rows[0][0]))
         self._count(rows, 1)
 
     def delete(self, transaction: Transaction, start: bytes, end: bytes, rows_max: int) -> int:
-        """Delete the first rows from the place ``start`` up to ``end``, at most so many; how many that were."""
+        """Delete up to ``rows_max`` rows from the start of [``start``, ``end``). Returns the number deleted."""
         cursor = transaction.cursor(self.database)
         deleted = deleted_bytes = 0
         while deleted_bytes < DELETED_BYTES_MAX and (rows := read_rows(cursor, start, end, rows_max - deleted)):
@@ -85,7 +99,10 @@ class DigestedTree:
             _add(self._audited, rows[: bisect_right(rows, self.audited_to, key=_place_of)], sign)
 
     def audit(self, rows: Sequence[Row]) -> None:
-        """Count the rows behind ``audited_to``. None: that was all, and ``StorageError`` tells if it is not."""
+        """Add the next rows after ``audited_to`` to the current audit.
+
+        An empty ``rows`` ends the audit, and raises ``StorageError`` if the audited rows do not match the digests.
+        """
         if rows:
             _add(self._audited, rows, 1)
             self.audited_to = rows[-1][0]
@@ -95,7 +112,7 @@ class DigestedTree:
 
 
 def read_rows(cursor: Cursor, start: bytes, end: bytes = BEHIND_ALL, rows_max: int = STEP_ROWS_MAX) -> list[Row]:
-    """One step's worth of the rows from the place ``start`` up to ``end``."""
+    """Return the first rows with database keys in [``start``, ``end``), up to the row and byte limits of one step."""
     return _step(iter(cursor), end, rows_max) if cursor.set_range(start) else []
 
 
@@ -115,7 +132,10 @@ def _step(following: Iterator[Row], end: bytes, rows_max: int) -> list[Row]:
 def check_namespace(
     cursor: Cursor, name: bytes, prefix: bytes, kept: NamespaceDigests, pause: Callable[[], None]
 ) -> None:
-    """Raise ``StorageError`` unless one home of the tree ``name`` has its digest; ``pause`` is called between steps."""
+    """Raise ``StorageError`` unless the rows under ``prefix`` in the tree ``name`` match their expected digest.
+
+    ``pause`` is called after each step.
+    """
     found = 0
     following = iter(cursor if cursor.set_range(prefix) else ())
     while rows := _step(following, prefix + BEHIND_ALL, STEP_ROWS_MAX):
@@ -125,7 +145,7 @@ def check_namespace(
 
 
 def compare_digests(found: Digests, kept: Digests) -> None:
-    """Raise ``StorageError`` unless a start found the state that was written last."""
+    """Raise ``StorageError`` unless the digests computed at startup, ``found``, equal the stored ones."""
     for shard in sorted(found.indexes.keys() | kept.indexes.keys()):
         index, kept_index = found.indexes.get(shard, "none"), kept.indexes.get(shard, "none")
         if index != kept_index:
@@ -146,7 +166,10 @@ def _compare_namespaces(name: bytes, found: NamespaceDigests, kept: NamespaceDig
 
 
 def _add(digests: NamespaceDigests, rows: Sequence[Row], sign: int) -> None:
-    """Add ascending rows to the digests of their homes, or take them away. An empty home has no digest."""
+    """Add ascending rows to the digests of their namespaces, or subtract them if ``sign`` is -1.
+
+    A namespace that becomes empty is removed from ``digests``.
+    """
     start = 0
     while start < len(rows):
         prefix = rows[start][0][: SHARD_KEY.size]

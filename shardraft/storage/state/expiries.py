@@ -1,8 +1,8 @@
-"""Rows of keys that expire, ordered by time: what may end next is found without looking at any other key.
+"""The expiry index: rows of (expiry time, key) in time order, to find the keys that are due without reading others.
 
-They lie beside the keys, in the same homes, and are written and deleted with the same flush. They are not derived from
-the records: a row stays when its key is written anew, and goes when the log's time has passed it, so that replicas
-which flushed at different moments have the same ones.
+The rows use the same namespace as their keys, and are written and deleted by the same flush. They cannot be derived
+from the records: a row stays when its key is overwritten, and is deleted only when log time has passed it. That way,
+replicas have the same rows even if they flushed at different moments.
 """
 
 from __future__ import annotations
@@ -20,13 +20,16 @@ from shardraft.storage.state.runs import DELETED, Row
 
 
 def expiry_rows(namespace: int, expiries: Mapping[Expiry, bool]) -> list[Row]:
-    """The rows of a home, ascending: with a checksum those that are new, as deletions those that are done."""
+    """Return the rows to write for ``expiries``, in ascending order: a checksum for True, and a deletion for False."""
     places = [(EXPIRY_KEY.pack(namespace, expires_ms) + key, is_new) for (expires_ms, key), is_new in expiries.items()]
     return sorted((place, _checksum_of(place) if is_new else DELETED) for place, is_new in places)
 
 
 def expiries_of(cursor: Cursor, namespace: KeyNamespace, after: Expiry = FIRST_EXPIRY) -> Iterator[Expiry]:
-    """The rows of all shards in a home after ``after``, the earliest first. Raises ``StorageError`` for damage."""
+    """Yield the expiry rows after ``after``, earliest first, of all shards that share the namespace.
+
+    Raises ``StorageError`` if a row is corrupt.
+    """
     start = EXPIRY_KEY.pack(namespace.number, after[0]) + after[1]
     if not cursor.set_range(start):
         return
@@ -44,7 +47,10 @@ def expiries_of(cursor: Cursor, namespace: KeyNamespace, after: Expiry = FIRST_E
 
 
 def unowned_rows(rows: Sequence[Row], owners: Sequence[KeyNamespace]) -> list[Row]:
-    """Deletions for those expiry and renewal rows of a home whose keys belong to none of its shards, ``owners``."""
+    """Return deletions for the expiry and renewal ``rows`` whose keys are outside the ranges of all ``owners``.
+
+    All ``rows`` and ``owners`` must be in the same namespace.
+    """
     ordered = sorted(owners, key=lambda namespace: namespace.start)
     starts = [namespace.start for namespace in ordered]
 

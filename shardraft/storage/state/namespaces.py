@@ -1,12 +1,12 @@
-"""Homes: where the keys of a shard lie among those of the other shards of a host, and as which replica.
+"""Key namespaces, which separate the keys of a host's shards, and the stored ids of the host's replicas.
 
-The *home* of a shard is the number that its keys lie under; the record of its machine state names it. It is the shard's
-own number where the data directory was not raised to feature level 1 when the shard came. After that each new replica,
-and each copy that is taken in, gets a number that was never used on this host: so a copy lies beside the state that it
-replaces until it is whole, and a shard that comes back finds nothing of what it was.
+A shard's *key namespace* (its "storage prefix" in the manual) is the number that prefixes its database keys. It is
+stored with the shard's machine state. A shard that was created below feature level 1 uses its shard id. From level 1
+on, each new replica and each incoming snapshot gets a number that was never used on this host. So a snapshot can be
+written beside the state that it will replace, and a shard that is removed and added again cannot see its old rows.
 
-A home may be shared by shards whose ranges do not overlap. So what belongs to a shard is its home *and* its range, and
-rows that belong to none (``gaps``) are deleted a few at a time.
+Shards with disjoint key ranges, such as the halves of a split, may share a namespace. A shard therefore owns only the
+rows that are in both its namespace and its range. Rows that no shard owns (see ``gaps``) are deleted in small batches.
 """
 
 from __future__ import annotations
@@ -23,36 +23,37 @@ from shardraft.storage.layout import REPLICA_PREFIX, SHARD_KEY, decode_replica, 
 from shardraft.types import ReplicaId, ShardId
 
 FIRST_NAMESPACE: Final = 1 << 31
-"""Homes that are no shard's number begin here: far above any number that a shard gets."""
+"""The first allocated namespace number. It is far above any shard id, so it cannot collide with a level 0 namespace."""
 BEHIND_ALL: Final = b"\xff" * 512
-"""No row has so long a place."""
+"""Sorts after every database key, since LMDB keys have at most 511 bytes."""
 
 _start_of = attrgetter("start")
 
 
 @attrs.frozen(slots=True)
 class KeyNamespace:
-    """The rows of one shard: those below ``prefix`` from the place ``start`` up to, and without, the place ``end``."""
+    """The database keys that one shard owns: the range [``start``, ``end``) within the namespace ``number``."""
 
     number: int
     prefix: bytes
+    """``number`` as four big-endian bytes. The shard's database keys are this prefix followed by a routing key."""
     start: bytes
     end: bytes
 
     @classmethod
     def of(cls, number: int, key_range: KeyRange) -> KeyNamespace:
-        """What a shard of that range has in the home ``number``."""
+        """Return the part of namespace ``number`` that a shard with this key range owns."""
         prefix = SHARD_KEY.pack(number)
         end = prefix + key_range.end if key_range.end else behind(number)
         return cls(number, prefix, prefix + key_range.start, end)
 
     def holds(self, key: bytes) -> bool:
-        """Whether a routing key in this home belongs to the shard."""
+        """Returns whether a routing key is in the shard's range."""
         return self.start <= self.prefix + key < self.end
 
 
 class KeyNamespaces(dict[ShardId, KeyNamespace]):
-    """The home of each shard, for readers on any thread. One that is not known here is looked up with ``read``."""
+    """A cache of each shard's namespace, for readers on any thread. A missing entry is loaded by calling ``read``."""
 
     def __init__(self, read: Callable[[ShardId], KeyNamespace | None]) -> None:
         super().__init__()
@@ -63,13 +64,13 @@ class KeyNamespaces(dict[ShardId, KeyNamespace]):
         if namespace is None:
             return KeyNamespace.of(
                 shard, KeyRange(b"", b"")
-            )  # It holds nothing, and what comes of that is the caller's.
+            )  # This host does not store the shard. The caller must handle that case.
         self[shard] = namespace
         return namespace
 
 
 def gaps(namespaces: Iterable[KeyNamespace]) -> Iterator[tuple[bytes, bytes]]:
-    """The places from the one up to, and without, the other that lie in none of ``namespaces``, ascending."""
+    """Yield the ranges [start, end) of database keys that none of ``namespaces`` covers, in ascending order."""
     place = b""
     for namespace in sorted(namespaces, key=_start_of):
         if place < namespace.start:
@@ -80,16 +81,18 @@ def gaps(namespaces: Iterable[KeyNamespace]) -> Iterator[tuple[bytes, bytes]]:
 
 
 def behind(number: int) -> bytes:
-    """The first place that a home does not have any more."""
+    """Return the exclusive upper bound of the database keys in namespace ``number``."""
     return SHARD_KEY.pack(number + 1) if number < 0xFFFF_FFFF else BEHIND_ALL
 
 
 @attrs.frozen(slots=True)
 class KeptReplica:
-    """The highest replica number of one shard on this host; ``is_removed``: the host holds none any more."""
+    """This host's persistent record of its replica of one shard."""
 
     replica: ReplicaId
+    """The highest replica id that this host has had for the shard. It never decreases."""
     is_removed: bool
+    """Whether the record is a tombstone: that replica was removed, and the host has no replica of the shard."""
 
 
 def put_replica(
@@ -99,16 +102,19 @@ def put_replica(
 
 
 def read_replica(transaction: Transaction, meta: Database, shard: ShardId) -> KeptReplica | None:
-    """What is kept of ``shard``; None on a learner and where an earlier program made it. Raises ``StorageError``."""
+    """Return the replica record of ``shard``. Raises ``StorageError`` if it is corrupt.
+
+    Returns None if there is no record, as on a learner or for a shard that an older version created.
+    """
     record = transaction.get(REPLICA_PREFIX + shard_key(shard), db=meta)
     return None if record is None else KeptReplica(*decode_replica(record))
 
 
 def read_replicas(transaction: Transaction, meta: Database) -> dict[ShardId, KeptReplica]:
-    """This host's replica numbers and tombstones, by shard. Raises ``StorageError``.
+    """Return this host's replica ids and tombstones, by shard. Raises ``StorageError``.
 
-    A number that was removed is never used again (docs/protocol.md, "Members"): its record becomes a tombstone, which
-    covers every lower number too, since a host holds one replica of a shard at a time and numbers only rise.
+    The id of a removed replica is never reused (docs/protocol.md, "Members"), so its record becomes a tombstone. A
+    tombstone also covers all lower ids, because a host has one replica of a shard at a time and ids only increase.
     """
     found: dict[ShardId, KeptReplica] = {}
     cursor = transaction.cursor(meta)

@@ -1,9 +1,14 @@
-"""Reads a state's file at a start: digests its rows, and checks page headers, offsets of rows and page numbers.
+"""The startup check of the state's LMDB file: validates page headers, row offsets and page numbers, and digests rows.
 
-None of these has a checksum, but each is redundant. The rows of a page fill it from a stated offset to its end, without
-gap or overlap. A tree has as many rows as its root record says. A page is either free or used in one place, so a
-changed page number names one that is taken: also where that is an earlier version of the right page, with whole
-records. The file is read and not mapped, so no damage kills the reader. The layout is that of LMDB 0.9 (mdb.c).
+LMDB's structures have no checksums, but they are redundant enough to be checked:
+
+- The rows of a page fill it from the offset in its header to its end, without gap or overlap.
+- A tree has as many rows as its root record states.
+- Each page is either free or referenced exactly once. So a corrupt page number points to a page that is free or already
+  used, even if that page is an older version of the right one and has valid records.
+
+The file is read with ``pread`` and not mapped, so corruption cannot crash the process. The layout is that of LMDB 0.9
+(mdb.c).
 """
 
 from __future__ import annotations
@@ -22,10 +27,10 @@ from shardraft.octets.plain import DIGEST_OF_A_ROW
 from shardraft.storage.environment import CHANGED
 from shardraft.storage.layout import SHARD_KEY, NamespaceDigests
 
-_META: Final = struct.Struct("<40x48s48sQQ")  # tree of free pages, tree of trees, last page, transaction
-_TREE: Final = struct.Struct("<4xHH24xQQ")  # flags, depth, rows, root
-_HEADER: Final = struct.Struct("<Q2xHHH")  # number, kind, end of the offsets, start of the rows
-_ROW: Final = struct.Struct("<IHH")  # bytes of the record and flags (in a branch: a page number), bytes of the key
+_META: Final = struct.Struct("<40x48s48sQQ")  # free-page tree, main database, last page number, transaction id
+_TREE: Final = struct.Struct("<4xHH24xQQ")  # flags, depth, row count, root page
+_HEADER: Final = struct.Struct("<Q2xHHH")  # page number, kind, end of the offsets, start of the rows
+_ROW: Final = struct.Struct("<IHH")  # record size and flags (in a branch page: the child's page number), key size
 _NUMBER: Final = struct.Struct("<Q")
 _CHECKSUM_BYTES: Final = 4
 _BRANCH: Final = 1
@@ -36,9 +41,9 @@ _SORTED_PAGES_MAX: Final = 1 << 16
 
 
 def check_pages(environment: Path, digested: Collection[bytes] = ()) -> dict[bytes, NamespaceDigests]:
-    """The digests of the trees so named, in an environment that nobody writes.
+    """Check the structure of all pages, and return the digests of the trees named in ``digested``.
 
-    Raises ``StorageError`` unless all its pages fit together.
+    The environment must not be written meanwhile. Raises ``StorageError`` if the file is unreadable or inconsistent.
     """
     path = environment / "data.mdb"
     try:
@@ -54,12 +59,13 @@ def check_pages(environment: Path, digested: Collection[bytes] = ()) -> dict[byt
 
 
 class _PageWalk:
-    """Raises ``ValueError`` or ``struct.error`` for what does not fit."""
+    """One traversal of all pages of an LMDB file. An inconsistency raises ``ValueError`` or ``struct.error``."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._page_bytes = int.from_bytes(os.pread(descriptor, 4, 40), "little")
         self._is_used = bytearray(os.fstat(descriptor).st_size // self._page_bytes)
+        """One byte per page, set to 1 once a reference to the page has been found."""
         self._use(0, 2)
 
     def walk(self, digested: Collection[bytes]) -> dict[bytes, NamespaceDigests]:
@@ -74,19 +80,20 @@ class _PageWalk:
         for _, free_list in self._records(free):
             numbers = array("Q", free_list)
             for number in numbers[1 : 1 + _NUMBER.unpack_from(free_list)[0]]:
-                # A page that was freed before it was written may lie beyond the end of the file.
+                # LMDB does not write a page that was freed in the transaction that allocated it, so a free page may be
+                # beyond the end of the file.
                 if number < len(self._is_used) and self._is_used[number]:
                     raise ValueError(f"page {number} is both free and in use")
         return digests
 
     def _records(self, tree: bytes) -> list[tuple[bytes, bytes]]:
-        """All rows of one of LMDB's own trees."""
+        """Return all rows of one of LMDB's internal trees: the list of databases or the list of free pages."""
         rows = [row for number in self._leaves(tree) for row in self._rows(number, self._read(number, _LEAF), None)]
         _check_count(tree, len(rows))
         return rows
 
     def _digest(self, tree: bytes, digests: NamespaceDigests | None) -> None:
-        """Check the leaves of a tree, and add its rows to ``digests``."""
+        """Check the leaf pages and the row count of a tree, and add its rows to ``digests`` unless that is None."""
         found = 0
         for number in self._leaves(tree):
             page = self._read(number, _LEAF)
@@ -104,7 +111,7 @@ class _PageWalk:
         _check_count(tree, found)
 
     def _leaves(self, tree: bytes) -> Iterator[int]:
-        """The numbers of a tree's leaves, found level by level."""
+        """Check a tree's branch pages level by level, and return the numbers of its leaf pages in file order."""
         _, depth, _, root = _TREE.unpack(tree)
         level = array("Q")
         if root != 2**64 - 1:
@@ -114,7 +121,10 @@ class _PageWalk:
         return self._in_file_order(level)
 
     def _in_file_order(self, numbers: array[int]) -> Iterator[int]:
-        """So the kernel reads ahead. A byte for each page of the file is less than ``sorted`` would take for many."""
+        """Return page numbers in ascending order, so that the kernel's readahead works.
+
+        For many pages, a flag byte per page of the file takes less memory than ``sorted``.
+        """
         if len(numbers) <= _SORTED_PAGES_MAX:
             return iter(sorted(numbers))
         is_among = bytearray(len(self._is_used))
@@ -123,6 +133,7 @@ class _PageWalk:
         return compress(count(), is_among)
 
     def _use(self, number: int, pages: int = 1) -> int:
+        """Mark ``pages`` pages from ``number`` on as used, and return ``number``. Each page may be marked only once."""
         if number + pages > len(self._is_used) or self._is_used.find(1, number, number + pages) >= 0:
             raise ValueError(f"page {number} is used twice or lies beyond the end")
         self._is_used[number : number + pages] = b"\1" * pages
@@ -148,7 +159,11 @@ class _PageWalk:
             raise _misplaced(number)
 
     def _rows(self, number: int, page: bytes, wanted_bytes: int | None) -> list[tuple[bytes, bytes]]:
-        """The rows of a leaf. Of records on pages of their own only ``wanted_bytes``; None: a tree of LMDB's own."""
+        """Check the layout of a leaf page, and return its rows.
+
+        Of a record on overflow pages, only the first ``wanted_bytes`` are read. None is for LMDB's internal trees,
+        whose records are read in full and may describe other trees.
+        """
         end, offsets = _offsets_of(page)
         rows = []
         for offset in offsets:
@@ -170,7 +185,7 @@ class _PageWalk:
 
 
 def _offsets_of(page: bytes) -> tuple[int, list[int]]:
-    """Where the rows of a page begin, and the offset of each, ascending."""
+    """Return the offset where a page's header says that its rows begin, and the sorted offsets of the rows."""
     _, _, lower, upper = _HEADER.unpack_from(page)
     return upper, sorted(array("H", page[_HEADER.size : lower]))
 

@@ -1,4 +1,4 @@
-"""The side of the state environment that any thread may use: gets, scans, and what a copy or a start reads."""
+"""Reads of the state environment, which any thread may do: gets, scans, and the reads for snapshots and recovery."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ _key_of: Final = itemgetter(0)
 
 
 class StateReader(Environment):
-    """Reads look into the runs, the newest first, and then into the keys. ``StateEnvironment`` says which there are."""
+    """The read side of the state. A read searches the runs, newest first, and then the main tree."""
 
     def __init__(self, path: Path, map_bytes: int, *, create: bool = False) -> None:
         super().__init__(path, b"state", DATABASES, map_bytes, create=create, made_at_need=(*RUN_NAMES, EXPIRIES))
@@ -76,10 +76,18 @@ class StateReader(Environment):
         self._expiries: Database = self.database(EXPIRIES)
         self._run_databases = [self.database(name) for name in RUN_NAMES]
         self._runs_to_read: Sequence[Database] = ()
+        """The databases of the visible runs, newest first.
+
+        ``StateEnvironment`` assigns a new tuple after each commit that changes the list, and never mutates it:
+        ``_begin_get`` detects a change by identity.
+        """
         self._runs_checked_for_snapshots: dict[int, float] = {}
-        """When each was last checked for a copy: the copies of a thousand shards share one check."""
+        """When each run was last verified for a snapshot, so that the snapshots of many shards share one check."""
         self._namespaces_checked_for_snapshots: dict[bytes, tuple[float, set[bytes]]] = {}
-        """The same of homes, with the starts of the shards that have used the check: each does so only once."""
+        """For each namespace prefix: when it was last verified for a snapshot, and which shards have used that check.
+
+        Shards are identified by their start keys. Each may use a check only once, so its next snapshot verifies again.
+        """
         self._renewed_prefixes: set[bytes] = set()
         """The storage prefixes that may have renewals; reads of the others skip that lookup."""
         self.namespaces = KeyNamespaces(self._read_namespace)
@@ -90,14 +98,17 @@ class StateReader(Environment):
             return None if stored is None else KeyNamespace.of(*decode_namespace(stored))
 
     def get(self, shard: ShardId, key: bytes) -> Stored | None:
-        """The flushed value of a routing key. Raises ``StorageError`` when the disk changed it.
+        """Return the flushed value of a routing key, or None if it is absent. Raises ``StorageError`` on corruption.
 
-        A flush whose commit returns at this very moment may not be seen yet.
+        A flush whose commit has not yet returned may not be visible.
         """
         return self.get_many(shard, (key,), 0)[0]
 
     def get_many(self, shard: ShardId, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
-        """The same of the first of ``keys``, up to the one whose value passes ``bytes_max`` in all."""
+        """Return the flushed values of ``keys`` in order, from one read transaction, with None for an absent key.
+
+        The result ends early, after the value that brings the total size above ``bytes_max``.
+        """
         prefix = self.namespaces[shard].prefix
         found: list[Stored | None] = []
         try:
@@ -105,7 +116,7 @@ class StateReader(Environment):
             try:
                 get = transaction.get
                 runs = [transaction.cursor(database) for database in databases]
-                for key in keys:  # A call for each key would take half as long again.
+                for key in keys:  # The lookup is inlined, because a function call per key would add 50 %.
                     place = prefix + key
                     record = None
                     for run in runs:
@@ -145,9 +156,11 @@ class StateReader(Environment):
                 found[place] = renewed(stored, renewals.find(keys[place]))
 
     def _begin_get(self) -> tuple[Transaction, Sequence[Database]]:
-        # Asking the database which runs there are would cost as much as the read. If those known before the
-        # transaction began are those known after, then none of them has been given to a newer flush in between.
-        # Leaves are borrowed from the transaction (``buffers``), since of each only one record is wanted.
+        # Reading the list of runs from the database would cost as much as the get itself, so use the cached list. A
+        # run's database is refilled only after the run has left that list. So if the list is the same before and after
+        # the transaction begins, the transaction sees none of its runs refilled by a newer flush.
+        #
+        # ``buffers`` avoids copying entire leaves, of which only one record is needed.
         begin: Any = self.lmdb.begin
         while True:
             databases = self._runs_to_read
@@ -157,7 +170,7 @@ class StateReader(Environment):
             transaction.abort()
 
     def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
-        """The routing keys and records in [``start``, ``end``), unchecked; see ``host.ports``."""
+        """Yield the routing keys and unverified records in [``start``, ``end``); see ``host.ports.Store.scan``."""
         namespace = self.namespaces[shard]
         with self.reading(KEYS) as transaction:
             sources = self._sources(transaction, namespace, end)
@@ -167,13 +180,17 @@ class StateReader(Environment):
     def records(
         self, transaction: Transaction, namespace: KeyNamespace, start: bytes = b"", end: bytes = b""
     ) -> Iterator[tuple[bytes, bytes]]:
-        """The routing keys and records that a shard has at home in a read transaction, ascending, unchecked."""
+        """Return a shard's current routing keys and unverified records in a read transaction, in ascending order."""
         return newest_rows([source(start) for source in self._sources(transaction, namespace, end)])
 
     def _sources(
         self, transaction: Transaction, namespace: KeyNamespace, end: bytes
     ) -> list[Callable[[bytes], Iterator[Row]]]:
-        """What reads the same from a key on: in each run, the newest first, then in the keys. Runs have deletions."""
+        """Return one function for each run, newest first, and one for the main tree.
+
+        Each takes a start key, and iterates over the shard's rows in that source up to ``end``. Runs also yield
+        deletions.
+        """
         with self.naming("runs"):
             runs = decode_runs(transaction.get(RUNS_KEY, db=self.database(META)))
         beyond = min(namespace.end, namespace.prefix + end) if end else namespace.end
@@ -181,7 +198,7 @@ class StateReader(Environment):
 
         def read(cursor: Cursor, is_run: bool, start: bytes) -> Iterator[Row]:
             place = max(namespace.start, namespace.prefix + start)
-            # Each source ends with the range: behind it may lie any number of deletions.
+            # Bound each source separately, or it could read any number of deletions beyond the end of the range.
             rows = _records_in(rows_of_run(cursor, place) if is_run else cursor if seek(cursor, place) else (), beyond)
             return rows if renewals is None else renewals.apply_to(rows)
 
@@ -189,7 +206,10 @@ class StateReader(Environment):
         return [*in_runs, partial(read, transaction.cursor(self._keys), False)]
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
-        """Up to ``rows_max`` rows of keys that were to end by ``until_ms``, in order, of all shards in the home."""
+        """Return up to ``rows_max`` expiry rows after ``after`` that are due by ``until_ms``, earliest first.
+
+        The result includes the rows of other shards that share the namespace.
+        """
         namespace = self.namespaces[shard]
         with self.reading(EXPIRIES) as transaction:
             rows = expiries_of(transaction.cursor(self._expiries), namespace, after)
@@ -197,11 +217,14 @@ class StateReader(Environment):
             return list(islice(due, rows_max))
 
     def expiries(self, transaction: Transaction, namespace: KeyNamespace) -> Iterator[Expiry]:
-        """All such rows that a shard has at home in a read transaction."""
+        """Return the expiry rows of the keys in one shard's range, as of a read transaction."""
         return (row for row in expiries_of(transaction.cursor(self._expiries), namespace) if namespace.holds(row[1]))
 
     def check_namespace(self, transaction: Transaction, namespace: KeyNamespace, pause: Callable[[], None]) -> None:
-        """Raise ``StorageError`` unless a read transaction has all that was flushed to a home. For copies."""
+        """Before a snapshot, verify a namespace and all runs against their digests. Raises ``StorageError``.
+
+        Checks from the last ``CACHED_SECONDS`` are reused, but a shard never uses the same namespace check twice.
+        """
         with self.naming("digests"):
             kept = decode_digests(transaction.get(DIGESTS_KEY, b"", db=self.database(META)))
             since = time.monotonic() - CACHED_SECONDS
@@ -225,7 +248,7 @@ class StateReader(Environment):
                     pause()
 
     def read_machine(self, transaction: Transaction, shard: ShardId) -> tuple[MachineState, KeyNamespace] | None:
-        """A shard's machine state and home in a read transaction; None when the host does not hold the shard."""
+        """Return a shard's machine state and namespace in a read transaction, or None if the host lacks the shard."""
         stored = transaction.get(shard_key(shard), db=self._machines)
         if stored is None:
             return None
@@ -233,7 +256,7 @@ class StateReader(Environment):
             return decode_machine_state(stored), KeyNamespace.of(*decode_namespace(stored))
 
     def recover(self) -> tuple[ShardMap | None, dict[ShardId, MachineState], dict[ShardId, KeptReplica]]:
-        """The shard map, all machine states, and the replicas, present and removed. Raises ``StorageError``."""
+        """Return the shard map, all machine states, and the replica ids and tombstones. Raises ``StorageError``."""
         with self.reading(META) as transaction:
             stored = transaction.get(SHARD_MAP_KEY)
             with self.naming("shard map"):
@@ -253,7 +276,7 @@ class StateReader(Environment):
 
 
 def _records_in(rows: Iterable[Row], beyond: bytes) -> Iterator[Row]:
-    """Of ascending rows those up to the place ``beyond``, under their routing keys."""
+    """Yield ascending ``rows`` up to, but excluding, the database key ``beyond``, without their namespace prefix."""
     for place, record in rows:
         if place >= beyond:
             return

@@ -30,7 +30,7 @@ class StoredRenewals:
         return bool(self._cursor.set_range(self._prefix)) and bytes(self._cursor.key()).startswith(self._prefix)
 
     def find(self, key: bytes) -> Renewal | None:
-        """Raises ``StorageError`` if the row is corrupt."""
+        """Return the stored renewal of a routing key, or None. Raises ``StorageError`` if the row is corrupt."""
         found = self._cursor.get(self._prefix + key) if len(key) <= EXPIRING_KEY_BYTES_MAX else None
         if found is None:
             return None
@@ -39,7 +39,7 @@ class StoredRenewals:
         return Renewal(revision_in(record), expiry_in(record))
 
     def apply_to(self, rows: Iterator[Row]) -> Iterator[Row]:
-        """The same routing keys and records, with their current expiry times."""
+        """Yield ``rows``, with the expiry time of each large record updated from its renewal."""
         for key, record in rows:
             is_large = len(record) > REWRITTEN_VALUE_BYTES_MAX
             yield key, renewed_record(key, record, self.find(key)) if is_large else record

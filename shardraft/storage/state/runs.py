@@ -1,17 +1,18 @@
-"""Runs: flushes that lie beside the keys of the state environment until several are merged into them at once.
+"""Runs: flushed rows that are stored beside the main tree until several runs are merged into it together.
 
-A flush of random keys into one large tree dirties about a page of 4 KiB for each of them. So a flush is written as a
-*run*, a database of its own that is filled in ascending order, and runs are merged into the keys some at a time, when
-one page takes up several records. Newer runs hide older ones, and all runs hide the keys. A deletion in a run is an
-empty record, which no key has.
+Flushing random keys into one large B-tree dirties about one 4 KiB page per key. So, as in an LSM tree, a flush is
+written as a *run*: a separate LMDB database that is filled in ascending order. Merging several runs at once lets each
+dirtied page of the main tree receive several records. A newer run shadows older runs, and every run shadows the main
+tree. In a run, an empty record is a deletion; a real record is never empty.
 
-A run consists of *leaves* (``octets.pack_leaves``): as many rows as one page takes, under the key of the last one. So
-LMDB is called once for a dozen rows, and the first leaf whose key is not below another key has its row, if any has.
+A run consists of *leaves* (``octets.pack_leaves``). A leaf holds as many rows as fit in a page, and is stored under the
+key of its last row. So one LMDB call handles about a dozen rows, and a key can only be in the first leaf whose own key
+is greater than or equal to it.
 
-A run is filled in several transactions and known with the last, that of the machine states. Merging changes where
-a record lies and never what a read finds: until they are dropped, merged runs say the same as the keys do. So a
-merge goes on in transactions of bounded size, between which anybody may read and flush, and one that a
-crash cut short begins again from the first key.
+A run is filled in several transactions, and becomes visible in the transaction that writes the machine states. Merging
+changes where a record is stored, but never the result of a read: a merged run stays visible until it is dropped, and
+the main tree receives only values that the runs already provide. A merge can therefore proceed in transactions of
+bounded size, with reads and flushes between them. After a crash it restarts from the first key.
 """
 
 from __future__ import annotations
@@ -33,34 +34,42 @@ from shardraft.storage.environment import CHANGED, META, PUT_RECORDS_MAX, Cursor
 from shardraft.storage.layout import EMPTY_SUM, RUNS_KEY, RunSum, encode_runs
 
 BorrowingTransaction: TypeAlias = "lmdb.Transaction[memoryview]"
-"""A read transaction whose keys and records are borrowed from it (``buffers``)."""
+"""A read transaction opened with ``buffers=True``. Its keys and records are views that are valid only until it ends."""
 Row: TypeAlias = tuple[bytes, Record]
 Leaf: TypeAlias = tuple[bytes, bytes]
 RunNumbers: TypeAlias = tuple[int, ...]
-"""The runs there are, the newest first."""
+"""The numbers of a list of runs, newest first."""
 
 RUNS_MAX: Final = 16
 RUN_NAMES: Final = tuple(b"run%d" % number for number in range(RUNS_MAX))
 MERGED_RUNS: Final = 8
-"""So many runs are merged together: each page of the keys that they change then takes up as many of their records as
-there are. Every read of an old key looks into all runs, so they are few."""
+"""The number of runs at which a merge starts.
+
+With more runs, each dirtied page of the main tree would receive more records, but every read of an old key would have
+to search more runs.
+"""
 CACHED_SECONDS: Final = 60.0
-"""For so long after a run was written or read, a check would read the page cache and say nothing of the disk."""
+"""How long data is assumed to stay in the page cache after a write or read. Verifying it sooner would not test the
+disk.
+"""
 LEAF_BYTES_MAX: Final = 4_080
-"""What fits a page beside its header. A row that is larger has a leaf of its own."""
+"""The size of a 4 KiB page without its header. A larger row gets a leaf of its own."""
 _LEAVES_AT_ONCE: Final = 12
-"""Leaves of each run that are merged together, if as many are needed."""
+"""The most leaves that ``next_rows`` reads from each run in one call."""
 DELETED: Final = b""
 
 _key_of = itemgetter(0)
 _record_of = itemgetter(1)
 
 PART_BYTES: Final = 1 << 20
-"""Records that are merged at a time, bytes, and one record more."""
+"""The record bytes after which a transaction of ``migrate_legacy_runs`` ends. The last record may exceed it."""
 
 
 def leaves_of(prefix: bytes, changes: Mapping[bytes, Record | None], bytes_max: int) -> Iterator[list[Leaf]]:
-    """The rows of changes, their keys behind ``prefix``, as leaves: ascending, in slices of about ``bytes_max``."""
+    """Sort ``changes`` and pack them into leaves, with ``prefix`` before each key.
+
+    Yields the leaves in ascending order, in lists of about ``bytes_max`` bytes.
+    """
     keys, records = tuple(changes), tuple(changes.values())
     places = sort_places(keys)
     start = 0
@@ -70,7 +79,7 @@ def leaves_of(prefix: bytes, changes: Mapping[bytes, Record | None], bytes_max: 
 
 
 def leaves_of_rows(prefix: bytes, rows: Iterator[Row], bytes_max: int) -> Iterator[list[Leaf]]:
-    """The same of rows that ascend already, which need not be in memory together."""
+    """Pack rows that are already sorted into leaves, like ``leaves_of``, without holding all of them in memory."""
     changes: dict[bytes, Record | None] = {}
     size = 0
     for key, record in rows:
@@ -84,7 +93,7 @@ def leaves_of_rows(prefix: bytes, rows: Iterator[Row], bytes_max: int) -> Iterat
 
 
 def replacing(keys: Iterator[bytes], rows: Iterator[Row]) -> Iterator[Row]:
-    """Ascending ``rows``, and a deletion of each of the ascending ``keys`` that is not among them."""
+    """Yield ``rows``, merged with a deletion for each of ``keys`` that has no row. Both inputs must be ascending."""
     deletions = ((key, DELETED) for key in keys)
     last = None
     for row in heapq.merge(rows, deletions, key=_key_of):
@@ -94,11 +103,12 @@ def replacing(keys: Iterator[bytes], rows: Iterator[Row]) -> Iterator[Row]:
 
 
 def rows_of_run(run: Cursor, start: bytes) -> Iterator[Row]:
-    """The rows of a run from the key ``start`` on, ascending, deletions included."""
+    """Yield the rows of a run from the database key ``start`` on, in ascending order, including deletions."""
     if not run.set_range(start):
         return
     try:
-        first = first_row(run.value(), start)  # Most seeks of a skip scan want no more of the leaf than this.
+        # Most seeks of a skip scan need only this row, so unpack the rest lazily.
+        first = first_row(run.value(), start)
     except ValueError as error:
         raise damaged_leaf(start) from error
     if first is not None:
@@ -111,7 +121,7 @@ def rows_of_run(run: Cursor, start: bytes) -> Iterator[Row]:
 
 
 def add_to_sum(found: RunSum, leaves: Iterable[tuple[bytes | memoryview, bytes | memoryview]]) -> RunSum:
-    """The sum of a run that goes on with ``leaves``, each behind its key."""
+    """Return the run sum ``found``, extended by the (key, leaf) pairs in ``leaves``."""
     count, digest = found
     for key, leaf in leaves:
         digest = crc32(leaf, crc32(key, digest))
@@ -120,7 +130,10 @@ def add_to_sum(found: RunSum, leaves: Iterable[tuple[bytes | memoryview, bytes |
 
 
 def check_run(transaction: lmdb.Transaction[Any], run: Database, expected: RunSum | None) -> RunSum:
-    """The sum of a run. Raises ``StorageError`` unless that is the one expected, and searches find all leaves."""
+    """Read an entire run and return its sum.
+
+    Raises ``StorageError`` if the sum differs from ``expected`` (unless that is None), or a lookup misses a leaf.
+    """
     cursor = transaction.cursor(run)
     found = add_to_sum(EMPTY_SUM, cursor)
     if expected not in (None, found) or not all(map(cursor.set_key, list(cursor.iternext(keys=True, values=False)))):
@@ -129,7 +142,10 @@ def check_run(transaction: lmdb.Transaction[Any], run: Database, expected: RunSu
 
 
 def newest_rows(sources: Sequence[Iterable[Row]]) -> Iterator[Row]:
-    """The rows of ascending sources, ascending; of equal keys the one of the first source, and none that is deleted."""
+    """Merge ascending sources into one ascending sequence.
+
+    For equal keys the first source wins; deletions are omitted.
+    """
     last = None
     for key, record in heapq.merge(*sources, key=_key_of):
         if key != last:
@@ -141,10 +157,11 @@ def newest_rows(sources: Sequence[Iterable[Row]]) -> Iterator[Row]:
 def next_rows(
     lending: BorrowingTransaction, runs: Sequence[Database], after: bytes, rows_max: int, bytes_max: int
 ) -> list[Row]:
-    """The rows of ``runs`` (the newest first) above ``after``, ascending, deletions included; none: that was all.
+    """Return the next merged rows of ``runs`` after the key ``after``, in ascending order, including deletions.
 
-    At most ``rows_max`` of them, and none behind the one with which they have ``bytes_max``. What the transaction lends
-    is not copied, so a large record costs nothing until it is its turn.
+    ``runs`` must be newest first. An empty result means that no rows remain. The result has at most ``rows_max`` rows,
+    and ends with the row that brings it to ``bytes_max``. Leaves are read without copying, so a large record costs
+    nothing until it is returned.
     """
     parts: list[tuple[memoryview, ...]] = []
     ends: list[bytes] = []
@@ -167,12 +184,12 @@ def _merged(
 
 
 def damaged_leaf(key: bytes) -> StorageError:
-    """What to raise when bytes in a run, near ``key``, are no leaf."""
+    """Return the exception to raise for a malformed leaf near ``key``."""
     return StorageError(f"a leaf of a run near key {key[:64]!r} is damaged: {CHANGED}")
 
 
 def put_rows(cursor: Cursor, rows: Sequence[Row]) -> None:
-    """Merge ascending rows into the keys."""
+    """Write ascending rows to a tree. A row with an empty record deletes its key."""
     for start in range(0, len(rows), PUT_RECORDS_MAX):
         some = rows[start : start + PUT_RECORDS_MAX]
         _, written = cursor.putmulti(filter(_record_of, some))
@@ -183,11 +200,11 @@ def put_rows(cursor: Cursor, rows: Sequence[Row]) -> None:
 
 
 def take_over_runs(environment: Environment, runs: Sequence[Database], keys: Database) -> None:
-    """Takes over runs that an earlier 0.1.0 filled with rows instead of leaves: once, when an environment is opened.
+    """Merge legacy runs into the main tree when an environment is opened. Raises ``StorageError``.
 
-    They are merged into the keys, a transaction at a time. Until the last one says that there are none, they hide
-    the keys for whoever reads the list, so a start that a crash cut short begins again. ``runs`` has the newest first.
-    Raises ``StorageError``.
+    Early builds of 0.1.0 stored single rows in runs instead of leaves. ``runs`` must be newest first. The merge takes
+    several transactions, and only the last one clears the list of runs. Until then the runs still shadow the main tree,
+    so after a crash the migration safely restarts.
     """
     rows: list[Row] = []
     while True:
@@ -202,7 +219,7 @@ def take_over_runs(environment: Environment, runs: Sequence[Database], keys: Dat
 
 
 def _next_rows(runs: Sequence[Cursor], after: bytes) -> list[Row]:
-    """The next rows above ``after``, ascending, of equal keys that of the newest run."""
+    """Return the next rows of legacy runs after the key ``after``, ascending. For equal keys the newest run wins."""
     begun = [run for run in runs if run.set_range(after + b"\0")]
     newest: dict[bytes, bytes] = {}
     size = 0

@@ -1,6 +1,7 @@
-"""Finds damage that hides keys: beside each key that is not found, and in all keys once a day while the host rests.
+"""Detects corruption that would hide keys: next to each key that is not found, and in all rows once a day while idle.
 
-Each row must be whole, lie behind the one before, and be found by a search; all together must have their digests.
+The daily scrub checks that each record of the main tree matches its checksum, that each row sorts after the previous
+one and is found by a lookup, and that all rows together match the digests.
 """
 
 from __future__ import annotations
@@ -18,38 +19,43 @@ from shardraft.storage.state.digests import DigestedTree, read_rows
 SECONDS_BETWEEN: Final = 86_400.0
 
 CHECKED_BYTES_MAX: Final = 64 << 10
-"""Larger records are read only once for a neighbour's sake: that costs as much as a dozen reads."""
+"""A larger record is verified only once as the neighbor of an absent key, because that costs as much as a dozen
+reads.
+"""
 REMEMBERED_MAX: Final = 1024
-"""So many of them are remembered; one more, and all are forgotten."""
+"""The capacity of ``_remembered``, which is cleared when it is full."""
 
 _remembered: set[tuple[bytes, bytes]] = set()
-"""Keys, each with the header of a large record that proved to be its own."""
+"""The (database key, record header) pairs of large records whose checksums have been verified."""
 
 
 def check_absent(cursor: Any, place: bytes) -> None:
-    """Raise ``StorageError`` unless the tree of keys has no row at ``place``, as a search said.
+    """Confirm that the main tree has no row at ``db_key`` after a lookup missed it. Raises ``StorageError`` otherwise.
 
-    A record has a checksum; the keys and pages that lead to it have none, since LMDB keeps no checksums. A flipped
-    bit there sends searches astray, and what was written looks absent. So before a key is called absent, the rows
-    before and after its place are looked at: both must be whole, and one must lie below and one above it. A changed
-    key or separator breaks one of these wherever in the tree it is: a search that ends in the wrong place has
-    compared the changed key last, or stands where the order of the rows contradicts it.
+    A record has a checksum, but the LMDB pages and separator keys that lead to it have none. A flipped bit there
+    misdirects lookups, so that a stored key appears absent. This function therefore checks the two neighboring rows:
+    both must match their checksums, which cover their keys, and ``db_key`` must sort between them. A corrupt key or
+    separator anywhere in the tree violates one of these conditions: a misdirected lookup either ends next to the
+    corrupt key, or at a position that contradicts the order of the rows.
 
-    What this cannot see is a page that lost rows at its end, or was exchanged for another one. Digests show those.
+    This does not detect a page that lost its last rows or was replaced by another page. The digests detect those.
     """
     if _is_at(cursor, place):
         raise misled(place)
 
 
 def seek(cursor: Any, place: bytes) -> bool:
-    """Go to the first row at ``place`` or behind it, if there is one; raises ``StorageError`` where that is misled."""
+    """Move the cursor to the first row at or after ``db_key``. Returns whether there is such a row.
+
+    Raises ``StorageError`` if the neighboring rows show that the lookup was misdirected.
+    """
     _is_at(cursor, place)
     found: bool = cursor.set_range(place)
     return found
 
 
 def _is_at(cursor: Any, place: bytes) -> bool:
-    """Whether there is a row at ``place``, judged by the rows before and behind it."""
+    """Returns whether a row exists at ``db_key``, after verifying the rows on both sides of the lookup's position."""
     found = cursor.set_range(place)
     behind = _checked_key(cursor) if found else b""
     if found and behind < place:
@@ -60,7 +66,7 @@ def _is_at(cursor: Any, place: bytes) -> bool:
 
 
 def _checked_key(cursor: Any) -> bytes:
-    """The key under the cursor, whose record must be its own."""
+    """Return the database key at the cursor, after verifying it against the checksum in its record."""
     key, record = cursor.item()
     key = bytes(key)
     if len(record) <= CHECKED_BYTES_MAX:
@@ -74,7 +80,7 @@ def _checked_key(cursor: Any) -> bytes:
 
 
 def misled(place: bytes) -> StorageError:
-    """What to raise when a search for ``place`` leads astray."""
+    """Return the exception to raise when corruption has misdirected a lookup of ``db_key``."""
     return StorageError(
         f"the keys around {place[SHARD_KEY.size :][:64]!r} are damaged, so lookups fail: the disk "
         "changed them; replace this host under a new id and check the disk"
@@ -82,7 +88,10 @@ def misled(place: bytes) -> StorageError:
 
 
 class Scrubbing:
-    """One pass after the other over both trees. Belongs to the state's thread; ``clock`` is in seconds."""
+    """Verifies the main tree and then the expiry index, in small steps, once a day.
+
+    Used only on the state thread. ``clock`` returns seconds.
+    """
 
     def __init__(
         self,
@@ -99,7 +108,10 @@ class Scrubbing:
         self._next_seconds = 0.0
 
     def step(self) -> bool:
-        """Read the next rows; False when all were read lately. Raises ``StorageError`` for damage."""
+        """Verify the next rows. Returns False if the pass is complete and the next one is not yet due.
+
+        Raises ``StorageError`` on corruption.
+        """
         if self._clock() < self._next_seconds:
             return False
         if self._audit(self._tree):

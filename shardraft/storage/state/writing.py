@@ -1,7 +1,7 @@
-"""The state environment: keys and machine states of all shards of a host, and the shard map.
+"""Writes to the state environment, which holds the shard map and the keys and machine states of all shards of a host.
 
-What a flush writes can be read from its last transaction on, the one that holds the machine states, so that each
-shard's keys are always exactly those of its machine state's ``last_applied`` (``runs`` says how).
+A flush becomes visible with the transaction that writes its machine states. So each shard's visible keys are always
+exactly its state at ``last_applied``. See ``runs`` for how a flush can span several transactions.
 """
 
 from __future__ import annotations
@@ -94,41 +94,52 @@ from shardraft.wire.stored import (
 )
 
 TRANSACTION_BYTES_MAX: Final = 1 << 20
-"""Records written in one transaction of a flush or a merge, about: what LMDB then keeps in memory for ever, and what
-the log's syncs have to wait for on the same disk."""
+"""The approximate size limit of one transaction of a flush or merge.
+
+It bounds the memory for dirty pages, which LMDB never releases, and the time that a log sync waits for the same disk.
+"""
 MERGE_RECORDS_MAX: Final = 1024
-"""Records merged in one transaction: 4 MiB of dirtied pages if each has its own."""
+"""The most records merged in one step. They dirty 4 MiB if each is on a different page."""
 MERGED_UNDER_PRESSURE: Final = 4
-"""So many times as much is merged in one transaction while flushes leave no time to rest: most of it is the sync."""
+"""The merge steps per transaction while flushes saturate the thread. Most of a transaction's time is its sync."""
 SMALL_FLUSH_RECORDS_MAX: Final = 4096
-"""A flush of so few records goes into the keys where there is no run, and else joins the newest run if it is small."""
+"""A flush of at most this many records is written directly to the main tree if there are no runs.
+
+Otherwise it is combined with the newest run, if that run is small.
+"""
 SWEPT_ROWS_MAX: Final = 4096
-"""Rows that belong to nobody are deleted so many in one transaction: they lie side by side, on few pages."""
+"""The most unowned rows deleted in one transaction. They are adjacent, so they occupy few pages."""
 _SLICE_BYTES: Final = 128 << 10
-"""Leaves made in one call, in some 50 us."""
+"""The size of the leaves packed in one call, which takes about 50 us."""
 
 Changes: TypeAlias = Mapping[bytes, Mapping[bytes, Record | None]]
-"""By the prefix of a home."""
+"""The records to write, by namespace prefix and routing key. None or an empty record is a deletion."""
 
 _key_of: Final = itemgetter(0)
 _leaf_in: Final = itemgetter(1)
 
 
 class StateEnvironment(StateReader):
-    """Flushes, merges, copies that come in and sweeps: all of them belong to the state's thread."""
+    """The write side of the state: flushes, merges, snapshot installs and sweeps. Only the state thread may write."""
 
     def __init__(self, path: Path, map_bytes: int, *, create: bool = False) -> None:
-        """Open it and check all of it, or make it with ``create``. Raises ``StorageError``."""
+        """Open the environment and verify its pages and digests, or create it if ``create`` is set.
+
+        Raises ``StorageError``.
+        """
         found = {KEYS: {}, EXPIRIES: {}} if create else check_pages(path, (KEYS, EXPIRIES))
         super().__init__(path, map_bytes, create=create)
         try:
             self._digests = self._checked_digests(found)
+            """The expected digests of the state. Updated with each change, and persisted by ``_changing``."""
             with self.reading(EXPIRIES) as transaction:
                 prefixes = self._digests.expiries
                 self._renewed_prefixes.update(each for each in prefixes if self._renewals(transaction, each).exist())
                 split = [state.shard for state in self._machine_states(transaction) if state.epoch > FIRST_EPOCH]
             self._narrowed_namespaces = {self.namespaces[shard].number: b"" for shard in split}
-            """Homes that may have expiry rows of keys that no shard owns, and where the search for them continues."""
+            """The namespaces that may have unowned expiry rows, each with the database key at which the sweep
+            resumes.
+            """
         except BaseException:
             self.close()
             raise
@@ -136,21 +147,31 @@ class StateEnvironment(StateReader):
         self._key_tree = DigestedTree(self, KEYS, self._digests.keys)
         self._expiry_tree = DigestedTree(self, EXPIRIES, self._digests.expiries)
         self._may_be_unowned = True
-        """There may be rows that no shard owns: a crash, a removal or a copy left them."""
+        """Whether there may be rows that no shard owns, left by a crash, a replica removal, a split or a snapshot."""
         self._being_filled: set[int] = set()
-        """Homes with rows that will belong to a shard."""
+        """The namespaces that incoming snapshots are filling.
+
+        No shard owns their rows yet, but ``sweep`` skips them.
+        """
         self._checked: set[int] = set()
-        """Runs that were read whole before they are merged."""
+        """The runs that ``_check_next_run`` has verified since they were filled."""
         self._filled_at: dict[int, float] = {}
+        """When each run was filled by this process, in monotonic seconds."""
         self._scrubbing = Scrubbing(self, self._key_tree, self._expiry_tree)
         self._pace = Pace()
         self._merging: RunNumbers = ()
+        """The runs in the current merge, newest first. They are always the oldest runs, a suffix of ``_runs``."""
         self._merged_to = b""
+        """The last database key that the current merge has written. Not persisted: a merge restarts after a crash."""
 
     # Digests
 
     def _checked_digests(self, namespaces: dict[bytes, NamespaceDigests]) -> Digests:
-        """The digests of what is there, given those of both trees. They must be the stored ones, if those hold."""
+        """Compute the digests of the stored state, given those of both trees, and compare them with the stored digests.
+
+        The comparison is skipped if no digests are stored, or if a version without digests has run since they were
+        written. Legacy runs are migrated first. Raises ``StorageError`` on a mismatch.
+        """
         with self.reading(META) as transaction:
             listed, stored = transaction.get(RUNS_KEY), transaction.get(DIGESTS_KEY)
             start = crc32(transaction.get(IDENTITY_KEY, b""))
@@ -169,7 +190,7 @@ class StateEnvironment(StateReader):
 
     @contextmanager
     def _changing(self) -> Iterator[Transaction]:
-        """A write transaction that changes what the digests speak of, and so ends with them."""
+        """Run a write transaction that ends by persisting the digests. Use it for every change that they cover."""
         with self.writing() as transaction:
             yield transaction
             transaction.put(DIGESTS_KEY, encode_digests(self._digests), db=self.database(META))
@@ -180,12 +201,15 @@ class StateEnvironment(StateReader):
             self._digests.start = crc32(record)
 
     def _check_run(self, run: int, expected: RunSum | None) -> RunSum:
-        """Read a run whole, in some 50 ms: what is missing there would bring back an older value."""
+        """Verify an entire run, in about 50 ms, and return its sum. A lost row would expose an older value."""
         with self.lmdb.begin(buffers=True) as lending, self.naming("runs"):
             return check_run(lending, self._run_databases[run], expected)
 
     def _check_one_of(self, runs: Iterable[int]) -> bool:
-        """Check a run before it is passed on, since damage would then look right; False when all are checked."""
+        """Verify the first of ``runs`` that is not yet verified. Returns False if all of them already are.
+
+        Call this before a run's rows are merged or rewritten: they then get new digests, which would hide corruption.
+        """
         run = next((run for run in runs if run not in self._checked), None)
         if run is not None:
             self._check_run(run, self._digests.runs[run])
@@ -195,7 +219,7 @@ class StateEnvironment(StateReader):
     # The feature level
 
     def raise_level(self, level: int) -> None:
-        """Bar the data directory, from now on, to programs that know only lower levels than ``level``."""
+        """Persist the feature level, so that versions that support only lower levels refuse this data directory."""
         assert level <= FEATURE_LEVEL, "a directory is raised only to what this program understands"
         if level > self.level:
             with self.writing() as transaction:
@@ -203,12 +227,12 @@ class StateEnvironment(StateReader):
             self.level = level
 
     def hold_level(self, level: int) -> None:
-        """Keep the level at which an operator holds this host."""
+        """Persist the feature level at which an operator holds this host."""
         with self.writing() as transaction:
             transaction.put(LEVEL_HOLD_KEY, encode_level_hold(level), db=self.database(META))
 
     def level_hold(self) -> int:
-        """The level at which an operator holds this host, or ``LEVEL_NOT_HELD``."""
+        """Return the feature level at which an operator holds this host, or ``LEVEL_NOT_HELD``."""
         with self.reading(META) as transaction, self.naming("hold of the feature level"):
             record = transaction.get(LEVEL_HOLD_KEY)
             return LEVEL_NOT_HELD if record is None else decode_level_hold(record)
@@ -216,10 +240,10 @@ class StateEnvironment(StateReader):
     # Writing
 
     def commit(self, batch: StateBatch) -> None:
-        """Write all images, visible with the last transaction; then a piece of the merge. Raises ``StorageError``.
+        """Flush all images of ``batch`` atomically, then do a share of the pending merging and sweeping.
 
-        A flush merges a quarter more records than it brings: so merging keeps up with flushing, and no flush takes so
-        long that applying has to wait for it.
+        A flush merges 25 % more records than it writes. So merging keeps up with flushing, and no flush takes so long
+        that applying entries has to wait for it. Raises ``StorageError``.
         """
         self._pace.begin_flush()
         images = sorted(batch.images, key=_shard_of)
@@ -245,20 +269,23 @@ class StateEnvironment(StateReader):
         self.sweep()
 
     def _note_range(self, state: MachineState) -> None:
-        """``state`` is committed. If a split has narrowed it, the keys that it gave up may belong to nobody here."""
+        """Update the cached key range of a shard after ``state`` is persisted.
+
+        If a split has narrowed the range, the keys outside it may have no owner on this host, so schedule a sweep.
+        """
         namespace = KeyNamespace.of(self.namespaces[state.shard].number, state.key_range)
         if namespace != self.namespaces[state.shard]:
             self.namespaces[state.shard] = namespace
             self._note_narrowed(namespace)
 
     def _note_narrowed(self, namespace: KeyNamespace) -> None:
-        """Some or all of the keys in ``namespace`` may have lost their shard."""
+        """Schedule a sweep of ``namespace``, because some or all of its rows may no longer belong to a shard."""
         self._may_be_unowned = True
         if namespace.prefix in self._digests.expiries:
             self._narrowed_namespaces[namespace.number] = b""
 
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
-        """Store both halves of a split, with the child in the parent's home."""
+        """Persist the machine states of both halves of a split atomically. The child shares the parent's namespace."""
         namespace = self.namespaces[parent.shard].number
         with self._changing() as transaction:
             self._put_machine(transaction, parent)
@@ -267,7 +294,10 @@ class StateEnvironment(StateReader):
             self.namespaces[state.shard] = KeyNamespace.of(namespace, state.key_range)
 
     def _add_run(self, images: Sequence[MachineImage], *, is_small: bool) -> None:
-        """Write a run that is known with the machine states. A small one takes in what the newest one has."""
+        """Write the changes as a new run, which becomes visible together with the machine states.
+
+        A small flush absorbs and replaces the newest run, if that run is also small and is not being merged.
+        """
         changes = self._changes_of(images)
         run = self._run_to_fill()
         others = self._runs
@@ -275,7 +305,9 @@ class StateEnvironment(StateReader):
         if is_small and others and others[0] not in self._merging:
             self._check_one_of(others[:1])
             changes = self._joined(others[0], changes)
-            others = others[1:]  # It stays as it is, for who reads it at this moment, until it is filled again.
+            # Leave the replaced run's data in place until its database is refilled, because a concurrent reader may
+            # still use it.
+            others = others[1:]
         leaves = chain.from_iterable(leaves_of(prefix, changes[prefix], _SLICE_BYTES) for prefix in sorted(changes))
         self._publish_run(images, run, self._fill(run, leaves), others)
 
@@ -301,6 +333,7 @@ class StateEnvironment(StateReader):
                 yield key, encode_record(key, renewed(stored, renewal))
 
     def _publish_run(self, images: Sequence[MachineImage], run: int, filled: RunSum, others: RunNumbers) -> None:
+        """Make a filled run visible, in one transaction with the machine states and expiry rows of its flush."""
         with self._changing() as transaction:
             for image in images:
                 self._put_all_but_keys(transaction, image)
@@ -323,12 +356,13 @@ class StateEnvironment(StateReader):
         changes: dict[bytes, Mapping[bytes, Record | None]] = {}
         for image in images:
             prefix = self.namespaces[image.state.shard].prefix
-            sharing = changes.get(prefix)  # Those of another shard in the same home, and so of other keys.
+            # The changes of another shard in the same namespace. The two have no key in common.
+            sharing = changes.get(prefix)
             changes[prefix] = image.changes if sharing is None else {**sharing, **image.changes}
         return changes
 
     def _joined(self, run: int, changes: Changes) -> Changes:
-        """What a run has, with ``changes`` over it."""
+        """Return the rows of ``run``, overlaid with ``changes``."""
         joined: dict[bytes, dict[bytes, Record | None]] = {prefix: {} for prefix in changes}
         with self.reading(META) as transaction:
             for place, record in rows_of_run(transaction.cursor(self._run_databases[run]), b""):
@@ -342,7 +376,10 @@ class StateEnvironment(StateReader):
         transaction.put(RUNS_KEY, encode_runs((*new, *older)), db=self.database(META))
 
     def _fill(self, number: int, slices: Iterator[list[Leaf]]) -> RunSum:
-        """Write a run that nobody knows of yet, in transactions of bounded size: LMDB never returns their memory."""
+        """Clear the database of run ``number``, which must not be visible, and fill it. Returns the run's sum.
+
+        The transactions have a bounded size, because LMDB never releases the memory of their dirty pages.
+        """
         run = self._run_databases[number]
         with self.writing() as transaction:
             if transaction.stat(run)["entries"]:
@@ -365,15 +402,16 @@ class StateEnvironment(StateReader):
         return found
 
     def _run_to_fill(self) -> int:
+        """Return the number of a run that is not visible. If all are in use, merge until one is dropped."""
         while len(self._runs) == RUNS_MAX:
             self._has_to_merge()
             self._merge()
         return min(set(range(RUNS_MAX)) - set(self._runs))
 
     def merge_when_idle(self) -> bool:
-        """Merge a piece of whatever runs there are; whether there is more to merge.
+        """Do one step of verifying and merging all runs, however few there are. Returns whether any run remains.
 
-        For times in which nothing is written: reads of old keys then look into one database.
+        This is meant for an idle host. Once all runs are merged, a read searches only the main tree.
         """
         if not self._merging:
             if self._check_one_of(self._runs):
@@ -384,11 +422,11 @@ class StateEnvironment(StateReader):
         return bool(self._runs)
 
     def scrub(self) -> bool:
-        """Look for damage in some of the keys; False when all were looked at lately."""
+        """Verify the next rows for corruption. Returns False if the pass is complete and the next is not yet due."""
         return self._scrubbing.step()
 
     def runs_bytes(self) -> int:
-        """What all runs take on disk."""
+        """Return the disk space used by all visible runs."""
         return self._bytes_of(self._runs)
 
     def _bytes_of(self, runs: RunNumbers) -> int:
@@ -397,12 +435,16 @@ class StateEnvironment(StateReader):
         return sum(run["psize"] * (run["leaf_pages"] + run["overflow_pages"]) for run in each)
 
     def _has_to_merge(self) -> bool:
+        """Start a merge if there are at least ``MERGED_RUNS`` runs. Returns whether a merge is in progress."""
         if not self._merging and len(self._runs) >= MERGED_RUNS:
             self._merging, self._merged_to = self._runs, b""
         return bool(self._merging)
 
     def _merge(self, times: int = 1) -> int:
-        """Merge the next records of the runs being merged, in one transaction; how many that were."""
+        """Merge up to ``times`` batches of rows into the main tree in one transaction. Returns the number of rows.
+
+        If all rows are already merged, drops the oldest run of the merge instead and returns 0.
+        """
         merging = [self._run_databases[number] for number in self._merging]
         merged = 0
         with self._changing() as transaction, self.lmdb.begin(buffers=True) as lending:
@@ -414,29 +456,31 @@ class StateEnvironment(StateReader):
                 self._merged_to = rows[-1][0]
                 merged += len(rows)
             if not merged:
-                # One at a time, the oldest first: each takes milliseconds, and those that are left hide it as they did.
+                # Drop one run per transaction, because each drop takes milliseconds. Drop the oldest first: without the
+                # newer runs, its stale rows would shadow the merged values.
                 transaction.drop(merging[-1], delete=False)
                 self._put_runs(transaction, {}, self._runs[:-1])
         if not merged:
             self._note_runs()
             self._merging = self._merging[:-1]
-            self._may_be_unowned = True  # Rows of a shard that is gone came from the run into the keys.
+            self._may_be_unowned = True  # The merge may have copied rows of a removed shard into the main tree.
         return merged
 
     def _note_runs(self) -> None:
-        """The list of runs is committed. Who reads looks into them and then into the keys."""
+        """Publish the list of runs to readers. Call this after committing a transaction that changed the list."""
         self._runs: RunNumbers = tuple(self._digests.runs)
+        """The visible runs, newest first."""
         self._runs_to_read = tuple([self._run_databases[run] for run in self._runs])
 
     def save_shard_map(self, shard_map: ShardMap, host: HostId) -> None:
-        """Keep the map and create, empty, those of its shards that belong on ``host`` and do not exist."""
+        """Persist the shard map, and create empty states for its shards that belong on ``host`` and do not exist."""
         with self._changing() as transaction:
             transaction.put(SHARD_MAP_KEY, encode_shard_map(shard_map), db=self.database(META))
             for shard in shards_kept_on(shard_map, host):
                 self._create_shard(transaction, shard, shard.membership.replica_on(host), shard_map)
 
     def _create_shard(self, transaction: Transaction, shard: Shard, replica: ReplicaId, shard_map: ShardMap) -> None:
-        """Create an empty shard of the map, unless it is here or was removed from here."""
+        """Create an empty state for a shard of the map, unless this host has the shard or a tombstone for it."""
         if transaction.get(shard_key(shard.shard), db=self._machines) is not None:
             return
         if read_replica(transaction, self.database(META), shard.shard) is None:
@@ -445,7 +489,7 @@ class StateEnvironment(StateReader):
                 put_replica(transaction, self.database(META), shard.shard, replica, is_removed=False)
 
     def create_replica(self, replica: ReplicaId, state: MachineState) -> None:
-        """Keep the state of a new replica, and its number."""
+        """Persist the id and the initial state of a new replica."""
         with self._changing() as transaction:
             assert self.read_machine(transaction, state.shard) is None, "this host holds one replica of a shard at most"
             known = read_replica(transaction, self.database(META), state.shard)
@@ -454,10 +498,10 @@ class StateEnvironment(StateReader):
             self._put_machine(transaction, state, self._namespace_for(transaction, state.shard))
 
     def remove_replica(self, shard: ShardId, replica: ReplicaId) -> None:
-        """Put a tombstone in place of a replica and everything that it applied.
+        """Delete a replica's machine state and write its tombstone, in one transaction.
 
-        From then on its keys belong to nobody, and ``sweep`` deletes them. At level 0 the shard would find them again
-        if it came back, so they go at once, however many they are.
+        Its keys then have no owner, and ``sweep`` deletes them later. At feature level 0, a new replica of the shard
+        would reuse the namespace and see them, so they are all deleted in this transaction.
         """
         self._note_narrowed(self.namespaces[shard])
         with self._changing() as transaction:
@@ -468,17 +512,24 @@ class StateEnvironment(StateReader):
             self._digests.indexes.pop(shard, None)
         self.namespaces.pop(shard, None)
 
-    # The whole state of a shard, which comes as a copy
+    # Installing snapshots
 
     def begin_namespace(self) -> int:
-        """An empty home. What is put there belongs to no shard, and nobody deletes it before ``give_up_namespace``."""
+        """Allocate an empty namespace for an incoming snapshot, and return its number.
+
+        Its rows belong to no shard yet. ``sweep`` skips them until ``release_namespace`` is called or the host
+        restarts.
+        """
         with self.writing() as transaction:
             namespace = self._new_namespace(transaction)
         self._being_filled.add(namespace)
         return namespace
 
     def fill_namespace(self, namespace: int, records: Sequence[Row], expiries: Sequence[Expiry] = ()) -> None:
-        """Put routing keys and records, ascending and behind all that are there, into ``namespace``: one transaction."""
+        """Write records and expiry rows to ``namespace`` in one transaction.
+
+        The routing keys of ``records`` must be ascending, and greater than all keys already in the namespace.
+        """
         prefix = SHARD_KEY.pack(namespace)
         with self._changing() as transaction:
             self._key_tree.fill(transaction, [(prefix + key, record) for key, record in records])
@@ -486,7 +537,9 @@ class StateEnvironment(StateReader):
         self.sweep()
 
     def move_in(self, state: MachineState, namespace: int) -> None:
-        """Put ``state`` with the keys in ``namespace`` in place of all that the shard had."""
+        """Atomically replace a shard's state with ``state`` and the keys in ``namespace``. Its old rows are swept
+        later.
+        """
         self._note_narrowed(self.namespaces[state.shard])
         with self._changing() as transaction:
             self._put_machine(transaction, state, namespace)
@@ -495,15 +548,16 @@ class StateEnvironment(StateReader):
             self._note_narrowed(self.namespaces[state.shard])
 
     def give_up_namespace(self, namespace: int) -> None:
-        """Nothing more comes for ``namespace``. Unless a shard moved in, what is there belongs to nobody."""
+        """Stop protecting ``namespace`` from sweeps. Its rows are deleted unless a shard has switched to it."""
         self._being_filled.discard(namespace)
         self._may_be_unowned = True
 
     def replace_shard(self, state: MachineState, records: Iterator[Row]) -> None:
-        """Put a shard's whole state in place of the one before, where there is one home for both.
+        """Replace a shard's entire state within its existing namespace. This installs a snapshot at feature level 0.
 
-        ``records`` are routing keys and records, ascending; a ``SnapshotFailed`` that they raise leaves the old state. They
-        are written as a run that also deletes what is not among them, and merged at once, so that no flush pays for it.
+        ``records`` yields ascending (routing key, record) pairs. If it raises ``SnapshotFailed``, the old state is
+        unchanged. The records are written as a run that also deletes all other keys of the shard. The run is merged
+        immediately, so that later flushes are not slowed by it.
         """
         namespace = self.namespaces[state.shard]
         run = self._run_to_fill()
@@ -523,7 +577,7 @@ class StateEnvironment(StateReader):
             pass
 
     def _keys_at(self, namespace: KeyNamespace) -> Iterator[bytes]:
-        """All routing keys of a home, read a few at a time: a long transaction would keep old pages in use."""
+        """Yield all routing keys of a shard, using short read transactions: a long one would block page reuse."""
         start = b""
         while True:
             with self.reading(KEYS) as transaction:
@@ -534,32 +588,37 @@ class StateEnvironment(StateReader):
             start = keys[-1] + b"\0"
 
     def _delete_keys(self, transaction: Transaction, shard: ShardId) -> None:
+        """Delete all keys of a shard from the main tree and from every run. Only for feature level 0."""
         prefix = shard_key(shard)
         while self._key_tree.delete(transaction, prefix, prefix + BEHIND_ALL, SWEPT_ROWS_MAX):
             pass
         for run in self._runs:
             self._check_run(run, self._digests.runs[run])
             cursor = transaction.cursor(self._run_databases[run])
+            # A leaf never mixes namespace prefixes, so entire leaves can be deleted.
             found = cursor.set_range(prefix)
             while found and cursor.key().startswith(prefix):
                 found = cursor.delete()
             self._digests.runs[run] = add_to_sum(EMPTY_SUM, transaction.cursor(self._run_databases[run]))
 
     def _put_machine(self, transaction: Transaction, state: MachineState, namespace: int | None = None) -> None:
-        """Keep the state of a shard, whose keys lie in ``namespace`` or stay where they are."""
+        """Write a shard's machine state with the number of its namespace. None leaves the namespace unchanged."""
         number = self.namespaces[state.shard].number if namespace is None else namespace
         record = encode_machine_state(state, 0 if number == state.shard else number)
         transaction.put(shard_key(state.shard), record, db=self._machines)
         self._digests.indexes[state.shard] = state.last_applied
 
-    # Homes
+    # Namespaces
 
     def _namespace_for(self, transaction: Transaction, shard: ShardId) -> int:
-        """An empty home for a shard: at level 0 its number, under which nothing is left then."""
+        """Return an empty namespace for a new replica.
+
+        At level 0 that is the shard id, which any removal has emptied.
+        """
         return self._new_namespace(transaction) if self.level else shard
 
     def _new_namespace(self, transaction: Transaction) -> int:
-        """A home that was never used here."""
+        """Allocate a namespace number that was never used on this host."""
         meta = self.database(META)
         record = transaction.get(NEXT_NAMESPACE_KEY, db=meta)
         with self.naming("homes"):
@@ -568,11 +627,11 @@ class StateEnvironment(StateReader):
         return number
 
     def sweep(self) -> bool:
-        """Delete some of the rows that no shard owns; whether there may be more of them."""
+        """Delete a batch of rows that no shard owns. Returns whether there may be more."""
         if not (self.level and self._may_be_unowned):
             return False
         namespaces = self._owned()
-        # Expiry rows are ordered by time, so gaps show only those of homes without any shard.
+        # Expiry rows are sorted by time, not by key, so gaps reveal only the rows of namespaces without any shard.
         whole = [KeyNamespace.of(namespace.number, KeyRange()) for namespace in namespaces]
         self._may_be_unowned = (
             self._sweep(self._key_tree, namespaces)
@@ -582,7 +641,10 @@ class StateEnvironment(StateReader):
         return self._may_be_unowned
 
     def _sweep_narrowed(self, namespaces: Sequence[KeyNamespace]) -> bool:
-        """Search one step further for expiry and renewal rows that a departed shard left; False when all is done."""
+        """Do one step of deleting unowned expiry and renewal rows from namespaces that still have a shard.
+
+        Returns False if no namespace remains to be searched.
+        """
         while self._narrowed_namespaces:
             number, start = next(iter(self._narrowed_namespaces.items()))
             owners = [namespace for namespace in namespaces if namespace.number == number]
@@ -598,7 +660,7 @@ class StateEnvironment(StateReader):
         return False
 
     def _owned(self) -> list[KeyNamespace]:
-        """What all shards have, and what is to belong to one."""
+        """Return the ranges that must not be swept: those of all shards, and the namespaces of incoming snapshots."""
         namespaces = [KeyNamespace.of(namespace, KeyRange()) for namespace in self._being_filled]
         with self.reading(MACHINES) as transaction:
             for key, stored in transaction.cursor():
@@ -607,7 +669,7 @@ class StateEnvironment(StateReader):
         return namespaces
 
     def _sweep(self, tree: DigestedTree, namespaces: Sequence[KeyNamespace]) -> bool:
-        """Delete some rows in the first gap between ``namespaces`` that has any; whether there was one."""
+        """Delete a batch of rows from the first non-empty gap between ``namespaces``. Returns whether there was one."""
         with self.reading(tree.name) as transaction:
             cursor = transaction.cursor()
             gap = next(
@@ -620,7 +682,7 @@ class StateEnvironment(StateReader):
 
 
 def _rows_of(image: MachineImage, prefix: bytes) -> list[Row]:
-    """The changes of an image as they lie among the keys, ascending, with nothing for a deletion."""
+    """Return an image's changes as ascending rows of the main tree, with an empty record for each deletion."""
     return [(prefix + key, record or DELETED) for key, record in sorted(image.changes.items(), key=_key_of)]
 
 
