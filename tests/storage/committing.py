@@ -1,9 +1,12 @@
-"""A process that commits as fast as it can, until it is killed (``test_kill``).
+"""A child process for ``test_kill`` that commits as fast as it can until it is killed.
 
-``python -m tests.storage.committing DIRECTORY [runs]``: each turn appends one entry to shards 1 and 2 and every third
-flushes the state of shard 1 and compacts far behind it. After each commit it prints, unbuffered, ``log N`` or
-``state N``: entries, or state, up to N are durable. With ``runs`` every flush is a run of several transactions, and
-they are merged a few records at a time; ``run N`` says that the next part of one is being written.
+Usage: ``python -m tests.storage.committing DIRECTORY [runs]``. Each iteration appends one entry to shards 1 and 2.
+Every third also flushes the state of shard 1 and compacts its log, retaining ``KEPT_ENTRIES`` applied entries. After
+each commit the process prints ``log N`` or ``state N``, unbuffered, meaning that the log or the state is durable up to
+index N.
+
+With ``runs``, every flush writes a run in several transactions, and runs are merged a few records at a time. ``run N``
+is printed before each part of a run is written.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ KEPT_ENTRIES = 30
 
 
 def value_at(index: Index, number: int) -> Stored:
-    """What key ``number`` holds in the state at ``index``."""
+    """Return the value of key ``number`` in the state at ``index``."""
     return Stored(index, b"%d/%d " % (index, number) * 40)
 
 
@@ -59,7 +62,7 @@ def run(directory: Path) -> None:
 
 
 def flush_as_runs() -> None:
-    """What happens with flushes of many thousand keys happens with forty."""
+    """Lower the limits, so that a flush of forty keys takes the code path of a flush of many thousands."""
     state_module.SMALL_FLUSH_RECORDS_MAX = KEYS // 4  # type: ignore[misc]
     state_module.TRANSACTION_BYTES_MAX = 5_000  # type: ignore[misc]
     leaves_of = state_module.leaves_of

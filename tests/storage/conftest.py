@@ -1,4 +1,4 @@
-"""Stores on real files for these tests."""
+"""Fixtures and helpers for stores on real files."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LIMITS = Limits(snapshot_chunk_bytes=CHUNK_BYTES)
 
 
 class DiskWorld:
-    """``StoreWorld`` on files: a crash starts again from the files as they lie there, and closes nothing."""
+    """A ``StoreWorld`` on real files. ``crash`` simulates a crash by opening a copy of the files of a running store."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -65,7 +65,7 @@ class DiskWorld:
         return self.open(directory)
 
     def fill_disk(self, store: DiskStore, *, is_full: bool) -> None:
-        """All that is free is kept in reserve."""
+        """Simulate a full disk by making the reserve larger than any free space."""
         store._disk_free_bytes_min = 1 << 60 if is_full else 1
 
     def next_directory(self) -> Path:
@@ -91,7 +91,7 @@ def used(disk_world: DiskWorld) -> Path:
 
 
 def used_store(disk_world: DiskWorld) -> DiskStore:
-    """Two shards, 50 entries, 200 keys."""
+    """Return an open store with two shards, 50 entries and 200 keys."""
     store = disk_world.make_store()
     store.save_shard_map(SHARD_MAP)
     store.recover()
@@ -102,7 +102,7 @@ def used_store(disk_world: DiskWorld) -> DiskStore:
 
 
 def write_block(store: DiskStore, *items: tuple[int, bytes]) -> None:
-    """Write a block that has these items to the log, whatever they say; only the next start hears of it."""
+    """Write a log block with these items, bypassing validation. The store sees them only at its next recovery."""
     block = Block()
     for kind, content in items:
         block.add(kind, content)
@@ -116,7 +116,7 @@ def segments_of(store: DiskStore) -> list[Path]:
 
 
 def flip_everywhere(path: Path, needle: bytes) -> None:
-    """Flip one bit in every place where ``needle`` stands in a file, old pages included."""
+    """Flip one bit in every occurrence of ``needle`` in a file, including those in freed pages."""
     content = path.read_bytes()
     assert needle in content
     path.write_bytes(content.replace(needle, needle[:-1] + bytes([needle[-1] ^ 0x40])))

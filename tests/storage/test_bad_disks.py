@@ -1,4 +1,4 @@
-"""A blank, foreign, older, truncated or damaged disk is refused in one sentence that says what to do."""
+"""An empty, foreign, outdated, truncated or corrupt data directory is refused with a one-line error and advice."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NEW_ID = "under a new host id"
 
 
 def refusal(directory: Path, cluster_id: bytes = CLUSTER, host: int = HOST) -> str:
-    """The sentence with which a directory is refused; it names the directory."""
+    """Return the error message with which ``open_store`` refuses a directory. It must be one line and name the path."""
     with pytest.raises(StorageError) as caught:
         open_store(directory, cluster_id=cluster_id, host=host)
     text = str(caught.value)
@@ -31,47 +31,47 @@ def refusal(directory: Path, cluster_id: bytes = CLUSTER, host: int = HOST) -> s
     return text
 
 
-# Whose it is.
+# Identity checks.
 
 
-def test_a_directory_that_does_not_exist(tmp_path: Path) -> None:
+def test_a_missing_directory_is_refused_and_not_created(tmp_path: Path) -> None:
     text = refusal(tmp_path / "gone")
     assert "does not exist: check that the disk is mounted" in text
     assert "a new host under a new id" in text
     assert not (tmp_path / "gone").exists()
 
 
-def test_a_blank_directory_under_a_known_id(tmp_path: Path) -> None:
+def test_an_empty_directory_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     text = refusal(tmp_path)
     assert "is blank" in text
     assert "never start this host id again on an empty directory" in text
     assert list(tmp_path.iterdir()) == [], "a directory of nobody is left as it is"
 
 
-def test_data_without_an_identity(used: Path) -> None:
+def test_data_without_an_identity_file_is_refused(used: Path) -> None:
     (used / "identity").unlink()
     assert "has data and no identity file" in refusal(used)
     assert not has_identity(used)
 
 
-def test_the_disk_of_another_cluster(used: Path) -> None:
+def test_the_directory_of_another_cluster_is_refused(used: Path) -> None:
     text = refusal(used, cluster_id=b"another cluster!")
     assert f"belongs to cluster {CLUSTER.hex()}" in text
     assert "give the data directory of this cluster" in text
 
 
-def test_the_disk_of_another_host(used: Path) -> None:
+def test_the_directory_of_another_host_is_refused(used: Path) -> None:
     assert "belongs to host 1, not to host 2: give each host its own data directory" in refusal(used, host=2)
 
 
-def test_what_the_directory_says_is_taken_when_nothing_is_expected(used: Path) -> None:
+def test_the_stored_identity_is_accepted_if_none_is_expected(used: Path) -> None:
     store = open_store(used, cluster_id=None, host=None)
     assert (store.identity.cluster_id, store.identity.host) == (CLUSTER, HOST)
     store.close()
 
 
 @pytest.mark.parametrize("part", ["log", "state"])
-def test_an_environment_of_another_host(used: Path, tmp_path: Path, part: str) -> None:
+def test_a_log_or_state_of_another_host_is_refused(used: Path, tmp_path: Path, part: str) -> None:
     create_data_directory(tmp_path / "other", CLUSTER, 2)
     shutil.rmtree(used / part)
     shutil.copytree(tmp_path / "other" / part, used / part)
@@ -81,8 +81,10 @@ def test_an_environment_of_another_host(used: Path, tmp_path: Path, part: str) -
 
 
 @pytest.mark.parametrize("part", ["log", "state"])
-def test_an_environment_from_an_older_copy(used: Path, tmp_path: Path, disk_world: DiskWorld, part: str) -> None:
-    """It votes as if it had not voted since."""
+def test_a_log_or_state_from_an_earlier_incarnation_is_refused(
+    used: Path, tmp_path: Path, disk_world: DiskWorld, part: str
+) -> None:
+    """A host with an outdated log could forget a vote and vote twice in one term."""
     shutil.copytree(used / part, tmp_path / "older")
     disk_world.close(disk_world.open(used))
     shutil.rmtree(used / part)
@@ -93,24 +95,26 @@ def test_an_environment_from_an_older_copy(used: Path, tmp_path: Path, disk_worl
     assert NEW_ID in text
 
 
-def test_an_identity_from_an_older_copy(used: Path, tmp_path: Path, disk_world: DiskWorld) -> None:
+def test_an_identity_file_from_an_earlier_incarnation_is_refused(
+    used: Path, tmp_path: Path, disk_world: DiskWorld
+) -> None:
     shutil.copy(used / "identity", tmp_path / "older")
     disk_world.close(disk_world.open(used))
     shutil.copy(tmp_path / "older", used / "identity")
     assert "one of them is an older copy" in refusal(used)
 
 
-def test_two_environments_in_each_others_place(used: Path) -> None:
+def test_swapped_log_and_state_directories_are_refused(used: Path) -> None:
     (used / "log").rename(used / "other")
     (used / "state").rename(used / "log")
     (used / "other").rename(used / "state")
     assert "this is the 'state' environment where 'log' belongs: put each back in its own place" in refusal(used)
 
 
-# What it looks like.
+# Truncated and corrupt files.
 
 
-def test_an_empty_identity_file(used: Path) -> None:
+def test_an_empty_identity_file_is_refused(used: Path) -> None:
     (used / "identity").write_bytes(b"")
     text = refusal(used)
     assert "identity is empty (0 bytes)" in text
@@ -118,12 +122,12 @@ def test_an_empty_identity_file(used: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 7, 8, 40])
-def test_a_truncated_identity_file(used: Path, size: int) -> None:
+def test_a_truncated_identity_file_is_refused(used: Path, size: int) -> None:
     os.truncate(used / "identity", size)
     assert "identity is damaged" in refusal(used)
 
 
-def test_an_identity_file_with_a_flipped_bit(used: Path) -> None:
+def test_an_identity_file_with_a_flipped_bit_is_refused(used: Path) -> None:
     flip_everywhere(used / "identity", CLUSTER)
     assert "identity is damaged" in refusal(used)
 
@@ -160,7 +164,7 @@ DAMAGES: dict[str, tuple[Damage, str]] = {
 
 
 @pytest.mark.parametrize("name", sorted(DAMAGES))
-def test_a_damaged_data_file(used: Path, name: str) -> None:
+def test_a_damaged_state_file_is_refused(used: Path, name: str) -> None:
     damage, words = DAMAGES[name]
     damage(used / "state" / "data.mdb")
     text = refusal(used)
@@ -183,7 +187,7 @@ LOG_DAMAGES: dict[str, tuple[Damage, str]] = {
 
 
 @pytest.mark.parametrize("name", sorted(LOG_DAMAGES))
-def test_a_damaged_segment(used: Path, name: str) -> None:
+def test_a_damaged_log_segment_is_refused(used: Path, name: str) -> None:
     damage, words = LOG_DAMAGES[name]
     damage(used / "log" / "segment-00000001")
     text = refusal(used)
@@ -193,7 +197,7 @@ def test_a_damaged_segment(used: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, lambda path: os.truncate(path, 10), overwrite(30, b"\xff\xff")])
-def test_a_damaged_identity_of_the_log(used: Path, damage: Damage) -> None:
+def test_a_log_with_a_damaged_identity_is_refused(used: Path, damage: Damage) -> None:
     damage(used / "log" / "identity")
     assert f"{used}/log/identity, " in refusal(used)
 
@@ -209,11 +213,11 @@ def test_a_refused_directory_is_not_locked_and_not_changed(used: Path) -> None:
     open_store(used, cluster_id=CLUSTER, host=HOST).close()
 
 
-# Looking before opening.
+# Inspection of the state file before it is opened.
 
 
-def test_a_short_file_whose_missing_pages_are_free_is_whole(disk_world: DiskWorld) -> None:
-    """LMDB does not write a page that one transaction took at the end of the file and gave back."""
+def test_a_short_state_file_is_accepted_if_its_missing_pages_are_free(disk_world: DiskWorld) -> None:
+    """LMDB does not write pages that one transaction allocated at the end of the file and freed again."""
     store = disk_world.make_store()
     state = store.directory / "state"
     with store._state.writing() as transaction:
@@ -226,18 +230,18 @@ def test_a_short_file_whose_missing_pages_are_free_is_whole(disk_world: DiskWorl
     disk_world.open(directory)
 
 
-def test_a_whole_file_is_known_as_such_without_reading_it(used: Path) -> None:
+def test_a_state_file_of_full_length_needs_no_dry_run(used: Path) -> None:
     assert inspect_data_file(used / "state")
 
 
-def test_the_dry_run_leaves_no_trace(used: Path) -> None:
+def test_the_dry_run_creates_no_files(used: Path) -> None:
     before = sorted(path.name for path in (used / "state").iterdir())
     dry_run(used / "state")
     assert sorted(path.name for path in (used / "state").iterdir()) == before
 
 
 @pytest.mark.parametrize(("arguments", "code"), [([], 2), (["a", "b"], 2), (["/nonexistent"], 1)])
-def test_the_dry_run_as_a_command(arguments: list[str], code: int) -> None:
+def test_the_verify_command_reports_bad_arguments_in_one_line(arguments: list[str], code: int) -> None:
     ran = subprocess.run(
         [sys.executable, "-m", "shardraft.storage.verify", *arguments], capture_output=True, text=True, check=False
     )

@@ -1,4 +1,4 @@
-"""What the disk changed is noticed when it is read; what a newer program wrote is refused."""
+"""Corrupt data is detected when it is read, and data in a newer format is refused."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def test_a_flipped_bit_in_an_entry_is_noticed_when_it_is_read(used: Path, disk_w
     assert read(store, 1, 48, 50) == [entry(1, 48, 2).encoded, entry(1, 49, 2).encoded]
 
 
-def test_an_entry_that_differs_from_its_checksum_is_noticed_in_a_whole_block(used: Path, disk_world: DiskWorld) -> None:
-    """Memory can change it before the block is written."""
+def test_an_entry_with_a_bad_checksum_is_detected_in_an_intact_block(used: Path, disk_world: DiskWorld) -> None:
+    """An entry can be corrupted in memory before its block's checksum is computed."""
     store = recover(disk_world, used)
     changed = entry(1, 51, 2).encoded[:-1] + b"?"
     write_block(store, (ItemKind.ENTRY, changed))
@@ -60,7 +60,7 @@ def test_a_gap_in_a_log_is_noticed(used: Path, disk_world: DiskWorld, index: int
         store.recover()
 
 
-def test_a_term_that_falls_is_noticed(used: Path, disk_world: DiskWorld) -> None:
+def test_a_decreasing_term_in_the_log_is_detected(used: Path, disk_world: DiskWorld) -> None:
     store = recover(disk_world, used)
     write_block(store, (ItemKind.ENTRY, entry(1, 51, 1).encoded))
     with pytest.raises(StorageError, match="at 51 has a lower term than the one before"):
@@ -83,14 +83,14 @@ def test_a_flipped_bit_in_a_value_is_noticed_by_every_reader(used: Path, disk_wo
 
 
 def test_a_flipped_bit_in_a_key_is_noticed(used: Path, disk_world: DiskWorld) -> None:
-    """A value under a key that is not its own."""
+    """The record's checksum covers its key, so the record does not verify under the corrupted key."""
     store = recover(disk_world, used)
     flip_everywhere(used / "state" / "data.mdb", shard_key(1) + b"199")
     with pytest.raises(StorageError, match="is damaged"):
         store.get(1, b"19y")
 
 
-def test_a_flipped_bit_in_a_spooled_copy_is_noticed(used: Path, disk_world: DiskWorld) -> None:
+def test_a_flipped_bit_in_a_spooled_snapshot_is_detected(used: Path, disk_world: DiskWorld) -> None:
     store = recover(disk_world, used)
     store.spool_snapshot(1, 1)
     flip_everywhere(used / "copies" / "outgoing-1", b"value-needle")
@@ -106,7 +106,7 @@ def test_a_flipped_bit_in_a_spooled_copy_is_noticed(used: Path, disk_world: Disk
     ],
 )
 @pytest.mark.parametrize("at", [0, 5, 9, -1])
-def test_a_flipped_bit_in_any_other_record_is_noticed_at_start(
+def test_a_flipped_bit_in_a_machine_state_or_the_shard_map_is_detected_at_start(
     used: Path, disk_world: DiskWorld, database: bytes, key: bytes, name: str, at: int
 ) -> None:
     store = recover(disk_world, used)
@@ -119,7 +119,7 @@ def test_a_flipped_bit_in_any_other_record_is_noticed_at_start(
 
 
 @pytest.mark.parametrize(("key", "name"), [(b"format", "format record"), (b"identity", "stored identity")])
-def test_a_flipped_bit_in_what_an_environment_is_known_by_is_noticed(
+def test_a_flipped_bit_in_the_format_or_identity_of_the_state_is_detected(
     used: Path, disk_world: DiskWorld, key: bytes, name: str
 ) -> None:
     store = recover(disk_world, used)
@@ -132,7 +132,7 @@ def test_a_flipped_bit_in_what_an_environment_is_known_by_is_noticed(
 
 
 @pytest.mark.parametrize(("at", "name"), [(15, "format: .*format record"), (-1, "identity: .*stored identity")])
-def test_a_flipped_bit_in_what_a_log_is_known_by_is_noticed(used: Path, at: int, name: str) -> None:
+def test_a_flipped_bit_in_the_format_or_identity_of_the_log_is_detected(used: Path, at: int, name: str) -> None:
     path = used / "log" / "identity"
     content = bytearray(path.read_bytes())
     content[at] ^= 1
@@ -147,7 +147,7 @@ LOG_RECORDS = {
 
 
 @pytest.mark.parametrize("name", sorted(LOG_RECORDS))
-def test_a_damaged_record_in_a_whole_block_is_noticed(used: Path, disk_world: DiskWorld, name: str) -> None:
+def test_a_damaged_record_in_an_intact_block_is_detected(used: Path, disk_world: DiskWorld, name: str) -> None:
     store = recover(disk_world, used)
     kind, content = LOG_RECORDS[name]
     write_block(store, (kind, content[:-1] + b"?"))
@@ -210,7 +210,7 @@ def test_a_block_of_a_newer_format_is_refused_at_start(used: Path, disk_world: D
     check_newer_is_refused(store, "segment-00000001, block 0: a block has format 2")
 
 
-def test_a_directory_that_a_newer_program_raised_is_refused(used: Path, disk_world: DiskWorld) -> None:
+def test_a_directory_raised_to_an_unsupported_feature_level_is_refused(used: Path, disk_world: DiskWorld) -> None:
     store = recover(disk_world, used)
     put(store, b"meta", b"format", encode_format(b"state", FEATURE_LEVEL + 1))
     disk_world.close(store)
@@ -232,7 +232,7 @@ def test_an_identity_file_of_a_newer_format_is_refused(used: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [0, 1])
-def test_a_copy_of_a_newer_format_is_refused_and_the_host_goes_on(
+def test_a_snapshot_of_a_newer_format_is_refused_and_the_store_stays_usable(
     used: Path, disk_world: DiskWorld, number: int
 ) -> None:
     store = recover(disk_world, used)

@@ -1,4 +1,4 @@
-"""Digests notice what whole records cannot: dropped writes and missing rows. They never accuse a healthy disk."""
+"""Digests detect dropped writes and missing rows, which record checksums cannot, and never flag a healthy disk."""
 
 import os
 import random
@@ -39,8 +39,8 @@ def put_behind_its_back(store, key, stored):
 
 
 @pytest.mark.parametrize("in_runs", [False, True])
-def test_no_dropped_write_of_a_page_brings_back_older_values(disk_world, monkeypatch, in_runs):
-    """LMDB uses a few pages in turn, so what stays in place is often an earlier version of the same page."""
+def test_a_dropped_page_write_never_exposes_older_values(disk_world, monkeypatch, in_runs):
+    """LMDB reuses a few pages in rotation, so a dropped write often leaves an older version of the same page."""
     monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 10 if in_runs else 100)
     store = begun(disk_world)
     path = store.directory / "state" / "data.mdb"
@@ -66,8 +66,8 @@ def test_no_dropped_write_of_a_page_brings_back_older_values(disk_world, monkeyp
 
 @pytest.mark.parametrize("level", [0, 1])
 @pytest.mark.parametrize("is_overwritten", [False, True])
-def test_an_older_record_is_neither_copied_nor_started_from(disk_world, level, is_overwritten):
-    """Also once it is gone: a condition may have been judged by it."""
+def test_a_stale_record_fails_snapshots_scrubbing_and_startup(disk_world, level, is_overwritten):
+    """The record must be detected even after it is overwritten, because a conditional write may have read it."""
     store = begun(disk_world, level)
     write_all(store, 2)
     put_behind_its_back(store, KEYS[3], Stored(1, b"older"))
@@ -79,7 +79,7 @@ def test_an_older_record_is_neither_copied_nor_started_from(disk_world, level, i
             check()
 
 
-def test_digests_say_up_to_which_index_they_hold(disk_world):
+def test_a_machine_state_at_another_index_than_its_digests_is_refused(disk_world):
     store = begun(disk_world, 0)
     write_all(store, 7)
     with store._state.writing() as transaction:
@@ -98,7 +98,7 @@ def test_a_lost_list_of_runs_is_noticed(disk_world, monkeypatch):
         disk_world.reopen(store)
 
 
-def test_a_host_that_never_rests_checks_old_runs_before_it_merges_them(disk_world, monkeypatch):
+def test_a_host_that_is_never_idle_verifies_old_runs_before_merging_them(disk_world, monkeypatch):
     for name, value in (("SMALL_FLUSH_RECORDS_MAX", 10), ("MERGED_RUNS", 2), ("CACHED_SECONDS", -1)):
         monkeypatch.setattr(f"shardraft.storage.state.writing.{name}", value)
     store = begun(disk_world)
@@ -110,7 +110,7 @@ def test_a_host_that_never_rests_checks_old_runs_before_it_merges_them(disk_worl
 
 
 @pytest.mark.parametrize("was_copied", [False, True])
-def test_a_run_that_lost_its_rows_is_not_copied(disk_world, monkeypatch, was_copied):
+def test_a_run_that_lost_its_rows_fails_the_snapshot(disk_world, monkeypatch, was_copied):
     store = begun(disk_world)
     write_all(store, 1)
     monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 10)
@@ -124,7 +124,7 @@ def test_a_run_that_lost_its_rows_is_not_copied(disk_world, monkeypatch, was_cop
         store.spool_snapshot(1, 2)
 
 
-def test_a_key_that_would_never_expire_is_noticed(disk_world):
+def test_a_lost_expiry_row_is_detected(disk_world):
     store = begun(disk_world)
     store.commit_state(StateBatch(1, (attrs.evolve(image_of(state_at(1, 1), {}), expiries={(5, b"a"): True}),)))
     with store._state.writing() as transaction:
@@ -134,7 +134,7 @@ def test_a_key_that_would_never_expire_is_noticed(disk_world):
             check()
 
 
-def test_digests_are_made_anew_after_a_program_that_keeps_none(disk_world, monkeypatch):
+def test_digests_are_rebuilt_after_a_version_without_digests_has_run(disk_world, monkeypatch):
     store = begun(disk_world)
     write_all(store, 1)
     with monkeypatch.context() as older:
@@ -148,7 +148,7 @@ def test_digests_are_made_anew_after_a_program_that_keeps_none(disk_world, monke
         disk_world.reopen(store)
 
 
-def test_a_replica_that_is_cut_out_of_a_run_leaves_it_whole(disk_world, monkeypatch):
+def test_removing_a_replica_from_a_run_keeps_the_digest_of_the_run_valid(disk_world, monkeypatch):
     monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 10)
     store = begun(disk_world, 0)
     write_all(store, 1)
@@ -158,7 +158,7 @@ def test_a_replica_that_is_cut_out_of_a_run_leaves_it_whole(disk_world, monkeypa
     rest(store)
 
 
-def test_large_values_are_swept_by_their_size(disk_world, monkeypatch):
+def test_a_sweep_of_large_values_is_limited_by_bytes(disk_world, monkeypatch):
     monkeypatch.setattr("shardraft.storage.state.digests.STEP_BYTES_MAX", 1000)
     monkeypatch.setattr("shardraft.storage.state.digests.DELETED_BYTES_MAX", 2000)
     store = begun(disk_world)
@@ -168,9 +168,9 @@ def test_large_values_are_swept_by_their_size(disk_world, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_digests_follow_whatever_is_written_also_during_an_audit(disk_world, monkeypatch, seed):
-    for name, value in (("state.SMALL_FLUSH_RECORDS", 20), ("state.MERGE_RECORDS", 16), ("digests.STEP_ROWS", 25)):
-        monkeypatch.setattr(f"shardraft.storage.{name}_MAX", value)
+def test_digests_stay_correct_under_random_writes_even_during_an_audit(disk_world, monkeypatch, seed):
+    for name, value in (("writing.SMALL_FLUSH_RECORDS", 20), ("writing.MERGE_RECORDS", 16), ("digests.STEP_ROWS", 25)):
+        monkeypatch.setattr(f"shardraft.storage.state.{name}_MAX", value)
     monkeypatch.setattr("shardraft.storage.state.scrubbing.SECONDS_BETWEEN", 0)
     monkeypatch.setattr("shardraft.storage.state.pages._SORTED_PAGES_MAX", 3)
     draw, level = random.Random(seed), seed % 2

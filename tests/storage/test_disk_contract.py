@@ -1,4 +1,4 @@
-"""The store on files keeps the contract of the ``Store`` port, whatever its feature level is."""
+"""``DiskStore`` satisfies the contract of the ``Store`` interface, at level 0 and at the highest feature level."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class TestDiskStore(StoreContract):
 
 
 class TestRaisedDiskStore(StoreSnapshotsContract, StoreReplicasContract):
-    """What a feature level changes on the disk, nobody sees through the port."""
+    """Raising the feature level changes the on-disk format, but not the behavior of the ``Store`` interface."""
 
     @pytest.fixture
     def world(self, disk_world: DiskWorld) -> StoreWorld:

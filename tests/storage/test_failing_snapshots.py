@@ -1,4 +1,4 @@
-"""Copies whose files cannot be written or read: they fail, and the store goes on."""
+"""A snapshot fails if its file cannot be written or read, and the store stays usable."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.storage.conftest import DiskWorld
 MIB = 1 << 20
 
 
-def test_who_has_no_room_for_a_copy_hears_its_size_and_the_room(
+def test_the_error_for_a_snapshot_that_does_not_fit_states_its_size_and_the_free_space(
     used: Path, disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = disk_world.open(used)
@@ -31,7 +31,7 @@ def test_who_has_no_room_for_a_copy_hears_its_size_and_the_room(
     assert list((used / "copies").iterdir()) == []
 
 
-def test_a_disk_that_others_fill_while_a_copy_is_made_ends_the_copy(
+def test_spooling_fails_if_the_disk_fills_up_meanwhile(
     used: Path, disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = disk_world.open(used)
@@ -42,7 +42,7 @@ def test_a_disk_that_others_fill_while_a_copy_is_made_ends_the_copy(
     assert list((used / "copies").iterdir()) == []
 
 
-def test_a_copy_that_will_not_fit_is_refused_before_most_of_it_came(
+def test_an_incoming_snapshot_that_will_not_fit_is_refused_early(
     used: Path, disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = disk_world.open(used)
@@ -56,8 +56,8 @@ def test_a_copy_that_will_not_fit_is_refused_before_most_of_it_came(
     assert not (used / "copies" / "incoming-1").exists()
 
 
-def test_without_a_directory_for_them_copies_fail_and_nothing_else(used: Path, disk_world: DiskWorld) -> None:
-    """As where the disk has no inodes left, or the directory belongs to somebody else."""
+def test_a_missing_snapshot_directory_fails_only_snapshots(used: Path, disk_world: DiskWorld) -> None:
+    """The same happens if the disk has no inodes left, or another user owns the directory."""
     store = disk_world.open(used)
     store.spool_snapshot(1, 1)
     first = store.read_chunk(1, 0)
@@ -70,7 +70,7 @@ def test_without_a_directory_for_them_copies_fail_and_nothing_else(used: Path, d
     flush(store, state_at(1, 50, 2), {b"000": Stored(1, b"goes on")})
 
 
-def test_an_error_of_the_disk_under_a_copy_ends_the_copy(
+def test_an_io_error_on_a_snapshot_file_fails_the_snapshot(
     used: Path, disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = disk_world.open(used)
@@ -94,10 +94,10 @@ def test_an_error_of_the_disk_under_a_copy_ends_the_copy(
         store.install_snapshot(1, 30, 2)
 
 
-def test_what_a_crash_left_of_copies_goes_before_anything_is_written(
+def test_leftover_snapshot_files_are_deleted_before_startup_writes_anything(
     used: Path, disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may be what fills the disk."""
+    """The leftover files may be the reason why the disk is full."""
     (used / "copies").mkdir(exist_ok=True)
     (used / "copies" / "outgoing-7").write_bytes(b"left")
 
@@ -110,7 +110,7 @@ def test_what_a_crash_left_of_copies_goes_before_anything_is_written(
     assert list((used / "copies").iterdir()) == []
 
 
-def test_the_install_of_a_copy_with_a_bad_chunk_says_what_was_bad(used: Path, disk_world: DiskWorld) -> None:
+def test_installing_a_refused_snapshot_reports_its_first_bad_chunk(used: Path, disk_world: DiskWorld) -> None:
     store = disk_world.open(used)
     index, term, _ = store.spool_snapshot(1, 1)
     store.stage_chunk(1, 0, store.read_chunk(1, 0))
@@ -122,7 +122,7 @@ def test_the_install_of_a_copy_with_a_bad_chunk_says_what_was_bad(used: Path, di
 
 
 @pytest.mark.parametrize(("disk_mib", "room_mib"), [(128, 96), (1020, 765), (2048, 1792)])
-def test_the_reserve_leaves_a_small_disk_room_for_copies(disk_world, monkeypatch, disk_mib, room_mib):
+def test_the_reserve_on_a_small_disk_leaves_space_for_snapshots(disk_world, monkeypatch, disk_mib, room_mib):
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=disk_mib << 20))
     monkeypatch.setattr("shardraft.storage.directory.DataDirectory.free_bytes", lambda _: disk_mib << 20)
     assert disk_world.make_store().space_for_snapshots() == room_mib << 20

@@ -1,4 +1,4 @@
-"""After the first write that failed a store writes nothing more, and what was acknowledged is there."""
+"""After its first failed write a store rejects further writes, and all acknowledged data survives."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.storage.conftest import DiskWorld
 MIB = 1 << 20
 
 
-def test_a_full_map_of_the_state_leaves_the_flush_before_whole(used: Path, disk_world: DiskWorld) -> None:
+def test_a_full_lmdb_map_leaves_the_previous_flush_intact(used: Path, disk_world: DiskWorld) -> None:
     store = open_store(used, cluster_id=CLUSTER, host=HOST, map_bytes=2 * MIB)
     store.recover()
     with pytest.raises(StorageError) as caught:
@@ -65,8 +65,8 @@ print(last)
 
 
 @pytest.mark.parametrize("file_bytes_max", [1 << 19, (1 << 20) - 1], ids=["in a segment", "making one"])
-def test_a_write_that_the_disk_refused_is_the_last(used: Path, disk_world: DiskWorld, file_bytes_max: int) -> None:
-    """Also when there is room again: after a failed sync a later one says that all is well (fsyncgate)."""
+def test_no_log_write_is_accepted_after_a_failed_one(used: Path, disk_world: DiskWorld, file_bytes_max: int) -> None:
+    """This holds even once space is available again: a sync after a failed sync falsely reports success (fsyncgate)."""
     ran = subprocess.run(
         [sys.executable, "-c", WRITES_UNTIL_THE_DISK_SAYS_NO, str(used), str(file_bytes_max)],
         capture_output=True,
@@ -82,7 +82,7 @@ def test_a_write_that_the_disk_refused_is_the_last(used: Path, disk_world: DiskW
     assert found.hard_state == HardState(2, 1, 40)
 
 
-def test_an_error_of_the_caller_writes_nothing_and_is_not_kept(used: Path, disk_world: DiskWorld) -> None:
+def test_an_invalid_append_writes_nothing_and_does_not_block_later_writes(used: Path, disk_world: DiskWorld) -> None:
     store = disk_world.open(used)
     store.recover()
     with pytest.raises(AssertionError, match="follow the log without a gap"):
@@ -97,7 +97,7 @@ def test_nothing_is_written_before_the_log_was_recovered(used: Path, disk_world:
         disk_world.open(used).commit_log([LogBatch((LogWrite(1, 0, None, (), HardState(1, 1, 1)),))])
 
 
-def test_the_free_space_is_that_of_the_disk_or_of_a_map(used: Path) -> None:
+def test_free_space_is_limited_by_the_disk_and_by_the_lmdb_map(used: Path) -> None:
     with_room = open_store(used, cluster_id=CLUSTER, host=HOST)
     assert 0 < with_room.free_bytes() <= 2 * Limits().state_bytes_max
     with_room.close()
@@ -107,8 +107,8 @@ def test_the_free_space_is_that_of_the_disk_or_of_a_map(used: Path) -> None:
     small_map.close()
 
 
-def test_a_full_state_has_room_for_deletes_and_what_is_deleted_makes_room(used: Path) -> None:
-    """Deleting writes pages before it frees any, and what was taken before the state was full is still to come."""
+def test_a_full_state_accepts_deletes_and_reuses_the_freed_space(used: Path) -> None:
+    """The map needs headroom: a delete writes pages before it frees any, and accepted writes must still be flushed."""
     store = open_store(used, cluster_id=CLUSTER, host=HOST, limits=Limits(state_bytes_max=4 * MIB))
     store.recover()
     keys = [b"%03d" % number for number in range(200)]
@@ -125,7 +125,7 @@ def test_a_full_state_has_room_for_deletes_and_what_is_deleted_makes_room(used: 
     store.close()
 
 
-def test_the_room_that_the_log_takes_is_that_of_its_files(used: Path) -> None:
+def test_the_disk_usage_of_the_log_is_the_size_of_its_segments(used: Path) -> None:
     store = open_store(used, cluster_id=CLUSTER, host=HOST)
     assert store.disk_usage().log_bytes == 0
     store.recover()

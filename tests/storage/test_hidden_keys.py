@@ -1,4 +1,4 @@
-"""A damaged disk hides no key: what was written is found, or it is said that something is wrong."""
+"""Corruption never makes a stored key appear absent: the key is found, or an error is raised."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.storage.conftest import DiskWorld, flip_everywhere
 
 PAGE_BYTES = 4096
 IS_BRANCH, IS_LEAF = 1, 2
-"""The flags in the header of an LMDB page, a u16 at 10; at 12 follows where the places of its rows end, a u16."""
+"""The page kind flags, a u16 at offset 10 of an LMDB page. The u16 at offset 12 is the end of the row offsets."""
 KEYS = {b"j/%05d" % number: Stored(number, b"value %d" % number) for number in range(1, 3000)}
 
 
@@ -33,7 +33,7 @@ def rest(store: DiskStore) -> None:
 
 @pytest.fixture(params=[0, 1], ids=["level 0", "level 1"])
 def directory(disk_world: DiskWorld, request: pytest.FixtureRequest) -> Path:
-    """A closed directory whose keys all lie in one tree."""
+    """A closed data directory whose keys are all in the main tree."""
     disk_world.level = request.param
     store = disk_world.make_store()
     store.save_shard_map(SHARD_MAP)
@@ -80,7 +80,7 @@ def test_a_flipped_bit_hides_no_key(directory: Path, disk_world: DiskWorld, flip
         rest(store)
 
 
-def test_a_scan_that_would_begin_too_late_is_noticed(directory: Path, disk_world: DiskWorld) -> None:
+def test_a_scan_misdirected_past_its_start_key_raises_an_error(directory: Path, disk_world: DiskWorld) -> None:
     change(directory, flip_a_separator)
     store = disk_world.open(directory)
     found = 0
@@ -93,8 +93,8 @@ def test_a_scan_that_would_begin_too_late_is_noticed(directory: Path, disk_world
     assert 0 < found < len(KEYS)
 
 
-def test_rows_that_a_page_lost_are_missed_at_rest_and_at_a_start(directory: Path, disk_world: DiskWorld) -> None:
-    """Their neighbours are whole, so that only the count tells."""
+def test_rows_lost_from_a_page_are_detected_by_scrubbing_and_at_startup(directory: Path, disk_world: DiskWorld) -> None:
+    """The neighboring rows are intact, so the scrub detects the loss only by the row count."""
 
     def shorten_a_page(data: bytearray) -> None:
         page = next(at for at in pages_of(data, IS_LEAF) if data.count(b"j/", at, at + PAGE_BYTES) > 20)
@@ -109,7 +109,7 @@ def test_rows_that_a_page_lost_are_missed_at_rest_and_at_a_start(directory: Path
         disk_world.reopen(store)
 
 
-def test_keys_are_looked_at_once_a_day(directory: Path, disk_world: DiskWorld) -> None:
+def test_keys_are_scrubbed_once_a_day(directory: Path, disk_world: DiskWorld) -> None:
     store = disk_world.open(directory)
     store.recover()
     now = [1e6]
@@ -127,8 +127,8 @@ def test_keys_are_looked_at_once_a_day(directory: Path, disk_world: DiskWorld) -
 
 
 @pytest.mark.parametrize("level", [0, 1])
-def test_a_run_that_lost_a_leaf_is_noticed_at_the_start_and_at_rest(disk_world: DiskWorld, level: int) -> None:
-    """What is missing there would bring back older values."""
+def test_a_run_that_lost_a_leaf_is_detected_at_startup_and_while_idle(disk_world: DiskWorld, level: int) -> None:
+    """Rows that are missing from a run would expose older values."""
     disk_world.level = level
     store = disk_world.make_store()
     store.save_shard_map(SHARD_MAP)
@@ -147,7 +147,10 @@ def test_a_run_that_lost_a_leaf_is_noticed_at_the_start_and_at_rest(disk_world: 
 
 
 def rewritten(disk_world: DiskWorld) -> tuple[DiskStore, bytearray, int]:
-    """A store whose file still has the pages with the former values; that file, and where the root of its keys is."""
+    """Overwrite some keys, so that the state file still has freed pages with their old values.
+
+    Returns the store, the contents of the file, and the offset of the main tree's root page.
+    """
     store = disk_world.make_store()
     store.save_shard_map(SHARD_MAP)
     store.recover()
@@ -181,7 +184,9 @@ def test_each_flipped_bit_of_headers_offsets_and_page_numbers_is_noticed(disk_wo
 
 
 def test_an_earlier_version_of_a_page_is_noticed(disk_world: DiskWorld) -> None:
-    """Its rows are whole, in order, and as many."""
+    """The rows of the older page are intact, sorted and equal in number, so only digests and the page check
+    detect it.
+    """
     store, data, root = rewritten(disk_world)
     pages = {at // PAGE_BYTES: data[at : at + PAGE_BYTES] for at in pages_of(data, IS_LEAF)}
     earlier = next(number for number, page in pages.items() if b"j/00001" in page and b"oldold" in page)
@@ -197,12 +202,12 @@ def test_an_earlier_version_of_a_page_is_noticed(disk_world: DiskWorld) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_no_page_that_lmdb_wrote_is_taken_for_damaged(tmp_path: Path, seed: int) -> None:
+def test_the_page_check_accepts_every_page_that_lmdb_writes(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
     keys = [draw.randbytes(draw.randint(1, 500)) for _ in range(600)]
     with lmdb.open(str(tmp_path), map_size=1 << 28, max_dbs=2, sync=False, lib_version=0) as environment:
         trees = [environment.open_db(name) for name in (b"one", b"other")]
-        reader = environment.begin()  # While it lasts, free pages pile up.
+        reader = environment.begin()  # An open reader makes free pages accumulate.
         for number in range(60):
             tree, deleted = draw.choice(trees), draw.random()
             with environment.begin(tree, write=True) as transaction:
@@ -218,7 +223,9 @@ def test_no_page_that_lmdb_wrote_is_taken_for_damaged(tmp_path: Path, seed: int)
             check_pages(tmp_path, [b"one"])
 
 
-def test_the_changed_key_of_a_large_value_is_not_absent(disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_corrupt_key_of_a_large_value_is_not_reported_as_absent(
+    disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("shardraft.storage.state.scrubbing.REMEMBERED_MAX", 1)
     store, _, _ = rewritten(disk_world)
     large = Stored(3, bytes(CHECKED_BYTES_MAX))

@@ -1,4 +1,4 @@
-"""Making a data directory, and the steps with which each start raises the incarnation in three places."""
+"""Creating a data directory, and advancing the incarnation in the identity file, log and state at each start."""
 
 from __future__ import annotations
 
@@ -19,46 +19,46 @@ from tests.storage.conftest import DiskWorld
 
 
 def start(directory: Path, boot_nonce: int | None = None) -> Identity:
-    """Open and close a data directory; the identity of that start."""
+    """Open and close a data directory, and return the identity of that incarnation."""
     store = open_store(directory, cluster_id=CLUSTER, host=HOST, boot_nonce=boot_nonce)
     store.close()
     return store.identity
 
 
-# Making one.
+# Creating a data directory.
 
 
-def test_a_directory_is_made_with_its_parents(tmp_path: Path) -> None:
+def test_a_data_directory_is_created_with_its_parents(tmp_path: Path) -> None:
     create_data_directory(tmp_path / "a" / "b", CLUSTER, HOST)
     assert has_identity(tmp_path / "a" / "b")
     assert sorted(path.name for path in (tmp_path / "a" / "b").iterdir()) == ["identity", "lock", "log", "state"]
 
 
-def test_an_empty_file_system_is_a_blank_directory(tmp_path: Path) -> None:
+def test_a_directory_with_only_lost_and_found_is_treated_as_empty(tmp_path: Path) -> None:
     (tmp_path / "lost+found").mkdir()
     create_data_directory(tmp_path, CLUSTER, HOST)
     assert has_identity(tmp_path)
 
 
-def test_a_directory_is_never_made_over_another(used: Path) -> None:
+def test_an_existing_data_directory_is_never_overwritten(used: Path) -> None:
     with pytest.raises(StorageError, match=r"is not empty .* open it if it is this host's data directory"):
         create_data_directory(used, CLUSTER, HOST)
 
 
-def test_a_directory_is_never_made_over_data_that_lost_its_identity(used: Path) -> None:
+def test_data_without_an_identity_file_is_never_overwritten(used: Path) -> None:
     (used / "identity").unlink()
     with pytest.raises(StorageError, match="is not empty"):
         create_data_directory(used, CLUSTER, HOST)
 
 
-def test_a_directory_is_never_made_where_a_file_is(tmp_path: Path) -> None:
+def test_a_data_directory_cannot_be_created_at_the_path_of_a_file(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(StorageError, match="choose another data directory"):
         create_data_directory(tmp_path / "file", CLUSTER, HOST)
 
 
 @pytest.mark.parametrize("made", [(), ("log",), ("log", "state")])
-def test_a_making_that_was_interrupted_is_refused_and_can_be_begun_again(tmp_path: Path, made: tuple[str, ...]) -> None:
+def test_an_interrupted_creation_cannot_be_opened_but_can_be_repeated(tmp_path: Path, made: tuple[str, ...]) -> None:
     create_data_directory(tmp_path / "whole", CLUSTER, HOST)
     part = tmp_path / "part"
     part.mkdir()
@@ -71,7 +71,7 @@ def test_a_making_that_was_interrupted_is_refused_and_can_be_begun_again(tmp_pat
     assert start(part).incarnation == 1
 
 
-def test_a_making_that_was_interrupted_at_its_last_step_is_whole(tmp_path: Path) -> None:
+def test_a_creation_interrupted_after_writing_the_identity_is_complete(tmp_path: Path) -> None:
     create_data_directory(tmp_path, CLUSTER, HOST)
     (tmp_path / "creating").touch()
     assert start(tmp_path).incarnation == 1
@@ -81,7 +81,7 @@ def test_a_making_that_was_interrupted_at_its_last_step_is_whole(tmp_path: Path)
 # Starting.
 
 
-def test_each_start_counts_and_draws_another_nonce(tmp_path: Path) -> None:
+def test_each_start_increments_the_incarnation_and_generates_a_new_nonce(tmp_path: Path) -> None:
     create_data_directory(tmp_path, CLUSTER, HOST)
     first, second, third = (start(tmp_path) for _ in range(3))
     assert [first.incarnation, second.incarnation, third.incarnation] == [1, 2, 3]
@@ -93,7 +93,7 @@ def test_a_given_nonce_is_used(tmp_path: Path) -> None:
     assert start(tmp_path, boot_nonce=77) == Identity(CLUSTER, HOST, 1, 77)
 
 
-def test_all_three_places_hold_the_identity_of_the_start(disk_world: DiskWorld) -> None:
+def test_the_identity_file_the_log_and_the_state_have_the_current_identity(disk_world: DiskWorld) -> None:
     store = disk_world.make_store()
     places = DataDirectory(store.directory)
     assert read_identity_file(places.identity) == store.identity
@@ -104,7 +104,7 @@ def test_all_three_places_hold_the_identity_of_the_start(disk_world: DiskWorld) 
 
 @pytest.mark.parametrize("moved", [(), ("log",), ("log", "state")])
 def test_a_start_that_crashed_between_its_steps_is_finished_by_the_next(tmp_path: Path, moved: tuple[str, ...]) -> None:
-    """``identity.starting`` stands, and the environments in ``moved`` took it over."""
+    """At the crash, ``identity.starting`` exists, and the directories in ``moved`` already have its identity."""
     create_data_directory(tmp_path / "before", CLUSTER, HOST)
     shutil.copytree(tmp_path / "before", tmp_path / "after")
     after = start(tmp_path / "after", boot_nonce=5)
@@ -119,7 +119,7 @@ def test_a_start_that_crashed_between_its_steps_is_finished_by_the_next(tmp_path
     assert start(crashed).incarnation == after.incarnation + 2
 
 
-def test_a_start_under_way_does_not_excuse_an_older_environment(tmp_path: Path) -> None:
+def test_an_outdated_log_is_refused_even_after_an_interrupted_start(tmp_path: Path) -> None:
     create_data_directory(tmp_path / "host", CLUSTER, HOST)
     shutil.copytree(tmp_path / "host" / "log", tmp_path / "older")
     start(tmp_path / "host")
@@ -134,7 +134,7 @@ def test_a_start_under_way_does_not_excuse_an_older_environment(tmp_path: Path) 
 
 
 def test_two_starts_of_one_incarnation_differ_by_their_nonce(tmp_path: Path) -> None:
-    """A restored copy of the whole disk: an environment of the one does not pass in the other."""
+    """A data directory and its copy are each started once. The log of the copy is then refused in the original."""
     create_data_directory(tmp_path / "one", CLUSTER, HOST)
     shutil.copytree(tmp_path / "one", tmp_path / "two")
     assert start(tmp_path / "one").incarnation == start(tmp_path / "two").incarnation
@@ -147,17 +147,17 @@ def test_two_starts_of_one_incarnation_differ_by_their_nonce(tmp_path: Path) -> 
 # One process at a time.
 
 
-def test_a_second_process_is_told_who_holds_the_directory(disk_world: DiskWorld) -> None:
+def test_opening_a_locked_directory_reports_the_pid_of_the_holder(disk_world: DiskWorld) -> None:
     store = disk_world.make_store()
     with pytest.raises(StorageError, match=rf"is in use by process {os.getpid()}: stop that process first"):
         open_store(store.directory, cluster_id=CLUSTER, host=HOST)
     disk_world.reopen(store)
 
 
-# A directory that others know a later start of.
+# Superseded directories: other hosts have seen a later incarnation.
 
 
-def test_a_condemned_directory_is_never_opened_again(used: Path) -> None:
+def test_a_superseded_directory_is_never_opened_again(used: Path) -> None:
     store = open_store(used, cluster_id=CLUSTER, host=HOST)
     store.condemn("host 1 was met in start 7")
     store.close()
@@ -166,7 +166,7 @@ def test_a_condemned_directory_is_never_opened_again(used: Path) -> None:
             start(used)
 
 
-def test_a_directory_that_cannot_be_condemned_says_so(used: Path) -> None:
+def test_a_failure_to_mark_a_directory_as_superseded_raises_an_error(used: Path) -> None:
     store = open_store(used, cluster_id=CLUSTER, host=HOST)
     (used / "superseded.tmp").mkdir()
     with pytest.raises(StorageError, match="superseded cannot be written"):

@@ -1,4 +1,4 @@
-"""A copy takes the place of a shard's state in small transactions, in the room that there is."""
+"""A snapshot replaces a shard's state in small transactions, and within the available disk space."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ PAGE_BYTES = 4096
 
 
 class Crash(BaseException):
-    """The process ends here."""
+    """Simulates a crash of the process at the point where it is raised."""
 
 
 @pytest.fixture(params=[0, 1], ids=["level 0", "level 1"])
 def level(request: pytest.FixtureRequest) -> int:
-    """The feature level of the store that takes the copy in."""
+    """The feature level of the store that receives the snapshot."""
     level: int = request.param
     return level
 
@@ -45,8 +45,10 @@ def store_with(world: DiskWorld, table: dict[bytes, Stored], index: int, level: 
     return store
 
 
-def test_no_transaction_of_a_copy_is_large(disk_world: DiskWorld, level: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What one transaction writes, LMDB keeps in memory until it is committed."""
+def test_a_snapshot_is_installed_in_small_transactions(
+    disk_world: DiskWorld, level: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """LMDB holds all pages that a transaction writes in memory until it commits."""
     value_bytes, written = 100_000, []
     table = {b"%03d" % number: Stored(1, os.urandom(value_bytes)) for number in range(80)}
     source, target = store_with(disk_world, table, 9), store_with(disk_world, dict(table), 3, level)
@@ -69,7 +71,7 @@ def test_no_transaction_of_a_copy_is_large(disk_world: DiskWorld, level: int, mo
 def test_a_crash_before_the_last_transaction_leaves_the_old_state(
     disk_world: DiskWorld, level: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It strikes after each transaction in turn."""
+    """The test repeats the install, and injects the crash one transaction later each time."""
     monkeypatch.setattr(state_module, "TRANSACTION_BYTES_MAX", 1000)
     monkeypatch.setattr("shardraft.storage.snapshots.incoming.TRANSACTION_BYTES_MAX", 1000)
     monkeypatch.setattr(state_module, "_SLICE_BYTES", 500)
@@ -112,7 +114,7 @@ def test_a_crash_before_the_last_transaction_leaves_the_old_state(
 
 @pytest.fixture
 def disks(monkeypatch: pytest.MonkeyPatch) -> dict[Path, int]:
-    """How large the disk of a data directory is, bytes."""
+    """Simulated disk sizes in bytes, by data directory. A test sets an entry to limit that directory's free space."""
     sizes: dict[Path, int] = {}
 
     def free_bytes(self: DataDirectory) -> int:
@@ -126,8 +128,8 @@ def used_bytes(directory: Path) -> int:
     return sum(path.stat().st_blocks * 512 for path in directory.rglob("*") if path.is_file())
 
 
-def test_a_copy_is_taken_in_where_there_is_room_for_one_more(disk_world: DiskWorld, disks: dict[Path, int]) -> None:
-    """And so is the next one, since what the first one replaced makes room for it."""
+def test_a_snapshot_needs_only_its_own_size_in_free_space(disk_world: DiskWorld, disks: dict[Path, int]) -> None:
+    """Later snapshots fit too, because they reuse the space of the state that the previous one replaced."""
     table = {b"%03d" % number: Stored(1, os.urandom(20_000)) for number in range(200)}
     source, target = store_with(disk_world, table, 9), store_with(disk_world, dict(table), 3, level=1)
     target._disk_free_bytes_min = 200_000
@@ -139,7 +141,7 @@ def test_a_copy_is_taken_in_where_there_is_room_for_one_more(disk_world: DiskWor
         assert target._places.free_bytes() >= target._disk_free_bytes_min // 2
 
 
-def test_a_copy_without_room_is_refused_at_its_first_chunks(
+def test_a_snapshot_that_does_not_fit_is_refused_at_its_first_chunks(
     disk_world: DiskWorld, disks: dict[Path, int], level: int
 ) -> None:
     table = {b"%03d" % number: Stored(1, os.urandom(20_000)) for number in range(200)}
@@ -156,7 +158,7 @@ def test_a_copy_without_room_is_refused_at_its_first_chunks(
     assert dict(scanned(target, 1)) == OLD | {b"000": Stored(3, b"goes on")}
 
 
-def test_remembered_results_above_a_frame_can_be_copied_from_level_1_on(disk_world: DiskWorld) -> None:
+def test_a_machine_state_larger_than_a_frame_can_be_transferred_from_level_1_on(disk_world: DiskWorld) -> None:
     results = tuple((number, (), BatchResult(1 + number * 4096, b"\x01" * 4096)) for number in range(25))
     sessions = tuple(SessionRecord(b"%016d" % number, 5, 0, results) for number in range(180))
     source = store_with(disk_world, {}, 0)

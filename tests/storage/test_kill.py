@@ -1,4 +1,4 @@
-"""kill -9 in the middle of commits: nothing acknowledged is lost, and every state is that of one moment."""
+"""After kill -9 during commits, no acknowledged write is lost, and the state matches exactly one applied index."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from tests.storage.committing import KEYS, value_at
 
 
 def acknowledged_before_the_kill(directory: Path, lines: int, *options: str) -> dict[str, int]:
-    """Run the committing process, kill it once it said ``lines`` lines, and take everything that it said."""
+    """Run the committing process, and kill it after it has printed ``lines`` lines.
+
+    Returns the last index that it printed for each kind of line.
+    """
     said = {"log": 0, "state": 0}
     command = [sys.executable, "-m", "tests.storage.committing", str(directory), *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT) as process:
@@ -31,7 +34,7 @@ def acknowledged_before_the_kill(directory: Path, lines: int, *options: str) -> 
 
 
 def check(store: DiskStore, said: dict[str, int]) -> int:
-    """Everything that was said is there and whole; the last index of the log."""
+    """Assert that all acknowledged entries and state are present and intact. Returns the last index of the log."""
     one, two = store.recover().shards
     last = one.log.first_index - 1 + len(one.log.terms)
     assert last >= said["log"]

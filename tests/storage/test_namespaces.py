@@ -1,4 +1,4 @@
-"""Homes: where a shard's keys lie on a host that is raised to level 1, and that nobody else's are touched."""
+"""Key namespaces at feature level 1: allocation, sharing, and sweeps that never touch another shard's keys."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KEYS = {b"%03d" % number: Stored(1, b"value %d" % number) for number in range(50
 
 @pytest.fixture
 def store(disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch) -> DiskStore:
-    """Raised when shard 1 had its keys already; shard 2 has one. At most seven rows are swept at once."""
+    """A store raised to level 1 after shard 1 got ``KEYS`` and shard 2 one key. A sweep deletes at most seven rows."""
     monkeypatch.setattr(state_module, "SWEPT_ROWS_MAX", 7)
     store = disk_world.make_store()
     store.save_shard_map(SHARD_MAP)
@@ -39,7 +39,7 @@ def namespaces_with_rows(store: DiskStore) -> set[int]:
 
 
 def rest(store: DiskStore) -> int:
-    """Let it do all that it does at rest; how many pieces that were."""
+    """Run the store's idle work to completion, and return the number of steps."""
     pieces = 0
     while store.merge_when_idle():
         pieces += 1
@@ -56,7 +56,9 @@ def test_keys_stay_where_they_were_when_the_directory_is_raised(store: DiskStore
 
 
 @pytest.mark.parametrize("crashes", [True, False])
-def test_what_a_removed_replica_leaves_is_swept_at_rest(store: DiskStore, disk_world: DiskWorld, crashes: bool) -> None:
+def test_the_rows_of_a_removed_replica_are_swept_while_idle(
+    store: DiskStore, disk_world: DiskWorld, crashes: bool
+) -> None:
     store.remove_replica(1, 1)
     store.remove_log(1)
     if crashes:
@@ -79,7 +81,7 @@ def test_a_busy_host_sweeps_with_its_flushes(store: DiskStore) -> None:
     assert namespaces_with_rows(store) == {2}
 
 
-def test_a_home_is_never_used_again(store: DiskStore, disk_world: DiskWorld) -> None:
+def test_a_namespace_is_never_reused(store: DiskStore, disk_world: DiskWorld) -> None:
     found = []
     for replica in range(1, 4):
         store.remove_replica(1, replica)
@@ -91,7 +93,7 @@ def test_a_home_is_never_used_again(store: DiskStore, disk_world: DiskWorld) -> 
     assert found == [FIRST_NAMESPACE, FIRST_NAMESPACE + 1, FIRST_NAMESPACE + 2]
 
 
-def test_a_copy_gets_a_home_of_its_own(store: DiskStore) -> None:
+def test_an_installed_snapshot_gets_a_new_namespace(store: DiskStore) -> None:
     index, term = send_snapshot(store, 1, store)
     store.install_snapshot(1, index, term)
     assert dict(scanned(store, 1)) == KEYS
@@ -100,7 +102,7 @@ def test_a_copy_gets_a_home_of_its_own(store: DiskStore) -> None:
     assert dict(scanned(store, 1)) == KEYS
 
 
-def test_rows_of_keys_that_expire_are_swept_with_their_home(store: DiskStore) -> None:
+def test_expiry_rows_are_swept_with_their_namespace(store: DiskStore) -> None:
     for shard, key in ((1, b"a"), (2, b"z")):
         image = image_of(state_at(shard, 0, 0), {})
         rows = {(number, key): True for number in range(20)}
@@ -113,14 +115,14 @@ def test_rows_of_keys_that_expire_are_swept_with_their_home(store: DiskStore) ->
 
 
 def share_namespace(store: DiskStore) -> None:
-    """Leave shard 1 the keys below 020, and give those from 030 on to a shard 3 in the same home."""
+    """Narrow shard 1 to the keys below 020, and give the keys from 030 on to a new shard 3 in the same namespace."""
     with store._state.writing() as transaction:
         for state in (MachineState(1, KeyRange(b"", b"020"), 1), MachineState(3, KeyRange(b"030", b"m"), 1)):
             transaction.put(shard_key(state.shard), encode_machine_state(state, 1), db=store._state._machines)
     store._state.namespaces.clear()
 
 
-def test_of_a_shared_home_each_shard_has_its_range(store: DiskStore, disk_world: DiskWorld) -> None:
+def test_each_shard_in_a_shared_namespace_sees_only_its_range(store: DiskStore, disk_world: DiskWorld) -> None:
     share_namespace(store)
     assert [key for key, _ in scanned(store, 1)] == sorted(KEYS)[:20]
     assert [key for key, _ in scanned(store, 3)] == sorted(KEYS)[30:]
@@ -132,7 +134,7 @@ def test_of_a_shared_home_each_shard_has_its_range(store: DiskStore, disk_world:
     assert [key for key, _ in scanned(target, 1)] == sorted(KEYS)[:20]
 
 
-def test_removing_one_shard_of_a_home_leaves_the_other_its_keys(store: DiskStore) -> None:
+def test_removing_a_shard_from_a_shared_namespace_preserves_the_keys_of_the_other(store: DiskStore) -> None:
     share_namespace(store)
     store.remove_replica(1, 1)
     rest(store)
@@ -141,7 +143,7 @@ def test_removing_one_shard_of_a_home_leaves_the_other_its_keys(store: DiskStore
     assert rows == [*(shard_key(1) + key for key in sorted(KEYS)[30:]), shard_key(2) + b"z"]
 
 
-def test_gaps_are_what_no_home_has() -> None:
+def test_gaps_are_the_key_ranges_that_no_namespace_covers() -> None:
     one, two, all_of_three = KeyNamespace.of(1, LOWER), KeyNamespace.of(1, UPPER), KeyNamespace.of(3, KeyRange())
     assert list(gaps([])) == [(b"", BEHIND_ALL)]
     assert list(gaps([all_of_three, two, one])) == [

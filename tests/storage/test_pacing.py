@@ -1,4 +1,4 @@
-"""The pace of flushes: pauses as long as the work, unless there is no time for them."""
+"""A flush pauses for as long as it works, within a budget of idle time. Snapshot work pauses if the loop is busy."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from shardraft.storage.pacing import PAUSE_SECONDS_MAX, SNAPSHOT_PAUSE_SECONDS_M
 
 
 class Time:
-    """Stands still but for what is slept, and what a test lets pass."""
+    """A fake clock that advances only by ``sleep``, or when a test changes ``now``."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -33,7 +33,7 @@ def pace(time: Time) -> Pace:
 
 
 def flush(pace: Pace, time: Time, *transactions: float) -> list[float]:
-    """The pauses of a flush whose transactions take so long."""
+    """Simulate a flush whose transactions take the given numbers of seconds, and return its pauses."""
     time.slept.clear()
     pace.begin_flush()
     for seconds in transactions:
@@ -46,16 +46,16 @@ def test_the_first_flush_does_not_pause(pace: Pace, time: Time) -> None:
     assert flush(pace, time, 0.01, 0.01, 0.01) == []
 
 
-def test_a_pause_is_as_long_as_the_transaction_before_and_no_longer_than_the_limit(pace: Pace, time: Time) -> None:
+def test_a_pause_lasts_as_long_as_the_previous_transaction_up_to_the_limit(pace: Pace, time: Time) -> None:
     flush(pace, time, 0.01)
     time.now += 5
     assert flush(pace, time, 0.01, 0.003, 4 * PAUSE_SECONDS_MAX, 0.01) == [0.01, 0.003, PAUSE_SECONDS_MAX]
 
 
-def test_pauses_take_no_more_than_half_of_the_time_in_which_nothing_was_flushed(pace: Pace, time: Time) -> None:
+def test_the_pauses_of_a_flush_take_at_most_half_of_the_preceding_idle_time(pace: Pace, time: Time) -> None:
     flush(pace, time, 0.01, 0.01)
     time.now += 0.04
-    # 0.06 s since the flush before began, 0.01 s of it known as work: half of 0.05 s.
+    # The previous flush began 0.06 s ago, and 0.01 s of that was recorded as work. The budget is half of 0.05 s.
     assert flush(pace, time, 0.01, 0.01, 0.01, 0.01, 0.01) == [0.01, 0.01, 0.005]
 
 
@@ -65,7 +65,7 @@ def test_flushes_that_follow_each_other_closely_do_not_pause(pace: Pace, time: T
     assert max(pauses) <= 0.01
 
 
-def test_it_is_pressed_while_flushes_leave_less_rest_than_they_take(pace: Pace, time: Time) -> None:
+def test_the_pace_is_saturated_while_work_exceeds_idle_time(pace: Pace, time: Time) -> None:
     assert not pace.is_pressed
     for rest, is_pressed in ((0.01, True), (1.0, False), (0.0, True)):
         flush(pace, time, *[0.1] * 5)
@@ -78,7 +78,9 @@ def test_it_is_pressed_while_flushes_leave_less_rest_than_they_take(pace: Pace, 
     ("work", "loop", "pauses"),
     [(0.002, 0.0, []), (0.002, 0.001, [0.006]), (0.002, 1.0, [0.012]), (1.0, 1.0, [SNAPSHOT_PAUSE_SECONDS_MAX])],
 )
-def test_a_copy_gives_way_as_far_as_the_loop_is_busy(work: float, loop: float, pauses: list[float]) -> None:
+def test_snapshot_work_pauses_in_proportion_to_the_load_of_the_main_loop(
+    work: float, loop: float, pauses: list[float]
+) -> None:
     slept: list[float] = []
     LoopPace(lambda: work, lambda: loop, slept.append).give_way()
     assert slept == pytest.approx(pauses)

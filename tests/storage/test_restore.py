@@ -1,4 +1,4 @@
-"""Backup files, the data directories that are made from them, and directories that give room back."""
+"""Backup files, restoring data directories from them, and reclaiming disk space after deletes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ NOW_US = 1_800_000_000_000_000
 
 
 def unseen(count: int) -> None:
-    """Progress that nobody looks at."""
+    """Ignore a progress report."""
 
 
 def opened(directory: Path) -> closing[DiskStore]:
@@ -41,7 +41,7 @@ def opened(directory: Path) -> closing[DiskStore]:
 
 @pytest.fixture
 def backup(tmp_path: Path) -> Backup:
-    """Of the host in ``old``; the first source of its shard failed halfway."""
+    """A backup of the host in the directory ``old``. The first attempt to write its shard was discarded halfway."""
     create_data_directory(tmp_path / "old", MAP.cluster_id, 1)
     with opened(tmp_path / "old") as store, closing(BackupFile(tmp_path / "file")) as writer:
         store.raise_level(1)
@@ -65,7 +65,7 @@ def backup(tmp_path: Path) -> Backup:
         return writer.finish()
 
 
-def test_every_changed_byte_and_every_other_length_is_found(backup: Backup) -> None:
+def test_any_changed_byte_or_changed_length_of_a_backup_is_detected(backup: Backup) -> None:
     whole = backup.path.read_bytes()
     changed = [whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :] for at in range(len(whole))]
     for number, content in enumerate([*changed, *(whole[:at] for at in range(len(whole))), whole + b"\0"]):
@@ -75,7 +75,7 @@ def test_every_changed_byte_and_every_other_length_is_found(backup: Backup) -> N
             read_backup(path)
 
 
-def test_a_backup_that_is_not_whole_replaces_none(backup: Backup, tmp_path: Path) -> None:
+def test_an_incomplete_backup_does_not_replace_the_existing_file(backup: Backup, tmp_path: Path) -> None:
     with closing(BackupFile(backup.path)) as writer:
         writer.begin(MAP, NOW_US + 1)
         with pytest.raises(StorageError):
@@ -84,7 +84,9 @@ def test_a_backup_that_is_not_whole_replaces_none(backup: Backup, tmp_path: Path
     assert sorted(path.name for path in tmp_path.iterdir()) == ["file", "old"]
 
 
-def test_an_interrupted_restore_starts_no_host_and_the_next_keeps_all(backup: Backup, tmp_path: Path) -> None:
+def test_an_interrupted_restore_blocks_startup_and_a_repeated_one_restores_all_data(
+    backup: Backup, tmp_path: Path
+) -> None:
     first, second, new = Restore.draw(backup, HOSTS, NOW_US), Restore.draw(backup, HOSTS, NOW_US + 1), tmp_path / "new"
     assert second.start > first.start
     first.fill(new, 1, Limits(), unseen)
@@ -110,7 +112,7 @@ def test_a_restore_keeps_the_splits_and_whether_more_are_allowed(backup, marks):
     assert (restored.epoch, restored.splits, restored.marks, restored.next_shard) == (3, old.splits, marks, 3)
 
 
-def test_a_ticket_fits_one_backup_and_its_hosts_for_a_day(backup: Backup) -> None:
+def test_a_ticket_is_valid_only_for_its_backup_and_hosts_and_for_one_day(backup: Backup) -> None:
     drawn, last_us = Restore.draw(backup, HOSTS, NOW_US), NOW_US + TICKET_SECONDS_MAX * 1_000_000
     assert Restore.of_ticket(backup, HOSTS, f" {drawn.ticket.upper()}\r\n", last_us) == drawn
     for arguments in [
@@ -124,7 +126,7 @@ def test_a_ticket_fits_one_backup_and_its_hosts_for_a_day(backup: Backup) -> Non
 
 
 @pytest.mark.usefixtures("backup")
-def test_a_state_gives_back_the_room_of_deleted_keys(tmp_path: Path) -> None:
+def test_shrinking_the_state_reclaims_the_disk_space_of_deleted_keys(tmp_path: Path) -> None:
     keys = [b"\0\0large-%d" % number for number in range(50)]
     with opened(tmp_path / "old") as store:
         state = store.recover().shards[0].state
@@ -142,7 +144,7 @@ def test_a_state_gives_back_the_room_of_deleted_keys(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("backup")
-def test_deletes_make_room_in_a_full_state_without_waiting_for_rest(tmp_path: Path) -> None:
+def test_deletes_free_space_in_a_full_state_without_waiting_for_idle_time(tmp_path: Path) -> None:
     keys = [b"\0\0many-%d" % number for number in range(SMALL_FLUSH_RECORDS_MAX + 1)]
     limits = Limits(state_bytes_max=4_000_000)
     with closing(open_store(tmp_path / "old", cluster_id=None, host=1, limits=limits)) as store:

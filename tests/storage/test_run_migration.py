@@ -1,4 +1,4 @@
-"""Runs that an earlier 0.1.0 filled with rows go into the keys when an environment is opened, whatever crash comes."""
+"""Legacy runs, from early builds of 0.1.0, are merged into the main tree at startup, and a crash loses none of them."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ Table = dict[bytes, Stored]
 
 
 def former_list(runs: tuple[int, ...]) -> bytes:
-    """As format 2 has it: checksum, format, kind, count, and a byte for each."""
+    """Encode a list of runs in format 2: checksum, format, kind, count, and one byte per run."""
     body = struct.pack("<BBH", 2, 18, len(runs)) + bytes(runs).ljust(8, b"\0")
     return struct.pack("<I", zlib.crc32(body)) + body
 
 
 def make_runs(path: Path, seed: int) -> Table:
-    """Keys, and three runs of rows over them; what must be found."""
+    """Create a state with a main tree and three legacy runs. Returns the values that reads must find."""
     random, table = Random(seed), {}
     environment = StateEnvironment(path, 1 << 30, create=True)
     with environment.writing() as transaction:
@@ -53,7 +53,7 @@ def found_in(environment: StateEnvironment) -> Table:
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(("records_max", "part_bytes"), [(7, 1 << 20), (1_000, 60)])
-def test_what_they_say_is_found_in_the_keys(
+def test_legacy_runs_are_merged_into_the_main_tree_in_several_transactions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, records_max: int, part_bytes: int
 ) -> None:
     merged: list[int] = []
@@ -78,7 +78,7 @@ def test_what_they_say_is_found_in_the_keys(
 
 
 @pytest.mark.parametrize("steps", [1, 2, 20, 60])
-def test_a_start_that_ended_in_the_middle_begins_again(
+def test_an_interrupted_migration_restarts_and_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: int
 ) -> None:
     monkeypatch.setattr(runs_module, "PUT_RECORDS_MAX", 7)

@@ -1,4 +1,4 @@
-"""Runs: whatever lies in runs or is being merged, a read finds what one large table would hold."""
+"""Runs: reads return the same results as one large table would, however the rows are spread over runs and merges."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ Table = dict[bytes, Stored]
 
 @pytest.fixture(params=[1, 120, 4_080], ids=["a row a leaf", "some rows a leaf", "a page a leaf"])
 def store(disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> DiskStore:
-    """Every flush of more than two records makes a run, and at most twelve records are merged in one transaction."""
+    """A store in which each flush of more than two records writes a run, and a merge step has at most twelve
+    records.
+    """
     monkeypatch.setattr(runs_module, "LEAF_BYTES_MAX", request.param)
     monkeypatch.setattr(runs_module, "_LEAVES_AT_ONCE", 3)
     monkeypatch.setattr(state_module, "SMALL_FLUSH_RECORDS_MAX", 2)
@@ -39,7 +41,7 @@ def store(disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch, request: pytes
 
 
 def flush_at_random(store: DiskStore, table: Table, random: Random, index: int, count: int) -> None:
-    """Flush ``count`` changes of shard 1, a third of them deletions, and note in ``table`` what must be found."""
+    """Flush ``count`` random changes to shard 1, about a third of them deletions, and apply them to ``table`` too."""
     keys = random.sample([b"%03d" % number for number in range(60)], count)
     changes = {key: Stored(index, random.randbytes(9)) if random.random() < 0.67 else None for key in keys}
     flush(store, state_at(1, index), changes, number=index)
@@ -60,7 +62,7 @@ def assert_holds(store: DiskStore, table: Table) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_reads_find_the_newest_of_runs_and_keys_through_flushes_merges_and_crashes(
+def test_reads_return_the_newest_value_across_flushes_merges_and_crashes(
     store: DiskStore, disk_world: DiskWorld, seed: int
 ) -> None:
     random = Random(seed)
@@ -79,9 +81,7 @@ def test_reads_find_the_newest_of_runs_and_keys_through_flushes_merges_and_crash
     assert min(runs) < MERGED_RUNS - 1, "runs were merged"
 
 
-def test_a_crash_within_a_merge_loses_nothing_and_the_merge_begins_again(
-    store: DiskStore, disk_world: DiskWorld
-) -> None:
+def test_a_merge_restarts_after_a_crash_and_loses_nothing(store: DiskStore, disk_world: DiskWorld) -> None:
     random, table = Random(1), {}
     flush(store, state_at(2, 0, 0), {b"z": Stored(1, b"of another shard")})
     for index in range(1, MERGED_RUNS + 1):
@@ -97,7 +97,7 @@ def test_a_crash_within_a_merge_loses_nothing_and_the_merge_begins_again(
     assert_holds(store, table)
 
 
-def test_at_rest_all_runs_are_merged_piece_by_piece(store: DiskStore) -> None:
+def test_an_idle_store_merges_all_runs_in_small_steps(store: DiskStore) -> None:
     random, table = Random(5), {}
     flush(store, state_at(2, 0, 0), {b"z": Stored(1, b"of another shard")})
     for index in range(1, MERGED_RUNS - 2):
@@ -116,7 +116,7 @@ def test_at_rest_all_runs_are_merged_piece_by_piece(store: DiskStore) -> None:
 
 
 @pytest.mark.parametrize("crashes", [True, False])
-def test_a_flush_or_a_crash_in_the_middle_of_a_merge_at_rest_loses_nothing(
+def test_a_flush_or_a_crash_during_an_idle_merge_loses_nothing(
     store: DiskStore, disk_world: DiskWorld, crashes: bool
 ) -> None:
     random, table = Random(6), {}
@@ -130,7 +130,7 @@ def test_a_flush_or_a_crash_in_the_middle_of_a_merge_at_rest_loses_nothing(
     assert store.merge_when_idle()
 
 
-def test_a_merge_of_a_full_flush_goes_on_at_rest(store: DiskStore) -> None:
+def test_a_merge_started_by_a_flush_continues_while_idle(store: DiskStore) -> None:
     random, table = Random(1), {}
     flush(store, state_at(2, 0, 0), {b"z": Stored(1, b"of another shard")})
     for index in range(1, MERGED_RUNS + 2):
@@ -158,7 +158,7 @@ def test_a_run_that_a_crash_left_unfinished_is_never_read(store: DiskStore, disk
     assert_holds(store, table)
 
 
-def test_a_large_flush_is_many_transactions_and_visible_with_the_last(
+def test_a_large_flush_takes_many_transactions_and_becomes_visible_with_the_last(
     store: DiskStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(state_module, "TRANSACTION_BYTES_MAX", 100)
@@ -178,7 +178,7 @@ def test_a_large_flush_is_many_transactions_and_visible_with_the_last(
     assert_holds(store, table)
 
 
-def test_records_are_merged_by_their_size(store: DiskStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_merge_step_is_limited_by_bytes(store: DiskStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_module, "TRANSACTION_BYTES_MAX", 64 << 10)
     merged = []
     put_rows = digests.put_rows
@@ -194,7 +194,7 @@ def test_records_are_merged_by_their_size(store: DiskStore, monkeypatch: pytest.
     assert max(merged) <= 4 * 30_012
 
 
-def test_when_there_is_no_room_for_a_run_a_merge_is_finished_first(
+def test_a_flush_merges_first_if_all_run_databases_are_in_use(
     store: DiskStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     random, table = Random(2), {}
@@ -209,7 +209,9 @@ def test_when_there_is_no_room_for_a_run_a_merge_is_finished_first(
     assert_holds(store, table)
 
 
-def test_a_copy_is_of_runs_and_keys_and_replaces_both(store: DiskStore, disk_world: DiskWorld) -> None:
+def test_a_snapshot_includes_runs_and_the_main_tree_and_its_install_replaces_both(
+    store: DiskStore, disk_world: DiskWorld
+) -> None:
     random, table = Random(3), {}
     flush(store, state_at(2, 0, 0), {b"z": Stored(1, b"of another shard")})
     for index in range(1, MERGED_RUNS + 1):
@@ -249,7 +251,7 @@ def test_every_run_is_read_when_an_environment_is_verified(
 
 @pytest.mark.parametrize("rows_max", [1, 2, 7, 1000])
 @pytest.mark.parametrize("bytes_max", [1, 100, 1 << 20])
-def test_rows_are_merged_in_the_same_order_in_pieces_of_any_size(
+def test_merged_rows_do_not_depend_on_the_batch_size(
     store: DiskStore, monkeypatch: pytest.MonkeyPatch, rows_max: int, bytes_max: int
 ) -> None:
     monkeypatch.setattr(state_module, "MERGED_RUNS", RUNS_MAX + 1)
@@ -269,7 +271,7 @@ def test_rows_are_merged_in_the_same_order_in_pieces_of_any_size(
     assert len(found) > len(table), "deletions are among them"
 
 
-def test_nothing_is_merged_at_rest_into_the_last_of_a_disk(store: DiskStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_merging_is_skipped_when_disk_space_is_low(store: DiskStore, monkeypatch: pytest.MonkeyPatch) -> None:
     random, table = Random(8), {}
     for index in range(1, 4):
         flush_at_random(store, table, random, index, 30)
@@ -282,7 +284,7 @@ def test_nothing_is_merged_at_rest_into_the_last_of_a_disk(store: DiskStore, mon
     assert store.merge_when_idle()
 
 
-def test_a_rest_is_no_work_that_the_next_flush_pays_for(store: DiskStore) -> None:
+def test_idle_merging_does_not_reduce_the_pause_budget_of_the_next_flush(store: DiskStore) -> None:
     random, table = Random(9), {}
     now, pauses = [0.0], []
 
@@ -310,7 +312,7 @@ def test_rows_of_the_first_source_hide_those_of_the_others() -> None:
     assert list(newest_rows([newest, oldest])) == [(b"b", b"2"), (b"c", b"1")]
 
 
-def test_the_list_of_runs_is_read_as_written_and_damage_to_it_noticed() -> None:
+def test_the_list_of_runs_round_trips_and_its_corruption_is_detected() -> None:
     assert decode_runs(None) == ()
     for runs in ((), (7, 0, 3), tuple(range(RUNS_MAX))):
         assert decode_runs(encode_runs(runs)) == runs
@@ -323,7 +325,9 @@ def test_the_list_of_runs_is_read_as_written_and_damage_to_it_noticed() -> None:
         decode_runs(bytes(record))
 
 
-def test_a_small_flush_joins_a_small_run_and_no_other(store: DiskStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_small_flush_is_combined_with_the_newest_run_only_if_that_is_small(
+    store: DiskStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     random, table = Random(10), {}
     flush(store, state_at(2, 0, 0), {b"z": Stored(1, b"of another shard")})
     flush_at_random(store, table, random, 1, 30)
@@ -353,7 +357,9 @@ def test_a_reader_finds_everything_while_a_run_is_replaced(store: DiskStore, mon
     assert {key: store.get(1, key) for key in table} == before, "who still knows the former list has them from there"
 
 
-def test_under_pressure_more_is_merged_in_a_transaction(store: DiskStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_merge_transactions_are_larger_while_flushes_saturate_the_thread(
+    store: DiskStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     transactions = []
     for is_pressed in (False, True):
         random, table = Random(13), {}
@@ -370,7 +376,7 @@ def test_under_pressure_more_is_merged_in_a_transaction(store: DiskStore, monkey
     assert transactions[1] < transactions[0]
 
 
-def test_a_scan_reads_no_deletions_behind_its_end(store: DiskStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_scan_reads_no_deletions_beyond_its_end_key(store: DiskStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runs_module, "LEAF_BYTES_MAX", 1)
     here = {b"%03d" % number: Stored(1, b"v") for number in range(5)}
     flush(store, state_at(1, 1), {**here, **dict.fromkeys(b"%03d" % number for number in range(5, 40))})
@@ -384,7 +390,7 @@ def test_a_scan_reads_no_deletions_behind_its_end(store: DiskStore, monkeypatch:
         scanned(store, 1)
 
 
-def test_a_scan_tells_of_each_deletion_so_that_its_reader_may_stop_among_them(store: DiskStore) -> None:
+def test_a_scan_yields_each_deletion_so_that_the_caller_can_stop_early(store: DiskStore) -> None:
     flush(store, state_at(1, 1), {b"%03d" % number: Stored(1, b"v") for number in range(40)})
     flush(store, state_at(1, 2), dict.fromkeys(b"%03d" % number for number in range(39)))
     rows = store.scan(1, b"", b"")
@@ -395,7 +401,7 @@ def test_a_scan_tells_of_each_deletion_so_that_its_reader_may_stop_among_them(st
     assert [key for key, _ in scanned(store, 1)] == [b"039"]
 
 
-def test_a_damaged_leaf_is_told_from_one_without_the_key(store: DiskStore) -> None:
+def test_a_damaged_leaf_raises_an_error_instead_of_hiding_its_keys(store: DiskStore) -> None:
     random, table = Random(12), {}
     flush_at_random(store, table, random, 1, 30)
     state = store._state

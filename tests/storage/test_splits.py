@@ -32,7 +32,7 @@ def add_expiring(store, state, items, renewals=None):
 
 
 def keys_left(store):
-    """After all sweeping: the key of every record, and of every expiry and renewal row."""
+    """Sweep and merge to completion. Returns the routing keys in the main tree, and those in the expiry index."""
     while store.merge_when_idle():
         pass
     found = []
@@ -57,7 +57,7 @@ def test_all_rows_of_a_departed_sibling_are_swept(whole, disk_world, crashes):
     assert started(disk_world.crash(store)).get(1, b"b").expires_ms == 60
 
 
-def test_a_snapshot_over_one_half_frees_its_former_rows(whole):
+def test_installing_a_snapshot_of_one_half_frees_its_old_rows(whole):
     store = split(whole)
     store.install_snapshot(1, *send_snapshot(store, 1, store, level=2))
     assert keys_left(store) == [sorted(LOW | HIGH)] * 2
@@ -92,7 +92,10 @@ class CountingReader:
 
 @pytest.fixture
 def crowded(whole):
-    """The child's machine, whose expiry rows at 20 and 40 ms have many of the parent's between them."""
+    """The child's state machine and its reader.
+
+    Many expiry rows of the parent are between the child's at 20 and 40 ms.
+    """
     add_expiring(split(whole), PARENT, {b"b%05d" % number: Expiring(1, b"", 21 + number % 9) for number in range(MANY)})
     reader = CountingReader(whole)
     return ShardStateMachine(CHILD, reader, Limits()), reader
@@ -111,7 +114,7 @@ def test_the_rows_of_a_sibling_are_skipped_in_bounded_steps(crowded):
     assert reader.rows < 3 * SKIPPED_ROWS_MAX
 
 
-def test_expiry_does_not_depend_on_how_far_the_search_has_come(crowded):
+def test_expiry_results_do_not_depend_on_the_progress_of_the_index_search(crowded):
     machine, reader = crowded
     assert expire(machine, 39) == (b"f",)
     machine.begin_flush()

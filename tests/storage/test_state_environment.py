@@ -1,4 +1,4 @@
-"""What is particular to the state on LMDB: large flushes, shards by host, readers beside a writer."""
+"""Behavior specific to the LMDB state: large flushes, which shards a host creates, and reads during writes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def store(disk_world: DiskWorld) -> DiskStore:
     return store
 
 
-def test_a_large_flush_is_written_whole(store: DiskStore, disk_world: DiskWorld) -> None:
+def test_a_large_flush_is_written_completely(store: DiskStore, disk_world: DiskWorld) -> None:
     random = Random(3)
     values = {b"a" + random.randbytes(12): Stored(number, b"%d" % number) for number in range(40_000)}
     flush(store, state_at(1, 0, 0), dict(values))
@@ -65,8 +65,8 @@ def test_the_map_of_another_cluster_is_refused(store: DiskStore) -> None:
     assert store.recover().shard_map == SHARD_MAP
 
 
-def test_reads_go_on_while_another_thread_flushes(store: DiskStore) -> None:
-    """Every read sees one flush or the other, whole: the revisions of a scan are all equal."""
+def test_reads_are_consistent_while_another_thread_flushes(store: DiskStore) -> None:
+    """Each scan sees exactly one complete flush, so all its revisions are equal."""
     flush(store, state_at(1, 0, 0), {b"%03d" % key: Stored(1, b"x") for key in range(500)})
     seen: set[int] = set()
 
@@ -85,7 +85,7 @@ def test_reads_go_on_while_another_thread_flushes(store: DiskStore) -> None:
     assert store.get(1, b"000") == Stored(11, b"x")
 
 
-def test_a_copy_and_a_flush_may_run_at_once(store: DiskStore) -> None:
+def test_a_snapshot_can_be_spooled_during_a_flush(store: DiskStore) -> None:
     flush(store, state_at(1, 5), {b"%05d" % key: Stored(1, b"old" * 30) for key in range(5000)})
     spooled: list[tuple[int, int, int]] = []
     copier = threading.Thread(target=lambda: spooled.append(store.spool_snapshot(1, 1)))
@@ -99,7 +99,7 @@ def test_a_copy_and_a_flush_may_run_at_once(store: DiskStore) -> None:
     assert {stored.revision for _, stored in scanned(store, 1)} == {index - 4}
 
 
-def test_copies_of_a_process_that_is_gone_are_removed(store: DiskStore, disk_world: DiskWorld) -> None:
+def test_snapshot_files_of_a_crashed_process_are_removed_at_startup(store: DiskStore, disk_world: DiskWorld) -> None:
     store.spool_snapshot(1, 1)
     store.stage_chunk(1, 0, store.read_chunk(1, 0))
     again = disk_world.crash(store)
@@ -107,7 +107,7 @@ def test_copies_of_a_process_that_is_gone_are_removed(store: DiskStore, disk_wor
     assert list((again.directory / "copies").iterdir()) == []
 
 
-def test_a_dropped_copy_leaves_no_file(store: DiskStore) -> None:
+def test_a_dropped_snapshot_leaves_no_file(store: DiskStore) -> None:
     store.spool_snapshot(1, 1)
     store.drop_snapshot(1)
     store.drop_snapshot(1)
