@@ -1,54 +1,79 @@
-"""The client logic of shardraft as one pure state machine. No async, clock, entropy, threads or I/O.
+"""The client logic of shardraft as one pure state machine: no async, clock, entropy, threads or I/O.
 
-What this room does: routes operations by the shard map, coalesces the operations of all tasks into
-one columnar batch per shard, numbers and freezes batches so that they apply exactly once, follows
-leaders, retries within each operation's deadline, chooses replicas for stale reads, and plans scans.
-What it never does: open connections, encode frames, read a clock, wake tasks, or log; a face or a
-simulated client drives it. It imports ``shardraft.kv``, ``shards``, ``types`` and ``errors`` only.
+The core routes operations by the shard map, coalesces the operations of all tasks into one columnar batch per shard,
+numbers batches so that they apply exactly once, follows leader changes, retries within each operation's deadline,
+chooses replicas for stale reads, and plans scans.
 
-The driver's loop. Whatever happens, feed it in, flush, take, and carry out what was taken::
+It must never open a connection, encode a frame, read a clock, wake a task or log. A driver or a simulated client does
+that. Of ``shardraft``, it imports only ``requests`` and the packages below it.
+
+After any event, the driver passes the event in, flushes, takes the output, and executes it::
 
     core = RouterCore(session=sixteen_random_bytes, random=Random(seed), limits=RouterLimits(),
                       codec=codec, endpoints=("h1:7001", "h2:7001"))
 
-    call = core.write(PUT, key, value, ANY_REVISION, deadline_us=now_us() + 10_000_000)   # as many as arrive
-    call.waiter = whatever_finds_the_caller
+    call = core.write(PUT, key, value, ANY_REVISION, deadline_us=now_us() + 10_000_000)   # any number of calls
+    call.waiter = handle_of_the_caller
 
     core.flush(now_us())                                     # once per pass, not once per operation
     output = core.take()
     for endpoint, request in output.requests: send(endpoint, request)
-    for call in output.completed: wake(call.waiter)          # call.error, or call.revision, is set
-    for endpoint in output.drops: close(endpoint)            # the core knows already
+    for call in output.completed: wake(call.waiter)          # call.error or call.revision is set
+    for endpoint in output.drops: close(endpoint)            # the core already treats it as disconnected
     if output.wanted is not None: connect_to_exactly(output.wanted)
 
-    # inputs, each followed by flush and take. After replies take alone will do at first: let the tasks that they
-    # woke run, and flush once for them all if anything waits then, or ``core.wants_flush``.
+    # Follow each of these inputs with flush and take. After replies, the driver may call only take, let the woken
+    # tasks run, and then flush once for all of them if they made new calls or ``core.wants_flush`` is true.
     core.host_connected(endpoint, host_id, tier, now_us())   # after the hello
-    core.host_disconnected(endpoint, now_us(), "why")        # also when connecting failed
-    core.received(endpoint, reply, now_us())                 # raises ProtocolError: close, then host_disconnected
-    core.heard(endpoint, now_us())                           # bytes arrived that are no whole reply yet
-    core.held_up(endpoint, since_us, until_us)               # the link is slow: see there
+    core.host_disconnected(endpoint, now_us(), "reason")     # also when connecting failed
+    core.received(endpoint, reply, now_us())                 # on ProtocolError: close, then host_disconnected
+    core.bytes_received(endpoint, now_us())                  # part of a reply arrived
+    core.sending_delayed(endpoint, since_us, until_us)       # requests waited in the send buffer of a slow link
     core.tick(now_us())                                      # at core.next_deadline_us at the latest
-    core.cancel(call)                                        # the caller went away
+    core.cancel(call)                                        # the caller stopped waiting
 
-An endpoint is just a name to the core: the shard map's, or one given at the start. The core asks for
-connections through ``wanted`` and never assumes one; a driver connects in the background, retries with a
-wait of its own, and reports each failure. Requests to an endpoint go out in order on one connection, as on
-TCP: one may be lost with its connection, or be carried out after that closed, but none is ever carried out
-twice, else a refusal would prove nothing.
+To the core, an endpoint is only a name, from the shard map or from the constructor. The core requests connections
+through ``wanted`` and never assumes that one exists. The driver connects in the background, retries with its own
+backoff, and reports each failure. It must send the requests for an endpoint in order on one connection, as TCP does. A
+request may be lost with its connection, or be executed after the connection closed. But it must never be delivered
+twice, or a refusal would not prove that it had no effect.
 
-What a driver may count on: a call completes once, in ``take`` (parts of a group do not, their group
-does); at the latest at its deadline, if ``tick`` is called; never after ``cancel``. An error's ``applied`` is
-the operation's certainty over all its attempts. The same inputs give the same outputs.
+The core guarantees:
 
-How certainty is kept. A batch is frozen when first sent, and every retry repeats its payload. After an
-attempt of unknown outcome only a result from the session table settles it. ``answered_below`` names the
-oldest batch that may still be sent again; a batch that nobody waits for is not sent again, so its late
-copies, if any, are refused by the shard as soon as a later batch has told it so.
+- A call is reported as completed once, by ``take``. The parts of a group are not reported; the group is.
+- A call completes no later than its deadline, provided that ``tick`` is called, and never after ``cancel``.
+- An error's ``applied`` covers all attempts of the operation, not only the last.
+- The same inputs give the same outputs.
 
-A map: ``core`` the machine; ``calls`` what is waited for; ``lanes`` queues per shard (``writes`` and
-``batches``, ``reads``, ``scans``); ``pacing`` when they may send; ``route`` the way to a leader, ``replicas``
-to learners, ``links`` the connections, ``host_calls`` questions; ``exchange`` what they share, and how calls end.
+A batch is frozen when it is first sent: every retry repeats its sequence number and operations. After an attempt with
+an unknown outcome, only a result from the shard's session table resolves it. ``answered_below`` is the sequence number
+of the oldest batch that may still be retried. A batch that no caller waits for is not retried, so the shard refuses its
+delayed duplicates once a later batch has raised ``answered_below``.
+
+Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
+
+- ``core``: ``RouterCore``, the entry point for all inputs and outputs.
+- ``calls``: the objects that callers wait for.
+- ``call_slots``: the limit on concurrent calls.
+- ``exchange``: the state that all parts share, and the completion of calls.
+- ``lanes``: the queues of all shards, and routing calls to them.
+- ``writes``: one shard's write queue, with retries.
+- ``batches``: sessions, and batches that keep their identity across retries.
+- ``reads``: one shard's read queues, with retries.
+- ``pacing``: delaying requests under load, so that batches are larger.
+- ``freshness``: read policies, and causal tokens.
+- ``scans``: ordered and unordered scans.
+- ``counters``: ``add``.
+- ``prefix_deletion``: ``delete_prefix``.
+- ``tasks``: multi-step background work, as generators.
+- ``keys``: converting text keys to bytes.
+- ``limits``: limits, timeouts and argument checks.
+- ``routing``: connections, and choosing the host for a request.
+- ``watches``: watches and in-memory replicas.
+- ``locks``: locks, and keys that are kept alive.
+- ``transactions``: ``transact``, and batches and snapshot reads across shards.
+- ``machines``: replicated state machines that applications define.
+- ``cohorts``, ``positions``, ``lock_queries``: re-exports for pickles of version 0.2.0.
 """
 
 from shardraft.types import NEVER_US

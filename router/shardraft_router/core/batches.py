@@ -1,11 +1,11 @@
-"""A batch, numbered by its session and frozen when it is first sent.
+"""Sessions, and batches that are numbered and frozen when they are first sent.
 
-Every retry repeats the same payload, so it applies once (thesis 6.3; docs/protocol.md, "Sessions").
+Every retry repeats the same sequence number and operations, so a batch applies only once (thesis 6.3; docs/protocol.md,
+"Sessions").
 
-A session belongs to one router and one shard. All of a router's sessions have ids derived from
-its one random 128-bit number, so the identity of an operation, (session, sequence, position), is
-unique in the cluster, sequences of a shard have no gaps that would use up its window, and tables
-that a merge unites cannot confuse two operations.
+A session belongs to one router and one shard, and its id is derived from the router's random 128-bit number. So the
+identity of an operation, (session, sequence, position), is unique in the cluster, even if session tables were merged.
+Also, a shard's sequence numbers have no gaps that would use up its window.
 """
 
 from __future__ import annotations
@@ -27,17 +27,13 @@ NO_POSITIONS: Final[Sequence[int]] = ()
 _PUTS: Final = bytes([PUT])
 
 BatchCalls: TypeAlias = Sequence[WriteCall | PutsCall] | Sequence[AtomicCall]
-"""What one batch carries: coalesced calls, or calls that are each all or nothing."""
+"""The calls in one batch: either coalesced puts and deletes, or atomic calls, but never both."""
 AtomicMember: TypeAlias = tuple[AtomicCall, Sequence[int]]
+"""An atomic call, and the positions of its operations in the batch in which it was first sent."""
 
 
 class Session:
-    """Numbers batches, and knows which of them may still be sent again.
-
-    ``opened`` once the shard acknowledged a batch. ``outstanding`` counts, per sequence, the pieces of
-    the batch that are not settled; a batch has several after it was regrouped. It is ordered, since
-    sequences are handed out ascending.
-    """
+    """Assigns sequence numbers to batches, and tracks which batches may still be retried."""
 
     __slots__ = ("has_lost_attempt", "next_sequence", "opened", "outstanding", "session")
 
@@ -45,15 +41,20 @@ class Session:
         self.session = session
         self.next_sequence = 0
         self.opened = False
+        """Whether the shard has acknowledged a batch of this session."""
         self.has_lost_attempt = False
-        """Some batch was never answered, so a copy of it may still arrive."""
+        """Whether any attempt got no reply, so that a delayed duplicate of a batch may still reach the shard."""
         self.outstanding: dict[int, int] = {}
+        """The number of unsettled pieces of each batch, by sequence number in ascending order.
+
+        A batch has several pieces after it was regrouped or halved.
+        """
 
     @property
     def answered_below(self) -> int:
-        """Nothing below this will ever be sent again, so the shard may forget its results.
+        """The lowest sequence number that may still be sent. The shard may discard the results of lower ones.
 
-        A late copy of something below is refused by the shard, never applied afresh.
+        The shard refuses a delayed duplicate of a lower batch, instead of applying it as new.
         """
         for sequence in self.outstanding:
             return sequence
@@ -61,18 +62,22 @@ class Session:
 
     @property
     def may_close(self) -> bool:
-        """Whether the shard may forget it now. A late copy of a first batch would open it anew, and apply twice."""
+        """Whether the shard may safely discard the session.
+
+        After a lost attempt it may not: a delayed duplicate of the first batch would reopen the session and apply
+        twice.
+        """
         return self.opened and not self.outstanding and not self.has_lost_attempt
 
     def begin(self) -> int:
-        """The sequence of a fresh batch."""
+        """Allocate the sequence number for a new batch."""
         sequence = self.next_sequence
         self.next_sequence = sequence + 1
         self.outstanding[sequence] = 1
         return sequence
 
     def divide(self, sequence: int, pieces: int) -> None:
-        """One piece of ``sequence`` became ``pieces`` (0: it is settled)."""
+        """Record that one piece of batch ``sequence`` was replaced by ``pieces`` pieces. 0 means that it is settled."""
         remaining = self.outstanding[sequence] - 1 + pieces
         if remaining:
             self.outstanding[sequence] = remaining
@@ -80,12 +85,12 @@ class Session:
             del self.outstanding[sequence]
 
     def finish(self, sequence: int) -> None:
-        """One piece of ``sequence`` is settled: answered, or given up and never sent again."""
+        """Record that one piece of batch ``sequence`` is settled: answered or abandoned, and never sent again."""
         self.divide(sequence, 0)
 
 
 class SessionSource:
-    """Derives session ids from the router's random number: no two of a router are equal."""
+    """Derives distinct session ids from the router's random seed."""
 
     __slots__ = ("_next",)
 
@@ -101,7 +106,7 @@ class SessionSource:
 
 
 class BatchOwner(Protocol):
-    """The lane that sends a batch and hears what became of it."""
+    """The lane that sends a batch, and is notified of its reply or loss."""
 
     def batch_answered(self, batch: FrozenBatch, link: Link, reply: ClientReply, now_us: int) -> None: ...
 
@@ -109,15 +114,7 @@ class BatchOwner(Protocol):
 
 
 class FrozenBatch:
-    """Operations that keep one identity, (``session``, ``sequence``, position), through every retry.
-
-    ``calls`` are coalesced puts and deletes, or ``AtomicCall``s; ``operations`` is how many operations they are.
-    ``regrouped``: it is a piece of a batch that met a change of the map; ``positions`` then names its operations,
-    unless it is the whole. ``has_moved``: a split has given its keys to another shard than the session's.
-    ``in_flight``: an attempt is sent and not answered; ``lost_attempts``: so many were never answered.
-    ``maybe_applied``: some attempt ended with an unknown outcome, so that only a result from the session table can
-    make any operation of it certain. ``cause`` is the last refusal.
-    """
+    """Operations that keep their identity, (``session``, ``sequence``, position), through every retry."""
 
     __slots__ = (
         "calls",
@@ -149,29 +146,40 @@ class FrozenBatch:
         self.sequence = sequence
         self.calls = calls
         self.positions = positions
+        """The position of each operation in the batch as first sent; empty if this is that complete batch."""
         self.regrouped = False
+        """Whether this is a piece of an earlier batch, made after a change of the shard map or a refusal."""
         self.has_moved = False
+        """Whether a split has moved the keys to a different shard than the one that the session belongs to."""
         self.lane = lane
         self.payload = b""
         self.operations = 0
+        """The number of operations in ``calls``. Set by ``encode``."""
         self.in_flight = False
+        """Whether an attempt has been sent and is awaiting its reply."""
         self.lost_attempts = 0
+        """The number of attempts that got no reply."""
         self.maybe_applied = False
+        """Whether any attempt had an unknown outcome.
+
+        If so, only a result from the session table resolves the batch.
+        """
         self.cause: ShardraftError | None = None
+        """The error of the last failed attempt."""
         self.sent_us = self.left_us = 0
 
     @property
     def paced(self) -> int:
-        """How many operations a ``Pace`` counts: what is all or nothing is one."""
+        """The number of operations that ``Pace`` counts for this batch. Each atomic call counts as one."""
         return len(self.calls) if isinstance(self.calls[0], AtomicCall) else self.operations
 
     @property
     def is_live(self) -> bool:
-        """Whether anybody still waits for a result of it."""
+        """Whether any caller is still waiting for a result from this batch."""
         return any(not call.done for call in self.calls)
 
     def deadline_us(self) -> int:
-        """The latest deadline of its operations: when nobody waits for it any more."""
+        """Return the latest deadline of the batch's calls, after which no caller waits for it."""
         latest_us = 0
         for call in self.calls:
             latest_us = max(latest_us, call.deadline_us)
@@ -184,7 +192,7 @@ class FrozenBatch:
         self.lane.batch_lost(self, link, now_us, reason)
 
     def encode(self, codec: BatchCodec, epoch: int) -> None:
-        """Fix the payload for the shard map's version ``epoch``."""
+        """Set ``payload`` to the encoded batch, for the shard map of ``epoch``."""
         kinds, keys, values, conditions = _columns(self.calls)
         first = self.calls[0]
         atomic = isinstance(first, AtomicCall)
@@ -195,9 +203,9 @@ class FrozenBatch:
         if conditions.count(ANY_REVISION) == len(conditions):
             conditions = []
         session = self.session
-        # A child lacks the sessions that its parent opened after the split, so a moved piece may open one. That is as
-        # safe as a session's first batch: had the parent applied the piece, the child would have inherited the session,
-        # and shards keep a session for longer than anybody retries.
+        # A child shard lacks the sessions that its parent opened after the split, so a moved piece may open one. That
+        # is as safe as a session's first batch: if the parent had applied the piece, the child would have inherited the
+        # session, and shards retain a session for longer than any client retries.
         opens = not session.opened or self.has_moved or (self.regrouped and not self.maybe_applied)
         self.payload = codec.encode_batch(
             Batch(
@@ -219,7 +227,7 @@ class FrozenBatch:
 
 
 def _columns(calls: BatchCalls) -> tuple[bytes, list[bytes], list[bytes], list[int]]:
-    """Kinds, keys, values and conditions of all operations, in order."""
+    """Return the kinds, keys, values and conditions of all operations, in order."""
     kinds = bytearray()
     keys: list[bytes] = []
     values: list[bytes] = []
@@ -245,7 +253,7 @@ def _columns(calls: BatchCalls) -> tuple[bytes, list[bytes], list[bytes], list[i
 
 
 def singles(calls: BatchCalls) -> list[WriteCall]:
-    """A call for each operation of what was coalesced."""
+    """Return one ``WriteCall`` per operation of a coalesced batch, dividing each ``PutsCall``."""
     divided: list[WriteCall] = []
     for call in calls:
         if isinstance(call, PutsCall):
@@ -258,16 +266,17 @@ def singles(calls: BatchCalls) -> list[WriteCall]:
 
 
 def freeze(session: Session, calls: BatchCalls, lane: BatchOwner) -> FrozenBatch:
-    """Give ``calls`` the next sequence of ``session``; from here on they are sent."""
+    """Make a batch of ``calls`` with the next sequence number of ``session``, and mark the calls as sent."""
     for call in calls:
         call.sent = True
     return FrozenBatch(session, session.begin(), calls, NO_POSITIONS, lane)
 
 
 def regroup(batch: FrozenBatch, shard_map: ShardMap) -> dict[ShardId, FrozenBatch]:
-    """The pieces of ``batch`` by the shard that owns them under ``shard_map``; done and unsent calls are left out.
+    """Divide ``batch`` into one piece per owning shard under ``shard_map``, omitting done and unsent calls.
 
-    Operations keep their identity by naming their positions. An atomic call goes to the shard of its lowest key.
+    Each piece lists its operations' original positions, which preserves their identity. An atomic call is assigned to
+    the shard of its lowest key.
     """
     if isinstance(batch.calls[0], AtomicCall):
         owned: dict[ShardId, list[AtomicMember]] = {}
@@ -291,9 +300,9 @@ def regroup(batch: FrozenBatch, shard_map: ShardMap) -> dict[ShardId, FrozenBatc
 
 
 def halve(batch: FrozenBatch) -> list[FrozenBatch]:
-    """What somebody still waits for of ``batch``, in two pieces, or in one if that is one operation.
+    """Divide the unfinished calls of ``batch`` into two pieces, or fewer if fewer than two calls remain.
 
-    Operations keep their identity by naming their positions.
+    Each piece lists its operations' original positions, which preserves their identity.
     """
     if isinstance(batch.calls[0], AtomicCall):
         members = [member for member in atomic_members(batch) if not member[0].done]
@@ -306,7 +315,7 @@ def halve(batch: FrozenBatch) -> list[FrozenBatch]:
 
 
 def part_by_level(batch: FrozenBatch) -> list[FrozenBatch]:
-    """As ``halve``, into the writes that need no feature level and the others."""
+    """Divide the unfinished calls of ``batch`` into plain puts and deletes, and writes that need a feature level."""
     calls = batch.calls = singles(batch.calls)
     plain: list[int] = []
     others: list[int] = []
@@ -317,7 +326,7 @@ def part_by_level(batch: FrozenBatch) -> list[FrozenBatch]:
 
 
 def atomic_members(batch: FrozenBatch) -> list[AtomicMember]:
-    """The calls of a batch of atomic calls, each with the positions of its operations."""
+    """Return each call in a batch of atomic calls, with the positions of its operations."""
     members: list[AtomicMember] = []
     start = 0
     for call in batch.calls:
@@ -329,16 +338,16 @@ def atomic_members(batch: FrozenBatch) -> list[AtomicMember]:
 
 
 def atomic_piece(batch: FrozenBatch, members: list[AtomicMember]) -> FrozenBatch:
-    """The piece of ``batch`` that has only ``members``."""
+    """Return the piece of ``batch`` that contains only ``members``."""
     if len(members) == len(batch.calls):
         return _piece(batch, batch.calls, batch.positions)
     return _piece(batch, [call for call, _ in members], [each for _, positions in members for each in positions])
 
 
 def take_atomic_calls(pending: list[WriteCall | PutsCall | AtomicCall], limits: RouterLimits) -> list[AtomicCall]:
-    """Remove from ``pending``, which starts with an atomic call, the atomic calls that can share a request.
+    """Remove and return the atomic calls in ``pending`` that can share a request. The first call must be atomic.
 
-    They overtake plain writes of other keys; otherwise a mixed workload would need a request for each call.
+    Atomic calls overtake plain writes of other keys. Otherwise a mixed workload would need a request for each call.
     """
     taken: list[AtomicCall] = []
     passed: list[WriteCall | PutsCall | AtomicCall] = []

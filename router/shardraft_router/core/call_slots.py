@@ -1,4 +1,4 @@
-"""How many calls may be under way at a time, and who is next: first come, first served."""
+"""Limits the number of concurrent calls. Further calls wait for a slot in arrival order."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 class SlotWaiter:
-    """A call that waits for a place. Once ``granted``, the place is kept for it until it comes."""
+    """A call that waits for a slot. Once ``granted`` is set, a slot is reserved for it until its caller resumes."""
 
     __slots__ = ("granted", "waiter")
 
@@ -17,11 +17,11 @@ class SlotWaiter:
 
 
 class CallSlots:
-    """``free`` places, none as long as anybody waits for one.
+    """A fair semaphore for the calls of one router.
 
-    Who finds a free place takes it: ``free -= 1``; who leaves calls ``leave``. Who finds none joins the line, and has
-    the place as soon as it is granted, however late it comes: a place that was only announced would go to whoever asks
-    first, and some would wait for ever. Below 0 there are calls under way that wait for no place.
+    A caller takes a free slot by decrementing ``free``, and returns it by incrementing ``free``. If no slot is free, it
+    joins the queue. ``grant`` reserves a slot for a waiter however late that waiter resumes. If waiters were only
+    woken, a new caller could take the slot first, and some waiters would starve.
     """
 
     __slots__ = ("free", "line", "size")
@@ -29,16 +29,18 @@ class CallSlots:
     def __init__(self, size: int) -> None:
         self.size = size
         self.free = size
+        """The number of free slots. It is negative if calls that do not wait for a slot have exceeded the limit."""
         self.line: OrderedDict[SlotWaiter, None] = OrderedDict()
+        """The waiters, in arrival order. After ``grant``, this is empty or no slot is free."""
 
     def join(self) -> SlotWaiter:
-        """Wait in line."""
+        """Add a waiter to the back of the queue, and return it."""
         turn = SlotWaiter()
         self.line[turn] = None
         return turn
 
     def grant(self) -> list[SlotWaiter]:
-        """The first in line, as many as there are free places: theirs from here on."""
+        """Reserve the free slots for the waiters at the front of the queue, and return those waiters."""
         granted: list[SlotWaiter] = []
         while self.line and self.free > 0:
             turn, _ = self.line.popitem(last=False)
@@ -48,7 +50,10 @@ class CallSlots:
         return granted
 
     def come(self, turn: SlotWaiter) -> None:
-        """Whoever was granted a place is there, and takes it as if it had been free; or does not want it any more."""
+        """End the wait of ``waiter``, whether it resumes or gives up.
+
+        A slot that was reserved for it becomes free, and a resuming caller then takes it like any free slot.
+        """
         if turn.granted:
             self.free += 1
         else:

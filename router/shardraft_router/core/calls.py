@@ -1,9 +1,7 @@
-"""What a caller waits for: one plain object per operation, and groups of them.
+"""The objects that callers wait for: one call per operation, and groups of calls.
 
-These are mutable and slotted, not frozen attrs classes: one is made per operation, on the hot path.
-A call belongs to the core until it is ``done``; then its result or ``error`` stands and never changes.
-``waiter`` is the driver's own: whatever it needs to find who waits. ``group`` is the call that this
-one is a part of; a part is not reported as completed, only its group is.
+These are mutable classes with slots, not frozen attrs classes, because one is created per operation on the hot path.
+The core owns a call until it is ``done``. After that, its result or ``error`` never changes.
 """
 
 from __future__ import annotations
@@ -20,22 +18,29 @@ from shardraft.types import NEVER_US
 from shardraft_router.core.freshness import Freshness
 
 Certainty: TypeAlias = Literal["no", "unknown"]
-"""What is known of an operation that has no result: certainly not applied, or outcome unknown."""
+"""The outcome of an operation without a result: "no" if it was certainly not applied, otherwise "unknown"."""
 UNPROVED_US: Final = -NEVER_US
-"""An answer has all that was acknowledged before its ``as_of_us``, which is this if its replica proved no age."""
+"""The ``as_of_us`` of a result whose replica proved no age.
+
+A result includes every write that was acknowledged before its ``as_of_us``.
+"""
 
 
 class Call:
-    """What all calls have in common. ``deadline_us`` is on the clock of the driver's ``now_us``."""
+    """The base class of all calls."""
 
     __slots__ = ("deadline_us", "done", "error", "group", "sent", "waiter")
 
     deadline_us: int
+    """The time at which the call fails, on the clock of the driver's ``now_us``."""
     done: bool
     error: ShardraftError | None
     group: Group | None
+    """The group that this call is part of, if any. Only the group is reported as completed, not its parts."""
     sent: bool
+    """Whether the call has been sent to a host."""
     waiter: object
+    """Reserved for the driver, which uses it to find the waiting caller."""
 
     def __init__(self, deadline_us: int, group: Group | None = None) -> None:
         self.deadline_us = deadline_us
@@ -47,11 +52,7 @@ class Call:
 
 
 class WriteCall(Call):
-    """One put or delete. ``key`` is the user's key until the call is routed, then the routing key.
-
-    Once done without error, ``revision`` is the operation's; 0 says that a delete found no key. ``place`` is its place
-    in a ``WriteGroup``.
-    """
+    """One put or delete."""
 
     __slots__ = ("condition", "key", "kind", "place", "revision", "value")
 
@@ -67,6 +68,7 @@ class WriteCall(Call):
         place: int = 0,
     ) -> None:
         self.kind = kind
+        """The user key until the call is routed, then the routing key."""
         self.key = key
         self.value = value
         self.condition = condition
@@ -77,14 +79,15 @@ class WriteCall(Call):
         self.error = None
         self.waiter = None
         self.revision = 0
+        """The operation's revision, once it has succeeded; 0 if a delete found no key."""
         self.place = place
+        """The index of the key in the ``WriteGroup``, if the call is part of one."""
 
 
 class PutsCall(Call):
-    """Puts of one ``WriteGroup`` that lie in one shard, as columns: routing ``keys``, ``values``, ``places`` in it.
+    """The puts of a ``WriteGroup`` that belong to one shard, stored as parallel lists.
 
-    ``size_bytes`` is that of keys and values. Once all are written, the first is at ``first_revision`` and each
-    further one at the next. Whatever befalls only some of them befalls the calls that the group divides it into.
+    If the puts must be handled separately, ``WriteGroup.divide`` replaces this call with one ``WriteCall`` each.
     """
 
     __slots__ = ("first_revision", "keys", "places", "size_bytes", "values")
@@ -92,14 +95,18 @@ class PutsCall(Call):
     def __init__(self, group: WriteGroup) -> None:
         super().__init__(group.deadline_us, group)
         self.keys: list[bytes] = []
+        """Routing keys, not user keys."""
         self.values: list[bytes] = []
         self.places: list[int] = []
+        """The index of each key in the group's ``keys``."""
         self.size_bytes = 0
+        """The total size of the keys and values."""
         self.first_revision = 0
+        """The revision of the first put, once all have succeeded. The other puts have the following revisions."""
 
 
 class AtomicCall(Call):
-    """A caller's batch: all or nothing. ``revisions`` has one number per operation once done."""
+    """A caller's atomic batch. Once it has succeeded, ``revisions`` has the revision of each operation."""
 
     __slots__ = ("conditions", "conflict_at", "cross_shard", "keys", "kinds", "revisions", "values")
 
@@ -118,16 +125,15 @@ class AtomicCall(Call):
         self.conditions = conditions
         self.revisions: tuple[int, ...] = ()
         self.conflict_at = -1
-        """Which operation's condition did not hold."""
+        """The index of the operation whose condition failed; -1 if there was no conflict."""
         self.cross_shard = False
 
 
 class ReadCall(Call):
-    """The values of ``keys`` (user keys until routed, then routing keys of one shard).
+    """A read of one or more keys.
 
-    ``values`` and ``revisions`` fill up in the order of ``keys``. ``applied_index``, ``age_us``,
-    ``tier`` and ``served_by`` (an endpoint) are those of the last reply. ``age_us`` was an upper
-    bound of the answer's age at ``completed_us``. ``places`` are those of ``keys`` in the ``group``, if it has one.
+    ``values`` and ``revisions`` are filled in the order of ``keys``. ``applied_index``, ``age_us``, ``tier`` and
+    ``served_by`` (an endpoint) come from the last reply.
     """
 
     __slots__ = (
@@ -144,7 +150,9 @@ class ReadCall(Call):
         places: Sequence[int] = (),
     ) -> None:
         self.keys = keys
+        """User keys until the call is routed, then routing keys."""
         self.places = places
+        """The index of each key in the group's ``keys``, if the call is part of a group."""
         self.consistency = consistency
         self.deadline_us = deadline_us
         self.group = group
@@ -156,16 +164,17 @@ class ReadCall(Call):
         self.revisions: Sequence[int] = ()
         self.applied_index = 0
         self.age_us: int | None = None
+        """An upper bound on the age of the result at ``completed_us``; None if the replica proved no age."""
         self.completed_us = 0
         self.tier = 0
         self.served_by = ""
         self.wants_ttl = False
         self.ttl_ms: int | None = None
-        """With ``wants_ttl``, that of the only key, as in ``Reading``."""
+        """If ``wants_ttl`` is set, the remaining TTL of the call's single key, as in ``Reading``."""
 
 
 class SnapshotReadCall(ReadCall):
-    """A read of keys in any shards as of one moment. Its next attempt gets ``extra_us`` more time for the reply."""
+    """A snapshot read of keys in any shards. ``extra_us`` is added to the reply timeout of its next attempt."""
 
     __slots__ = ("extra_us",)
 
@@ -175,10 +184,7 @@ class SnapshotReadCall(ReadCall):
 
 
 class PageCall(Call):
-    """One page of a scan: up to ``limit`` keys in [``start``, ``end``), routing keys; an empty ``end`` means no end.
-
-    Once done without error, ``next_start`` is where the rest begins, or None when nothing is left.
-    """
+    """One page of a scan: up to ``limit`` routing keys in [``start``, ``end``). An empty ``end`` means unbounded."""
 
     __slots__ = (
         "age_us", "applied_index", "as_of_us", "consistency", "end", "found_keys", "found_revisions", "found_ttls_ms",
@@ -200,27 +206,27 @@ class PageCall(Call):
         self.found_revisions: Sequence[int] = ()
         self.found_ttls_ms: Sequence[int] = ()
         self.lowest = False
+        """Whether the host may omit all but the ``limit`` lowest user keys of the range that the page covers."""
         self.within: KeyRange | None = None
+        """If set, only the user keys in this range are returned from each slot."""
         self.revision: int | None = None
-        """These three as in ``ScanRequest`` and ``ScanReply``."""
+        """The shard's revision when the page was read; None if the host's version does not report it."""
         self.next_start: bytes | None = None
+        """Once the call has succeeded, the start of the next page; None if this was the last page."""
         self.age_us: int | None = None
         self.as_of_us = UNPROVED_US
         self.applied_index = 0
         self.tier = 0
         self.shard_end = b""
-        """The end of the shard that was asked, as of the asking; empty means none."""
+        """The end of the shard's key range when the request was sent; empty if the range is unbounded."""
 
 
 Question: TypeAlias = Callable[[int], ClientRequest]
-"""Makes the request of a question from its request id."""
+"""Builds the request of a ``HostCall``, given a request id."""
 
 
 class HostCall(Call):
-    """A question to one endpoint, answered by that very host or not at all; ``reply`` once done.
-
-    ``changes``: it asks for something to be done, so that without an answer its outcome is unknown.
-    """
+    """A request to one specific host. It is never redirected or retried. ``reply`` is set on success."""
 
     __slots__ = ("changes", "endpoint", "question", "reply", "timeout_us")
 
@@ -229,13 +235,14 @@ class HostCall(Call):
         self.endpoint = endpoint
         self.question = question
         self.changes = changes
+        """Whether the request has side effects, so that its outcome is unknown if no reply arrives."""
         self.timeout_us = 0
         """If not 0, the reply may take any time, provided that the host answers each probe within this time."""
         self.reply: ClientReply | None = None
 
 
 class Group(Call):
-    """A call that is done when all its parts are. A part that fails does not fail the others."""
+    """A call that is done when all its parts are done. By default, a part that fails does not fail the others."""
 
     __slots__ = ("parts", "remaining")
 
@@ -247,13 +254,13 @@ class Group(Call):
         self.remaining = 0
 
     def adopt(self, parts: Sequence[Call]) -> None:
-        """Take ``parts``, whose ``group`` must be this one, as all there is to wait for."""
+        """Set the parts that this group waits for. The ``group`` of each must be this group."""
         assert parts, "a group of nothing would never be done"
         self.parts = list(parts)
         self.remaining = len(parts)
 
     def part_done(self, part: Call) -> bool:
-        """Whether with ``part`` the whole group is done, which then has no parts any more."""
+        """Record that ``part`` is done. Returns whether the group is done too, in which case ``parts`` is cleared."""
         self.remaining -= 1
         assert self.remaining >= 0, "a part completed twice"
         if self.remaining > 0:
@@ -262,21 +269,20 @@ class Group(Call):
         return True
 
     def give_up(self) -> None:
-        """No part is waited for any more."""
+        """Mark all parts as done, without waiting for their results."""
         for part in self.parts:
             part.done = True
         self._forget_parts()
 
     def _forget_parts(self) -> None:
-        # They know their group, so all of it would stay until the collector comes.
+        # The parts refer back to the group. Break that cycle, so that they are freed without the garbage collector.
         self.parts = []
 
 
 class WriteGroup(Group):
-    """Puts that were asked for together, each on its own: user ``keys``, and their ``values`` until they are routed.
+    """The independent puts of one ``put_many``. ``keys`` are user keys; ``values`` is cleared once they are routed.
 
-    ``outcomes`` has for each key its revision, or its error, or None while neither is known; ``any_failed`` says
-    whether an error is among them. A group that failed before it had parts has an ``error`` of its own instead.
+    If the group fails before it is divided into parts, its own ``error`` is set instead of ``outcomes``.
     """
 
     __slots__ = ("any_failed", "keys", "outcomes", "ttl_ms", "values")
@@ -286,7 +292,9 @@ class WriteGroup(Group):
         self.keys = keys
         self.values = values
         self.outcomes: list[int | ShardraftError | None] = [None] * len(keys)
+        """The revision or error of each key; None while its put is unfinished."""
         self.any_failed = False
+        """Whether ``outcomes`` contains an error."""
         self.ttl_ms = 0
 
     def part_done(self, part: Call) -> bool:
@@ -303,20 +311,20 @@ class WriteGroup(Group):
         return super().part_done(part)
 
     def revisions(self) -> dict[bytes, int] | None:
-        """The revisions of all keys, once done; None unless all were written."""
+        """Return the revision of each key, or None if any put failed. The group must be done."""
         if self.any_failed or self.error is not None:
             return None
         return dict(zip(self.keys, self.outcomes, strict=True))  # type: ignore[arg-type]  # None of them is an error.
 
     def divide(self, part: PutsCall) -> list[WriteCall]:
-        """A call for each put of ``part``, which they take the place of."""
+        """Replace ``part`` with one ``WriteCall`` per put, and return those calls."""
         singles: list[WriteCall] = []
         for key, value, place in zip(part.keys, part.values, part.places, strict=True):
             single = WriteCall(PUT, key, value, ANY_REVISION, part.deadline_us, self, place)
             single.sent, single.done, single.error = part.sent, part.done, part.error
             singles.append(single)
         if not part.done:
-            # It stays among the parts, where nobody asks for what is done: to look for it would cost a pass for each.
+            # The replaced part stays in ``parts``, marked as done. Removing it would take a linear search each time.
             part.done = True
             self.parts.extend(singles)
             self.remaining += len(singles) - 1
@@ -324,14 +332,14 @@ class WriteGroup(Group):
 
 
 def _own(error: ShardraftError) -> ShardraftError:
-    """An error like ``error`` for one key, since whoever raises it may change it."""
+    """Return a copy of ``error`` for one key, because the code that raises an error may modify it."""
     own = copy(error)
     own.__cause__ = error.__cause__
     return own
 
 
 class ReadGroup(Group):
-    """Reads of many user ``keys``, in parts of one shard each; the first part that fails fails the group."""
+    """A read of many user ``keys``, divided into parts by shard. If any part fails, the group fails."""
 
     __slots__ = ("_revisions", "_values", "as_of_us", "consistency", "contended", "keys")
 
@@ -340,14 +348,14 @@ class ReadGroup(Group):
         self.keys = keys
         self.consistency = consistency
         self.as_of_us = NEVER_US
-        """That of the oldest reply."""
+        """The earliest ``as_of_us`` of any reply: the result includes every write acknowledged before this time."""
         self.contended = False
-        """Whether any reply had ``ReadReply.contended``."""
+        """Whether any reply reported that transactions are queued for its keys (``ReadReply.contended``)."""
         self._values: list[bytes | None] = [None] * len(keys)
         self._revisions: list[tuple[Sequence[int], Sequence[int]]] = []
 
     def revisions(self) -> list[int]:
-        """The revision of each of ``keys``, 0 for an absent one; once done without error."""
+        """Return the revision of each of ``keys``, with 0 for an absent key. The group must have succeeded."""
         revisions = [0] * len(self.keys)
         for places, found in self._revisions:
             for place, revision in zip(places, found, strict=True):
@@ -355,11 +363,15 @@ class ReadGroup(Group):
         return revisions
 
     def found(self) -> dict[bytes, bytes]:
-        """Those of ``keys`` that exist, in their order, with their values; once done without error."""
+        """Return the keys that exist with their values, in the order of ``keys``. The group must have succeeded."""
         return {key: value for key, value in zip(self.keys, self._values, strict=True) if value is not None}
 
     def divide(self, part: ReadCall, numbers: Iterable[Sequence[int]]) -> list[ReadCall]:
-        """Parts for ``numbers``, which name all keys of ``part`` that lack an answer; it is complete without them."""
+        """Move the unanswered keys of ``part`` into new parts, and return those. ``part`` keeps its answered keys.
+
+        ``numbers`` has one list of indexes into ``part.keys`` per new part. Together they must cover all unanswered
+        keys.
+        """
         parts = []
         for each in numbers:
             keys, places = [part.keys[number] for number in each], [part.places[number] for number in each]

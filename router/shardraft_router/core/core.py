@@ -1,4 +1,4 @@
-"""The whole client logic as one pure state machine; see the package's docstring for its driver's loop."""
+"""``RouterCore``, the client's state machine. The package docstring shows how a driver runs it."""
 
 from __future__ import annotations
 
@@ -49,22 +49,22 @@ from shardraft_router.core.watches.start import Watches
 from shardraft_router.core.writes import WriteLane
 
 _DOUBT_US: Final = 50_000
-"""How often one looks whether a request that is long unanswered was passed over."""
+"""How often to recheck an overdue request that cannot be declared lost yet."""
 
 
 def _is_held_by_host(attempt: Attempt) -> bool:
-    """Whether ``left_us`` includes a time for which the host may keep the request without answering."""
+    """Returns whether the host may delay its reply on purpose, in which case ``timeout_from_us`` includes that wait."""
     if isinstance(attempt, ReadWave):
         return attempt.lane.extra_us(attempt) > 0
     return isinstance(attempt, (PollAttempt, LockQuery, ReserveAttempt))
 
 
 class RouterCore:
-    """Calls go in, requests come out; replies go in, completed calls come out.
+    """The client's state machine: turns calls into requests, and replies into completed calls.
 
-    ``session``: 16 random bytes, never used by another router. ``random`` is used for jitter and lots
-    only. ``endpoints``: where to begin, at least one. Times are microseconds of the driver's monotonic
-    clock and never go back. Deadlines are times on that clock.
+    ``session`` is 16 random bytes that no other router uses. ``random`` is used only for jitter and random choices.
+    ``endpoints`` are the seed addresses, at least one. All times and deadlines are microseconds on the driver's
+    monotonic clock, and the current time must never decrease.
     """
 
     def __init__(
@@ -90,13 +90,13 @@ class RouterCore:
         self._local_replicas: list[LocalReplica] = []
         self._lanes: Lanes | None = None
         self._unmapped: list[Call] = []
-        """Calls with user keys, made before the map was known."""
+        """Calls that were made before the shard map was known. They still have user keys, not routing keys."""
 
-    # --- what the driver asks
+    # --- queries
 
     @property
     def next_deadline_us(self) -> int:
-        """When ``tick`` must be called at the latest; NEVER_US when nothing waits for time to pass."""
+        """The latest time at which the driver must call ``tick``; NEVER_US if no timer or deadline is pending."""
         return min(self._exchange.expiry_us, self._exchange.wake_us)
 
     @property
@@ -105,7 +105,7 @@ class RouterCore:
 
     @property
     def voters(self) -> tuple[str, ...]:
-        """The endpoints of the voter hosts in the map; the given ones while there is none."""
+        """The endpoints of the voter hosts in the shard map, or the seed endpoints until the map is known."""
         if not self._links.voters:
             return tuple(seed.endpoint for seed in self._links.seeds)
         links = (self._links.of(host) for host in self._links.voters)
@@ -113,25 +113,26 @@ class RouterCore:
 
     @property
     def learners(self) -> tuple[LearnerAddress, ...]:
-        """The learners that hosts have told of so far."""
+        """The learners that hosts have reported so far."""
         return self._replicas.known()
 
     @property
     def writes_retried(self) -> int:
-        """Operations that were sent again, each counted each time."""
+        """The number of write operations that were sent again. Each retry of an operation counts."""
         return self._exchange.writes_retried
 
     def level_in_use(self, level: int, now_us: int) -> bool:
-        """Whether the connected voter hosts report that feature level ``level`` is in use.
+        """Returns whether the connected voter hosts report that feature level ``level`` is in use.
 
-        False until the shard map is known. Hosts that reported less are asked again, so a later call sees an upgrade.
+        The result is False until the shard map is known. Hosts that reported a lower level are queried again, so a
+        later call sees an upgrade.
         """
         return self._maps.level_in_use(level, now_us)
 
     # --- calls
 
     def write(self, kind: int, key: Given, value: Given, condition: int, deadline_us: int) -> WriteCall:
-        """Put or delete a key. Raises TypeError, InvalidArgument or TooLarge for what cannot be sent."""
+        """Put or delete a key. Raises TypeError, InvalidArgument or TooLarge for an invalid key or value."""
         limits = self.limits
         if not isinstance(key, bytes) or not 0 < len(key) <= limits.key_bytes_max:
             check_key(key, limits)
@@ -154,7 +155,10 @@ class RouterCore:
         self._start(call)
 
     def put_many(self, keys: Sequence[Given], values: Sequence[Given], deadline_us: int, ttl_ms: int = 0) -> WriteGroup:
-        """Put ``values`` under as many ``keys``, at least one, each on its own. Nothing is sent unless all are good."""
+        """Start independent puts of ``values`` under ``keys``, at least one.
+
+        Raises, and sends nothing, if any is invalid.
+        """
         check_puts(keys, values, self.limits)
         group = WriteGroup(keys, values, deadline_us)
         group.ttl_ms = ttl_ms
@@ -162,7 +166,7 @@ class RouterCore:
         return group
 
     def write_atomic(self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int) -> AtomicCall:
-        """All or nothing: (kind, key, value, condition) each, at least one, in any shards."""
+        """Start an atomic batch of one or more (kind, key, value, condition) operations, which may span shards."""
         limits = self.limits
         for kind, key, value, _ in writes:
             check_key(key, limits)
@@ -180,7 +184,7 @@ class RouterCore:
         return call
 
     def read(self, key: Given, consistency: Freshness, deadline_us: int) -> ReadCall:
-        """Read one key. Raises TypeError or InvalidArgument for what is no key."""
+        """Read one key. Raises TypeError or InvalidArgument for an invalid key."""
         if not isinstance(key, bytes) or not 0 < len(key) <= self.limits.key_bytes_max:
             check_key(key, self.limits)
         if consistency is Consistency.STALE:
@@ -198,30 +202,30 @@ class RouterCore:
         return call
 
     def read_many(self, keys: Sequence[Given], consistency: Freshness, deadline_us: int) -> ReadGroup:
-        """Read many keys, at least one, each once."""
+        """Read one or more distinct keys."""
         check_keys(keys, self.limits)
         group = ReadGroup(keys, consistency, deadline_us)
         self._start(group)
         return group
 
     def read_snapshot(self, keys: Sequence[bytes], deadline_us: int) -> ReadCall:
-        """Read keys of any shards, at least one, as of one moment. Writers of those keys wait meanwhile."""
+        """Start a snapshot read of one or more keys in any shards. Writes to those keys wait while it runs."""
         call = SnapshotReadCall(keys, Consistency.SNAPSHOT, deadline_us)
         self._start(call)
         return call
 
     def token(self, demand: Demand, keys: Sequence[Given] | None) -> str:
-        """A token for what ``demand`` asks for by now; with ``keys``, only of their shards."""
+        """Return a causal token for what ``demand`` currently requires. With ``keys``, it covers only their shards."""
         for key in keys or ():
             check_key(key, self.limits)
         return self._exchange.frontier.token(demand, self.shard_map, keys)
 
     def prefer(self, endpoint: str | None) -> None:
-        """Reads that need no leader go to ``endpoint`` first."""
+        """Try ``endpoint`` first for reads that do not need the leader. None removes the preference."""
         self._replicas.prefer(endpoint)
 
     def await_map(self, deadline_us: int) -> Call:
-        """A call that is done as soon as the shard map is known."""
+        """Return a call that completes as soon as the shard map is known."""
         call = Call(deadline_us)
         self._start(call)
         return call
@@ -236,7 +240,7 @@ class RouterCore:
         ordered: bool,
         consistency: Freshness,
     ) -> Scan:
-        """A scan over the user's keys; the map must be known."""
+        """Plan a scan of user keys. The shard map must be known."""
         assert self._lanes is not None, "a scan is planned on a shard map"
         wanted = wanted_range(prefix, start, end)
         return plan_scan(self, self._lanes.shard_map, wanted, ordered, limit, consistency)
@@ -252,7 +256,10 @@ class RouterCore:
         return replica
 
     def ask_host(self, endpoint: str, question: Question, deadline_us: int, changes: bool = False) -> HostCall:
-        """Ask the host at one endpoint itself; Unavailable when it cannot be reached."""
+        """Send a request to one specific host. The call fails with ``Unavailable`` if the host is unreachable.
+
+        ``changes`` marks a request with side effects, whose outcome is unknown if no reply arrives.
+        """
         call = HostCall(endpoint, question, deadline_us, changes)
         self._note_deadline(deadline_us)
         self._host_calls.submit(call)
@@ -276,12 +283,12 @@ class RouterCore:
         return tuple([seed.endpoint for seed in self._links.seeds])
 
     def write_lane(self, routing_key: bytes) -> WriteLane:
-        """The lane of the shard that has a key; the map must be known."""
+        """Return the write lane of the shard that owns ``routing_key``. The shard map must be known."""
         assert self._lanes is not None
         return self._lanes.writes[self._lanes.shard_map.shard_of(routing_key).shard]
 
     def close_sessions(self, now_us: int) -> list[HostCall]:
-        """Ask each shard's leader, once, to free this router's session there; call it before ``close``."""
+        """Request each shard's leader to free this router's session, without retries. Call this before ``close``."""
         calls: list[HostCall] = []
         if self._lanes is None:
             return calls
@@ -292,10 +299,11 @@ class RouterCore:
         return calls
 
     def cancel(self, call: Call) -> Certainty:
-        """Nobody waits for ``call`` any more; it will not be reported as completed.
+        """Cancel ``call``, so that it is never reported as completed, and return what is known of its outcome.
 
-        An operation that was not sent never will be ("no"). One that was is abandoned ("unknown"): its batch
-        goes on for its neighbours, and its sequence stays unanswered as long as the batch may be sent again.
+        "no" means that the operation was not sent, and never will be. "unknown" means that it may have been applied. A
+        batch that was sent is still retried for its other operations, and its sequence number stays outstanding until
+        the batch is settled.
         """
         if call.done:
             return "unknown"
@@ -334,10 +342,10 @@ class RouterCore:
         if deadline_us < self._exchange.expiry_us:
             self._exchange.expiry_us = deadline_us
 
-    # --- what happens in the world
+    # --- events from the driver
 
     def host_connecting(self, endpoint: str) -> None:
-        """What is known of an endpoint that is down may be old: questions to it wait for the attempt under way."""
+        """Record that the driver is reconnecting, so that requests to ``endpoint`` wait instead of failing at once."""
         link = self._links.at(endpoint)
         if not link.up:
             link.state = LinkState.CONNECTING
@@ -348,18 +356,18 @@ class RouterCore:
         return self._exchange.frontier.founding.founding_id
 
     def check_founding(self, endpoint: str, founding_id: bytes) -> None:
-        """Called before ``host_connected``. Raises ``ProtocolError`` for a host of another cluster."""
+        """Raise ``ProtocolError`` if the host belongs to another cluster. Call this before ``host_connected``."""
         if self._exchange.frontier.founding.check(endpoint, founding_id):
             self.watches.founding_id_learned()
 
     def host_connected(self, endpoint: str, host: HostId, tier: int, now_us: int) -> None:
-        """A connection is up and has said hello: ``host`` answered there, at ``tier`` of the read tree (0: a voter)."""
+        """Handle a new connection, whose hello identified ``host`` at ``tier`` of the read tree (0 for a voter)."""
         link = self._links.connected(endpoint, host, tier, now_us)
         self._maps.ask(link, now_us)
         self._links_changed()
 
     def host_disconnected(self, endpoint: str, now_us: int, reason: str = "the connection closed") -> None:
-        """A connection is gone, or an attempt to connect failed. What was sent on it has an unknown outcome."""
+        """Handle a closed connection or a failed attempt to connect. Requests in flight on it have unknown outcomes."""
         link = self._links.at(endpoint)
         error = Unavailable(f"{endpoint}: {reason}")
         pending, link.pending = list(link.pending.values()), {}
@@ -370,10 +378,10 @@ class RouterCore:
         self._links_changed()
 
     def received(self, endpoint: str, reply: ClientReply, now_us: int) -> None:
-        """A reply arrived. One that nobody waits for (late, repeated) is ignored.
+        """Handle a reply. A late or duplicate reply is ignored.
 
-        Raises ``ProtocolError`` for one that cannot be the reply to its request; the driver must then close the
-        connection and report it with ``host_disconnected``.
+        Raises ``ProtocolError`` if the reply does not match its request. The driver must then close the connection, and
+        report that with ``host_disconnected``.
         """
         link = self._links.at(endpoint)
         link.heard_us = now_us
@@ -392,20 +400,25 @@ class RouterCore:
             self._maps.prefer(link)
 
     def heard(self, endpoint: str, now_us: int) -> None:
-        """A part of a reply arrived, which may be a long one: the host is alive."""
+        """Record that part of a reply arrived, which shows that the host is alive while it sends a large reply."""
         link = self._links.at(endpoint)
         link.heard_us = link.parts_us = now_us
 
     def held_up(self, endpoint: str, since_us: int, until_us: int) -> None:
-        """What was sent to ``endpoint`` from ``since_us`` on waited to leave until ``until_us`` at least, behind other
-        requests on a slow link. A driver that cannot know says nothing.
+        """Postpone the timeouts of requests that waited in the send buffer of a slow link.
+
+        The requests sent to ``endpoint`` since ``since_us`` were not transmitted before ``until_us``. A driver that
+        cannot measure this need not call it.
         """
         for attempt in self._links.at(endpoint).pending.values():
             if attempt.sent_us >= since_us and attempt.left_us < until_us:
                 attempt.left_us = until_us
 
     def tick(self, now_us: int) -> None:
-        """Time has passed: deadlines, waits and silent hosts. Does nothing before ``next_deadline_us``."""
+        """Process expired deadlines and timers, and check for silent hosts.
+
+        Does nothing before ``next_deadline_us``.
+        """
         exchange = self._exchange
         if now_us >= exchange.expiry_us:
             self._expire(now_us)
@@ -439,7 +452,7 @@ class RouterCore:
 
     @property
     def wants_flush(self) -> bool:
-        """Whether something waits that the next flush may send."""
+        """Whether there is queued work that the next ``flush`` may send."""
         if self.tasks.ready or self.watches.poller.has_unsent:
             return True
         if self._local_replicas and any(replica.wants_flush for replica in self._local_replicas):
@@ -447,7 +460,7 @@ class RouterCore:
         return bool(self._unmapped or self._host_calls.waiting or self._exchange.has_unsent)
 
     def take(self) -> Output:
-        """What the driver must carry out; each thing is handed out once."""
+        """Return the output that has accumulated since the last call, for the driver to execute."""
         exchange = self._exchange
         wanted = None
         if self._links.changed:
@@ -459,7 +472,7 @@ class RouterCore:
         return output
 
     def close(self) -> None:
-        """Nothing will be sent any more: fail every call as if its deadline had come."""
+        """Shut down the core, and fail every unfinished call as if its deadline had passed."""
         self.locks.close()
         self._expire(NEVER_US - 1)
         self.watches.close()
@@ -467,7 +480,7 @@ class RouterCore:
             replica.close()
         self.tasks.close()
 
-    # --- inside
+    # --- internals
 
     def _links_changed(self) -> None:
         self._replicas.choose()
@@ -510,10 +523,11 @@ class RouterCore:
         self._links_changed()
 
     def _check_silence(self, link: Link, now_us: int) -> None:
-        """Drop ``link`` if its host said nothing for too long; give up what it passed over for far too long.
+        """Drop ``link`` if its host has been silent for too long, and declare overdue requests lost.
 
-        On a slow link a request waits for those before it, so time counts from when it left. While long replies arrive,
-        its own may be behind them: then it is lost only once the host has answered what left long after it.
+        On a slow link a request waits behind earlier ones, so its timeout starts when it was transmitted. Its reply may
+        also be queued behind large replies. While those are arriving, the request is declared lost only once the host
+        has answered a request that was transmitted much later.
         """
         silence_us, unanswered_us = self.limits.silence_ms_max * 1000, self.limits.unanswered_ms_max * 1000
         for request_id, attempt in list(link.pending.items()):
@@ -528,13 +542,14 @@ class RouterCore:
                 return
             lost_us = attempt.left_us + unanswered_us
             if now_us < lost_us and _is_held_by_host(attempt):
-                # Its time counts from the end of its hold, so what is sent after it may be due before it.
+                # This request's timeout starts when the host stops holding it, so a later request may time out first.
                 self._exchange.wake_at(min(silent_us, lost_us, now_us + silence_us))
                 continue
             if now_us < lost_us:
                 self._exchange.wake_at(min(silent_us, lost_us))
                 return
-            # Giving up the requests of a silent link would let its silence begin anew, and it would never be dropped.
+            # Keep the requests of a silent link. Retrying them would restart the silence timeout, and the link would
+            # never be dropped.
             is_silent = link.heard_us < attempt.left_us
             if is_silent or (now_us < link.parts_us + silence_us and link.answered_us < lost_us):
                 self._exchange.wake_at(min(silent_us, now_us + _DOUBT_US))
@@ -547,7 +562,7 @@ class RouterCore:
         self.host_disconnected(link.endpoint, now_us, reason)
 
     def _expire(self, now_us: int) -> None:
-        """Fail every call whose deadline has passed, wherever it waits."""
+        """Fail every call whose deadline has passed, in all queues."""
         exchange = self._exchange
         why = self._links.obstacle()
         turn_ends_us = self.transactions.expire(now_us)
@@ -566,7 +581,7 @@ class RouterCore:
         return [stray for stray in self._exchange.strays if isinstance(stray, FrozenBatch)]
 
     def _sweep(self) -> None:
-        """Let go of everything that nobody waits for and that is not under way."""
+        """Remove finished and cancelled calls from all queues. Requests in flight stay."""
         exchange = self._exchange
         exchange.cancelled = 0
         self._unmapped = [call for call in self._unmapped if not call.done]

@@ -22,7 +22,7 @@ from shardraft_router.core.tasks import CoreTasks, Steps
 
 
 class KeyAccess(Protocol):
-    """What counters need from the router's core."""
+    """The part of ``RouterCore`` that counters use."""
 
     @property
     def shard_map(self) -> ShardMap | None: ...
@@ -37,7 +37,10 @@ class KeyAccess(Protocol):
 
 
 class AddCall(Call):
-    """One addition. ``total`` is the counter's value right after it; ``write`` carries it while it is in flight."""
+    """One addition. ``total`` is the counter's value right after it.
+
+    ``write`` is the in-flight write that includes it.
+    """
 
     __slots__ = ("amount", "total", "ttl_ms", "write")
 
@@ -50,10 +53,7 @@ class AddCall(Call):
 
 
 class SumWrite(WriteCall):
-    """The write for several additions: an ``ADD``, or a conditional put on top of the number ``base``.
-
-    ``total`` is the counter's value after it. ``waiting`` is how many of its additions still have a caller.
-    """
+    """The write for several additions: an ``ADD``, or a conditional put of their sum plus the value read, ``base``."""
 
     __slots__ = ("_base", "calls", "total", "waiting")
 
@@ -62,12 +62,15 @@ class SumWrite(WriteCall):
         self._base = base
         self.calls = calls
         self.total = 0
+        """The counter's value after this write."""
         self.waiting = 0
+        """The number of ``calls`` that a caller is still waiting for."""
 
     def prepare(self) -> bool:
-        """Compute the value as the write leaves its queue; False if there is nothing left to add.
+        """Compute the value to write, as the write leaves its queue. Returns False if every addition is already done.
 
-        Any earlier, it could include an addition that is then cancelled, and apply it after its lock was released.
+        If it were computed earlier, it could include an addition that is then cancelled, and apply it after the caller
+        has released its lock.
         """
         calls = self.calls = [call for call in self.calls if not call.done]
         if not calls:
@@ -86,7 +89,7 @@ class SumWrite(WriteCall):
 
 
 class Additions:
-    """The unfinished additions of a router. Each key has one write at a time, so they apply in the order of calling."""
+    """The unfinished additions of a router. Each key has one write at a time, so additions apply in call order."""
 
     def __init__(self, core: KeyAccess, tasks: CoreTasks, exchange: Exchange) -> None:
         self._core = core
@@ -95,7 +98,7 @@ class Additions:
         self._waiting: dict[bytes, list[AddCall]] = {}
 
     def add(self, key: Given, amount: Given, ttl_ms: int, deadline_us: int) -> AddCall:
-        """``ttl_ms`` applies only if this addition creates the key; 0 means no expiry."""
+        """Start an addition. ``ttl_ms`` applies only if this addition creates the key; 0 means no expiry."""
         check_key(key, self._exchange.limits)
         if isinstance(amount, bool) or not isinstance(amount, int):
             raise TypeError(f"an amount must be an int, not {type(amount).__name__}")
@@ -110,7 +113,7 @@ class Additions:
         return call
 
     def abandoned(self, call: AddCall) -> None:
-        """``call`` was cancelled or timed out. A write that nobody waits for is not retried."""
+        """Handle an addition that was cancelled or timed out. A write that no caller waits for is not retried."""
         write = call.write
         if write is not None:
             write.waiting -= 1
@@ -167,7 +170,10 @@ class Additions:
         del self._waiting[key]
 
     def _settle(self, write: SumWrite) -> bool:
-        """Finish the additions of ``write``; False if it was not applied and a compare-and-set should follow."""
+        """Complete or fail the additions of ``write``.
+
+        Returns False if it was not applied and a compare-and-set must follow.
+        """
         calls, error = write.calls, write.error
         for call in calls:
             call.write = None
@@ -192,14 +198,17 @@ class Additions:
 
 
 def _timeout_error(call: AddCall, why: ShardraftError | None) -> ShardraftError:
-    """If the write timed out too, its error has the cause, such as a full disk, and knows whether it was applied."""
+    """Return the error for an addition whose deadline has passed.
+
+    If its write timed out too, that error is used: it has the cause, such as a full disk, and the right ``applied``.
+    """
     if call.write is not None and isinstance(call.write.error, DeadlineExceeded):
         return refusal(call.write.error, maybe_applied=False)
     return deadline_exceeded("unknown" if call.sent else "no", None, why)
 
 
 def _fit_one_add(calls: Sequence[AddCall]) -> bool:
-    """Whether the sum fits in 64 bits, whichever of ``calls`` are cancelled."""
+    """Returns whether the sum fits in 64 bits, no matter which of ``calls`` are cancelled."""
     return sum([abs(call.amount) for call in calls]) <= AMOUNT_MAX
 
 

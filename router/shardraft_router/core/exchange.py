@@ -1,4 +1,4 @@
-"""What all parts of the core share: where requests go, how calls end, and when to look again."""
+"""The state that all parts of the core share: outgoing requests, completed calls, and timers."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ from shardraft_router.core.pacing import Pace, Pacing
 from shardraft_router.core.routing.links import Attempt, Link
 
 UnroutedCall: TypeAlias = Call | FrozenBatch
-"""What belongs to no shard until the shard map is known (again)."""
+"""A call or batch that cannot be assigned to a shard until a newer shard map arrives."""
 FINAL_ERRORS: Final = (InvalidArgument, TooLarge, PermissionDenied, Unimplemented)
-"""Refusals that another attempt, or another host, would only repeat."""
+"""Errors that are not retried, because another attempt or another host would return the same error."""
 
 
 class Lane(Protocol):
@@ -52,38 +52,36 @@ class Lane(Protocol):
 
     @property
     def has_unsent(self) -> bool:
-        """Whether something waits to be sent, for the first time or again."""
+        """Whether any call is waiting to be sent or retried."""
         ...
 
     def flush(self, now_us: int) -> None:
-        """Send what may be sent."""
+        """Send as many queued calls as the limits allow."""
         ...
 
 
 @attrs.frozen(slots=True)
 class Output:
-    """What the driver must carry out. ``wanted`` is None when it has not changed since the last time.
-
-    ``requests``: (endpoint, request), in order. ``completed``: the calls that are done. ``drops``: endpoints whose
-    connection must be closed, because the host is silent or not of this cluster; the core already counts
-    them as disconnected. ``wanted``: all the endpoints to be connected to; connections to others may be closed.
-    ``reads_in_flight``: how many were sent and are not answered, ``stale_reads_in_flight`` of them stale.
-    """
+    """The actions that the driver must execute, and the number of reads in flight."""
 
     requests: list[tuple[str, ClientRequest]]
+    """The (endpoint, request) pairs to send, in order."""
     completed: list[Call]
+    """The calls that are done, whose callers must be woken."""
     drops: list[str]
+    """Endpoints whose connection must be closed, because the host is silent or belongs to another cluster.
+
+    The core already treats them as disconnected.
+    """
     wanted: tuple[str, ...] | None
+    """All endpoints to stay connected to, or None if they have not changed. Other connections may be closed."""
     stale_reads_in_flight: int
     reads_in_flight: int
+    """The number of reads that were sent and not answered, including ``stale_reads_in_flight``."""
 
 
 class Exchange:
-    """Collects the output, hands out request ids, and keeps the two times at which to look again.
-
-    ``expiry_us``: no call's deadline is earlier. ``wake_us``: something waits for that time to pass.
-    ``map_is_old``: a host was named that the map does not have.
-    """
+    """Collects the core's output, assigns request ids, and tracks when ``RouterCore.tick`` is next due."""
 
     __slots__ = (
         "_next_request_id",
@@ -115,14 +113,22 @@ class Exchange:
         self.lanes_to_flush: list[Lane] = []
         self.paces = {pacing: Pace(pacing, limits) for pacing in Pacing}
         self.strays: list[UnroutedCall] = []
+        """Calls and batches that a host refused with ``WrongShard``, or whose shard changed.
+
+        The next map reroutes them.
+        """
         self.frontier = Frontier()
         self.subscriptions = 0
-        """The last subscription number used. All pollers share the connections, and so the numbers."""
+        """The last subscription number used. All pollers share the connections, so they must use distinct numbers."""
         self.cancelled = 0
+        """The number of calls that were cancelled since the queues were last swept."""
         self.writes_retried = 0
         self.expiry_us = NEVER_US
+        """A lower bound on the deadlines of all unfinished calls."""
         self.wake_us = NEVER_US
+        """The earliest time at which a backoff, timeout or other timer ends."""
         self.map_is_old = False
+        """Whether the shard map must be refreshed, for example because a reply named a host that is not in it."""
         self._next_request_id = 1
 
     def take_request_id(self) -> int:
@@ -131,7 +137,7 @@ class Exchange:
         return request_id
 
     def send(self, link: Link, attempt: Attempt, request: ClientRequest, now_us: int) -> None:
-        """Hand ``request`` to the driver, and its reply, or its loss, to ``attempt``."""
+        """Queue ``request`` for the driver. ``attempt`` is notified of its reply or its loss."""
         assert link.up, f"nothing can be sent to {link.endpoint}"
         attempt.sent_us = attempt.left_us = now_us
         if not link.pending:
@@ -140,12 +146,12 @@ class Exchange:
         self.requests.append((link.endpoint, request))
 
     def unsend(self, endpoint: str) -> None:
-        """Take back what the driver has not taken yet of the requests to an endpoint that is gone."""
+        """Discard the requests to a disconnected ``endpoint`` that the driver has not taken yet."""
         if self.requests:
             self.requests = [request for request in self.requests if request[0] != endpoint]
 
     def complete(self, call: Call) -> None:
-        """``call`` has its result or error."""
+        """Mark ``call`` as done, and report it to the driver or to its group. Its result or error must be set first."""
         if call.done:
             return
         call.done = True
@@ -161,7 +167,7 @@ class Exchange:
             self.complete(call)
 
     def queue(self, lane: Lane) -> None:
-        """Look at ``lane`` in the next flush."""
+        """Schedule ``lane`` for the next flush."""
         if not lane.queued:
             lane.queued = True
             self.lanes_to_flush.append(lane)
@@ -171,12 +177,12 @@ class Exchange:
         return bool(self.strays) or any(lane.has_unsent for lane in self.lanes_to_flush)
 
     def flush_lanes(self, now_us: int) -> None:
-        """Send what the queued lanes may send; those whose pace is not open stay queued."""
+        """Flush the scheduled lanes. A lane that pacing holds back stays scheduled."""
         if not self.lanes_to_flush:
             return
         lanes, self.lanes_to_flush = self.lanes_to_flush, []
         for pace in self.paces.values():
-            # How much waits matters only while something is under way.
+            # Pacing uses the number of waiting calls only while operations are in flight, so skip counting otherwise.
             waiting = sum([len(lane.pending) for lane in lanes if lane.pace is pace]) if pace.in_flight else 0
             pace.look(waiting, now_us)
         for lane in lanes:
@@ -192,17 +198,17 @@ class Exchange:
             self.wake_us = us
 
     def back_off_us(self, failures: int) -> int:
-        """How long to wait after that many failures in a row: doubling, with half of it jitter."""
+        """Return the wait after ``failures`` consecutive failures: exponential backoff, half of which is jitter."""
         longest = min(self.limits.back_off_ms_min << min(failures - 1, 16), self.limits.back_off_ms_max) * 1000
         return longest // 2 + self.random.randrange(longest // 2 + 1)
 
     def remaining_ms(self, deadline_us: int, now_us: int) -> int:
-        """A deadline as it travels: what remains of it, at least 1 ms."""
+        """Return the timeout to put in a request: the time until ``deadline_us``, from 1 ms to ``timeout_ms_max``."""
         return max(1, min((deadline_us - now_us) // 1000, self.limits.timeout_ms_max))
 
 
 def deadline_exceeded(applied: Certainty, shard: int | None, cause: Exception | None) -> DeadlineExceeded:
-    """The error of a call whose deadline passed; ``cause`` is the last that kept it from its result."""
+    """Return the error for a call whose deadline has passed. ``cause`` is the last failure that delayed the call."""
     outcome = "it was not applied" if applied == "no" else "its outcome is unknown"
     because = f" ({cause})" if cause is not None else ""
     kind = Unreachable if isinstance(cause, Unavailable | NotLeader) else DeadlineExceeded
@@ -212,7 +218,7 @@ def deadline_exceeded(applied: Certainty, shard: int | None, cause: Exception | 
 
 
 def may_concern_one(error: ShardraftError) -> bool:
-    """Whether a final refusal of many operations may be due to one of them, or to their number."""
+    """Returns whether a final error for many operations may be caused by just one of them, or by their number."""
     return not isinstance(error, Unimplemented)
 
 
@@ -221,21 +227,21 @@ _OUTCOMES_UNLESS_ABORTED: Final = bytes(outcome for outcome in Outcome if outcom
 
 
 def refusal(error: ShardraftError, maybe_applied: bool) -> ShardraftError:
-    """An error of its own for one call, with the certainty of the operation instead of the attempt's."""
+    """Return a copy of ``error`` for one call, whose ``applied`` covers all attempts rather than only the last."""
     own = copy(error)
     own.applied = "unknown" if maybe_applied or error.applied == "unknown" else "no"
     return own
 
 
 def check_result(batch: FrozenBatch, result: BatchResult) -> None:
-    """Raise ``ProtocolError`` unless ``result`` can be the result of ``batch``."""
+    """Raise ``ProtocolError`` if ``result`` is inconsistent with the operations of ``batch``."""
     first = batch.calls[0]
     is_atomic = isinstance(first, AtomicCall)
     operations = batch.operations
     outcomes = result.outcomes
     all_written = len(outcomes) == operations and is_all(outcomes, Outcome.WRITTEN)
     if all_written and not (result.found_revisions or result.revisions):
-        return  # As nearly every result is.
+        return  # The common case.
     conflicts = outcomes.count(Outcome.CONFLICT)
     # Only a conflict or a key outside the shard can abort the other operations of an atomic batch.
     aborts = is_atomic and (conflicts or Outcome.WRONG_SHARD in outcomes)
@@ -254,7 +260,7 @@ def _has_add(batch: FrozenBatch) -> bool:
 
 
 def complete_all(calls: BatchCalls, revision: int, exchange: Exchange) -> None:
-    """Complete each of ``calls`` as written, with consecutive revisions; the hot end of the hot path."""
+    """Complete ``calls`` as written, with consecutive revisions from ``revision``. This is on the hot path."""
     completed = exchange.completed
     for call in calls:
         if isinstance(call, PutsCall):
@@ -274,10 +280,10 @@ def complete_all(calls: BatchCalls, revision: int, exchange: Exchange) -> None:
 
 
 def expire_batch(batch: FrozenBatch, now_us: int, shard: int | None, exchange: Exchange) -> int:
-    """Fail the calls of a frozen batch whose deadline passed; the earliest that remains, NEVER_US if none does.
+    """Fail the calls of ``batch`` whose deadline has passed. Returns the earliest remaining deadline, or NEVER_US.
 
-    A call is certainly not applied only when no attempt may have been applied *and* none ever will be, that
-    is, when no neighbour keeps the batch alive.
+    A call is reported as not applied only if no attempt may have been applied *and* none ever will be. The batch is
+    still retried as long as any other call in it is waiting.
     """
     live = [call for call in batch.calls if not call.done]
     late = [call for call in live if call.deadline_us <= now_us]
@@ -295,7 +301,7 @@ def expire_calls(
     cause: ShardraftError | None,
     exchange: Exchange,
 ) -> int:
-    """Fail the unsent ``calls`` whose deadline passed; the earliest that remains, NEVER_US if none does."""
+    """Fail the unsent ``calls`` whose deadline has passed. Returns the earliest remaining deadline, or NEVER_US."""
     earliest = NEVER_US
     for call in calls:
         if call.done:

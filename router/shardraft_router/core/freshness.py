@@ -1,4 +1,4 @@
-"""How fresh a read must be, what a router has seen of each shard, and the tokens that carry that to another."""
+"""Freshness requirements of reads, the log indexes that a router has seen, and the causal tokens that carry them."""
 
 from __future__ import annotations
 
@@ -15,22 +15,20 @@ from shardraft.types import INTEGER_MAX, META_SHARD, Index, ShardId
 from shardraft_router.core.routing.founding import FoundingPin, digests_differ
 
 UNKNOWN_INDEX: Final = INTEGER_MAX
-"""The index of a write whose host was too old to tell it. Only a linearizable read is sure to see that."""
+"""Stands for the log index of a write whose reply did not include one, as from a host of an older version.
+
+Only a linearizable read is certain to see such a write.
+"""
 TOKEN_CHARACTERS_MAX: Final = 1 << 20
-"""A longer text is InvalidArgument without being looked at."""
+"""A longer token raises InvalidArgument without being decoded."""
 FOREIGN_TOKEN: Final = "this token is from another cluster, or from before this one was restored"
 
 _TOKEN_FORMAT: Final = b"\x70"
-"""A token's text begins with "c" for it, so never with a dash that a command would take for a flag."""
+"""The first byte of a token. It makes the text begin with "c", never with a dash that would look like a CLI flag."""
 
 
 class Demand:
-    """What a replica must show before it answers: an age, and for some shards an index.
-
-    ``cluster`` is the ``fingerprint`` of the cluster that ``indexes`` are of; empty for this one. ``is_causal``: the
-    replica must also have all that the router has seen. ``epoch`` is that of the map of the token's maker; 0 without
-    a token, or if its maker knew nothing of splits.
-    """
+    """The freshness that a replica must prove before it answers a read: a maximum age, minimum indexes, or both."""
 
     __slots__ = ("age_us_max", "cluster", "covered", "epoch", "indexes", "is_causal")
 
@@ -44,21 +42,36 @@ class Demand:
     ) -> None:
         self.age_us_max = age_us_max
         self.indexes: dict[ShardId, Index] = indexes or {}
+        """The minimum applied index of each shard, from a causal token."""
         self.cluster = cluster
+        """The ``fingerprint`` of the cluster that ``indexes`` refer to; empty means this cluster."""
         self.is_causal = is_causal
+        """Whether the replica must also have applied everything that this router has seen."""
         self.epoch = epoch
+        """The shard map epoch of the router that made the token; 0 without a token, or if that router predates
+        splits.
+        """
         self.covered: dict[ShardId, Index] | None = None
-        """Where the token gives no usable index: that of a linearizable read under this demand, which covers it."""
+        """For shards without a usable index in the token, the index of a linearizable read that was made under this
+        demand.
+
+        That read saw everything that the token covers, so its index can replace the missing one.
+        """
 
     def cover(self, shard: ShardId, index: Index) -> None:
-        """A linearizable read of ``shard`` was answered at ``index``, so later reads need not be linearizable."""
+        """Record that a linearizable read of ``shard`` was answered at ``index``, so later reads need not be
+        linearizable.
+        """
         if self.covered is None:
             self.covered = {}
         self.covered.setdefault(shard, index)
 
     @property
     def founding_digest(self) -> int:
-        """Tokens store it as the index of the reserved shard, which older routers ignore."""
+        """The digest of the cluster's founding id, or 0 if unknown.
+
+        Tokens store it as the index of the reserved shard, which older routers ignore.
+        """
         return self.indexes.get(META_SHARD, 0)
 
     def is_foreign_to(self, shard_map: ShardMap) -> bool:
@@ -70,7 +83,10 @@ Freshness: TypeAlias = Consistency | Demand
 
 
 class Frontier:
-    """The highest index of each shard that any answer to this router rested on. Noted per reply, not per operation."""
+    """The highest log index of each shard that any reply to this router reflected.
+
+    Updated per reply, not per operation.
+    """
 
     __slots__ = ("_epoch", "_indexes", "_shard_max", "_unknown_us", "founding", "has_crossed_shards", "may_split")
 
@@ -78,18 +94,23 @@ class Frontier:
         self.founding = FoundingPin()
         self._indexes: dict[ShardId, Index] = {}
         self._unknown_us: dict[ShardId, int] = {}
-        """When a write was last acknowledged without its index."""
+        """For each shard, when a write was last acknowledged without its index.
+
+        A later linearizable read clears the entry.
+        """
         self._epoch = 0
         self._shard_max: ShardId = INTEGER_MAX
         self.may_split = False
-        """Some host has reported that reshaping is on, or that there was a split."""
+        """Whether any host has reported that reshaping is enabled, or that a shard was split."""
         self.has_crossed_shards = False
-        """A transaction or snapshot read across shards was answered."""
+        """Whether a transaction or snapshot read across shards has been answered."""
 
     def follow_map(self, former: ShardMap | None, shard_map: ShardMap, is_reshaping: bool, now_us: int) -> None:
-        """Every replica of a child has all that its parent had at the split, so a child needs no index at first.
+        """Update the frontier for a newly received shard map.
 
-        But a coordinator uses its own map, so a transaction may have reached a child that the router did not know.
+        Every replica of a child shard has all that its parent had at the split, so a child normally needs no index at
+        first. But a coordinator uses its own map, so a transaction may have reached a child that this router did not
+        know. After any transaction across shards, the index of a new child is therefore marked as unknown.
         """
         self.may_split |= is_reshaping or shard_map.epoch > FIRST_EPOCH
         if shard_map.epoch == self._epoch:
@@ -105,40 +126,43 @@ class Frontier:
             self._indexes[shard] = index
 
     def wrote(self, shard: ShardId, index: Index, now_us: int) -> None:
-        """A write was acknowledged; ``index`` is 0 if its host does not tell."""
+        """Record an acknowledged write. ``index`` is 0 if the reply did not include it."""
         if index:
             self.saw(shard, index)
         else:
             self._unknown_us[shard] = now_us
 
     def read(self, shard: ShardId, index: Index, is_linearizable: bool, sent_us: int) -> None:
-        """A read was answered. A linearizable one has seen all that was acknowledged before it was sent."""
+        """Record an answered read.
+
+        A linearizable read has seen every write that was acknowledged before it was sent.
+        """
         self.saw(shard, index)
         if is_linearizable and self._unknown_us and sent_us > self._unknown_us.get(shard, sent_us):
             del self._unknown_us[shard]
 
     def token_index(self, demand: Demand, shard: ShardId) -> Index:
-        """What a replica of ``shard`` must have applied to meet the token of ``demand``."""
+        """Return the index that a replica of ``shard`` must have applied to satisfy the token of ``demand``."""
         index = UNKNOWN_INDEX if self._is_of_other_map(demand) else demand.indexes.get(shard, 0)
         return demand.covered.get(shard, index) if index == UNKNOWN_INDEX and demand.covered else index
 
     def _is_of_other_map(self, demand: Demand) -> bool:
-        """Whether the token's maker may have had other ranges, so that its indexes are not those of the same keys."""
+        """Returns whether the token may come from a map with other ranges, so that its indexes refer to other keys."""
         if demand.epoch:
             return demand.epoch != self._epoch
         return bool(demand.indexes) and (self.may_split or max(demand.indexes) > self._shard_max)
 
     def index_for(self, demand: Demand, shard: ShardId) -> Index:
-        """What a replica of ``shard`` must have applied to meet ``demand`` now."""
+        """Return the index that a replica of ``shard`` must have applied to satisfy ``demand`` now."""
         index = self.token_index(demand, shard)
         return self.with_seen(index, shard) if demand.is_causal else index
 
     def with_seen(self, index: Index, shard: ShardId) -> Index:
-        """``index``, raised to cover all that the router has seen of ``shard``."""
+        """Return ``index``, raised to cover everything that this router has seen of ``shard``."""
         return UNKNOWN_INDEX if shard in self._unknown_us else max(index, self._indexes.get(shard, 0))
 
     def token(self, demand: Demand, shard_map: ShardMap | None, keys: Iterable[bytes] | None) -> str:
-        """A token for all that ``demand`` asks for by now; with ``keys``, only of their shards."""
+        """Return a causal token for what ``demand`` currently requires. With ``keys``, it covers only their shards."""
         if shard_map is None:
             return encode_token(demand.cluster, demand.indexes, demand.epoch)
         if demand.is_foreign_to(shard_map) or digests_differ(demand.founding_digest, self.founding.digest):
@@ -147,13 +171,14 @@ class Frontier:
         indexes = {each.shard: self.index_for(demand, each.shard) for each in shards}
         if not any(indexes.values()) and shard_map.epoch == FIRST_EPOCH:
             return encode_token(b"", {})
-        # Even without indexes the epoch matters: a reader with an older map must not ask a parent for a child's keys.
+        # The epoch matters even without indexes: a reader with an older map must not read a child's keys from its
+        # parent.
         indexes[META_SHARD] = self.founding.digest or demand.founding_digest
         return encode_token(fingerprint(shard_map), indexes, shard_map.epoch)
 
 
 def fingerprint(shard_map: ShardMap) -> bytes:
-    """Four bytes that tell a cluster from others."""
+    """Return a four-byte checksum of the cluster id, which identifies the cluster in tokens."""
     return _checksum(shard_map.cluster_id)
 
 
@@ -162,9 +187,9 @@ def _checksum(data: bytes) -> bytes:
 
 
 def encode_token(cluster: bytes, indexes: dict[ShardId, Index], epoch: int = 0) -> str:
-    """URL-safe base64 of: format, cluster, shard and index in turn as varints, CRC-32.
+    """Encode a causal token as URL-safe base64 of: format, cluster, (shard, index) pairs as varints, and a CRC-32.
 
-    An epoch comes first, as the index of the reserved shard. Older routers overwrite it with the next pair.
+    The epoch comes first, as an index of the reserved shard. Older routers overwrite it with the next pair.
     """
     pairs = [(shard, indexes[shard]) for shard in sorted(indexes) if indexes[shard]]
     if epoch:
@@ -185,7 +210,10 @@ def _varint(number: int) -> list[int]:
 
 
 def decode_token(token: str, is_causal: bool = False) -> Demand:
-    """What ``token`` demands; white space around it does not count. ``InvalidArgument`` for what is no token."""
+    """Return the demand that ``token`` encodes, ignoring surrounding whitespace.
+
+    Raises ``InvalidArgument`` if invalid.
+    """
     try:
         body = _body_of(token)
         numbers = _varints(body[5:])

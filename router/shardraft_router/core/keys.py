@@ -1,4 +1,4 @@
-"""Keys as programs pass them: bytes, or text that is encoded as UTF-8."""
+"""Converts the keys that applications pass to bytes. Text is encoded as UTF-8."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Key: TypeAlias = bytes | str
 
 
 def encode_key(key: Given, what: str = "key") -> bytes:
-    """``key`` as bytes. ``what`` names the argument in errors."""
+    """Return ``key`` as bytes. ``what`` names the argument in errors."""
     if isinstance(key, bytes):
         return key
     if not isinstance(key, str):
@@ -23,7 +23,7 @@ def encode_key(key: Given, what: str = "key") -> bytes:
 
 
 def encode_keys(keys: Given) -> list[bytes]:
-    """An iterable of keys as bytes, in order and without duplicates."""
+    """Return an iterable of keys as a list of bytes, in order and without duplicates."""
     # Iterating over a single key would silently yield its characters.
     if isinstance(keys, str | bytes):
         raise TypeError(f"keys must be a collection of bytes or str, not a single {type(keys).__name__}")
@@ -31,7 +31,7 @@ def encode_keys(keys: Given) -> list[bytes]:
 
 
 def encode_items(items: Given) -> tuple[list[bytes], list[Given]]:
-    """The keys and the values of a mapping. If it has a key both as text and as bytes, the later one wins."""
+    """Return the encoded keys and the values of a mapping. If a key occurs as both text and bytes, the later wins."""
     keys = list(items.keys())
     if set(map(type, keys)) != {bytes}:
         items = {encode_key(key): value for key, value in items.items()}
@@ -40,7 +40,7 @@ def encode_items(items: Given) -> tuple[list[bytes], list[Given]]:
 
 
 def encode_range(prefix: Given, start: Given, end: Given) -> tuple[bytes, bytes | None, bytes | None]:
-    """The bounds of a scan or a watch as bytes."""
+    """Return the bounds of a scan or a watch as bytes."""
     return (
         encode_key(prefix, "prefix"),
         None if start is None else encode_key(start, "start key"),

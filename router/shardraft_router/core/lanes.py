@@ -1,4 +1,4 @@
-"""All shards' lanes under one shard map, and what happens to calls when the map changes."""
+"""Routes calls to the lanes (queues) of their shards, and reroutes them when the shard map changes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from shardraft_router.core.writes import WriteLane
 
 
 class Lanes:
-    """The lanes for writes and reads of each shard of the map. Routed calls, with routing keys, come here."""
+    """The write and read lanes of every shard in the shard map."""
 
     def __init__(
         self, shard_map: ShardMap, links: Links, replicas: Replicas, sessions: SessionSource, exchange: Exchange
@@ -46,7 +46,9 @@ class Lanes:
         self.transactions: dict[ShardId, TransactionLane] = {}
         self._snapshots: dict[ShardId, SnapshotReadLane] = {}
         self._demanding: dict[tuple[ShardId, int | None, Index, Index, bytes, int, bool], ReadLane] = {}
+        """One read lane for each combination of shard, staleness bound and token."""
         self._kept = 0
+        """The number of demand lanes that were left after the last ``drop_idle``."""
         self.shard_map = shard_map
         self.follow_map(shard_map)
 
@@ -59,7 +61,9 @@ class Lanes:
         yield from self._demanding.values()
 
     def follow_map(self, shard_map: ShardMap) -> None:
-        """Make lanes for new shards, close those of gone ones, and route anew whatever is not under way."""
+        """Create lanes for new shards, close the lanes of removed shards, and reroute all calls that are not in
+        flight.
+        """
         self.shard_map = shard_map
         former = dict(self.writes)
         moving: list[UnroutedCall] = []
@@ -96,7 +100,7 @@ class Lanes:
             self.route(stray)
 
     def route(self, stray: UnroutedCall) -> None:
-        """Give a routed call, or a batch that left its shard, to the lane that owns it."""
+        """Submit a call or batch to the lane of the shard that owns its keys, which must already be routing keys."""
         if isinstance(stray, FrozenBatch):
             self._route_batch(stray)
         elif stray.done:
@@ -113,7 +117,7 @@ class Lanes:
             owner = self.shard_map.shard_of(stray.start).shard
             self.read_lane(owner, stray.consistency).submit_page(stray)
         else:
-            self._exchange.complete(stray)  # It waited for nothing but a map.
+            self._exchange.complete(stray)  # A call from ``await_map``, which only waited for the map.
 
     def read_lane(self, shard: ShardId, consistency: Freshness) -> ReadLane:
         if isinstance(consistency, Demand):
@@ -131,16 +135,17 @@ class Lanes:
         return lane
 
     def drop_idle(self) -> None:
-        """Let go of the lanes of bounds and tokens that are not in use, once there are many."""
+        """Drop the idle lanes of staleness bounds and tokens, once ``idle_lanes_max`` new ones have accumulated."""
         if len(self._demanding) > self._kept + self._exchange.limits.idle_lanes_max:
             self._demanding = {key: lane for key, lane in self._demanding.items() if not lane.is_idle}
             self._kept = len(self._demanding)
 
     def _route_batch(self, batch: FrozenBatch) -> None:
-        """An atomic call that a split has spread over several shards starts again as a transaction.
+        """Divide a frozen batch among the shards that own its keys under the current map.
 
-        If it may have been applied, it first goes unchanged to the shard of its lowest key. That shard has inherited
-        any result, and otherwise answers ``WRONG_SHARD``, which proves that no attempt was or will be applied.
+        An atomic call that a split has spread over several shards starts again as a transaction. If it may have been
+        applied, it is first sent unchanged to the shard of its lowest key. That shard has inherited any result, and
+        otherwise replies ``WRONG_SHARD``, which proves that no attempt was or will be applied.
         """
         atomic = [call for call in batch.calls if isinstance(call, AtomicCall)]
         cross_shard = any(call.cross_shard for call in atomic)
@@ -169,7 +174,7 @@ class Lanes:
             self.route(single)
 
     def _shards_of(self, keys: Sequence[bytes]) -> list[ShardId]:
-        """The shards of some routing keys in key order, so the coordinator comes first."""
+        """Return the shards that own the routing ``keys``, in key order, so that the coordinator comes first."""
         return list(dict.fromkeys([self.shard_map.shard_of(key).shard for key in sorted(keys)]))
 
     def _route_atomic(self, call: AtomicCall) -> None:
@@ -192,7 +197,10 @@ class Lanes:
         return self._snapshots[shard]
 
     def _note_seen(self, keys: Sequence[bytes], now_us: int) -> None:
-        """A reply has only the coordinator's index, so the next causal read of another shard must be linearizable."""
+        """Record that a transaction or snapshot read across the shards of ``keys`` was answered.
+
+        The reply has only the coordinator's index, so the next causal read of each other shard must be linearizable.
+        """
         self._exchange.frontier.has_crossed_shards = True
         for shard in self._shards_of(keys)[1:]:
             self._exchange.frontier.wrote(shard, 0, now_us)
@@ -217,7 +225,9 @@ class Lanes:
             self._route_read(part)
 
     def route_puts(self, group: WriteGroup) -> None:
-        """Divide puts of *user* keys into parts of one shard each, none larger than a batch may be."""
+        """Divide a group of puts with *user* keys into parts that each fit in one batch for one shard, and
+        submit them.
+        """
         if group.ttl_ms:
             self._route_expiring(group)
             return
@@ -253,7 +263,7 @@ class Lanes:
             self.route(part)
 
     def route_reads(self, group: ReadGroup) -> None:
-        """Divide reads of *user* keys into parts of one shard each."""
+        """Divide a group of reads with *user* keys into parts by shard, and submit them."""
         shard_map = self.shard_map
         keys_max = self._exchange.limits.read_keys_max
         filling: dict[ShardId, tuple[list[bytes], list[int]]] = {}
@@ -274,7 +284,7 @@ class Lanes:
 
 
 def to_routing_keys(call: Call, shard_map: ShardMap) -> None:
-    """Give a call that was made before the map was known its routing keys."""
+    """Replace the user keys of ``call`` with routing keys."""
     if isinstance(call, WriteCall):
         call.key = shard_map.routing_key(call.key)
     elif isinstance(call, AtomicCall | ReadCall):

@@ -1,4 +1,4 @@
-"""Every limit and interval of a router, and the checks of arguments against them (docs/protocol.md, "Limits")."""
+"""The limits and timeouts of a router, and argument checks against them (docs/protocol.md, "Limits")."""
 
 from __future__ import annotations
 
@@ -12,101 +12,109 @@ from shardraft.errors import InvalidArgument, TooLarge
 from shardraft.kv.commands import PUT, PUT_EXPIRING, TTL_BYTES, TTL_MS_MAX, with_ttl
 
 Given: TypeAlias = Any
-"""A key or value as a caller gave it, to be checked here. A compiled function that is declared to take bytes refuses
-anything else by itself, and its words say nothing that helps.
+"""An argument from a caller that has not been checked yet.
+
+It is ``Any`` because a compiled function that is declared to take bytes rejects other types by itself, with an
+unhelpful error message.
 """
 
 
 @attrs.frozen(slots=True, kw_only=True)
 class RouterLimits:
-    """What a router sends at most, and how long it waits. The sizes must not exceed the hosts' own."""
+    """The size limits and timeouts of a router. The sizes must not exceed the hosts' limits."""
 
     key_bytes_max: int = 480
-    """The user's key; a longer one is refused as InvalidArgument before anything is sent."""
+    """The size of a user key. A longer key raises InvalidArgument before anything is sent."""
     value_bytes_max: int = 1 << 20
-    """A larger value is refused as TooLarge before anything is sent, unless a host has told that it takes it."""
+    """The size of a value.
+
+    A larger value raises TooLarge before anything is sent, unless a host reported a higher limit.
+    """
     batch_operations_max: int = CLIENT_OPERATIONS_MAX
-    """Operations of one batch. Coalescing goes on in the next batch; a caller's own batch is TooLarge."""
+    """Operations per batch. Coalescing continues in the next batch; a larger atomic batch raises TooLarge."""
     batch_bytes_max: int = CLIENT_BATCH_BYTES_MAX
-    """Keys and values of a caller's own all-or-nothing batch; a larger one is TooLarge."""
+    """The total size of the keys and values in a caller's atomic batch. A larger batch raises TooLarge."""
     coalesced_bytes_max: int = 1 << 20
-    """Keys and values of a coalesced batch (one operation may be larger); what is beyond goes in the next."""
+    """The size of the keys and values in a coalesced batch. A single larger operation is sent in its own batch."""
     batches_in_flight_max: int = 6
-    """Batches per shard sent and not settled; at it, what arrives waits and makes the next batch larger."""
+    """Unsettled batches per shard. At this limit, new writes wait, which makes the next batch larger."""
     transactions_in_flight_max: int = 32
     """Batches across shards in flight per coordinating shard, and as many snapshot reads; further ones wait."""
     paced_operations_min: int = 16
-    """With so many operations of a kind under way, further ones wait for their replies (see ``pacing``)."""
+    """Once this many operations of one kind are in flight, new ones wait for the replies (see ``pacing``)."""
     paced_ms_min: int = 10
-    """They wait at least this long after the last request left for what it asks; then they are sent beside it."""
+    """The lower bound on the pacing timeout, after which delayed operations are sent even if replies are missing."""
     paced_ms_max: int = 100
-    """They wait at most this long, however slowly hosts answer."""
+    """The upper bound on the pacing timeout, however slowly hosts reply."""
     session_window_max: int = 512
-    """Sequences between the oldest unanswered batch of a session and the newest; at it, what arrives waits."""
+    """The distance between a session's oldest unanswered sequence number and its newest. At this limit, writes wait."""
     read_keys_max: int = 4096
-    """Keys of one read request; the rest goes in the next."""
+    """Keys per read request. Further keys are sent in the next request."""
     reads_in_flight_max: int = 6
-    """Read requests per shard sent and not answered; at it, what arrives waits and makes the next larger."""
+    """Read requests in flight per shard. At this limit, new reads wait, which makes the next request larger."""
     pages_in_flight_max: int = 64
-    """Pages that one scan asks for ahead of its consumer."""
+    """The number of pages that one scan requests ahead of its consumer."""
     page_entries_max: int = 1024
-    """Entries of one page of a scan."""
+    """Entries per page of a scan."""
     page_keys_max: int = 128
-    """Keys of one page when an ordered scan merges slots."""
+    """Keys per page when an ordered scan merges slots."""
     timeout_ms_max: int = CLIENT_TIMEOUT_MS_MAX
-    """A call's timeout; a longer one is InvalidArgument."""
+    """The longest timeout of a call. A longer timeout raises InvalidArgument."""
     silence_ms_max: int = 1_500
-    """A host that says nothing at all for this long while something waits for its answer is given up and dropped."""
+    """A connection is closed if the host sends nothing for this long while a request awaits its reply."""
     unanswered_ms_max: int = 4_000
-    """A request unanswered for this long, by a host that answers others, counts as lost and is sent again."""
+    """A request is considered lost and is retried if its host replies to others, but not to it, for this long."""
     back_off_ms_min: int = 5
-    """The first wait after a failure; it doubles with each further one, and each wait is jittered."""
+    """The backoff after the first failure. It doubles with each further failure, and is jittered."""
     back_off_ms_max: int = 200
     """The longest wait between two attempts."""
     redirects_max: int = 4
-    """Leader hints followed at once; after these a hint is followed only after a wait."""
+    """The number of consecutive leader hints that are followed at once. Further hints are followed after a backoff."""
     map_refresh_ms: int = 30_000
-    """While calls go on, a host is asked this often for the map: hosts come and go without any call failing."""
+    """How often an active router refreshes the shard map, because hosts can join and leave without any call failing."""
     learners_max: int = 4
     """Learners to which a router keeps connections for stale reads."""
     learners_refresh_ms: int = 5_000
-    """While stale reads go on, hosts are asked this often which learners there are."""
+    """How often a router that makes stale reads requests the list of learners from the hosts."""
     replica_avoid_ms: int = 1_000
-    """A replica that was too stale, or not yet at a token, is asked last for this long."""
+    """How long a replica is tried last after it was too stale for a read, or had not reached its token."""
     fallback_percent: int = 10
-    """Reads that may go on to voters for each hundred that learners answer; the others wait for a learner."""
+    """Reads that may fall back to voters, per hundred reads that learners answer. Other reads wait for a learner."""
     fallbacks_per_second: int = 20
-    """So many more may, even if learners answer none."""
+    """Additional reads per second that may fall back to voters, even if learners answer none."""
     fallback_burst_max: int = 100
-    """What is not used of these two is saved up to this many."""
+    """The most fallback reads that can be saved up from ``fallback_percent`` and ``fallbacks_per_second``."""
     idle_lanes_max: int = 256
-    """Each shard has a queue for each bound and token in use; after so many new ones the empty ones are let go."""
+    """Each shard has a lane per staleness bound and token. Idle lanes are dropped after this many new ones."""
     rho_ppm: int = 1_000
-    """How much too slow this machine's clock may run, in parts per million; ages are stretched by it."""
+    """The maximum drift of this machine's clock, in parts per million. Measured ages are increased by this margin."""
     watch_hold_ms: int = 1_000
-    """A host holds a watch's poll this long. A replica without a proof from the last three holds is left."""
+    """The poll period: how long a host holds a watch's poll while there are no changes.
+
+    A watch switches away from a replica that has no freshness proof from the last three periods.
+    """
     watch_backlog_bytes_max: int = 8 << 20
-    """Changes that wait for one watch's consumer; above it nothing is asked for until they are taken."""
+    """The size of the changes queued for one watch's consumer. Above it, polling pauses until they are consumed."""
     lock_ttl_ms_min: int = 100
-    """A lock with a shorter time to live is InvalidArgument."""
+    """The shortest TTL of a lock. A shorter TTL raises InvalidArgument."""
     release_ms_max: int = 2_000
-    """Leaving a lock waits this long for its release, which then goes on in the background."""
+    """How long the caller waits for a lock's release. After that, the release continues in the background."""
     close_ms_max: int = 250
-    """Closing a router waits this long for shards to free its sessions; those that are left expire."""
+    """How long a closing router waits for shards to free its sessions. Any remaining sessions expire later."""
     cancelled_calls_max: int = 256
-    """Cancelled calls that still hold memory in queues; at it all queues are swept."""
+    """The number of cancelled calls that may stay in queues before all queues are swept to free their memory."""
 
     def __attrs_post_init__(self) -> None:
         check_numbers(self)
 
     def with_values_of(self, size: int) -> RouterLimits:
-        """These limits for a cluster that takes larger values."""
+        """Return a copy of these limits for a cluster that accepts values of up to ``size`` bytes."""
         batch_bytes_max = max(self.batch_bytes_max, size + self.key_bytes_max)
         return attrs.evolve(self, value_bytes_max=size, batch_bytes_max=batch_bytes_max)
 
 
 def check_key(key: object, limits: RouterLimits) -> None:
-    """Raise TypeError unless ``key`` is bytes, InvalidArgument unless it is of 1 to ``key_bytes_max`` bytes."""
+    """Raise TypeError unless ``key`` is bytes, and InvalidArgument unless it has 1 to ``key_bytes_max`` bytes."""
     if not isinstance(key, bytes):
         raise not_bytes("key", key)
     if not key:
@@ -116,7 +124,7 @@ def check_key(key: object, limits: RouterLimits) -> None:
 
 
 def check_keys(keys: Sequence[Given], limits: RouterLimits) -> None:
-    """As ``check_key`` for each."""
+    """Apply ``check_key`` to each key."""
     bytes_max = limits.key_bytes_max
     for key in keys:
         if not isinstance(key, bytes) or not 0 < len(key) <= bytes_max:
@@ -133,7 +141,7 @@ def check_value(value: object, limits: RouterLimits, kind: int = PUT) -> None:
 
 
 def ttl_ms_of(ttl_seconds: Given) -> int:
-    """A time to live as it travels, rounded up; TypeError or InvalidArgument for what is none."""
+    """Convert a TTL to milliseconds, rounded up. Raises TypeError or InvalidArgument for an invalid TTL."""
     if isinstance(ttl_seconds, bool) or not isinstance(ttl_seconds, int | float):
         raise TypeError(f"ttl_seconds must be a number, not {type(ttl_seconds).__name__}")
     if not 0 < ttl_seconds <= TTL_MS_MAX // 1000:
@@ -142,14 +150,14 @@ def ttl_ms_of(ttl_seconds: Given) -> int:
 
 
 def expiring(value: Given, ttl_ms: int) -> bytes:
-    """A caller's value as that of a ``PUT_EXPIRING``; TypeError unless it is bytes."""
+    """Encode ``value`` and its TTL as the value of a ``PUT_EXPIRING``. Raises TypeError unless ``value`` is bytes."""
     if not isinstance(value, bytes):
         raise not_bytes("value", value)
     return with_ttl(ttl_ms, value)
 
 
 def check_puts(keys: Sequence[Given], values: Sequence[Given], limits: RouterLimits) -> None:
-    """As ``check_key`` and ``check_value`` for each key and its value; InvalidArgument when there is none."""
+    """Apply ``check_key`` and ``check_value`` to each pair. Raises InvalidArgument if ``keys`` is empty."""
     if not keys:
         raise InvalidArgument("there is nothing to put")
     check_keys(keys, limits)
@@ -160,14 +168,17 @@ def check_puts(keys: Sequence[Given], values: Sequence[Given], limits: RouterLim
 
 
 def not_bytes(what: str, given: object) -> TypeError:
-    """A TypeError that says what to write instead."""
+    """Return the TypeError for the argument ``what`` that is not bytes, with a hint if it is a str."""
     if isinstance(given, str):
         return TypeError(f'a {what} must be bytes, not str: write b"...", or encode it with {what}.encode()')
     return TypeError(f"a {what} must be bytes, not {type(given).__name__}")
 
 
 def check_scan(prefix: object, start: object, end: object, limit: object) -> None:
-    """Raise TypeError unless the bounds are bytes (or absent) and ``limit`` is an int; InvalidArgument below 0."""
+    """Raise TypeError for a bound that is not bytes or a limit that is not an int, and InvalidArgument for a limit < 0.
+
+    ``start``, ``end`` and ``limit`` may be None.
+    """
     for what, bound in (("prefix", prefix), ("start", start), ("end", end)):
         if not isinstance(bound, bytes) and (bound is not None or what == "prefix"):
             raise not_bytes(what, bound)

@@ -1,10 +1,11 @@
-"""Why many operations travel in few requests: while many are under way, further ones wait for their replies.
+"""Makes batches larger under load: while many operations are in flight, new ones wait for the replies.
 
-A reply wakes tasks, and most of them soon have their next operation. Sent at once, these would be spread
-over all shards in small batches, and a batch costs its three hosts nearly as much whether it holds three
-operations or thirty. So what arrives while much is under way leaves together with what the replies
-bring (docs/architecture.md, "Waves"; it is Nagle's algorithm, RFC 896, with a bound). Where answers are late for other
-reasons than work, waiting only adds to it, and writes leave at once.
+A reply wakes tasks, and most of them soon issue their next operation. If those were sent at once, they would be spread
+over all shards in small batches, and a batch of three operations costs its hosts nearly as much as a batch of thirty.
+So new operations wait, and are sent together with those of the tasks that the replies wake. This is Nagle's algorithm
+(RFC 896) with a time limit; see docs/architecture.md, "Waves".
+
+If the latency is not caused by load, waiting would only add to it, so writes are sent at once.
 """
 
 from __future__ import annotations
@@ -17,33 +18,36 @@ from shardraft_router.core.limits import RouterLimits
 
 
 class Pacing(Enum):
-    """When the next requests of a kind may leave, once many operations are under way."""
+    """The policy for when a lane may send its next requests while many operations are in flight."""
 
     TOGETHER = "together"
-    """After nearly all of these were answered: a write costs its hosts most per batch."""
+    """Send once nearly all operations in flight are answered. For writes, whose cost to hosts is mostly per batch."""
     HALVES = "halves"
-    """As soon as as many operations wait as are under way: while one half is served, the other is made."""
+    """Send once as many operations are waiting as are in flight, so that hosts serve one half while tasks prepare the
+    other.
+    """
     FREE = "free"
-    """At once: one host answers alone, and nothing is saved by waiting."""
+    """Send at once. For reads that a single host answers, where waiting saves nothing."""
 
 
 _PATIENCE: Final = 3
-"""Answers that take so many times as long as they usually do are not waited for any longer."""
+"""Delayed operations are sent anyway after this multiple of the smoothed latency."""
 _ANSWERS_MIN: Final = 32
-"""Of so many answers it is judged what they were waited for,"""
+"""The minimum number of replies from which ``Delay`` classifies the latency."""
 _SPAN_US_MIN: Final = 500_000
-"""and of as many as come in this time."""
+"""The minimum time over which ``Delay`` collects replies before it classifies the latency."""
 _ALIKE_PERCENT_MIN: Final = 70
-"""The quickest answer took at least so much of what they took on average: they are not waited for because of work."""
+"""If the fastest reply took at least this percentage of the mean latency, the latency is not caused by load."""
 _APART_PERCENT_MAX: Final = 62
-"""It took less than this: they are, after all."""
+"""Below this percentage of the mean for the fastest reply, the latency is attributed to load again (hysteresis)."""
 
 
 class Delay:
-    """What answers are waited for: work, of which larger batches make less, or what is the same for every batch.
+    """Classifies latency as caused by load, which larger batches reduce, or as a fixed cost of every batch.
 
-    Work queues, so some answers come much sooner than most. The sync of a slow disk, or a long way, is in all of them
-    alike, and while it passes the hosts could work on what waits here. It counts as work until the opposite was seen.
+    Under load requests queue, so some replies are much faster than most. A slow disk sync or a long network path delays
+    all replies equally, and meanwhile the hosts could process further operations. Load is assumed until the samples
+    show otherwise.
     """
 
     __slots__ = ("_answers", "_begun_us", "_quickest_us", "_sum_us", "is_work")
@@ -56,7 +60,7 @@ class Delay:
         self._sum_us = 0
 
     def answered(self, took_us: int, now_us: int) -> None:
-        """An answer came ``took_us`` after its request had left."""
+        """Record a reply that arrived ``took_us`` after its request was sent."""
         if self._answers == 0:
             self._begun_us, self._sum_us = now_us, 0
         self._answers += 1
@@ -67,16 +71,15 @@ class Delay:
             percent_min = _ALIKE_PERCENT_MIN if self.is_work else _APART_PERCENT_MAX
             self.is_work = 100 * self._quickest_us * self._answers < percent_min * self._sum_us
             self._answers = 0
-            # Of long ago it says nothing any more: disks and ways change.
+            # Let the minimum drift upward, because old samples become irrelevant as disks and network paths change.
             self._quickest_us += self._quickest_us >> 4
 
 
 class Pace:
-    """What all lanes of one kind have under way, and whether more may leave now.
+    """Counts the operations in flight in all lanes of one kind, and decides whether those lanes may send more.
 
-    Below ``paced_operations_min`` operations under way nothing waits, nor where waiting does not pay (``Delay``), and
-    nothing waits for longer than a few times what answers took lately, within ``paced_ms_min`` and
-    ``paced_ms_max``. ``open`` is decided once per flush, for all lanes alike.
+    Nothing is delayed below ``paced_operations_min`` operations in flight, or if the latency is not caused by load (see
+    ``Delay``). The delay is at most a few times the recent latency, clamped to ``paced_ms_min`` and ``paced_ms_max``.
     """
 
     __slots__ = ("_awaited", "_delay", "_limits", "_pacing", "_sent_us", "_usual_us", "in_flight", "open")
@@ -87,21 +90,23 @@ class Pace:
         self._delay = Delay()
         self._sent_us = 0
         self._usual_us = 0
-        """How long after the last request the answers came that let more leave; smoothed."""
+        """The smoothed time from sending the last request until enough replies had arrived to send more."""
         self._awaited = False
+        """Whether ``paced_operations_min`` was reached, so that the next opening yields a latency sample."""
         self.in_flight = 0
         """Operations that were sent and not answered."""
         self.open = True
+        """Whether the lanes may send. It is decided once per flush, for all of them together."""
 
     @property
     def opens_us(self) -> int:
-        """When it opens even if nothing is answered."""
+        """The time at which the lanes may send again even if no reply arrives."""
         limits = self._limits
         wait_us = max(limits.paced_ms_min * 1000, min(_PATIENCE * self._usual_us, limits.paced_ms_max * 1000))
         return self._sent_us + wait_us
 
     def look(self, waiting: int, now_us: int) -> None:
-        """Decide for this flush; ``waiting`` operations would leave."""
+        """Set ``open`` for this flush. ``waiting`` is the number of operations that are ready to be sent."""
         if self._pacing is Pacing.FREE or not self._delay.is_work:
             self.open, self._awaited = True, False
             return
@@ -115,23 +120,30 @@ class Pace:
             self._learn(now_us - self._sent_us, answered)
 
     def _learn(self, took_us: int, answered: bool) -> None:
-        """Waited in vain: hosts are slower than was thought, by how much will be seen (as in RFC 6298, 5.5)."""
+        """Update the smoothed latency with a wait of ``took_us``.
+
+        If the wait timed out (``answered`` is false), hosts are slower than estimated by an unknown amount, so the
+        estimate is raised to the full wait, as in RFC 6298, section 5.5.
+        """
         longest_us = self._limits.paced_ms_max * 1000
         usual_us = self._usual_us + (took_us - self._usual_us) // 4 if answered else max(took_us, self._usual_us)
         self._usual_us = min(usual_us, longest_us)
 
     def sent(self, operations: int, now_us: int) -> None:
-        """A request with so many operations left."""
+        """Record that a request with this many ``operations`` was sent."""
         self.in_flight += operations
         self._sent_us = now_us
         self._awaited |= self.in_flight >= self._limits.paced_operations_min
 
     def answered(self, took_us: int, now_us: int) -> None:
-        """A request that has not ended yet got its answer; beside little else its time tells nothing."""
+        """Record the latency of a reply; call this before ``ended``.
+
+        Samples under light load are ignored as uninformative.
+        """
         if self.in_flight >= self._limits.paced_operations_min:
             self._delay.answered(took_us, now_us)
 
     def ended(self, operations: int) -> None:
-        """It was answered, or is lost."""
+        """Record that a request with this many ``operations`` was answered or lost."""
         self.in_flight -= operations
         assert self.in_flight >= 0, "more was answered than sent"

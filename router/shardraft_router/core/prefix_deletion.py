@@ -19,7 +19,7 @@ _AFTER_NAME: Final = re.compile(rb"([^{}]*\{[^}]+\}.*" + re.escape(LOCKS) + rb")
 
 
 def is_protected(key: bytes, prefix: bytes, partitioning: Partitioning) -> bool:
-    """Whether ``key`` belongs to a lock, and ``prefix`` does not extend through its ``.locks/``."""
+    """Returns whether ``delete_prefix`` must skip ``key``: a lock's key, unless ``prefix`` includes its ``.locks/``."""
     if LOCKS not in key:
         return False
     match = _LEADING.fullmatch(key)
@@ -42,7 +42,10 @@ class PrefixDeletion:
         self._deletes: list[WriteCall] = []
 
     def run(self, next_deadline_us: Callable[[], int]) -> Steps:
-        """Each page, and each page's deletes, get a new deadline. Raises the first error."""
+        """Delete all keys with the prefix, and raise the first error.
+
+        Each page, and its deletes, get a new deadline.
+        """
         while not self._scan.finished:
             deadline_us = next_deadline_us()
             while (page := self._scan.step(deadline_us)) is not None:

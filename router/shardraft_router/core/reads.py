@@ -1,4 +1,4 @@
-"""The reads of one shard at one consistency: coalesced into requests, asked again elsewhere when refused."""
+"""Read lanes: coalesce the reads of one shard and consistency into requests, and retry them on another host."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from shardraft_router.core.transactions.blocked_calls import PROBES_MAX, Blocked
 
 
 class ReadTarget(Protocol):
-    """Where the reads of a lane go: to the leader (``LeaderTarget``), or to replicas in turn."""
+    """Chooses the host for a lane's reads: the leader (``LeaderTarget``), or replicas in rotation."""
 
     def link(self, now_us: int) -> Link | None: ...
 
@@ -40,12 +40,12 @@ class ReadTarget(Protocol):
 
     @property
     def searching(self) -> bool:
-        """Whether only one request may be under way."""
+        """Whether the leader is unknown, so that the lane may have only one request in flight."""
         ...
 
 
 class ReplicaTarget:
-    """Stale reads go to the replicas in turn; one that refused is passed over until another has answered."""
+    """Sends stale reads to replicas round-robin. A replica that refused is skipped until another has answered."""
 
     __slots__ = ("_exchange", "_failures", "_replicas", "_resume_us", "_route", "_tried")
 
@@ -74,7 +74,7 @@ class ReplicaTarget:
         if isinstance(error, NotLeader):
             self._exchange.map_is_old = True  # The replica may have moved to another host.
         if self._replicas.next_link(self._tried, self._route.voters) is None:
-            # Nobody is left: begin anew after a while.
+            # Every replica has refused, so start again after a backoff.
             self._tried.clear()
             self._failures += 1
             wait_us = error.retry_after_ms * 1000 if isinstance(error, Overloaded) else 0
@@ -83,7 +83,7 @@ class ReplicaTarget:
 
 
 class ReadWave:
-    """One read request: ``calls`` and, for each, how many of its keys were asked for."""
+    """One read request in flight. ``counts`` has the number of keys that were requested for each of ``calls``."""
 
     __slots__ = ("calls", "counts", "lane", "left_us", "sent_us")
 
@@ -133,7 +133,10 @@ class PageAttempt:
 
 
 class ReadLane:
-    """Queues of unsent reads and pages, and what is under way. A read has no identity: a refused one queues again."""
+    """The queued and in-flight reads and scan pages of one shard at one consistency.
+
+    Reads need no deduplication, so a refused read is simply queued again.
+    """
 
     __slots__ = (
         "_blocked",
@@ -167,19 +170,19 @@ class ReadLane:
         self._exchange = exchange
         self._blocked = BlockedCalls(exchange)
         self._cause: ShardraftError | None = None
-        """The last refusal, for the error of a call whose deadline passes."""
+        """The last refusal. It is reported as the cause if a call's deadline passes."""
 
     # --- sending
 
     def submit(self, call: ReadCall) -> None:
-        """Take a routed read; it goes with the next flush that has room."""
+        """Queue a routed read. It is sent by the next flush that is within the in-flight limit."""
         self.pending.append(call)
         if not self.queued:
             self.queued = True
             self._exchange.lanes_to_flush.append(self)
 
     def submit_page(self, call: PageCall) -> None:
-        """Take a page whose start lies in this shard."""
+        """Queue a scan page whose start key is in this shard."""
         self.pages.append(call)
         self._exchange.queue(self)
 
@@ -195,7 +198,7 @@ class ReadLane:
         if self._blocked.waiting:
             self._retry_blocked(now_us)
         while self._may_send_wave() or self._may_send_page():
-            # While the leader is being searched one request is the probe.
+            # While the leader is unknown, only one request at a time probes for it.
             if self.in_flight and self._target.searching:
                 return
             link = self._target.link(now_us)
@@ -222,6 +225,7 @@ class ReadLane:
         return self._exchange.limits.read_keys_max
 
     def _terms(self, link: Link, calls: int) -> tuple[Consistency, int, Index]:
+        """Return the consistency, maximum age and minimum index for a request of ``calls`` calls to ``link``."""
         return self.consistency, 0, 0
 
     def _may_send_wave(self) -> bool:
@@ -257,14 +261,14 @@ class ReadLane:
         wave.left_us += self.extra_us(wave)
 
     def extra_us(self, wave: ReadWave) -> int:
-        """How much longer than usual the host may take to answer."""
+        """Return the time to add to the usual reply timeout of ``wave``."""
         return 0
 
     def _take_pending(self, calls_max: int) -> list[ReadCall]:
         keys_max = self._exchange.limits.read_keys_max
         calls: list[ReadCall] = []
         count = place = 0
-        for place, call in enumerate(self.pending):  # noqa: B007  # How far the loop came is used after it.
+        for place, call in enumerate(self.pending):  # noqa: B007  # The last offset is used after the loop.
             if call.done:
                 continue
             count += len(call.keys)
@@ -308,7 +312,7 @@ class ReadLane:
         )
         exchange.send(link, attempt, request, now_us)
 
-    # --- what became of it
+    # --- replies and failures
 
     def wave_answered(self, wave: ReadWave, link: Link, reply: ReadReply, now_us: int) -> None:
         self._reached(wave, link, reply, now_us)
@@ -342,7 +346,10 @@ class ReadLane:
         self._put_back(rest)
 
     def _age_us(self, age_us: int | None, sent_us: int, now_us: int) -> int | None:
-        """The age by now. The reply tells it as of the request's arrival, which was no earlier than its sending."""
+        """Return an upper bound on a reply's age at ``now_us``, or None if the replica proved no age.
+
+        ``age_us`` is the age when the request arrived, which was no earlier than ``sent_us``.
+        """
         if age_us is None:
             return None
         return age_us + (now_us - sent_us + 1) * 1_000_000 // (1_000_000 - self._exchange.limits.rho_ppm) + 1
@@ -378,7 +385,10 @@ class ReadLane:
         error: ShardraftError,
         now_us: int,
     ) -> None:
-        """The request failed; a read changes nothing, so its calls can simply be asked again."""
+        """Handle a refused or lost request.
+
+        Reads have no side effects, so they are retried unless the error is final.
+        """
         self._ended(attempt)
         self._cause = error
         live = [call for call in calls if not call.done]
@@ -408,7 +418,7 @@ class ReadLane:
         return isinstance(error, FINAL_ERRORS)
 
     def _halve(self, wave: ReadWave, link: Link, now_us: int) -> None:
-        """Find out which key the refusal is about: it must not fail the others."""
+        """Resend a refused request in two halves, to isolate the key that caused the refusal from the other keys."""
         calls = [call for call in wave.calls if not call.done]
         if self._must_reroute(calls):
             self._put_back(calls)
@@ -420,7 +430,7 @@ class ReadLane:
             self._send_wave(half, link, now_us)
 
     def _divide(self, call: ReadCall) -> list[ReadCall]:
-        """Two calls for the keys of one that is part of a group; or that one, if only one of its keys is left."""
+        """Divide the unanswered keys of a group's part into two calls. Returns ``[call]`` if only one key is left."""
         left = range(len(call.values), len(call.keys))
         if len(left) == 1:
             return [call]
@@ -439,9 +449,9 @@ class ReadLane:
             self.pace.ended(len(attempt.calls))
 
     def _must_reroute(self, calls: Sequence[ReadCall | PageCall]) -> bool:
-        """Whether the map changed while ``calls`` were in flight, and gave some of their keys to another shard.
+        """Returns whether a map change has moved keys of ``calls`` to another shard while the calls were in flight.
 
-        A replica that has not applied the split would still answer them, and without the index of the right shard.
+        A replica that has not applied the split would still answer them, without checking the index of their new shard.
         """
         return self.closed or (self.route.epoch > FIRST_EPOCH and not all(self._owns(call) for call in calls))
 
@@ -463,9 +473,9 @@ class ReadLane:
     # --- deadlines and sweeping
 
     def expire(self, now_us: int, why: ShardraftError | None) -> int:
-        """Fail every call whose deadline has passed; the earliest deadline that remains.
+        """Fail every call whose deadline has passed, and return the earliest remaining deadline.
 
-        ``why`` is what keeps anything from being sent, if something does.
+        ``why`` is the connection problem that prevents sending, if there is one.
         """
         earliest = self._blocked.expire(now_us, self.route.shard.shard)
         for call in [*self.pending, *self.pages, *self._calls_in_flight()]:
@@ -489,13 +499,13 @@ class ReadLane:
                 yield attempt.call
 
     def sweep(self) -> None:
-        """Forget what nobody waits for any more."""
+        """Remove finished and cancelled calls from the queues."""
         self._blocked.sweep()
         self.pending = [call for call in self.pending if not call.done]
         self.pages = [call for call in self.pages if not call.done]
 
     def drain(self) -> list[ReadCall | PageCall]:
-        """The map changed: everything that is not under way, to be routed anew."""
+        """Remove and return all calls that are not in flight, so that they can be rerouted under a new shard map."""
         left: list[ReadCall | PageCall] = [*self.pending, *self.pages]
         left += [call for call in self._blocked.take_all() if isinstance(call, ReadCall | PageCall)]
         self.pending, self.pages = [], []
@@ -507,7 +517,7 @@ def _as_of_us(age_us: int | None, now_us: int) -> int:
 
 
 class ReplicaLane(ReadLane):
-    """Reads that need no leader. Their answers tell ``replicas`` who is near."""
+    """A lane for reads that do not need the leader. It reports latencies to ``Replicas``, which prefers near hosts."""
 
     __slots__ = ("_replicas",)
 
@@ -522,7 +532,7 @@ class ReplicaLane(ReadLane):
 
 
 class DemandLane(ReplicaLane):
-    """Reads with one bound or token. Each has its own lane, so that one which cannot be met holds up no other."""
+    """The lane for reads with one staleness bound or token, so that a demand that cannot be met delays no others."""
 
     __slots__ = ("_demand_target", "_founding_digest", "_is_foreign", "_lacks_index")
 
@@ -558,7 +568,8 @@ class DemandLane(ReplicaLane):
                     call.consistency.cover(self.route.shard.shard, reply.applied_index)
 
     def _is_final(self, error: ShardraftError) -> bool:
-        return super()._is_final(error) and not isinstance(error, Unimplemented)  # Another host may be newer.
+        # Another host may run a newer version.
+        return super()._is_final(error) and not isinstance(error, Unimplemented)
 
     def _late_error(self, why: ShardraftError | None) -> ShardraftError:
         refused = self._demand_target.refusal

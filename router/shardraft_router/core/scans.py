@@ -1,7 +1,7 @@
-"""Scans, page by page: which ranges of routing keys to ask for, and in which order what comes back is given out.
+"""Scans: which ranges of routing keys to request, page by page, and in which order to return the rows.
 
-A scan is driven by its consumer: ``step`` returns the call to wait for, or None once ``take`` has
-entries to give or the scan is ``finished``. Pages are asked for ahead, a bounded number of them.
+The consumer drives a scan. ``step`` returns the next call to wait for, or None once ``take`` has entries or the scan is
+``finished``. A bounded number of pages is read ahead.
 """
 
 from __future__ import annotations
@@ -23,22 +23,26 @@ from shardraft_router.core.limits import Given, RouterLimits
 from shardraft_router.core.watches.positions import seal, unseal
 
 Entry: TypeAlias = tuple[bytes, bytes]
-"""A user's key and its value."""
+"""A user key and its value."""
 Row: TypeAlias = tuple[bytes, bytes, Revision, int]
-"""The same with its revision and the milliseconds that it has left (0: it does not expire)."""
+"""A key, its value, its revision, and its remaining TTL in milliseconds (0 if it does not expire)."""
 
 _CHUNK_KEYS: Final = 256
-"""Keys whose values an ordered scan of slots reads at once."""
+"""The number of values that ``MergedScan`` reads in one call."""
 _CHUNKS_AHEAD: Final = 2
 _RANGES_AHEAD: Final = 4
-"""Whole shards that an unordered scan reads at once: their pages are full ones."""
+"""The number of shards that an unordered scan of all keys reads concurrently.
+
+It is low because their pages are full.
+"""
 _PREFIXES_AHEAD: Final = 16
-"""The same where only a prefix is wanted of each."""
+"""The number of shards that an unordered scan reads concurrently if it wants only a range of keys from each slot."""
 SORTED_PAGES_MAX: Final = 8
+"""The most full pages that an ordered scan sorts in memory. A larger scan merges slots instead."""
 SORTED_BYTES_MAX: Final = 8 << 20
-"""An ordered scan sorts at most so many full pages, and so many bytes, in memory; a larger one merges slots."""
+"""The most bytes of values that an ordered scan sorts in memory. A larger scan merges slots instead."""
 PAGE_BYTES_MAX: Final = 4 << 20
-"""A ``ScanPage`` ends early once its values are so large."""
+"""A ``ScanPage`` ends early once its values reach this total size."""
 _CURSOR: Final = b"s"
 
 
@@ -64,7 +68,7 @@ class ScanItem:
 
 @attrs.frozen(slots=True)
 class ScanPage:
-    """Items in the order of their keys. ``cursor`` gets the next page, from any router; None after the last."""
+    """Items in key order. Pass ``cursor`` to any router to get the next page; it is None on the last page."""
 
     items: tuple[ScanItem, ...]
     cursor: str | None
@@ -81,7 +85,10 @@ def cursor_after(key: bytes) -> str:
 
 
 def start_of(cursor: Given, wanted: KeyRange) -> bytes:
-    """Where a scan of ``wanted`` goes on. Raises TypeError or ``InvalidArgument`` for what is no cursor of it."""
+    """Return the key at which a scan of ``wanted`` resumes after ``cursor``.
+
+    Raises TypeError or ``InvalidArgument`` if the cursor is invalid, or is from a scan of other keys.
+    """
     if not isinstance(cursor, str | bytes):
         raise TypeError(f"a cursor must be the str from ScanPage.cursor, not {type(cursor).__name__}")
     key = unseal(_CURSOR, cursor, "the cursor of a scan")
@@ -91,7 +98,7 @@ def start_of(cursor: Given, wanted: KeyRange) -> bytes:
 
 
 class PageReader(Protocol):
-    """What a scan needs of the router's core."""
+    """The part of ``RouterCore`` that scans use."""
 
     limits: RouterLimits
 
@@ -108,40 +115,50 @@ class PageReader(Protocol):
 
 
 class Scan:
-    """One scan under way."""
+    """The base class of a scan in progress."""
 
     def __init__(self, core: PageReader, consistency: Freshness, limit: int | None) -> None:
         self.finished = False
         self.as_of_us = NEVER_US
-        """That of the oldest answer so far. An empty page counts too: it tells which keys there are not."""
+        """The earliest ``as_of_us`` of any reply so far.
+
+        Empty pages count too, because they show that keys are absent.
+        """
         self._core = core
         self._consistency = consistency
         self._left = limit
+        """How many more rows the limit allows; None without a limit."""
         self._ready: list[Row] = []
         self._deadline_us = 0
         self._read_ahead_deadline_us = 0
         """Calls with a deadline up to this one were started before the consumer last took rows."""
 
     def step(self, deadline_us: int) -> Call | None:
-        """What to wait for; ``deadline_us`` is for the pages that it asks for. Raises the error of a failed page."""
+        """Advance the scan, and return the call to wait for, or None if rows are ready or the scan is finished.
+
+        ``deadline_us`` applies to the pages that this step requests. Raises the error of a failed page.
+        """
         raise NotImplementedError
 
     def take_rows(self) -> list[Row]:
-        """The rows that are ready."""
+        """Remove and return the rows that are ready."""
         self._read_ahead_deadline_us = self._deadline_us
         ready, self._ready = self._ready, []
         return ready
 
     def take(self) -> list[Entry]:
-        """Their keys and values."""
+        """Remove the rows that are ready, and return their keys and values."""
         return [(row[0], row[1]) for row in self.take_rows()]
 
     def close(self) -> None:
-        """Forget what is under way; nothing comes any more."""
+        """Finish the scan, and cancel its calls in flight."""
         raise NotImplementedError
 
     def _needs_retry(self, call: Call) -> bool:
-        """Whether a read-ahead failed. The consumer may have used up its time, so it is retried with a new deadline."""
+        """Returns whether ``call`` is a failed read-ahead, which must be retried with a new deadline.
+
+        A slow consumer may have used up the call's time, so the failure is not reported.
+        """
         return call.error is not None and call.deadline_us <= self._read_ahead_deadline_us < self._deadline_us
 
     def _check(self, call: PageCall | ReadGroup) -> None:
@@ -176,7 +193,7 @@ class PagedScan(Scan):
         self.lowest = 0
         """If not 0, hosts may omit all but this many lowest user keys of each page's range."""
         self.candidates: KeyRange | None = None
-        """The user keys that can still be among the lowest, once that is known."""
+        """The range of user keys that can still be among the ``lowest``; None until that many keys have been read."""
         self._pages: deque[PageCall] = deque()
         span, within = span_of(shard_map, wanted)
         self.is_ordered = not self._slot_bytes or span != KeyRange()
@@ -217,7 +234,7 @@ class PagedScan(Scan):
             self._pages.appendleft(self._page(page.next_start, page.end, page.within, deadline_us))
 
     def _ask_each_slot(self, asked: KeyRange, within: KeyRange) -> None:
-        """A host that is not upgraded yet has passed over ``within``."""
+        """Scan ``asked`` slot by slot, as a fallback for a host of an older version that ignored ``within``."""
         self.lowest = 0
         parts = [in_slot(slot, within).overlap(asked) for slot in range(self._slots)]
         self._ranges.extendleft([(part, None) for part in reversed(parts) if not part.is_empty()])
@@ -240,9 +257,11 @@ class PagedScan(Scan):
 
 
 class SortedScan(Scan):
-    """Keys of many slots in order. Most prefixes are small: read all and sort. Else begin again, and merge slots.
+    """An ordered scan of keys in many slots.
 
-    With a limit of at most a page, each shard sends only its lowest keys, so the size of the prefix does not matter.
+    Most prefixes are small, so it first tries to read all keys and sort them in memory. If there are too many, it
+    starts again with a ``MergedScan``. With a limit of at most one page, each shard sends only its lowest keys, so the
+    size of the prefix does not matter.
     """
 
     def __init__(
@@ -308,23 +327,26 @@ class SlotStream:
 
 
 class MergedScan(Scan):
-    """Gives out the keys of many slots in the order of the user's keys: a merge of one stream per slot.
+    """Returns the keys of many slots in user key order, by merging one stream per slot.
 
-    Only keys are merged; values are read after that, so memory is bounded by keys: at most one page of them per
-    slot, and the values of a few chunks. A key that is gone by the time its value is read is left out.
+    Only keys are merged, and their values are read afterwards. So it holds at most one page of keys per slot, and the
+    values of a few chunks. A key that is deleted before its value is read is omitted.
     """
 
     def __init__(self, core: PageReader, ranges: Iterable[KeyRange], consistency: Freshness, limit: int | None) -> None:
         super().__init__(core, consistency, limit)
         self._streams = [SlotStream(key_range) for key_range in ranges]
         self._first_keys = core.limits.page_keys_max if limit is None else 4 + 2 * limit // len(self._streams)
-        """Of a limit, each slot is likely to hold only its share."""
+        """The size of each slot's first page.
+
+        With a limit it is small, because each slot probably has only its share of keys.
+        """
         self._page_keys = min(core.limits.page_keys_max, limit or core.limits.page_keys_max)
         self._hungry: deque[int] = deque(range(len(self._streams)))
-        """Streams that should ask for a page as soon as one may."""
+        """The streams that should request their next page as soon as the in-flight limit allows."""
         self._in_flight: dict[int, PageCall] = {}
         self._lacking: dict[int, None] = dict.fromkeys(self._hungry)
-        """Streams whose next key is not known: nothing can be given out while there is one."""
+        """The streams whose next key is unknown. The merge cannot advance until this is empty."""
         self._heap: list[tuple[bytes, int, Row]] = []
         self._chunks: deque[tuple[list[Row], ReadGroup]] = deque()
         self._rereads: dict[bytes, PageCall] = {}
@@ -341,7 +363,7 @@ class MergedScan(Scan):
                     return call
                 self._absorb_chunk()
             elif self._lacking and not self._enough():
-                # What is under way is asked for in order, so the oldest is the next to come.
+                # Pages are requested in order, so the oldest one in flight should arrive next.
                 return next(iter(self._in_flight.values()))
             else:
                 self.close()
@@ -378,7 +400,7 @@ class MergedScan(Scan):
                 self._show_next(number)
 
     def _show_next(self, number: int) -> None:
-        """Put the stream's next key into the merge; ask for more in good time."""
+        """Push the next key of stream ``number`` onto the merge heap, and schedule its next page before it runs out."""
         stream = self._streams[number]
         if stream.keys:
             row = stream.keys.popleft()
@@ -405,7 +427,10 @@ class MergedScan(Scan):
             self._chunks.append((rows, self._core.read_many(keys, self._consistency, deadline_us)))
 
     def _lacking_of_chunk(self, deadline_us: int) -> Call | None:
-        """Only pages tell the time left, so a key that was written since its page is read as a page of its own."""
+        """Return the next call that the oldest chunk still waits for, or None if the chunk is complete.
+
+        Only pages report TTLs, so a key that was written after it was listed is read again as a page of one key.
+        """
         rows, group = self._chunks[0]
         if self._needs_retry(group):
             group = self._core.read_many(group.keys, self._consistency, deadline_us)
@@ -451,7 +476,7 @@ def plan_scan(
     limit: int | None,
     consistency: Freshness,
 ) -> Scan:
-    """The scan of the user keys in ``wanted``."""
+    """Return the scan to use for the user keys in ``wanted``."""
     paged = PagedScan(core, shard_map, wanted, consistency, limit)
     if paged.is_ordered or paged.finished or not ordered:
         return paged
@@ -459,7 +484,10 @@ def plan_scan(
 
 
 def span_of(shard_map: ShardMap, wanted: KeyRange) -> tuple[KeyRange, KeyRange | None]:
-    """The routing keys among which the ``wanted`` user keys lie and, if others lie there too, what picks them out."""
+    """Return the range of routing keys that contains the ``wanted`` user keys, and the filter for ``within``.
+
+    The filter is None if the range contains no other keys.
+    """
     if shard_map.partitioning is Partitioning.RANGE or wanted == KeyRange():
         return wanted, None
     if _is_in_one_slot(wanted):
@@ -468,12 +496,12 @@ def span_of(shard_map: ShardMap, wanted: KeyRange) -> tuple[KeyRange, KeyRange |
 
 
 def wanted_range(prefix: bytes, start: bytes | None, end: bytes | None) -> KeyRange:
-    """The user keys that begin with ``prefix`` and lie in [``start``, ``end``)."""
+    """Return the range of user keys that begin with ``prefix`` and are in [``start``, ``end``)."""
     return prefix_range(prefix).overlap(KeyRange(start or b"", end or b""))
 
 
 def _is_in_one_slot(wanted: KeyRange) -> bool:
-    """Whether it is a single key, or all its keys begin alike up to the end of a ``{tag}``."""
+    """Returns whether ``wanted`` is a single key, or all its keys share a prefix that includes a complete ``{tag}``."""
     first = wanted.start
     opening = first.find(b"{")
     closing = first.find(b"}", opening + 1)
@@ -483,7 +511,7 @@ def _is_in_one_slot(wanted: KeyRange) -> bool:
 
 
 def in_slot(slot: int, wanted: KeyRange) -> KeyRange:
-    """The routing keys of the ``wanted`` user keys in one slot."""
+    """Return the range of routing keys that the ``wanted`` user keys have in ``slot``."""
     head = slot.to_bytes(SLOT_BYTES, "big")
     if wanted.end:
         return KeyRange(head + wanted.start, head + wanted.end)

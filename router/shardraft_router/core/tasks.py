@@ -1,4 +1,4 @@
-"""Work of several steps inside the core, written as generators that yield the call they wait for."""
+"""Multi-step background work inside the core, written as generators that yield the calls they wait for."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ Steps: TypeAlias = Generator[Call, None, None]
 
 
 class CoreTask(Group):
-    """Stands as the group of the call that it waits for, and so hears of its end instead of the driver."""
+    """A running generator. It acts as the group of the call that it waits for, so the call's completion resumes it.
+
+    The driver is not notified of such a call.
+    """
 
     __slots__ = ("_ready", "steps")
 
@@ -29,7 +32,7 @@ class CoreTask(Group):
 
 
 class CoreTasks:
-    """Runs the tasks of one core, at the start of each flush. ``now_us`` is the time while one of them runs."""
+    """Runs the tasks of one core at the start of each flush."""
 
     def __init__(self, exchange: Exchange) -> None:
         self._exchange = exchange
@@ -37,19 +40,24 @@ class CoreTasks:
         self._serial = 0
         self.ready: list[CoreTask] = []
         self.count = 0
+        """The number of unfinished tasks."""
         self.now_us = 0
+        """The time of the latest ``run``, which tasks use as the current time."""
 
     def spawn(self, steps: Steps) -> None:
-        """Begin ``steps`` with the next flush."""
+        """Start ``steps`` as a task in the next flush."""
         self.count += 1
         self.ready.append(CoreTask(steps, self.ready))
 
     def sleep(self, duration_us: int) -> Call:
-        """What a task yields to let time pass."""
+        """Return a call that a task can yield to sleep for ``duration_us``."""
         return self.timer(self.now_us + duration_us)
 
     def timer(self, deadline_us: int) -> Call:
-        """A call that is done at ``deadline_us``, or when it is woken. Timers only fire while some task exists."""
+        """Return a call that completes at ``deadline_us``, or earlier through ``wake``.
+
+        Timers fire only while a task exists.
+        """
         call = Call(deadline_us)
         self._serial += 1
         heappush(self._sleeping, (call.deadline_us, self._serial, call))
@@ -67,7 +75,10 @@ class CoreTasks:
                 )
 
     def conflict_wait_us(self, conflicts: int) -> int:
-        """How long to wait after that many conflicts in a row. All of it is jitter: rivals must come apart."""
+        """Return the wait after this many consecutive ``conflicts``.
+
+        It is fully jittered, to desynchronize competing clients.
+        """
         return self._exchange.random.randint(0, self._exchange.back_off_us(conflicts)) + 1
 
     def run(self, now_us: int) -> None:
@@ -80,7 +91,8 @@ class CoreTasks:
             self.ready.clear()
             for task in ready:
                 self._resume(task)
-        while sleeping and sleeping[0][2].done:  # Woken early, so its timer would wake the router for nothing.
+        # Drop timers that were woken early, so that they do not wake the router needlessly.
+        while sleeping and sleeping[0][2].done:
             heappop(sleeping)
         if sleeping:
             self._exchange.wake_at(sleeping[0][0])

@@ -1,4 +1,4 @@
-"""The writes of one shard: coalesced into batches, frozen, retried, settled."""
+"""The write lane of a shard: coalesces writes into batches, retries them, and completes their calls."""
 
 from __future__ import annotations
 
@@ -51,15 +51,16 @@ from shardraft_router.core.routing.route import LeaderTarget, ShardRoute
 from shardraft_router.core.transactions.blocked_calls import PROBES_MAX, BlockedCalls, is_key_held
 
 _LARGE_BYTES: Final = 64 << 10
-"""A smaller batch is not what a slow link is busy with."""
+"""A lost batch above this size gets a longer timeout when it is retried, because a slow link may be the cause."""
 _LOST_MAX: Final = 3
+"""The most lost attempts that each extend the timeout of a large batch."""
 
 Writing: TypeAlias = WriteCall | PutsCall | AtomicCall
 """A call that waits to become part of a batch."""
 
 
 class WriteLane:
-    """Queue of unsent ``pending`` calls, batches ``waiting`` to be sent again, and the number of ``unsettled`` ones."""
+    """The queued writes and unsettled batches of one shard. A batch is settled once it will never be sent again."""
 
     __slots__ = (
         "_blocked",
@@ -96,50 +97,68 @@ class WriteLane:
         self._blocked = BlockedCalls(exchange)
         self.session: Session = sessions.fresh()
         self.inherited: dict[Session, int] = {}
-        """Sessions of the shard's ancestors whose batches below this sequence may have been sent here."""
+        """For each session of an ancestor shard, the sequence number below which its batches may have been sent
+        here.
+        """
         self.pending: list[Writing] = []
+        """Calls that are not yet part of a batch."""
         self.urgent: list[Writing] = []
-        """Calls that go before all others, however many batches are under way."""
+        """Calls that are sent before all others, regardless of the limit on batches in flight."""
         self.waiting: list[FrozenBatch] = []
+        """Frozen batches that are waiting to be sent or retried."""
         self.unsettled: dict[int, FrozenBatch] = {}
-        """Frozen batches by object id, in order of freezing; the waiting ones included."""
+        """All frozen batches that may still be sent or answered, including ``waiting``, by object id in
+        freezing order.
+        """
         self.in_flight = 0
         self.queued = False
         self.closed = False
+        """Whether the shard has left the shard map. Calls that need a retry are then rerouted."""
 
     # --- sending
 
     def submit(self, call: Writing) -> None:
-        """Take a routed call; it goes with the next flush that has room."""
+        """Queue a routed call. It is sent by the next flush that is within the in-flight limit."""
         self.pending.append(call)
         if not self.queued:
             self.queued = True
             self._exchange.lanes_to_flush.append(self)
 
     def submit_urgent(self, call: WriteCall) -> None:
-        """Take a routed call that goes with the next flush."""
+        """Queue a routed call ahead of all others. The next flush sends it regardless of the in-flight limit."""
         self.urgent.append(call)
         self._exchange.queue(self)
 
     def inherit_from(self, ancestor: WriteLane) -> None:
-        """This lane's shard was split from that of ``ancestor``, whose unsettled batches may be regrouped to here."""
+        """Inherit the leader and sessions of the shard that this one was split from, whose batches may be rerouted
+        here.
+        """
         self.route.follow_split(ancestor.route)
         self.inherited = dict(ancestor.inherited)
         if ancestor.session.outstanding:
             self.inherited[ancestor.session] = ancestor.session.next_sequence
 
     def inherit_batch(self, batch: FrozenBatch) -> None:
-        """An ancestor's lane may number a batch even after the split, when it retries a call that was refused."""
+        """Add a rerouted batch to ``inherited``.
+
+        ``inherit_from`` is not enough, because an ancestor's lane may number a batch after the split, when it retries a
+        refused call.
+        """
         self.inherited[batch.session] = max(self.inherited.get(batch.session, 0), batch.sequence + 1)
 
     def submit_in(self, session: Session, call: WriteCall) -> None:
-        """Send ``call`` in an inherited session, which tells the shard to refuse late copies of its settled batches."""
+        """Send ``call`` in an inherited session, so that the shard refuses duplicates of that session's settled
+        batches.
+        """
         batch = freeze(session, [call], self)
         batch.has_moved = True
         self.accept(batch)
 
     def close_session(self) -> Question | None:
-        """The request that frees the session at the shard, if it may be freed; further writes open another."""
+        """Return a factory for the request that frees the session at the shard, or None if freeing it is not safe.
+
+        Later writes open a new session.
+        """
         session, shard, epoch = self.session, self.route.shard.shard, self.route.epoch
         if not session.may_close:
             return None
@@ -149,7 +168,7 @@ class WriteLane:
         return lambda request_id: WriteRequest(request_id, shard, epoch, timeout_ms, payload)
 
     def accept(self, batch: FrozenBatch) -> None:
-        """Take a piece of a regrouped batch of whatever session."""
+        """Take over a frozen batch, which may belong to another lane's session, and queue it for sending."""
         batch.lane = self
         batch.encode(self._exchange.codec, self.route.epoch)
         self.unsettled[id(batch)] = batch
@@ -192,7 +211,7 @@ class WriteLane:
         return self.session.next_sequence - self.session.answered_below >= self._exchange.limits.session_window_max
 
     def _may_send(self) -> bool:
-        # While the leader is being searched one batch is the probe, lest all of them travel from host to host.
+        # While the leader is unknown, only one batch probes for it, so that not every batch is sent from host to host.
         return not (self._target.searching and self.in_flight)
 
     def _next_batch(self) -> FrozenBatch | None:
@@ -202,7 +221,8 @@ class WriteLane:
             batch = self.waiting.pop(0)
             if batch.is_live:
                 if isinstance(batch.cause, Overloaded):
-                    # The session's window may be full: it moves on when the shard hears what was answered since.
+                    # The session's window may be full. Encode the current ``answered_below``, which advances the
+                    # window.
                     batch.encode(self._exchange.codec, self.route.epoch)
                 return batch
             self._settle(batch)
@@ -223,11 +243,11 @@ class WriteLane:
         return batch
 
     def _take_calls(self, pending: list[Writing]) -> BatchCalls:
-        """The calls of the next batch: as many as it may hold, either all atomic or none."""
+        """Remove and return as many calls as fit in the next batch. Either all of them are atomic, or none is."""
         limits = self._exchange.limits
         calls: list[WriteCall | PutsCall] = []
         size = operations = place = 0
-        for place, call in enumerate(pending):  # How far the loop came is used after it.
+        for place, call in enumerate(pending):  # The last offset is used after the loop.
             if call.done:
                 continue
             if isinstance(call, AtomicCall):
@@ -270,11 +290,11 @@ class WriteLane:
         )
         exchange.send(link, batch, request, now_us)
         if batch.lost_attempts and len(batch.payload) > _LARGE_BYTES:
-            # What lies between may take in more than it can carry on, as a tunnel does: then a large batch is lost for
-            # being slow. The host has just said hello, so it can be given more time.
+            # A proxy or tunnel may accept data faster than it can forward it, so a large batch can time out only
+            # because it is slow. The host has just sent a hello, so it is alive, and the retry can be given more time.
             batch.left_us += min(batch.lost_attempts, _LOST_MAX) * exchange.limits.silence_ms_max * 1000
 
-    # --- what became of it
+    # --- replies and failures
 
     def batch_answered(self, batch: FrozenBatch, link: Link, reply: ClientReply, now_us: int) -> None:
         if isinstance(reply, WriteReply):
@@ -317,7 +337,7 @@ class WriteLane:
             batch.maybe_applied = True
         if isinstance(error, FINAL_ERRORS):
             if batch.paced > 1 and may_concern_one(error):
-                self._divide(batch, halve(batch))  # Find out which operation it is about.
+                self._divide(batch, halve(batch))  # Isolate the operation that caused the error.
                 return
             for call in batch.calls:
                 self._exchange.fail(call, refusal(error, batch.maybe_applied))
@@ -330,7 +350,8 @@ class WriteLane:
         else:
             waits_for_level = str(error) == LEVEL_NOT_IN_USE
             if waits_for_level:
-                self._target.reached(link)  # Else it would stay the one probe for the leader, ahead of all others.
+                # End the leader search, or this batch would remain its only probe and block all other batches.
+                self._target.reached(link)
             self._target.refused(link, error, now_us)
             if waits_for_level and batch.paced > 1 and not isinstance(batch.calls[0], AtomicCall):
                 self._divide(batch, part_by_level(batch))
@@ -341,20 +362,21 @@ class WriteLane:
         return is_key_held(error)
 
     def _set_aside(self, batch: FrozenBatch, error: ShardraftError, now_us: int) -> None:
-        """Find the calls that a transaction blocks, and let all others go on."""
+        """Isolate the calls that a transaction blocks, so that the other calls of ``batch`` can proceed."""
         if batch.paced > 1 or not batch.is_live:
             self._divide(batch, halve(batch))
         elif batch.maybe_applied:
-            self._blocked.add(batch, error, now_us)  # It must keep its sequence, or it could apply twice.
+            self._blocked.add(batch, error, now_us)  # The batch must keep its sequence number, or it could apply twice.
             self._exchange.queue(self)
         else:
-            # Every attempt was refused, so it can give up its sequence, which would otherwise stall the window.
+            # Every attempt was refused, so release the sequence number, which would otherwise stall the session's
+            # window.
             self._settle(batch)
             batch.calls[0].sent = False
             self._blocked.add(batch.calls[0], error, now_us)
 
     def _divide(self, batch: FrozenBatch, pieces: list[FrozenBatch]) -> None:
-        """Go on in ``pieces``: the refusal of some operations must not fail the others, or hold them up."""
+        """Replace ``batch`` with ``pieces``, so that a refusal of some operations does not fail or delay the others."""
         del self.unsettled[id(batch)]
         batch.session.divide(batch.sequence, len(pieces))
         for piece in pieces:
@@ -365,7 +387,7 @@ class WriteLane:
         self._exchange.queue(self)
 
     def _session_expired(self, batch: FrozenBatch, error: SessionExpired) -> None:
-        """The shard knows nothing of the batch, and will never apply it under this session."""
+        """Handle ``SessionExpired``: the shard has no result for the batch, and will never apply it in this session."""
         self._settle(batch)
         if batch.session is self.session:
             self.session = self._sessions.fresh()
@@ -373,7 +395,7 @@ class WriteLane:
             for call in batch.calls:
                 self._exchange.fail(call, refusal(error, maybe_applied=True))
             return
-        # Every attempt was certainly not applied: the session only slept too long.
+        # No attempt was applied; the session merely expired while idle. Send the calls again in the new session.
         unsent = [call for call in batch.calls if not call.done]
         for call in unsent:
             call.sent = False
@@ -384,7 +406,7 @@ class WriteLane:
         self._exchange.queue(self)
 
     def _again(self, batch: FrozenBatch) -> None:
-        """Keep the batch for another attempt, unless nobody waits for it any more."""
+        """Queue ``batch`` for a retry, or settle it if no caller is waiting for it."""
         if not batch.is_live:
             self._settle(batch)
         elif self.closed:
@@ -395,12 +417,12 @@ class WriteLane:
         self._exchange.queue(self)
 
     def _leave(self, batch: FrozenBatch) -> None:
-        """The batch needs a newer map; it stays outstanding in its session."""
+        """Hand ``batch`` back to be rerouted under a newer shard map. It stays outstanding in its session."""
         del self.unsettled[id(batch)]
         self._exchange.strays.append(batch)
 
     def _settle(self, batch: FrozenBatch) -> None:
-        """The batch will never be sent again."""
+        """Remove ``batch`` from the lane and its session, because it will never be sent again."""
         del self.unsettled[id(batch)]
         batch.session.finish(batch.sequence)
         self._exchange.queue(self)
@@ -440,7 +462,7 @@ class WriteLane:
         if not moved:
             self._settle(batch)
             return
-        # The session table said so: these were certainly not applied, whatever earlier attempts were.
+        # This result is authoritative: the moved operations were not applied, even if an earlier attempt was lost.
         rest = FrozenBatch(batch.session, batch.sequence, moved, positions, self)
         rest.regrouped, rest.cause = True, WrongShard(shard=self.route.shard.shard)
         rest.has_moved = batch.has_moved
@@ -484,9 +506,9 @@ class WriteLane:
     # --- deadlines and sweeping
 
     def expire(self, now_us: int, why: ShardraftError | None) -> int:
-        """Fail every call whose deadline has passed; the earliest deadline that remains.
+        """Fail every call whose deadline has passed, and return the earliest remaining deadline.
 
-        ``why`` is what keeps anything from being sent, if something does.
+        ``why`` is the connection problem that prevents sending, if there is one.
         """
         shard = self.route.shard.shard
         earliest = expire_calls([*self.urgent, *self.pending], now_us, shard, why, self._exchange)
@@ -498,7 +520,7 @@ class WriteLane:
         return earliest
 
     def sweep(self) -> None:
-        """Forget what nobody waits for any more, and what is not under way."""
+        """Remove finished and cancelled calls from the queues, and settle queued batches that no caller waits for."""
         self.pending = [call for call in self.pending if not call.done]
         self.urgent = [call for call in self.urgent if not call.done]
         self._blocked.sweep()
@@ -508,7 +530,7 @@ class WriteLane:
             self._settle(batch)
 
     def drain(self) -> list[UnroutedCall]:
-        """The map changed: everything that is not under way, to be routed anew."""
+        """Remove and return all calls and batches that are not in flight, to be rerouted under a new shard map."""
         left: list[UnroutedCall] = [*self.waiting, *self._blocked.take_all(), *self.urgent, *self.pending]
         for item in left:
             if isinstance(item, FrozenBatch):
@@ -518,7 +540,10 @@ class WriteLane:
 
 
 def _revision_after(call: AtomicCall, result: BatchResult, start: int, place: int) -> int:
-    """A keep leaves its key at the revision that it names; 0 where it names none."""
+    """Return the revision to report for one operation of an atomic call.
+
+    A keep does not change its key's revision, so it reports the revision in its condition, or 0 without a condition.
+    """
     if call.kinds[place] != KEEP:
         return result.revision_of(start + place)
     return 0 if call.conditions[place] == ANY_REVISION else call.conditions[place]

@@ -1,1 +1,9 @@
-"""The client's side of locks."""
+"""The client side of locks, and of keys that a router keeps alive (docs/protocol.md, "Locks").
+
+A lock is a queue of ordinary keys with a TTL. A claim must never report that it holds the lock after its lease has
+expired.
+
+- ``claims``: acquiring, renewing and releasing a lock. Start here.
+- ``queries``: how a claim finds its position in the lock's queue.
+- ``renewals``: keeping a registered key alive.
+"""

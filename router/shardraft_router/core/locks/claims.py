@@ -1,7 +1,7 @@
-"""Locks, made of keys that expire (docs/protocol.md, "Locks").
+"""Locks, built from keys that expire (docs/protocol.md, "Locks").
 
-Each claim puts a key of its own beside those of the others and renews it. The key with the lowest revision holds the
-lock, and the shard's leader tells a waiter when its key is that one. All of it runs as tasks of the core.
+Each claim writes its own key under the lock's prefix, and renews it. The key with the lowest revision holds the lock,
+and the shard's leader notifies a waiter when its key is first. All of this runs as tasks of the core.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from shardraft_router.core.writes import WriteLane
 __all__ = ["Claim", "Contender", "Locks", "QueueCall"]
 
 _RENEWALS: Final = 3
-"""Keeps within one time to live."""
+"""The number of times that a claim renews its key within one TTL."""
 _NAP_US_MAX: Final = 1_000_000
-"""The timers of event loops stand still while a machine is suspended, so the clock is read at least this often."""
+"""The longest sleep of a claim before it reads the clock again. Event loop timers stop while a machine is suspended."""
 _NOT_INDEXED: Final[tuple[type[ShardraftError], ...]] = (Overloaded, *FINAL_ERRORS)
-"""Answers to a lock query after which the claim reads the queue itself."""
+"""Errors of a lock query after which the claim falls back to scanning the lock's queue itself."""
 _MILLION: Final = 1_000_000
 
 
 class LockCore(Protocol):
-    """What locks need of the router's core."""
+    """The part of ``RouterCore`` that locks use."""
 
     @property
     def shard_map(self) -> ShardMap | None: ...
@@ -55,7 +55,10 @@ class LockCore(Protocol):
 
 
 class QueueCall(Call):
-    """Who holds a lock and who waits, in turn. Whoever was in line before it began and still is, is among them."""
+    """A read of a lock's queue. ``contenders`` has the holder, followed by the waiters in order.
+
+    It includes every claim that was queued before the read began and is still queued.
+    """
 
     __slots__ = ("contenders", "revision")
 
@@ -63,7 +66,7 @@ class QueueCall(Call):
         super().__init__(deadline_us)
         self.contenders: list[Contender] = []
         self.revision: Revision = 0
-        """That of the shard when the first page was read."""
+        """The shard's revision when the first page was read."""
 
 
 class Locks:
@@ -84,7 +87,10 @@ class Locks:
     def claim(
         self, lock: Given, name: Given, ttl_ms: int, timeout_us: int, give_up_us: int, on_change: Callable[[], object]
     ) -> Claim:
-        """Get in line for ``lock`` as ``name``, until ``give_up_us``. ``timeout_us`` is for each request."""
+        """Join the queue of ``lock`` as ``name``, and wait until ``give_up_us``.
+
+        ``timeout_us`` applies to each request.
+        """
         limits = self.exchange.limits
         if not isinstance(name, bytes):
             raise not_bytes("name", name)
@@ -97,7 +103,10 @@ class Locks:
         return claim
 
     def tagged(self, lock: Given) -> bytes:
-        """The name of a lock with its ``{tag}``; InvalidArgument for one whose keys would not share a shard."""
+        """Return the lock's name with a ``{tag}``, which keeps its keys in one shard.
+
+        Raises InvalidArgument for a bad name.
+        """
         if not isinstance(lock, bytes):
             raise not_bytes("lock", lock)
         bytes_max = self.exchange.limits.key_bytes_max - len(LOCKS + b"/") - CLAIM_ID_BYTES
@@ -190,26 +199,29 @@ class Locks:
         return LOCKS + lock + b"/" if self._shard_map.partitioning is Partitioning.HASH else lock + LOCKS
 
     def fresh_key(self, lock: bytes) -> bytes:
-        """A key in the line of ``lock`` that nobody has used, or ever will."""
+        """Return a new, globally unique key for a claim on ``lock``."""
         return self._prefix(lock) + self._sessions.fresh().session.hex().encode()
 
     def write(self, kind: int, key: bytes, value: bytes, condition: int, deadline_us: int) -> WriteCall:
-        """Write the key of a claim ahead of all that waits: behind a bulk load a keep would come too late."""
+        """Write a claim's key ahead of all queued writes, because a renewal behind a bulk load would arrive too
+        late.
+        """
         call = WriteCall(kind, self._shard_map.routing_key(key), value, condition, deadline_us)
         self.exchange.expiry_us = min(self.exchange.expiry_us, deadline_us)
         self.core.write_lane(call.key).submit_urgent(call)
         return call
 
     def remove(self, key: bytes, timeout_us: int) -> Steps:
-        """Delete the key of a claim, once nothing that was sent to its shard before can land any more.
+        """Delete a claim's key, once no earlier write of this router to the key's shard can still be applied.
 
-        The delete tells the shard that all those batches are answered or given up, so late copies are refused.
+        The delete waits until all earlier batches are answered or abandoned. Its ``answered_below`` then makes the
+        shard refuse their delayed duplicates.
         """
         deadline_us, routing = self.tasks.now_us + timeout_us, self._shard_map.routing_key(key)
         session = self.core.write_lane(routing).session
         if not (yield from self._await_settled(session, session.next_sequence, deadline_us)):
-            return  # The key expires.
-        # Batches from before a split keep their sessions, and each of those must tell the shard the same.
+            return  # Give up; the key expires by its TTL.
+        # Batches from before a split keep their sessions, so ``answered_below`` must advance in each of those as well.
         while (lane := self.core.write_lane(routing)).inherited:
             session, sent_below = next(iter(lane.inherited.items()))
             if not (yield from self._await_settled(session, sent_below, deadline_us)):
@@ -221,12 +233,15 @@ class Locks:
                 yield barrier
                 if barrier.error is not None:
                     return
-            if lane.inherited.get(session) == sent_below:  # Otherwise a further batch has moved here meanwhile.
+            if lane.inherited.get(session) == sent_below:  # If it differs, another batch was rerouted here meanwhile.
                 del lane.inherited[session]
         yield self.write(DELETE, key, b"", ANY_REVISION, deadline_us)
 
     def _await_settled(self, session: Session, below: int, deadline_us: int) -> Generator[Call, None, bool]:
-        """Wait until the batches of ``session`` below a sequence are settled. Returns False at the deadline."""
+        """Wait until all batches of ``session`` before sequence number ``below`` are settled.
+
+        Returns False on timeout.
+        """
         nap_us = 500
         while session.answered_below < below:
             if self.tasks.now_us >= deadline_us:
@@ -236,7 +251,7 @@ class Locks:
         return True
 
     def close(self) -> None:
-        """The router closes: nobody holds or waits any more."""
+        """End all claims and queue reads, because the router is closing."""
         for claim in list(self.claims):
             claim.close()
         for call in self._queries:
@@ -244,10 +259,10 @@ class Locks:
 
 
 class Claim:
-    """One attempt to hold a lock, from getting in line to the release.
+    """One attempt to hold a lock, from joining its queue to the release.
 
-    ``on_change`` is called inside the core when it ``is_acquired``, when it ends with an ``error``, and when it
-    ``is_released``. Whatever became of it, ``release`` or ``detach`` must be called.
+    ``on_change`` is called inside the core when the lock is acquired, when the claim ends with an ``error``, and when
+    it is released. The owner must call ``release`` or ``detach``, whatever the outcome.
     """
 
     def __init__(
@@ -263,16 +278,16 @@ class Claim:
         self.lock = lock
         self.key = b""
         self.fencing: Revision = 0
-        """The revision of ``key``; 0 while the claim is not known to be in line."""
+        """The revision of ``key``; 0 while the claim is not known to be in the lock's queue."""
         self.until_us = 0
-        """Until when ``key`` is proved to exist."""
+        """The end of the lease: ``key`` is guaranteed not to expire before this time."""
         self.error: ShardraftError | None = None
         self.is_acquired = False
         self.is_ended = False
         self.is_releasing = False
         self.is_released = False
         self.is_withdrawing = False
-        """A conditional delete of ``key`` is in flight."""
+        """Whether a conditional delete of ``key`` is in flight."""
         self._withdrawals = 0
         self.is_withdrawn = False
         self._early_query: LockQuery | None = None
@@ -283,7 +298,7 @@ class Claim:
         self._timeout_us = timeout_us
         self._give_up_us = give_up_us
         self._on_change = on_change
-        # This clock may run slow while the leader's runs fast.
+        # Shorten the lease for clock drift: this clock may run slow while the leader's runs fast.
         rho_ppm = locks.exchange.limits.rho_ppm
         self._lease_us = 1000 * ttl_ms * (_MILLION - rho_ppm) // (_MILLION + rho_ppm)
         self._awaited: dict[Call, None] = {}
@@ -291,19 +306,22 @@ class Claim:
         self._nap.done = True
         self._renewal_nap = self._nap
 
-    # --- what a face asks
+    # --- used by the client API
 
     def holds(self, now_us: int) -> bool:
-        """Whether it is proved that nobody else has the lock."""
+        """Returns whether this claim is guaranteed to hold the lock at ``now_us``."""
         return self.is_acquired and not self.is_ended and now_us < self.until_us
 
     @property
     def renewal_due_us(self) -> int:
-        """When the next keep must be sent; in the past while one is unanswered."""
+        """The time at which the next renewal must be sent. It is in the past while a renewal is unanswered."""
         return self.until_us - self._lease_us + 1000 * self._ttl_ms // _RENEWALS
 
     def write(self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int) -> AtomicCall:
-        """All or nothing, and nothing once the lock is gone: then the first operation is the one in conflict."""
+        """Start an atomic batch that applies only while this claim holds the lock.
+
+        A guard is prepended to ``writes``, so a lost lock shows as a conflict in operation 0.
+        """
         guard = (KEEP, self.key, b"", self.fencing)
         return self._locks.core.write_atomic([guard, *writes], deadline_us)
 
@@ -311,7 +329,10 @@ class Claim:
         return LeaseLost(f"the lease of the lock {self.lock.decode(errors='backslashreplace')} is lost: {why}")
 
     def key_is_gone(self) -> None:
-        """The shard said so. A holder has lost; who waited gets in line again."""
+        """Handle a shard's report that ``key`` no longer exists.
+
+        A holder loses the lock; a waiter joins the queue again.
+        """
         if self.is_acquired:
             self._fail(self.loss("its key expired or was deleted"))
         else:
@@ -319,20 +340,23 @@ class Claim:
             self._wake()
 
     def release(self) -> None:
-        """Leave the line, as holder or not."""
+        """Leave the lock's queue, whether this claim holds the lock or is waiting."""
         if not self.is_releasing:
             self.is_releasing = True
             self._end()
             self._tasks.spawn(self._release())
 
     def stop_waiting(self) -> None:
-        """The router is about to close. A holder keeps its key, because its body may still be running."""
+        """Release a waiting claim before the router closes.
+
+        A holder keeps its key, as its critical section may still run.
+        """
         if not self.is_acquired:
             self._fail(Unavailable("the Router was closed while it waited for a lock"))
             self.release()
 
     def detach(self) -> None:
-        """Renew no more, and leave the key to whoever knows it."""
+        """Stop renewing without deleting the key, so that another process that knows the key can take it over."""
         self._end()
         self._released()
 
@@ -341,7 +365,7 @@ class Claim:
         self._fail(self.loss(why) if self.is_acquired else Unavailable(f"{why} while it waited for a lock"))
         self._released()
 
-    # --- waiting in turn
+    # --- waiting in the queue
 
     def acquire(self) -> Steps:
         if self._locks.core.shard_map is None and not self.is_ended:
@@ -383,7 +407,7 @@ class Claim:
             self.fencing, self.until_us = put.revision, sent_us + self._lease_us
             self._tasks.spawn(self._renew(put.revision, sent_us))
         elif is_first:
-            self._fail(put.error)  # To wait for a cluster that never answered would hide a wrong address.
+            self._fail(put.error)  # Fail at once: retrying a cluster that has never replied would hide a wrong address.
         else:
             yield from self._bear(put.error)
 
@@ -420,14 +444,17 @@ class Claim:
             self._fail(deadline_exceeded("no", None, Unavailable("the leader of the lock's shard did not answer")))
 
     def _find_leader(self) -> Steps:
-        """A linearizable read follows redirects and backs off, which a lock query does not."""
+        """Locate the leader with a linearizable read, which follows redirects and backs off, unlike a lock query."""
         read = self._locks.core.read(self.key, Consistency.LINEARIZABLE, self._tasks.now_us + self._timeout_us)
         yield from self._await(read)
         if read.error is not None and not self.is_ended:
             yield from self._bear(read.error)
 
     def _scan_queue(self) -> Steps:
-        """The fallback for a leader of version 0.1.0: read the whole queue, and watch the claim ahead of this one."""
+        """Read the lock's whole queue, and watch the claim ahead of this one.
+
+        This is the fallback for a leader that cannot answer lock queries, such as one of version 0.1.0.
+        """
         queue = self._locks.queue(self.lock, self._tasks.now_us + self._timeout_us)
         yield from self._await(queue)
         if not self._is_waiting:
@@ -442,7 +469,11 @@ class Claim:
             yield from self._act_on(reply)
 
     def _act_on(self, reply: LockReply) -> Steps:
-        """A claim that was first once stays first while its key exists, so even a stale reply can grant the lock."""
+        """Acquire the lock, rejoin the queue, give up or keep waiting, depending on the position that ``reply``
+        reports.
+
+        A claim that was first once stays first while its key exists, so even a stale reply can grant the lock.
+        """
         if reply.revision < self.fencing:
             return  # The host had not applied the claim's put yet.
         if reply.claim_revision != self.fencing:
@@ -457,8 +488,12 @@ class Claim:
             yield from self._bear(Unavailable("the lock is free, but answers take longer than its ttl_seconds"))
 
     def _withdraw(self, reply: LockReply) -> Steps:
-        """Give up, but only while another claim is still ahead: later tries may fail on account of the first claim."""
-        # The holder changes quickly in a fast queue, and the neighbor does when many give up at once.
+        """Delete this claim's key and fail with ``LockHeld``, on the condition that another claim is still ahead.
+
+        The first claim must not give up, because later claims may already have failed on account of it.
+        """
+        # Alternate the claim that the condition names: the holder changes often in a fast queue, and the previous claim
+        # does when many give up at once.
         self._withdrawals += 1
         ahead, revision = reply.holder, reply.holder_revision
         if self._withdrawals % 2 == 0:
@@ -474,7 +509,7 @@ class Claim:
             self._fail(LockHeld(text, found_revision=reply.holder_revision))
 
     def _nap_until(self, until_us: int) -> Call:
-        """A sleep that ``_wake`` ends early."""
+        """Return a timer for ``until_us`` that ``_wake`` can end early."""
         self._nap = self._tasks.sleep(until_us - self._tasks.now_us)
         return self._nap
 
@@ -489,7 +524,7 @@ class Claim:
             yield from self._bear(watcher.error)
 
     def _bear(self, error: ShardraftError) -> Steps:
-        """Pause before the next attempt, unless there is to be none."""
+        """Back off before the next attempt, or fail the claim if ``error`` is final or the time to wait is over."""
         if isinstance(error, FINAL_ERRORS) or self._tasks.now_us >= self._give_up_us:
             self._fail(error)
         else:
@@ -506,13 +541,14 @@ class Claim:
             now_us = tasks.now_us
             if now_us >= sent_us + every_us:
                 sent_us = now_us
-                tasks.spawn(self._keep(fencing))  # None waits for the one before, which may be stuck.
+                tasks.spawn(self._keep(fencing))  # Do not wait for the previous renewal, which may be stuck.
             ends_us = self.until_us if now_us < self.until_us else NEVER_US
             self._renewal_nap = tasks.sleep(min(sent_us + every_us, ends_us, now_us + _NAP_US_MAX) - now_us)
             yield self._renewal_nap
 
     def _keep(self, fencing: Revision) -> Steps:
-        # A keep that is sent again is answered from the session table, so only its first sending counts.
+        # A retried keep is answered from the session table and does not extend the TTL, so the lease starts at the
+        # first send.
         sent_us = self._tasks.now_us
         timeout_us = 1000 * min(self._ttl_ms, self._locks.exchange.limits.timeout_ms_max)
         keep = self._locks.write(KEEP, self.key, with_ttl(self._ttl_ms), fencing, sent_us + timeout_us)
@@ -525,12 +561,15 @@ class Claim:
             self.key_is_gone()
 
     def _is_in_line(self, fencing: Revision) -> bool:
-        """Whether the key of that revision is still to be renewed. A holder's lease that ran out never comes back."""
+        """Returns whether the key with revision ``fencing`` should still be renewed.
+
+        Fails the claim if it holds the lock and its lease has expired, because an expired lease is never extended.
+        """
         if self.is_acquired and self._tasks.now_us >= self.until_us:
             self._fail(self.loss())
         return not self.is_ended and self.fencing == fencing
 
-    # --- the end
+    # --- ending the claim
 
     def _await(self, call: Call) -> Steps:
         self._awaited[call] = None

@@ -1,4 +1,4 @@
-"""How a claim learns who is ahead of it in the queue of a lock."""
+"""How a claim finds its position in the queue of a lock."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Contender:
 
 
 class LockQuery:
-    """One ``LockRequest`` to ``host``. It is not retried, and the host may stay silent until ``left_us``."""
+    """One ``LockRequest`` to ``host``. It is not retried. The host may delay its reply until ``timeout_from_us``."""
 
     def __init__(self, on_done: Callable[[], object]) -> None:
         self.host: HostId = NO_HOST
@@ -52,7 +52,9 @@ class LockQuery:
 
 
 def reply_from_scan(contenders: Sequence[Contender], key: bytes, revision: Revision) -> LockReply:
-    """What a leader would answer about the claim ``key``, for hosts that do not support ``LockRequest``."""
+    """Build the reply about the claim ``key`` from a scan of the queue, for hosts that do not support
+    ``LockRequest``.
+    """
     for position, own in enumerate(contenders):
         if own.key == key:
             holder, previous = contenders[0], contenders[position - 1] if position else Contender(b"", 0, b"")
@@ -64,11 +66,14 @@ def reply_from_scan(contenders: Sequence[Contender], key: bytes, revision: Revis
 
 
 class LocalWaiters:
-    """One router's waiters for one lock. Only the first of them can be next, so only that one asks the leader."""
+    """One router's waiters for one lock.
+
+    Only the first of them can be the next holder, so only it queries the leader.
+    """
 
     def __init__(self) -> None:
         self.count = 0
-        """Includes the waiters whose put is in flight, which have no fencing number yet."""
+        """The number of waiters, including those whose put is in flight and that have no fencing number yet."""
         self._fencings: list[Revision] = []
         self._wakers: dict[Revision, Callable[[], object]] = {}
 

@@ -36,7 +36,7 @@ class KeyRenewal:
         self.problem = ""
         """Why the last renewal failed; empty if it succeeded."""
         self.until_us = sent_us + 1000 * ttl_ms
-        """The key does not expire before this. 0 while it is known to be gone or replaced."""
+        """The key does not expire before this time. It is 0 while the key is known to be deleted or replaced."""
         self.is_stopped = False
         self.is_finished = False
         self._locks = locks
@@ -99,7 +99,10 @@ class KeyRenewal:
             self._may_have_written = True
 
     def _find_own_write(self) -> Steps:
-        """A put whose reply was lost would otherwise look like another client's, and be left to expire."""
+        """Check whether a put with an unknown outcome was applied, and if so adopt its revision.
+
+        Otherwise the key would look like another client's, and be left to expire.
+        """
         read = self._locks.core.read(self.key, Consistency.LINEARIZABLE, self._deadline_us())
         yield read
         if read.error is None and read.values[0] is not None:

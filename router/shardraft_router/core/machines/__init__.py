@@ -1,7 +1,13 @@
-"""Replicates a program's own class on top of batches, reads and watches (docs/machines.md, "How it works").
-
-``values`` and ``format`` define what is stored. ``definition`` wraps the program's class, ``state`` applies entries to
-an instance of it, and ``storage`` reads and writes the keys. ``local_copy`` and ``writer`` run as tasks of the core.
+"""Replicates an application's own class on top of batches, reads and watches (docs/machines.md, "How it works").
 
 These modules are not compiled, so their classes must not inherit from other classes of the core.
+
+- ``local_copy``: loads one process's copy of a machine, and follows the log. Start here.
+- ``writer``: appends commands to the log, and stores snapshots.
+- ``state``: applies log entries to an instance of the class.
+- ``definition``: wraps the application's class.
+- ``storage``: reads and writes the machine's keys.
+- ``format``: the stored keys and records.
+- ``values``: Python values as JSON.
+- ``errors``: the errors that stop a local copy.
 """

@@ -69,7 +69,9 @@ class Definition:
             raise TypeError(f"{function.__qualname__} is a command and would change only this copy: pass it to do()")
 
     def save(self, instance: Any) -> tuple[str, dict[str, int]]:
-        """The state as JSON, and a hash per attribute, so that versions with different attributes can be compared."""
+        """Return the state as JSON, and a hash per attribute, so that versions with different attributes can be
+        compared.
+        """
         if self._has_hooks:
             data = instance.snapshot()
             try:
@@ -98,7 +100,10 @@ class Definition:
         return instance
 
     def check_round_trip(self, text: str) -> None:
-        """The log is deleted behind a snapshot, so a faulty ``restore`` has to be found first."""
+        """Raise TypeError if ``restore`` does not reproduce the saved state ``text``.
+
+        The log before a snapshot is deleted, so a faulty ``restore`` must be detected before the snapshot is stored.
+        """
         if self._has_hooks and self.save(self.restore(text))[0] != text:
             raise TypeError(f"{self.cls.__name__}.restore() does not reproduce the state that snapshot() returned")
 

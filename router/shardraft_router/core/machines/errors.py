@@ -1,4 +1,4 @@
-"""Errors that stop one copy of a machine. Hosts never send them."""
+"""Errors that stop one local copy of a machine. Hosts never send them."""
 
 from __future__ import annotations
 

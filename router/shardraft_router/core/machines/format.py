@@ -13,12 +13,15 @@ from shardraft_router.core.machines.values import from_json, to_json
 
 FORMAT: Final = 1
 NAME_BYTES_MAX: Final = 200
-"""Each key contains the name twice."""
+"""The longest name of a machine. Each key contains the name twice, and must fit in the key size limit."""
 ENTRY_HEADER_BYTES_MAX: Final = 128
 
 
 class MachineKeys:
-    """The name comes first so that a certificate for ``NAME/`` covers the keys, and the tag keeps them in one shard."""
+    """The keys of one machine.
+
+    Each key starts with the name, so that a certificate for ``NAME/`` covers it. The tag keeps all keys in one shard.
+    """
 
     def __init__(self, name: bytes) -> None:
         if not 0 < len(name) <= NAME_BYTES_MAX or b"{" in name or b"}" in name:
@@ -42,9 +45,11 @@ class MachineKeys:
 
 @attrs.frozen(slots=True)
 class LogEntry:
-    """Commands of one writer, each as [name, call id, arguments...]. An entry without commands is a checkpoint.
+    """One entry of a machine's log, with the commands of one writer. An entry without commands is a checkpoint.
 
-    The writer had applied the log up to ``position``, after ``repairs`` repairs, and its results had ``checksum``.
+    Each command is [name, call id, arguments...]. ``position``, ``repairs`` and ``checksum`` let other local copies
+    detect divergence: the writer had applied the log up to ``position``, after ``repairs`` repairs, and the results up
+    to there had ``checksum``.
     """
 
     writer: str
@@ -55,16 +60,16 @@ class LogEntry:
     commands: list[list[Any]]
 
     def encode(self, commands: list[str]) -> bytes:
-        """``commands`` are already JSON: each is encoded when it is submitted."""
+        """Encode the entry with ``commands``, which are already JSON because each is encoded when it is submitted."""
         header = to_json([FORMAT, self.writer, self.number, self.repairs, self.position, self.checksum])
         return f"{header[:-1]},[{','.join(commands)}]]".encode()
 
 
 @attrs.frozen(slots=True)
 class Manifest:
-    """Marks a prefix as a machine, and describes the snapshot at ``position`` (0: there is none).
+    """Marks a prefix as a machine, and describes the snapshot at ``position`` (0 if there is none).
 
-    Entries up to ``trimmed`` may have been deleted. ``hashes`` are those of the parts of the state.
+    Entries up to ``trimmed`` may have been deleted. ``hashes`` has a hash of each attribute of the saved state.
     """
 
     creator: str

@@ -1,4 +1,6 @@
-"""One process's copy of a machine: loads it, follows its log, and tells queries when it is fresh enough."""
+"""One process's local copy of a machine: loads it, follows its log, and checks whether it is fresh enough for a
+query.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +27,11 @@ from shardraft_router.core.watches.cohorts import Watcher
 _RETRY_US: Final = 200_000
 _REPAIR_POLL_US: Final = 1_000_000
 _SLICE_BYTES: Final = 64 << 10
-"""After applying this much of the log, the router's other work gets a turn."""
+"""After applying this many bytes of the log, the task yields so that the router's other work can run."""
 
 
 class LocalCopy:
-    """``writer`` is a random id that no other copy uses. While ``error`` is set, ``state`` must not be used."""
+    """One process's local copy of a machine."""
 
     state: MachineState
 
@@ -39,8 +41,10 @@ class LocalCopy:
         self.core = core
         self.keys = keys
         self.writer = writer
+        """A random id for this copy's log entries, which no other local copy uses."""
         self.storage = MachineStorage(core, keys, timeout_us)
         self.error: ShardraftError | None = None
+        """The error that stopped this copy. While it is set, ``state`` must not be used."""
         self.on_change: Callable[[], None] = lambda: None
         self.loads = 0
         self.is_closed = False
@@ -70,7 +74,7 @@ class LocalCopy:
         self.notify()
 
     def failure(self, error: ShardraftError, applied: Applied = "no") -> ShardraftError:
-        """A copy of ``error`` for one caller, which names the machine."""
+        """Return a copy of ``error`` for one caller, with the machine's name in its message."""
         own, label = copy(error), f"{self.keys.label}: "
         own.args, own.applied, own.__cause__ = (label + str(error).removeprefix(label),), applied, error.__cause__
         return own
@@ -106,7 +110,7 @@ class LocalCopy:
     # --- queries
 
     def is_fresh(self, freshness: Freshness, now_us: int) -> bool:
-        """Whether a query may run without asking a host."""
+        """Returns whether a query may run without contacting a host. Raises the error of a stopped copy."""
         if self.error is not None:
             raise self.failure(self.error)
         if not isinstance(freshness, Demand):
@@ -128,7 +132,7 @@ class LocalCopy:
     # --- following the log
 
     def appended(self, key: bytes, value: bytes, revision: int) -> None:
-        """An own entry that directly follows the previous head need not wait for the watch."""
+        """Apply an entry that this copy wrote without waiting for the watch, if it directly follows the applied log."""
         if not self._is_loading and self.error is None and revision == self.state.position + 2:
             try:
                 self.state.apply(key, value, revision)
@@ -157,7 +161,7 @@ class LocalCopy:
                     return
 
     def _load_and_follow(self) -> Steps:
-        """Returns when the machine has to be loaded again."""
+        """Load the machine, and then apply new log entries. Returns when the machine must be loaded again."""
         self._is_loading = True
         watcher = self._watcher = self.core.watches.open(self.keys.watched, self._wake, timeout_us=self._timeout_us)
         while not watcher.is_started and not watcher.is_ended:
@@ -183,7 +187,7 @@ class LocalCopy:
             raise watcher.error
 
     def _load(self) -> Steps:
-        """Queries use the previous state until the new one is complete, so they never go back in time."""
+        """Build a new state from storage. Queries use the previous state until then, so they never go back in time."""
         yield from self.storage.create_if_absent(self.writer)
         stored = yield from self.storage.load(self.is_repairing)
         is_repairing = self.is_repairing and not (self.loads and stored.manifest.repairs > self._repairs)

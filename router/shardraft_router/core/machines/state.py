@@ -1,4 +1,4 @@
-"""What the log determines: the program's object, and the results that callers may still ask for."""
+"""The state that a machine's log determines: the application's object, and the results that callers may still need."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from shardraft_router.core.machines.format import LogEntry, Manifest, decode_ent
 from shardraft_router.core.machines.values import pack, pack_exception, to_json
 
 CALL_IDS_MAX: Final = 10_000
+"""The number of call ids that are remembered. It decides whether a command applies, so a change needs a new format."""
 WRITERS_MAX: Final = 1_024
-"""These two decide whether a command applies, so changing either needs a new format."""
+"""The number of writers that are remembered. It decides whether an entry applies, so a change needs a new format."""
 SAVED_RESULTS_BYTES_MAX: Final = 4 << 20
 """A snapshot includes the results of each writer's last entry, newest first, up to this size."""
 _CHECKSUMS_KEPT: Final = 4_096
@@ -24,7 +25,7 @@ _NOT_DETERMINISTIC: Final = (
 )
 
 Outcome: TypeAlias = list[Any]
-"""A list of one packed result, or a packed exception."""
+"""The outcome of a command: a list with one packed result, or the longer list that ``pack_exception`` returns."""
 
 
 class MachineState:
@@ -38,9 +39,9 @@ class MachineState:
         self.writers: OrderedDict[str, tuple[int, list[Outcome] | None]] = OrderedDict()
         """The number and outcomes of each writer's last entry."""
         self.exceptions: dict[int, Exception] = {}
-        """Those of the local writer's last entry by index, with their tracebacks."""
+        """The exceptions that the local writer's last entry raised, with their tracebacks, by command index."""
         self.captured: tuple[Manifest, bytes] | Exception | None = None
-        """The snapshot at the local writer's last checkpoint, or why it could not be made."""
+        """The snapshot at the local writer's last checkpoint, or the exception that prevented it."""
         self.is_repairing = False
         self._definition = definition
         self._writer = writer
@@ -60,7 +61,7 @@ class MachineState:
         # An entry that timed out may arrive after its successor. Skipping it keeps each writer's commands in order.
         if entry.number > self.writers.get(entry.writer, (0, None))[0]:
             _remember(self.writers, entry.writer, (entry.number, self._run_all(key, entry)), WRITERS_MAX)
-            # Of several concurrent checkpoints only the first counts.
+            # Of several concurrent checkpoints, only the first takes effect.
             if not entry.commands and entry.position >= self.checkpoint:
                 self._take_checkpoint(entry.writer == self._writer)
         _remember(self._checksums, revision, self.checksum, _CHECKSUMS_KEPT)
@@ -87,7 +88,7 @@ class MachineState:
             outcomes.append(outcome)
         if entry.writer == self._writer:
             self.exceptions = exceptions
-        # Only the class name of an exception counts: messages differ between Python versions.
+        # Only the class name of an exception enters the checksum, because messages differ between Python versions.
         self.checksum = crc32(to_json([outcome[0] for outcome in outcomes]).encode(), self.checksum)
         return outcomes
 
@@ -146,7 +147,10 @@ class MachineState:
             raise Outdated(f"{self._definition.cls.__name__} cannot restore the stored snapshot: {error!r}") from error
 
     def snapshot_stored(self, manifest: Manifest) -> None:
-        """Compare states with the copy that stored a snapshot."""
+        """Adopt the manifest of a new snapshot.
+
+        Raises ``Diverged`` if its hashes differ from this copy's at that checkpoint.
+        """
         self._check_version(manifest)
         self.manifest = manifest
         if (manifest.position, manifest.version) != (self.checkpoint, self._definition.version) or self.is_repairing:

@@ -43,7 +43,7 @@ def finished(call: AnyCall) -> Generator[Call, None, AnyCall]:
 
 
 class MachineStorage:
-    """``timeout_us`` applies to each request."""
+    """Reads and writes the keys of one machine. ``timeout_us`` applies to each request."""
 
     def __init__(self, core: RouterCore, keys: MachineKeys, timeout_us: int) -> None:
         self._core = core
@@ -55,7 +55,7 @@ class MachineStorage:
         return self._core.tasks.now_us + self._timeout_us
 
     def append(self, name: bytes, entry: bytes, deadline_us: int) -> AtomicCall:
-        """The head's revision is always that of the last entry plus one."""
+        """Write a log entry and the head key atomically, so the head's revision is always the last entry's plus one."""
         writes = [(PUT, self._keys.log + name, entry, ANY_REVISION), (PUT, self._keys.head, name, ANY_REVISION)]
         return self._core.write_atomic(writes, deadline_us)
 
@@ -105,7 +105,10 @@ class MachineStorage:
         return StoredMachine(manifest, snapshot, entries)
 
     def store_snapshot(self, manifest: Manifest, snapshot: bytes) -> Steps:
-        """Raises ``Conflict`` if another snapshot was stored since the one that this replaces."""
+        """Write a snapshot and its manifest.
+
+        Raises ``Conflict`` if the snapshot that it replaces is no longer the latest.
+        """
         value, revision = yield from self._get(self._keys.manifest)
         if self.check_manifest(value).position != manifest.trimmed:
             raise Conflict("another copy stored a snapshot first")
@@ -115,7 +118,10 @@ class MachineStorage:
         yield from self._put(self._keys.manifest, manifest.encode(), revision)
 
     def trim(self, manifest: Manifest) -> Steps:
-        """The previous snapshot and the entries after it stay, so that a load in progress can finish."""
+        """Delete old snapshots and log entries.
+
+        The previous snapshot and the entries after it are kept, so that a load in progress can finish.
+        """
         keys = self._keys
         current, previous = keys.chunks_at(manifest.position), keys.chunks_at(manifest.trimmed)
         deletes = []
@@ -126,7 +132,7 @@ class MachineStorage:
             if len(deletes) == self._core.limits.batch_operations_max:
                 yield from deletes
                 deletes = []
-        yield from deletes  # The next trim repeats any that fail.
+        yield from deletes  # The next trim repeats any deletes that fail.
 
     def _get(self, key: bytes) -> Generator[Call, None, tuple[bytes | None, int]]:
         call = yield from finished(self._core.read(key, Consistency.LINEARIZABLE, self.deadline_us()))

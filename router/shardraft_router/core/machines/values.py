@@ -1,4 +1,4 @@
-"""Python values as JSON. Pickle would let any writer run code in every reader.
+"""Encodes Python values as JSON. Pickle is not used, because it would let any writer run code in every reader.
 
 Types that JSON lacks or changes become an object with a single ``$tag`` key, so every value keeps its exact type.
 """
@@ -13,7 +13,7 @@ from itertools import chain
 from typing import Any, Final
 
 NESTING_MAX: Final = 64
-"""Deeper values are refused, so that decoding cannot overflow the stack in some processes only."""
+"""Deeper values are refused. Otherwise decoding could overflow the stack in some processes but not in others."""
 IMMUTABLE_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 _DECIMAL_BITS_MAX: Final = 1024
@@ -38,13 +38,16 @@ def _untag(value: dict[str, Any]) -> object:
 
 
 to_json: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
-"""A packed value as ASCII text."""
+"""Encodes a packed value as ASCII text."""
 from_json: Final = json.JSONDecoder(object_hook=_untag).decode
-"""The original value of such a text."""
+"""Decodes the text from ``to_json`` into the original, unpacked value."""
 
 
 def pack(value: Any, seen: set[int] | None = None, depth: int = 0) -> Any:
-    """A copy of ``value`` made of JSON's types; raises TypeError. With ``seen``, shared containers are refused too."""
+    """Return a copy of ``value`` that uses only JSON types. Raises TypeError for a value that cannot be encoded.
+
+    With ``seen``, a mutable container that is referenced twice is refused too.
+    """
     kind = type(value)
     if kind in _UNCHANGED:
         return value
@@ -72,12 +75,14 @@ def pack(value: Any, seen: set[int] | None = None, depth: int = 0) -> Any:
 
 
 def encode_state(value: Any, seen: set[int] | None = None) -> str:
-    """The same as ``to_json(pack(value, seen))``. Every copy pauses for this, so it avoids copying where it can."""
+    """Return ``to_json(pack(value, seen))``, skipping ``pack`` where possible, because every local copy pauses for
+    this.
+    """
     return to_json(value if _is_plain_json(value, set() if seen is None else seen) else pack(value, seen))
 
 
 def _is_plain_json(value: Any, seen: set[int]) -> bool:
-    """Whether ``pack`` would accept the value and change nothing. If so, its containers are added to ``seen``.
+    """Returns whether ``pack`` would accept the value and change nothing. If so, its containers are added to ``seen``.
 
     It checks a whole level of nesting at a time, which needs no Python call per item.
     """
@@ -109,7 +114,7 @@ def unpack(packed: Any) -> Any:
 
 
 def pack_exception(error: Exception) -> list[Any]:
-    """Class name, module, arguments and attributes, as far as they can be encoded."""
+    """Return the class name, module, arguments and attributes of ``error``, as far as they can be encoded."""
     arguments, attributes = [], {}
     with suppress(Exception):  # Even ``__str__`` may raise.
         try:
@@ -123,7 +128,10 @@ def pack_exception(error: Exception) -> list[Any]:
 
 
 def unpack_exception(packed: list[Any]) -> Exception:
-    """Stored data must not run code, so this imports nothing and calls only built-in constructors."""
+    """Rebuild an exception from ``pack_exception``, or return a RuntimeError if that is not possible.
+
+    Stored data must not run code, so this imports nothing and calls only built-in constructors.
+    """
     name, module, arguments, attributes = unpack(packed)
     kinds = [Exception]
     while kinds:

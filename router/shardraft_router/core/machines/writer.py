@@ -1,4 +1,4 @@
-"""Appends one copy's commands to the log, returns their results, and stores snapshots."""
+"""Appends a local copy's commands to the machine's log, returns their results, and stores snapshots."""
 
 from __future__ import annotations
 
@@ -22,13 +22,21 @@ _TRIM_WAIT_US: Final = 500_000
 """Commands wait this long for old entries to be deleted; the rest is deleted in the background."""
 _FIRST_INTERVAL_BYTES: Final = 1 << 10
 _INTERVAL_BYTES: Final = 4 << 20
-"""The log between snapshots doubles from the first size to this one, so mistakes in a class show up in its tests."""
+"""The maximum interval between snapshots, in bytes of log.
+
+The interval starts at ``_FIRST_INTERVAL_BYTES`` and doubles, so that a class's snapshot bugs show up in its tests.
+"""
 _INTERVAL_ENTRIES: Final = 2_000
-"""Many small entries take longer to replay than their size suggests."""
+"""A snapshot is also due after this many entries, because small entries take longer to replay than their size
+suggests.
+"""
 
 
 class PendingCommand:
-    """``call`` is done when there is an outcome or an error, at the deadline, or when the caller cancels it."""
+    """A submitted command.
+
+    ``call`` is done once it has an outcome or an error, at the deadline, or when it is cancelled.
+    """
 
     __slots__ = ("call", "error", "outcome", "text")
 
@@ -40,7 +48,10 @@ class PendingCommand:
 
 
 class LogWriter:
-    """Has one entry in flight, because snapshots keep the results of only one entry per writer."""
+    """Appends the commands of one local copy to the log.
+
+    It has at most one entry in flight, because a snapshot retains the results of only one entry per writer.
+    """
 
     def __init__(self, local: LocalCopy, state_bytes_max: int, interval_bytes: int = _INTERVAL_BYTES) -> None:
         self._local = local
@@ -68,7 +79,7 @@ class LogWriter:
         return pending
 
     def result_of(self, pending: PendingCommand) -> Any:
-        """Return or raise what became of a command whose call is done."""
+        """Return the result of a command whose call is done, or raise its error."""
         if pending.error is not None:
             raise pending.error
         if pending.outcome is None:
@@ -111,7 +122,8 @@ class LogWriter:
                 yield self._idle
             if self._refusal is not None and self._local.state.manifest.position > self._refusal[0]:
                 self._refusal = None
-            # Snapshots precede commands, or programs that exit after one command would never finish one.
+            # Take a due snapshot before sending commands, or programs that exit after one command would never finish a
+            # snapshot.
             if self._refusal is None and self._is_snapshot_due():
                 yield from self._try_snapshot()
             commands = self._take_commands()
@@ -164,7 +176,7 @@ class LogWriter:
     def _is_snapshot_due(self) -> bool:
         state = self._local.state
         if not self._number and state.checkpoint > state.manifest.position:
-            return True  # The last attempt failed, perhaps for a reason that this process has fixed.
+            return True  # The last snapshot failed, perhaps for a reason that this process has fixed.
         interval = min(self._interval_bytes, max(_FIRST_INTERVAL_BYTES, state.bytes_before_checkpoint))
         is_long = state.bytes_since_checkpoint > interval or state.entries_since_checkpoint > _INTERVAL_ENTRIES
         return is_long and state.bytes_since_checkpoint > state.manifest.size

@@ -8,6 +8,8 @@ from shardraft.shards.founding import describe_founding, is_complete, may_match
 
 
 class FoundingPin:
+    """The founding id that every host of this router must match, taken from the first host that presents one."""
+
     def __init__(self) -> None:
         self.founding_id = b""
         """Empty until a host has presented a complete id."""
@@ -16,7 +18,10 @@ class FoundingPin:
         self._source = ""
 
     def check(self, endpoint: str, founding_id: bytes) -> bool:
-        """Raises ``ProtocolError`` for a host of another cluster. True if this completed the id."""
+        """Check a host's founding id, and remember it. Returns whether this call made the complete id known.
+
+        Raises ``ProtocolError`` for a host of another cluster.
+        """
         if endpoint == self._source and not self.founding_id:
             self._seen = b""  # A host that has just been upgraded may since have learned any id from its peers.
         if not may_match(self._seen, founding_id):
@@ -34,9 +39,10 @@ class FoundingPin:
 
 
 def digest_of(founding_id: bytes) -> int:
-    """What a token contains of a founding id; 0 if the id is unknown."""
+    """Return the digest of ``founding_id`` that tokens contain; 0 if the id is unknown."""
     return 1 + int.from_bytes(founding_id[-4:], "little") if founding_id else 0
 
 
 def digests_differ(one: int, other: int) -> bool:
+    """Returns whether both digests are known (not 0) and differ."""
     return one != 0 and other != 0 and one != other

@@ -1,4 +1,4 @@
-"""Questions to one particular host, learner or voter: its map and learners, its status, what an operator wants."""
+"""Requests to one specific voter or learner: for its shard map and learners, its status, or administration."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from shardraft_router.core.exchange import Exchange, deadline_exceeded, refusal
 from shardraft_router.core.routing.links import Link, Links, LinkState
 
 _LEVEL_REFRESH_US: Final = 250_000
-"""How often hosts are asked for their feature level while callers want a higher one."""
+"""How often to request the feature level from hosts again while callers need a higher level."""
 _TIMEOUT_US: Final = 5_000_000
-"""A refresh this long after the one before has nothing to do with it: its wait begins anew."""
+"""The backoff between map refreshes is reset if no refresh was needed for this long."""
 
 
 class HostAttempt:
-    """A question under way."""
+    """The request of a ``HostCall``, while it is in flight."""
 
     __slots__ = ("_call", "_exchange", "_kind", "_maps", "_probed_us", "left_us", "sent_us")
 
@@ -42,7 +42,7 @@ class HostAttempt:
         return self._call.timeout_us > 0 and not self._call.done
 
     def check_alive(self, link: Link, now_us: int) -> bool:
-        """Probe a host that has gone quiet during a long-running request. False if a probe has timed out."""
+        """Probe a host that is silent during a long-running request. Returns False if a probe has timed out."""
         exchange, quiet_since_us = self._exchange, max(self.left_us, link.heard_us)
         interval_us = exchange.limits.silence_ms_max * 1000
         exchange.wake_at(now_us + interval_us)
@@ -50,7 +50,7 @@ class HostAttempt:
             return now_us < self._probed_us + self._call.timeout_us
         if now_us >= quiet_since_us + interval_us:
             self._probed_us = now_us
-            # Not registered as pending: any reply updates ``link.heard_us``, which is all that is needed.
+            # The probe is not registered as pending: any reply updates ``link.last_received_us``, which is enough.
             exchange.requests.append((link.endpoint, MapRequest(exchange.take_request_id())))
         return True
 
@@ -70,7 +70,7 @@ class HostAttempt:
 
 
 class HostCalls:
-    """The questions that are not answered; ``waiting`` ones wait for a connection."""
+    """The unanswered calls to specific hosts. The calls in ``waiting`` have not been sent, for lack of a connection."""
 
     def __init__(self, links: Links, exchange: Exchange, maps: MapSource) -> None:
         self._maps = maps
@@ -86,7 +86,7 @@ class HostCalls:
         self.waiting.append(call)
 
     def links(self) -> list[Link]:
-        """The links that must stay wanted for the sake of questions."""
+        """Return the links that must stay connected for unfinished calls and pinned endpoints."""
         endpoints = [call.endpoint for call in [*self.waiting, *self._asked] if not call.done]
         return [self._links.at(endpoint) for endpoint in endpoints + self.pinned]
 
@@ -109,7 +109,7 @@ class HostCalls:
         self._asked = [call for call in self._asked if not call.done]
 
     def expire(self, now_us: int) -> int:
-        """Fail the questions whose deadline has passed; the earliest deadline that remains."""
+        """Fail the calls whose deadline has passed, and return the earliest remaining deadline."""
         earliest = NEVER_US
         for call in [*self.waiting, *self._asked]:
             if not call.done and call.deadline_us <= now_us:
@@ -120,7 +120,7 @@ class HostCalls:
         return earliest
 
     def _fail(self, call: HostCall, error: ShardraftError) -> None:
-        error.__cause__ = self._links.address_problem()  # So that commands can explain it once, not for each host.
+        error.__cause__ = self._links.address_problem()  # Lets commands explain the cause once, not for each host.
         self._exchange.fail(call, error)
 
     def sweep(self) -> None:
@@ -130,7 +130,7 @@ class HostCalls:
 
 
 class MapAttempt:
-    """One request for the map."""
+    """One request for the shard map, while it is in flight."""
 
     __slots__ = ("left_us", "sent_us", "source")
 
@@ -154,11 +154,11 @@ class MapAttempt:
 
 
 class MapSource:
-    """Every host is asked when it is connected, and one is asked again while anything waits for a newer map.
+    """Requests the shard map from hosts, and passes each reply to ``on_map``.
 
-    ``heard`` is called with each reply. The wait between two refreshes grows while they do not help. Now and then one
-    is asked though nothing waits for it: somebody whose calls all succeed would never hear of a host that
-    joined, and have nobody to go to once those that it knows are gone.
+    Every host is queried when it connects. While calls wait for a newer map, one host at a time is queried again, with
+    a backoff that grows until a newer map arrives. The map is also refreshed periodically. Otherwise a router whose
+    calls all succeed would never learn of new hosts, and would be stranded once the hosts that it knows are gone.
     """
 
     __slots__ = (
@@ -180,13 +180,16 @@ class MapSource:
         self._links = links
         self._exchange = exchange
         self._prefer: Link | None = None
+        """The link to use for the next refresh, because its host has just refused a request with ``WrongShard``."""
         self._unhelpful: Link | None = None
+        """The last link whose map did not resolve the unrouted calls. It is not preferred until the epoch increases."""
         self._failures = 0
         self._resume_us = 0
         self._in_flight = 0
         self._asked_learners_us = 0
         self._asked_level_us = -_LEVEL_REFRESH_US
         self._due_us = NEVER_US
+        """The time of the next periodic refresh."""
 
     def ask(self, link: Link, now_us: int) -> None:
         self._in_flight += 1
@@ -196,30 +199,42 @@ class MapSource:
         self._in_flight -= 1
 
     def is_fresh(self, now_us: int) -> None:
-        """A map was heard; if it does not help, somebody says so again."""
+        """Record that a map was received. If it is still outdated, the next failure sets ``map_is_stale`` again."""
         self._exchange.map_is_old = False
         self._due_us = now_us + self._exchange.limits.map_refresh_ms * 1000
 
     def is_wanted(self, now_us: int) -> bool:
-        """Whether something waits for a newer map, or calls go on and the one that is known was heard long ago."""
+        """Returns whether the map should be refreshed: it is known to be outdated, or an active router's refresh is
+        due.
+        """
         exchange = self._exchange
         return bool(exchange.strays or exchange.map_is_old or (exchange.requests and now_us >= self._due_us))
 
     def prefer(self, link: Link) -> None:
-        """The host of ``link`` refused something for its map, so it is the one to ask."""
+        """Use ``link`` for the next refresh.
+
+        Its host refused a request as misrouted, so it probably has a newer map.
+        """
         if link is not self._unhelpful:
             self._prefer = link
 
     def did_not_help(self, link: Link) -> None:
-        """A snapshot can take a host's replica past a split before the host has the new map, so ask others as well."""
+        """Stop preferring ``link``, whose map was not newer.
+
+        A snapshot can take a host's replica past a split before the host has the new map, so other hosts must be
+        queried too.
+        """
         self._unhelpful = link
 
     def helped(self) -> None:
-        """The epoch has grown. Requests that were in flight are refused later, and must not wait for a back-off."""
+        """Reset the backoff after a map with a higher epoch has arrived.
+
+        Requests that were in flight under the old map are refused later, and must not wait for a backoff.
+        """
         self._failures, self._resume_us, self._unhelpful = 0, 0, None
 
     def refresh(self, now_us: int) -> None:
-        """Something waits for a map: ask one host, unless one was just asked or the last answers did not help."""
+        """Request the map from one connected host, unless a request is in flight or the backoff has not ended."""
         if self._in_flight:
             return
         if now_us < self._resume_us:
@@ -236,7 +251,10 @@ class MapSource:
         self.ask(chosen, now_us)
 
     def level_in_use(self, level: int, now_us: int) -> bool:
-        """See ``RouterCore.level_in_use``. Any voter may be the next leader, so the lowest report counts."""
+        """Implement ``RouterCore.level_in_use``.
+
+        Any voter may become the leader, so the lowest reported level decides.
+        """
         reported = [link for link in self._links.up_voters() if link.feature_level is not None]
         lower = [link for link in reported if (link.feature_level or 0) < level]
         if lower and now_us >= self._asked_level_us + _LEVEL_REFRESH_US:
@@ -246,7 +264,10 @@ class MapSource:
         return bool(reported) and not lower
 
     def refresh_learners(self, now_us: int) -> None:
-        """Stale reads go on: ask all voter hosts now and then, since each knows only the learners below it."""
+        """Request the map from all voter hosts if a refresh of the learners is due.
+
+        Each host knows only those below it.
+        """
         if now_us >= self._asked_learners_us + self._exchange.limits.learners_refresh_ms * 1000:
             self._asked_learners_us = now_us
             for link in self._links.up_voters():

@@ -1,4 +1,4 @@
-"""The connections of a router as its core sees them: one link per endpoint, and what waits on each."""
+"""The core's view of a router's connections: one link per endpoint, with its requests in flight."""
 
 from __future__ import annotations
 
@@ -15,25 +15,27 @@ from shardraft.types import HostId, is_endpoint, is_url
 
 
 class Attempt(Protocol):
-    """One request that is on its way, in the eyes of the link that carries it.
-
-    ``left_us``: the host cannot have got it earlier than this.
-    """
+    """One request in flight on a link, and the handler for its reply or loss."""
 
     sent_us: int
     left_us: int
+    """The time from which the request's timeouts are measured.
+
+    It starts as ``sent_us``, and is postponed by delays in the send buffer and by any time that the host may hold the
+    request.
+    """
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
-        """The reply to it arrived. Raises ``ProtocolError`` when it cannot be the reply to this."""
+        """Handle the reply. Raises ``ProtocolError`` if it does not match the request."""
         ...
 
     def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:
-        """No reply will be accepted any more; whether the request was carried out is unknown."""
+        """Handle the loss of the request. A later reply is ignored, and whether the host executed it is unknown."""
         ...
 
 
 class LinkState(Enum):
-    """CONNECTING until the driver's first word since the link became wanted."""
+    """The state of a connection. A newly wanted link is CONNECTING until the driver reports success or failure."""
 
     CONNECTING = "connecting"
     UP = "up"
@@ -41,12 +43,7 @@ class LinkState(Enum):
 
 
 class Link:
-    """One endpoint. ``host`` is 0 and ``tier`` meaningless until its hello, or the map, told them.
-
-    ``pending`` holds what was sent and not answered by request id, oldest first. ``answered_us``: when the latest
-    request left that was answered. ``parts_us``: when a part of a long reply arrived last. ``surveyed``: the host told
-    once since it was first wanted which learners it knows, or could not be reached.
-    """
+    """The connection to one endpoint."""
 
     __slots__ = (
         "answered_us", "endpoint", "feature_level", "heard_us", "host", "parts_us", "pending", "reason", "state",
@@ -56,17 +53,24 @@ class Link:
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
         self.host: HostId = 0
+        """The id of the host at the endpoint; 0 until a hello or the shard map provides it."""
         self.tier = 0
+        """The host's tier in the read tree, 0 for a voter. It is not meaningful while ``host`` is 0."""
         self.feature_level: int | None = None
-        """The level in use that the host last reported with its shard map."""
+        """The feature level in use that the host last reported with its shard map; None before its first report."""
         self.state = LinkState.CONNECTING
         self.pending: dict[int, Attempt] = {}
+        """The unanswered requests by request id, oldest first."""
         self.heard_us = 0
+        """When anything was last received from the host."""
         self.answered_us = 0
+        """The latest ``timeout_from_us`` of any answered request, excluding long polls."""
         self.parts_us = 0
+        """When part of an incomplete reply last arrived."""
         self.surveyed = False
+        """Whether the host has reported its learners at least once, or has turned out to be unreachable."""
         self.reason = ""
-        """Why it is down."""
+        """The reason why the connection is down; empty while it is up."""
 
     @property
     def up(self) -> bool:
@@ -74,38 +78,45 @@ class Link:
 
 
 class Links:
-    """All links of a router. ``changed`` says that the wanted endpoints must be worked out again."""
+    """All links of a router, and the choice of endpoints to stay connected to."""
 
     def __init__(self, seeds: Iterable[str]) -> None:
         self.by_endpoint: dict[str, Link] = {}
         self.by_host: dict[HostId, Link] = {}
+        """The best link to each host. A host may be reachable at a seed endpoint as well as at its advertised one."""
         self.voters: tuple[HostId, ...] = ()
         self.changed = True
+        """Whether the wanted endpoints must be computed again."""
         self.seeds = tuple(self.at(endpoint) for endpoint in dict.fromkeys(seeds))
         self._wanted: dict[str, None] = {}
         self._listed: dict[str, set[HostId]] = {}
-        """By endpoint: the hosts in the last map received from there."""
+        """For each endpoint, the hosts in the last shard map that was received from it."""
         self._places: dict[HostId, Link] = {}
-        """The voter hosts' links by the map's own endpoints."""
+        """For each voter host, the link to the endpoint that the shard map advertises."""
 
     def at(self, endpoint: str) -> Link:
-        """The link to ``endpoint``, made if need be."""
+        """Return the link to ``endpoint``, creating it if necessary."""
         link = self.by_endpoint.get(endpoint)
         if link is None:
             link = self.by_endpoint[endpoint] = Link(endpoint)
         return link
 
     def of(self, host: HostId) -> Link | None:
-        """The best link to a voter host, or to a learner that said hello; None when another host lives there."""
+        """Return the best link to a voter host or connected learner; None if unknown, or if another host has its
+        address.
+        """
         link = self.by_host.get(host)
         return link if link is not None and link.host == host else None
 
     def up_voters(self) -> list[Link]:
-        """The voter hosts' links that are up, in order of host id."""
+        """Return the connected links to voter hosts, in order of host id."""
         return [link for host in self.voters if (link := self.of(host)) is not None and link.up]
 
     def revive(self, endpoint: str) -> None:
-        """Something asks for this endpoint: what happened to it while nobody wanted it does not count."""
+        """Prepare ``endpoint`` for use again.
+
+        If it was not wanted, forget its earlier failure, which may be outdated.
+        """
         link = self.at(endpoint)
         if endpoint not in self._wanted and not link.up:
             link.state = LinkState.CONNECTING
@@ -133,7 +144,10 @@ class Links:
             self.by_host[link.host] = next(twins, self._places.get(link.host, link))
 
     def obstacle(self) -> Unavailable | None:
-        """What stands in the way of all calls: most voter hosts, or while none is known all hosts, are unreachable."""
+        """Return an error that explains why the cluster is unreachable, or None if enough hosts are connected.
+
+        The cluster is unreachable if most voter hosts are or, before the shard map is known, if all seeds are.
+        """
         if (error := self.address_problem()) is not None:
             return error
         if not self.voters:
@@ -151,7 +165,9 @@ class Links:
         return Unavailable("no host can be reached: " + "; ".join(reasons))
 
     def address_problem(self) -> Unavailable | None:
-        """The error for a client that reaches a given endpoint but no advertised one, as behind a forwarded port."""
+        """Return the error for a client that reaches a seed but no advertised address, as behind a forwarded port; or
+        None.
+        """
         # A learner keeps answering while all voters are down, so it proves nothing about their addresses.
         answering = next((seed for seed in self.seeds if seed.up and not seed.tier), None)
         advertised = [self._places[host] for host in self.voters]
@@ -172,10 +188,10 @@ class Links:
         )
 
     def merge(self, known: ShardMap, source: Link, told: ShardMap) -> ShardMap:
-        """``known`` updated with the map that ``source`` sent; the same object if nothing changes.
+        """Return ``known`` updated with the map that ``source`` sent; the same object if nothing changes.
 
-        Addresses have no version, so one that works is kept and any other gives way to the latest heard. An
-        unreachable host is forgotten once it holds no replica and no connected process lists it.
+        Addresses have no version, so an address that works is kept, and any other is replaced by the one just received.
+        An unreachable host is removed once it holds no replica and no connected process lists it.
         """
         addresses = {place.host: place for place in told.hosts}
         self._listed[source.endpoint] = set(addresses)
@@ -195,7 +211,7 @@ class Links:
         return any(host in hosts and self.at(source).up for source, hosts in self._listed.items())
 
     def adopt(self, shard_map: ShardMap) -> None:
-        """Know the voter hosts of ``shard_map``."""
+        """Set the voter hosts and their links from ``shard_map``."""
         for place in shard_map.hosts:
             link = self._places[place.host] = self.at(place.endpoint)
             if not link.up:
@@ -207,16 +223,18 @@ class Links:
         self.changed = True
 
     def wanted(self, others: Iterable[Link]) -> tuple[str, ...]:
-        """The endpoints to be connected to: the voters', ``others``, and seeds as long as no voter is up."""
+        """Return the endpoints to stay connected to: the voter hosts, ``others``, and the seeds while no voter is
+        connected.
+        """
         links = [self.by_host[host] for host in self.voters]
         has_voter = bool(self.up_voters())
         if any(link.reason for link in links):
-            # Also try the advertised address of a host that is reached by another name: that tells dead hosts from
-            # addresses that do not work here.
+            # Also try the advertised address of a host that is reached by another name. That distinguishes dead hosts
+            # from addresses that are unreachable from here.
             links += [self._places[host] for host in self.voters]
         links += [seed for seed in self.seeds if self._seed_is_wanted(seed, has_voter)]
         links += others
-        # A link that is not needed any more is left alone until what is on it was answered.
+        # A link that is no longer needed stays connected until its requests are answered.
         links += [link for link in map(self.at, self._wanted) if link.up and link.pending]
         wanted = {link.endpoint: None for link in links}
         for link in links:

@@ -1,4 +1,4 @@
-"""Which learners there are, and which replica is asked next for a read that needs no leader."""
+"""Tracks the learners of the cluster, and chooses the replica for each read that does not need the leader."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from shardraft_router.core.routing.links import Link, Links, LinkState
 from shardraft_router.core.routing.route import ShardRoute
 
 _NEAR_US: Final = 5_000
-"""Replicas that answer within this are all equally near."""
+"""Replicas that reply within this time are treated as equally near."""
 _SLOW_ANSWERS: Final = 3
-"""So many slow answers in a row are a long way, and no hiccup."""
+"""A replica is treated as distant after this many consecutive slow replies, so that one outlier has no effect."""
 _TRIES_PER_TIER: Final = 2
-"""A replica and one sibling. If both are behind, the cause most likely lies above them."""
+"""A read tries a replica and one sibling per tier. If both are behind, the cause is probably higher in the tree."""
 _CONNECTING_US: Final = 100_000
-"""After a refusal, so long a connection is waited for before the next best replica is asked."""
+"""After a refusal, how long a read waits for a better replica to connect before it tries the next best."""
 
 
 class Replicas:
-    """Chooses where stale reads go: learners of the highest tier in turn, else of lower tiers, else voters.
+    """Chooses the replica for stale reads: learners of the highest tier round-robin, then lower tiers, then voters.
 
-    A few learners are chosen and kept connected, so that a cluster with a thousand of them is not
-    connected to by each of its clients; which few is drawn by lot, so that clients spread out.
+    The router stays connected to only a few learners, so that it does not open a thousand connections in a large
+    cluster. They are chosen at random, so that clients spread over all learners.
     """
 
     def __init__(self, links: Links, exchange: Exchange) -> None:
@@ -39,23 +39,25 @@ class Replicas:
         self._lots: dict[str, float] = {}
         self._turn = 0
         self.needed = False
-        """Whether a stale read was ever made; without one no learner is connected to."""
+        """Whether the router has made a read that does not need the leader. Until then it connects to no learner."""
         self.chosen: list[Link] = []
+        """The learners that the router stays connected to."""
         self.preferred: list[Link] = []
-        """The one that the program named, if it did."""
+        """The link to the replica that the application prefers, or an empty list if there is no preference."""
         self.budget = FallbackBudget(exchange.limits)
         self._parents: list[HostId] = []
-        """Of learners that refused; they are chosen as well."""
+        """The parents of learners that refused a read. They are added to ``chosen``."""
         self._avoided: dict[ShardId, dict[str, int]] = {}
+        """For each shard, the endpoints that recently refused a read, and until when each is tried last."""
         self._slow: dict[str, tuple[int, int]] = {}
-        """By endpoint: how many answers in a row were slow, and the least that one took."""
+        """For each endpoint, the number of consecutive slow replies, and the lowest latency among them."""
 
     def report(self, reporter: Link, learners: Sequence[LearnerAddress]) -> None:
-        """The host of ``reporter`` knows these below it, and no others."""
+        """Replace the list of learners that are below the host of ``reporter`` in the read tree."""
         self._reports[reporter.endpoint] = tuple(learners)
         self._drop_superseded(learners)
         reporter.surveyed = True
-        self._slow.clear()  # Who is not asked would never be found to be quick again.
+        self._slow.clear()  # Slow replicas get no reads, so only a reset can reveal that they are fast again.
         for place in learners:
             link = self._links.at(place.endpoint)
             if not link.up:
@@ -65,7 +67,7 @@ class Replicas:
         self.choose()
 
     def _drop_superseded(self, learners: Sequence[LearnerAddress]) -> None:
-        """A dead host never corrects its last report, so drop learners from it that have moved or been replaced."""
+        """Remove learners that have moved or been replaced from the reports of dead hosts, which never correct them."""
         addresses = {place.host: place.endpoint for place in learners}
         taken = set(addresses.values())
         for source, report in self._reports.items():
@@ -78,18 +80,18 @@ class Replicas:
                 self._reports[source] = tuple(kept)
 
     def known(self) -> tuple[LearnerAddress, ...]:
-        """All learners that any host reported, each once, in order of tier and host id."""
+        """Return all learners that any host has reported, without duplicates, sorted by tier and host id."""
         places = {place.host: place for report in self._reports.values() for place in report}
         return tuple(sorted(places.values(), key=lambda place: (place.tier, place.host)))
 
     def need(self) -> None:
-        """A stale read was made."""
+        """Start connecting to learners, because the router has made a read that does not need the leader."""
         if not self.needed:
             self.needed = True
             self.choose()
 
     def choose(self) -> None:
-        """Work out the chosen learners again; the links changed, or a report came."""
+        """Recompute ``chosen`` after a change of the links or a new report of learners."""
         if not self.needed:
             return
         learners = [self._links.at(place.endpoint) for place in self.known()]
@@ -102,7 +104,8 @@ class Replicas:
         if ranked != self.chosen:
             for link in ranked:
                 if link not in self.chosen:
-                    # It may have been let go a moment ago: a read that comes before the driver hears of this waits too.
+                    # The link may just have been dropped. Mark it as connecting at once, so that a read waits for it
+                    # even before the driver has been notified.
                     self._links.revive(link.endpoint)
             self.chosen = ranked
             self._links.changed = True
@@ -111,17 +114,18 @@ class Replicas:
         return link.state is LinkState.DOWN, -link.tier, self._lots[link.endpoint]
 
     def prefer(self, endpoint: str | None) -> None:
-        """Ask the host or learner at ``endpoint`` before all others."""
+        """Try the host or learner at ``endpoint`` before all others. None removes the preference."""
         self.preferred = [] if endpoint is None else [self._links.at(endpoint)]
         self._links.changed = True
         if endpoint is not None:
             self._links.revive(endpoint)
 
     def next_link(self, tried: set[str], holders: Sequence[HostId] = ()) -> Link | None:
-        """The link for the next read, none of ``tried``; None while one is expected soon, or none is left.
+        """Return the link for the next read, excluding ``tried``; None if the read should wait, or no link is left.
 
-        ``holders`` are the voter hosts that have the shard, if not all will do. A learner that is still being connected
-        to is waited for rather than passed over, and so is what the voter hosts, at first, have to tell about learners.
+        ``holders`` are the voter hosts that have a replica of the shard; empty allows any voter. A read waits for a
+        learner that is still connecting rather than skip it, and also waits for the voter hosts' first reports of
+        learners.
         """
         if self.preferred and self.preferred[0].endpoint not in tried and self.preferred_among(holders):
             return self.in_turn(self.preferred)
@@ -136,7 +140,9 @@ class Replicas:
         return self.in_turn([link for link in self.voters(holders) if link.endpoint not in tried])
 
     def in_turn(self, links: list[Link]) -> Link | None:
-        """The next of those ``links`` that are up and not much farther away than the nearest."""
+        """Return the next of ``links`` in rotation, skipping those that are not up or are much slower than the
+        fastest.
+        """
         ready = [link for link in links if link.up]
         if not ready:
             return None
@@ -151,7 +157,7 @@ class Replicas:
         return least_us if answers >= _SLOW_ANSWERS else _NEAR_US
 
     def answered(self, link: Link, reads: int, took_us: int) -> None:
-        """The replica at ``link`` answered so many ``reads`` in one reply."""
+        """Record that the replica at ``link`` answered this many ``reads`` in one reply, after ``took_us``."""
         if not self.is_fallback(link):
             self.budget.earn(reads)
         if took_us > _NEAR_US:
@@ -161,7 +167,10 @@ class Replicas:
             self._slow.pop(link.endpoint, None)
 
     def avoid(self, shard: ShardId, link: Link, now_us: int) -> None:
-        """It did not meet a demand: ask it last for a while, and have its parent at hand."""
+        """Try ``link`` last for a while, because it did not satisfy a demand on ``shard``.
+
+        Also connect to its parent.
+        """
         limits = self._exchange.limits
         avoided = self._avoided.setdefault(shard, {})
         is_news = link.endpoint not in avoided
@@ -173,7 +182,7 @@ class Replicas:
                     self.choose()
 
     def avoided(self, shard: ShardId, now_us: int) -> set[str]:
-        """The endpoints that lately did not meet a demand on ``shard``."""
+        """Return the endpoints that recently failed to satisfy a demand on ``shard``."""
         avoided = self._avoided.get(shard)
         if not avoided:
             return set()
@@ -181,22 +190,27 @@ class Replicas:
         return set(self._avoided[shard])
 
     def preferred_among(self, holders: Sequence[HostId]) -> list[Link]:
-        """The preferred link, unless it is down or a voter host without the shard."""
+        """Return the preferred link in a list, which is empty if the link is down or is to a voter not in
+        ``holders``.
+        """
         alive = [link for link in self.preferred if link.state is not LinkState.DOWN]
         return [link for link in alive if not link.up or link.tier > 0 or not holders or link.host in holders]
 
     def learners(self) -> list[Link]:
-        """The chosen learners that are not down."""
+        """Return the chosen learners that are not down."""
         return [link for link in self.chosen if link.state is not LinkState.DOWN]
 
     def voters(self, holders: Sequence[HostId]) -> list[Link]:
-        """Those of ``holders`` that are up; else any host that is, since the map may be old."""
+        """Return the connected voters in ``holders``.
+
+        If there are none, return any connected host: the map may be outdated.
+        """
         voters = self._links.up_voters()
         holding = [link for link in voters if link.host in holders]
         return holding or voters or [seed for seed in self._links.seeds if seed.up]
 
     def is_fallback(self, link: Link) -> bool:
-        """Whether a read at ``link`` burdens a voter host with what learners are there for."""
+        """Returns whether a read at ``link`` is a fallback: it goes to a voter host although learners are available."""
         return link.tier == 0 and link not in self.preferred and bool(self.learners())
 
     def _is_surveyed(self) -> bool:
@@ -206,9 +220,10 @@ class Replicas:
 
 
 class FallbackBudget:
-    """A token bucket of the reads that may go to voters although there are learners.
+    """A token bucket that limits the reads that fall back to voters although there are learners.
 
-    A tier takes more reads than the voters could. If they all came when it falls behind, writes would stop too.
+    A tier of learners serves more reads than the voters could. If all those reads fell back when the tier lags, they
+    would overload the voters and stop writes too.
     """
 
     __slots__ = ("_filled_us", "_limits", "_reads")
@@ -219,12 +234,13 @@ class FallbackBudget:
         self._filled_us = 0
 
     def left(self, now_us: int) -> int:
+        """Refill the bucket, and return the number of fallback reads that it allows."""
         self._add((now_us - self._filled_us) * self._limits.fallbacks_per_second / 1e6)
         self._filled_us = now_us
         return int(self._reads)
 
     def earn(self, reads: int) -> None:
-        """So many were answered without falling back."""
+        """Add to the budget for this many ``reads`` that were answered without a fallback."""
         self._add(reads * self._limits.fallback_percent / 100)
 
     def spend(self, reads: int) -> None:
@@ -236,26 +252,33 @@ class FallbackBudget:
 
 
 class DemandTarget:
-    """Where the reads of one shard with one demand go: a near replica, a sibling, a parent, a follower, the leader.
+    """Chooses the replica for reads of one shard with one demand.
 
-    When all have refused it begins anew after a wait. ``refusal`` is what a call gets whose deadline passes meanwhile.
-    ``index`` is what the demand's token needs of this shard.
+    It tries a near replica, a sibling, a parent, a follower and then the leader. If all refuse, it starts again after a
+    backoff.
     """
 
     def __init__(self, demand: Demand, index: Index, route: ShardRoute, replicas: Replicas, exchange: Exchange) -> None:
         self._index = index
+        """The index that the demand's token requires in this shard."""
         self.refusal: ShardraftError | None = None
+        """The last ``TooStale`` or ``NotYet`` error. A call fails with it if its deadline passes."""
         self._demand = demand
         self._route = route
         self._replicas = replicas
         self._exchange = exchange
         self._tried: set[str] = set()
         self._older: set[str] = set()
-        """Hosts whose program knows no demands. If one of them leads, a linearizable read there meets any."""
+        """Endpoints whose version does not support demands. They get a linearizable read, which satisfies any demand.
+
+        That read succeeds only if the host is the leader.
+        """
         self._failures = 0
         named = demand.indexes.get(route.shard.shard, 0)
         self._same_recovery_epoch = 0 if named == UNKNOWN_INDEX else named
-        """The highest index that is known to be of the same life of the shard as the token; 0 without one."""
+        """The highest index that is known to be in the same recovery epoch as the token's; 0 if the token has
+        no index.
+        """
         self._refused_us = 0
         self._resume_us = 0
 
@@ -288,7 +311,7 @@ class DemandTarget:
         return None
 
     def _ranks(self, now_us: int) -> list[list[Link]]:
-        """Whom to ask, the best first."""
+        """Return the candidate links in groups, from the most preferred group to the least."""
         replicas, route = self._replicas, self._route
         learners = replicas.learners()
         ranks = [replicas.preferred_among(route.voters)]
@@ -302,13 +325,16 @@ class DemandTarget:
         return ranks
 
     def calls_max(self, link: Link, now_us: int) -> int:
-        """How many calls the next request to ``link`` may carry."""
+        """Return the maximum number of calls in the next request to ``link``."""
         if self._replicas.is_fallback(link):
             return max(1, self._replicas.budget.left(now_us))
         return self._exchange.limits.read_keys_max
 
     def terms(self, link: Link, calls: int) -> tuple[Consistency, int, Index]:
-        """Consistency, age and index for a request with so many ``calls`` that leaves for ``link`` now."""
+        """Return the consistency, maximum age and minimum index for a request of ``calls`` calls to ``link``.
+
+        A fallback to a voter is charged to the budget.
+        """
         if self._replicas.is_fallback(link):
             self._replicas.budget.spend(calls)
         if link.endpoint in self._older:
@@ -318,8 +344,8 @@ class DemandTarget:
         if index == UNKNOWN_INDEX:
             return Consistency.BOUNDED, 0, self._same_recovery_epoch
         if self._same_recovery_epoch and index >= max(NUMBERS_GAP, self._same_recovery_epoch + NUMBERS_PER_SECOND):
-            # A recovery may lie between the token and what the router has seen. The replica can tell if it gets the
-            # lower index, and a linearizable read covers the higher.
+            # A forced recovery may have happened between the token's index and the index that the router has seen. The
+            # replica can detect that from the lower index, and a linearizable read covers the higher one.
             return Consistency.BOUNDED, 0, self._same_recovery_epoch
         age_us_max = self._demand.age_us_max
         if age_us_max is not None:
@@ -327,7 +353,7 @@ class DemandTarget:
         return Consistency.AT_LEAST_IN_EPOCH if frontier.may_split else Consistency.AT_LEAST, 0, index
 
     def met_at(self, index: Index) -> None:
-        """A replica that had applied ``index`` met the demand."""
+        """Record that a replica with applied index ``index`` satisfied the demand."""
         if self._same_recovery_epoch:
             self._same_recovery_epoch = max(self._same_recovery_epoch, index)
 
@@ -341,7 +367,7 @@ class DemandTarget:
         if isinstance(error, Unimplemented) and link.tier == 0 and link.endpoint not in self._older:
             self._older.add(link.endpoint)
             return
-        self._older.discard(link.endpoint)  # It may have been upgraded.
+        self._older.discard(link.endpoint)  # The host may have been upgraded.
         self._tried.add(link.endpoint)
         self._refused_us = now_us
         self._replicas.avoid(self._route.shard.shard, link, now_us)

@@ -1,4 +1,4 @@
-"""Where the leader of one shard is thought to be, and when to ask again."""
+"""Tracks the presumed leader of each shard, follows redirects, and backs off after failures."""
 
 from __future__ import annotations
 
@@ -11,19 +11,17 @@ from shardraft_router.core.exchange import Exchange, Lane
 from shardraft_router.core.routing.links import Link, Links, LinkState
 
 LONG_WAIT_MS: Final = 1_000
-"""A host that is overloaded for so long lacks room, not time: the leadership goes to one that has some."""
+"""An ``Overloaded`` error with at least this retry delay means low disk space, so leadership may move to
+another host.
+"""
 _MOVED_AFTER_US: Final = 5_000_000
 """A host that still leads after being unreachable for this long may have a new address."""
 _QUICK_FAILURES: Final = 40
-"""The child of a split is about to have a leader, so this many failures in a row do not lengthen the wait."""
+"""After a split, this many consecutive failures do not increase the backoff: the child is about to elect a leader."""
 
 
 class ShardRoute:
-    """The way to one shard's leader, shared by its writes and its linearizable reads.
-
-    While ``failures`` is not 0 the leader is being searched: each lane then keeps one request under
-    way at a time, until one is answered.
-    """
+    """The presumed leader of one shard, shared by the lanes for its writes and linearizable reads."""
 
     __slots__ = (
         "_exchange",
@@ -44,25 +42,28 @@ class ShardRoute:
         self._exchange = exchange
         self.leader: HostId = NO_HOST
         self.failures = 0
+        """Consecutive failures to reach the leader. While it is not 0, each lane keeps only one request in flight."""
         self._quick_failures = 0
         self.redirects = 0
+        """The number of leader hints that were followed since the leader last answered."""
         self.resume_us = 0
+        """The end of the current backoff. Nothing is sent before this time."""
         self.lanes: tuple[Lane, ...] = ()
-        """Who goes this way, to be told when it is open again."""
+        """The lanes that use this route. They are flushed again once the leader is found."""
         self.follow_map(shard, epoch)
 
     def follow_map(self, shard: Shard, epoch: int) -> None:
-        """The map says this of the shard; what is known of its leader stays if it is still a voter."""
+        """Update the route from the shard's entry in a new map. The presumed leader is kept if it is still a voter."""
         self.shard = shard
         self.epoch = epoch
         voting = {*shard.membership.voters, *shard.membership.voters_outgoing}
         self.voters = tuple(member.host for member in shard.membership.members if member.replica in voting)
         if self.leader not in self.voters:
-            # At bootstrap replica 1 lies on the next host for each shard: a fair first guess.
+            # At bootstrap, first replicas are spread round-robin over the hosts, so this is a reasonable first guess.
             self.leader = self.voters[0]
 
     def follow_split(self, parent: ShardRoute) -> None:
-        """This shard was split from ``parent``, whose leader stands for election in it at once."""
+        """Presume that the leader of ``parent`` also leads this new child shard, because it campaigns there at once."""
         self._quick_failures = _QUICK_FAILURES
         if parent.leader in self.voters:
             self.leader = parent.leader
@@ -72,25 +73,28 @@ class ShardRoute:
         return self.failures > 0
 
     def link(self, now_us: int) -> Link | None:
-        """The link to send to, or None for now; then a later connection, reply or ``wake_us`` brings the lane back."""
+        """Return the link to the presumed leader, or None if nothing can be sent yet.
+
+        After None, a later connection, reply or timer schedules the lane again.
+        """
         if self.resume_us > now_us:
             self._exchange.wake_at(self.resume_us)
             return None
         link = self._links.of(self.leader)
         if link is None or link.state is LinkState.DOWN:
-            # Any other may know better, and which of them does is unknown: always asking the same one
-            # would be caught by a host that is cut off from the rest.
+            # Any other voter may know the leader. Choose at random, because always choosing the same voter would get
+            # stuck on one that is partitioned from the rest.
             others = [other for other in map(self._links.of, self.voters) if other is not None and other.up]
             if not others:
                 if self._links.up_voters() or any(seed.up for seed in self._links.seeds):
-                    self._exchange.map_is_old = True  # The shard may have moved to those.
+                    self._exchange.map_is_old = True  # The shard may have moved to the hosts that are reachable.
                 return None
             link = self._exchange.random.choice(others)
             self.leader = link.host
         return link if link.up else None
 
     def reached(self, link: Link) -> None:
-        """The host of ``link`` answered as only the leader does."""
+        """Record that the host of ``link`` is the leader, because it sent a reply that only a leader can send."""
         self.leader, self._quick_failures = link.host, 0
         if self.failures or self.redirects or self.resume_us:
             self.failures = self.redirects = self.resume_us = 0
@@ -98,9 +102,9 @@ class ShardRoute:
                 self._exchange.queue(lane)
 
     def refused(self, link: Link, error: ShardraftError, now_us: int) -> None:
-        """The host of ``link`` did not do what it was asked as the leader, or its connection closed."""
+        """Choose the next host to try, after the host of ``link`` refused a request or its connection closed."""
         if link.host != self.leader:
-            return  # Old news: another refusal, or an answer, has already moved the guess.
+            return  # Outdated: another refusal or reply has already changed the presumed leader.
         if isinstance(error, NotLeader) and self._is_known(error.leader) and error.leader != link.host:
             self.leader = error.leader
             if error.leader not in self.voters or self._may_have_moved(error.leader, now_us):
@@ -115,7 +119,9 @@ class ShardRoute:
             self._fail(now_us)
 
     def doubt(self, link: Link) -> None:
-        """Ask another host next who leads: by then it may be one that takes what the host of ``link`` refuses."""
+        """Send the next request to another voter, because leadership may move to a host that accepts what ``link``
+        refused.
+        """
         if link.host == self.leader:
             self.redirects = 0
             self._try_next(link.host)
@@ -126,7 +132,10 @@ class ShardRoute:
         self.leader = self.voters[(place + 1) % len(self.voters)]
 
     def _is_known(self, host: HostId) -> bool:
-        """Whether the map says where ``host`` is; the voters of a shard may have changed since the map was heard."""
+        """Returns whether the router has an address for ``host``.
+
+        A shard's voters may have changed since the last map.
+        """
         return self._links.of(host) is not None
 
     def _may_have_moved(self, host: HostId, now_us: int) -> bool:
@@ -141,10 +150,10 @@ class ShardRoute:
 
 
 class LeaderTarget:
-    """Where one lane sends: to the leader, unless that has just said that it is overloaded.
+    """Directs one lane's requests to the leader, and pauses the lane after an ``Overloaded`` error.
 
-    Each lane waits by itself. Whoever takes no writes may well answer reads, and its answers to some requests do not
-    mean that it has room for the others.
+    Each lane pauses separately. A leader that refuses writes may still answer reads, and its replies to one kind of
+    request do not show that it has capacity for another.
     """
 
     __slots__ = ("_exchange", "_resume_us", "_route")
@@ -159,7 +168,7 @@ class LeaderTarget:
         return self._route.searching
 
     def link(self, now_us: int) -> Link | None:
-        """As ``ShardRoute.link``."""
+        """Return the link to the presumed leader, or None while this lane is paused or the route has no link."""
         if self._resume_us > now_us:
             self._exchange.wake_at(self._resume_us)
             return None

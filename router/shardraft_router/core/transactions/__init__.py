@@ -1,1 +1,28 @@
-"""The client's side of transactions."""
+"""The client side of transactions (docs/protocol.md, "Transactions" and "Transactions across shards").
+
+Transactions are optimistic. An attempt reads keys, and commits an atomic batch with a condition on each key that it
+read. After a conflict the transaction is retried.
+
+A contended transaction can pass four queues, in this order:
+
+- First, the router's key queues (``key_queues``). Once its first attempt has revealed its keys, the transaction waits
+  behind the conflicting transactions of the same router.
+- Second, the leaders' reservation queues (``reservations``, and ``shardraft.host.transactions.reservations``). After a
+  conflict, or if a read reports that others are queued, it waits behind the transactions of all routers, one shard at a
+  time.
+- Third, a leader's wait queue (``shardraft.host.transactions.wait_queue``). The commit has been sent, and waits at the
+  leader while a transaction across shards holds one of its keys.
+- Fourth, the lane's blocked calls (``blocked_calls``). The leader has refused the commit, because the hold is more than
+  a second old or another transaction's reservation blocks writes. The router sets the commit aside and retries it
+  periodically, so that it does not delay writes to other keys.
+
+The first two queues prevent wasted attempts, and the last two make a commit wait for its keys. Safety must never depend
+on any of them, only on the conditions and holds that a shard checks when it applies the commit.
+
+- ``runs``: the attempts of one transaction, and when it queues. Start here.
+- ``workspace``: the reads and writes of one attempt.
+- ``key_queues``: the queues for the transactions of one router.
+- ``reservations``: queueing for keys at the leaders.
+- ``cross_shard``: the lanes for atomic batches and snapshot reads across shards.
+- ``blocked_calls``: retrying any read or write that was refused because of a held key.
+"""

@@ -12,7 +12,7 @@ from shardraft_router.core.exchange import Exchange, UnroutedCall, expire_calls
 
 RETRY_US: Final = 50_000
 PROBES_MAX: Final = 4
-"""Blocked calls that a lane retries at a time. Retrying all of them would flood the host while a key stays held."""
+"""The number of blocked calls that a lane retries at a time. Retrying all would flood the host while a key is held."""
 
 
 def is_key_held(error: ShardraftError | None) -> bool:
@@ -29,7 +29,10 @@ def _has_succeeded(item: UnroutedCall) -> bool:
 
 
 class BlockedCalls:
-    """The blocked calls of one lane, each with its last refusal. They take turns as probes until one succeeds."""
+    """The blocked calls of one lane, each with its last refusal.
+
+    A few at a time are retried as probes, in rotation. Once a probe succeeds, all are retried.
+    """
 
     def __init__(self, exchange: Exchange) -> None:
         self._exchange = exchange
@@ -45,7 +48,10 @@ class BlockedCalls:
         self._exchange.wake_at(self._retry_us)
 
     def take_due(self, now_us: int) -> list[UnroutedCall]:
-        """What to send again now. Up to ``PROBES_MAX`` items should get a request each; more may be coalesced."""
+        """Return the items to retry now.
+
+        Up to ``PROBES_MAX`` items should get a request each; more may be coalesced.
+        """
         if any(_has_succeeded(probe) for probe in self._probes):
             return self.take_all()
         due: list[UnroutedCall] = []
@@ -67,7 +73,10 @@ class BlockedCalls:
         return self._probes.get(probe)
 
     def expire(self, now_us: int, shard: ShardId) -> int:
-        """Fail the calls whose deadline has passed; returns the next deadline. Batches expire with their lane."""
+        """Fail the calls whose deadline has passed, and return the next deadline.
+
+        The lane expires frozen batches itself.
+        """
         earliest = NEVER_US
         for item, cause in self.waiting.items():
             if not isinstance(item, FrozenBatch):
@@ -75,7 +84,7 @@ class BlockedCalls:
         return earliest
 
     def sweep(self) -> None:
-        """Forget finished calls. Batches stay, because their lane must still settle them."""
+        """Remove finished calls. Frozen batches stay, because their lane must still settle them."""
         self._probes = {item: cause for item, cause in self._probes.items() if not _is_done(item)}
         self.waiting = {
             item: cause for item, cause in self.waiting.items() if isinstance(item, FrozenBatch) or not item.done

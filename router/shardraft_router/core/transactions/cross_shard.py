@@ -22,19 +22,25 @@ from shardraft_router.core.writes import WriteLane
 
 
 def _explained(error: ShardraftError) -> ShardraftError:
-    """Hosts of 0.1.0 report an unknown flag or consistency, which would not tell the user what to do."""
+    """Replace the unknown flag or consistency error of a 0.1.0 host with an error that tells the user what to do."""
     if isinstance(error, Unimplemented) or UNKNOWN_FLAG in str(error):
         return InvalidArgument(TRANSACTIONS_NOT_IN_USE, shard=error.shard)
     return error
 
 
 def _may_concern_other_shard(error: ShardraftError) -> bool:
-    """A coordinator also reports an unreachable participant as ``Overloaded``. That must not pause the whole lane."""
+    """Returns whether ``error`` may be caused by a participant, in which case it must not pause the whole lane.
+
+    A coordinator also reports an unreachable participant as ``Overloaded``.
+    """
     return isinstance(error, Overloaded) and error.retry_after_ms < LONG_WAIT_MS
 
 
 class TransactionLane(WriteLane):
-    """Sends one atomic batch per request. ``note_seen`` makes causal tokens cover the shards of some keys."""
+    """The lane for atomic batches across shards that one shard coordinates. It sends one batch per request.
+
+    ``record_seen`` is called with the keys of each answered batch, so that causal tokens cover all their shards.
+    """
 
     def __init__(
         self,
@@ -67,7 +73,7 @@ class TransactionLane(WriteLane):
 
 
 class SnapshotReadLane(ReadLane):
-    """Sends one snapshot read per request, and never divides it."""
+    """The lane for snapshot reads that one shard coordinates. It sends one read per request, and never divides it."""
 
     def __init__(
         self, route: ShardRoute, exchange: Exchange, note_seen: Callable[[Sequence[bytes], int], None]

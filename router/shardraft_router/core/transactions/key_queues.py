@@ -1,6 +1,6 @@
 """First-come, first-served queues for the conflicting transactions of one router.
 
-The queues only save wasted attempts. Correctness rests on the conditions of each commit, so a transaction may bypass
+The queues only save wasted attempts. Correctness depends on the conditions of each commit, so a transaction may bypass
 them or lose its turn at any time.
 """
 
@@ -21,10 +21,10 @@ class KeyTicket:
     def __init__(self, wake: Callable[[], object]) -> None:
         self.wake = wake
         self.blocked = 0
-        """The number of queues in which others are ahead."""
+        """The number of queues in which conflicting tickets are ahead of this one."""
         self.groups: dict[bytes, _Group] = {}
         self.expected_us = 0
-        """How long the turn before this one took."""
+        """The expected duration of this ticket's turn, taken from the turn before it; 0 if unknown."""
 
 
 class _Group:
@@ -36,13 +36,16 @@ class _Group:
 
 
 class KeyQueues:
-    """A ticket joins all its queues at once, so all queues agree on the order and cannot deadlock."""
+    """One queue of tickets per key.
+
+    A ticket joins all its queues at once, so they agree on the order and cannot deadlock.
+    """
 
     def __init__(self) -> None:
         self.by_key: dict[bytes, deque[_Group]] = {}
 
     def join(self, accesses: dict[bytes, int], wake: Callable[[], object]) -> KeyTicket:
-        """Join at the back. If the ticket has to wait, ``wake`` is called when its turn comes."""
+        """Add a ticket to the back of each key's queue. If it has to wait, ``wake`` is called when its turn comes."""
         ticket = KeyTicket(wake)
         for key, access in accesses.items():
             queue = self.by_key.setdefault(key, deque())
@@ -55,7 +58,10 @@ class KeyQueues:
         return ticket
 
     def leave(self, ticket: KeyTicket, turn_us: int = 0) -> None:
-        """Leave from any position. ``turn_us`` is how long the ticket's turn took, if it succeeded."""
+        """Remove ``ticket`` from its queues, and wake the tickets that it blocked.
+
+        ``turn_us`` is the duration of the last successful turn, which becomes their ``expected_us``.
+        """
         for key, group in ticket.groups.items():
             del group.tickets[ticket]
             queue = self.by_key[key]

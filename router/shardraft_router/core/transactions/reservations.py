@@ -25,14 +25,14 @@ _MARGIN_US_MAX: Final = 100_000
 
 
 class Pause(Call):
-    """Asks the caller to wait until ``deadline_us``, or until the transaction calls ``wake``.
+    """A step that makes the caller wait until ``deadline_us``, or until the transaction calls ``wake``.
 
-    It must not occupy a call slot: queued transactions would use up those that the first in line needs.
+    It must not occupy a call slot, or queued transactions would use up the slots that the first in the queue needs.
     """
 
 
 class LeaderAccess(Protocol):
-    """What reservations need of the router's core."""
+    """The part of ``RouterCore`` that reservations use."""
 
     @property
     def shard_map(self) -> ShardMap | None: ...
@@ -41,7 +41,10 @@ class LeaderAccess(Protocol):
 
 
 class ReserveAttempt:
-    """One ``ReserveRequest``. The host may stay silent until ``left_us``. After an error, ``reply`` stays None."""
+    """One ``ReserveRequest``.
+
+    The host may delay its reply until ``timeout_from_us``. After an error, ``reply`` is None.
+    """
 
     def __init__(self, on_done: Callable[[], object] | None) -> None:
         self.sent_us = self.left_us = 0
@@ -64,7 +67,7 @@ class ReserveAttempt:
 
 
 class Reservation:
-    """The reservation of one call of ``transact``. ``is_granted``: every leader that had to grant it has done so."""
+    """The reservation of keys for one call of ``transact``."""
 
     def __init__(
         self,
@@ -84,8 +87,9 @@ class Reservation:
         self._epoch = 0
         self._accesses: dict[bytes, int] = {}
         self._links: dict[ShardId, Link] = {}
-        """Where the ticket may be queued or granted."""
+        """The link to each leader at which the ticket may be queued or granted."""
         self.is_granted = False
+        """Whether every leader that had to grant the reservation has done so."""
 
     def acquire(self, accesses: dict[bytes, int], duration_us: int, only_if_contended: bool, blocks: bool) -> Steps:
         """Reserve or renew the keys shard by shard, in one order to avoid deadlock. Raises ``DeadlineExceeded``."""
@@ -103,7 +107,7 @@ class Reservation:
                     yield Pause(self._deadline_us)
                 reply = attempt.reply
                 if reply is None and attempt.is_done:
-                    self.release()  # A read-only certificate, an older host, or a change of leader.
+                    self.release()  # Refused or lost: a read-only certificate, an older host, or a change of leader.
                     return
                 if reply is not None and (reply.granted or not reply.contended):
                     self.is_granted = self.is_granted or reply.granted
@@ -115,7 +119,7 @@ class Reservation:
                     )
 
     def release(self) -> None:
-        """Give up the reservation or the position in line, without waiting for replies."""
+        """Release the reservation, or leave the leaders' queues, without waiting for replies."""
         exchange = self._exchange
         for shard, link in self._links.items():
             if link.up:
@@ -131,9 +135,10 @@ class Reservation:
         return [by_shard[shard] for shard in sorted(by_shard)]
 
     def _hold_ms(self) -> int:
-        """How long the next request may wait. It is a part of the timeout, so that a dead leader is noticed in time.
+        """Return how long the leader may hold the next request; 0 if the transaction should stop waiting.
 
-        Waiting ends before the deadline: under overload, the first in line would otherwise spend its turn timing out.
+        This is only a fraction of the timeout, so that a dead leader is noticed in time. Waiting also ends before the
+        deadline: under overload, the first transaction in the queue would otherwise time out during its turn.
         """
         third_us = (self._deadline_us - self._began_us) // 3
         left_us = self._deadline_us - min(third_us, _MARGIN_US_MAX) - self._clock()

@@ -35,16 +35,21 @@ TURN_US_MIN: Final = 100_000
 TURN_US_MAX: Final = 1000 * RESERVATION_MS_MAX
 """A turn or reservation lasts four times as long as the transaction's previous attempt, within these bounds."""
 SNAPSHOT_AFTER_LOSSES: Final = 2
-"""After this many conflicts, a transaction that only reads fetches its keys as a snapshot."""
+"""After this many conflicts, a read-only transaction fetches its keys with a snapshot read."""
 BLOCKING_AFTER_LOSSES: Final = 2
-"""After this many conflicts despite a reservation, the rival is a writer that does not queue, so the leader is asked
-to block it. A single such conflict is normal: a commit may have been in flight when the reservation was granted."""
+"""After this many conflicts despite a reservation, the transaction requests that the leader block other writes.
+
+The competitor is then a writer that does not queue. A single such conflict is normal: a commit may have been in flight
+when the reservation was granted.
+"""
 TURN_LOSSES_MAX: Final = 8
-"""After this many conflicts its turn evidently does not help a transaction, so it lets those behind it go first."""
+"""After this many conflicts, a transaction moves to the back of its queues, because its turn evidently does not
+help.
+"""
 
 
 class TransactionCore(LeaderAccess, Protocol):
-    """What transactions need of the router's core."""
+    """The part of ``RouterCore`` that transactions use."""
 
     def level_in_use(self, level: int, now_us: int) -> bool: ...
 
@@ -56,7 +61,7 @@ class TransactionCore(LeaderAccess, Protocol):
 
 
 class Transactions:
-    """What the transactions of one router share."""
+    """The state that all transactions of one router share."""
 
     def __init__(self, core: TransactionCore, tasks: CoreTasks, exchange: Exchange) -> None:
         self.core = core
@@ -64,10 +69,10 @@ class Transactions:
         self.exchange = exchange
         self.queues = KeyQueues()
         self.turn_ends_us: dict[TransactionRun, int] = {}
-        """The transactions whose function is running in their turn."""
+        """For each transaction whose function is running during its turn, the time at which that turn ends."""
 
     def expire(self, now_us: int) -> int:
-        """Take the turn from stalled functions; returns when to check again."""
+        """End the turns of transactions whose function has run for too long. Returns when to check again."""
         for run, end_us in list(self.turn_ends_us.items()):
             if end_us <= now_us:
                 run.leave_queues()
@@ -101,13 +106,13 @@ class TransactionRun:
         self._began_us = 0
         self._attempt_us = 0
         self._lost_key = b""
-        """The key on which this attempt lost to another writer."""
+        """The key on which this attempt conflicted with another writer; empty if there was no conflict."""
         self._losses = 0
         self._reserved_losses = 0
         self._reservation = Reservation(shared.core, shared.exchange, deadline_us, clock, wake)
         self._began_reserved = False
         self._is_contended = False
-        """A leader reported that transactions are queued for a key that this attempt read."""
+        """Whether a leader reported that transactions are queued for a key that this attempt read."""
         self._snapshot: dict[bytes, tuple[bytes | None, int]] = {}
         self._has_tried_snapshot = False
 
@@ -137,9 +142,11 @@ class TransactionRun:
             workspace.note_read(key, found.get(key), revision)
 
     def commit(self, guards_other_reads: bool = False) -> Steps:
-        """End the attempt. Unless this raises or sets ``committed``, nothing was written and it must be retried.
+        """Try to commit the attempt. Unless this raises or sets ``committed``, nothing was written, and a retry is
+        needed.
 
-        ``guards_other_reads``: the function may have read outside the transaction, so even a snapshot is validated.
+        Set ``guards_other_reads`` if the function may have read outside the transaction. Its reads are then validated
+        even if they all came from a snapshot read.
         """
         shared, workspace = self._shared, self.workspace
         shared.turn_ends_us.pop(self, None)
@@ -158,7 +165,7 @@ class TransactionRun:
             if self._is_contended and not self._began_reserved:
                 yield from self._reserve(only_if_contended=True)
                 if self._reservation.is_granted:
-                    return  # Those who were ahead have probably changed what it read.
+                    return  # The transactions that were ahead have probably changed the keys that were read.
         operations = workspace.operations()
         call = shared.core.write_atomic(operations, self.deadline_us)
         yield call
@@ -176,10 +183,11 @@ class TransactionRun:
         return min(max(4 * self._attempt_us, TURN_US_MIN), TURN_US_MAX)
 
     def _validate(self) -> Steps:
-        """Read everything again. Even a single key needs this: it may guard reads made outside the transaction.
+        """Validate a read-only attempt by reading its keys again, and set ``_lost_key`` if any has changed.
 
-        An unchanged revision proves a value for the whole time between two reads. An absent key may have existed in
-        between, so all absent keys are checked at one moment within that time.
+        Even a single key needs this, because it may guard reads made outside the transaction. An unchanged revision
+        proves a value for the whole time between two reads. An absent key may have existed in between, so all absent
+        keys are checked at one moment within that time.
         """
         core, reads = self._shared.core, self.workspace.reads
         keys_max = self._shared.exchange.limits.batch_operations_max
@@ -195,7 +203,7 @@ class TransactionRun:
             call = core.read_snapshot(absent, self.deadline_us)
             yield call
             if isinstance(call.error, TooLarge):
-                self._lost_key = absent[0]  # Some of them have values now.
+                self._lost_key = absent[0]  # Some of the absent keys have values now.
             elif call.error is not None:
                 raise call.error
             else:
@@ -209,9 +217,10 @@ class TransactionRun:
         return shard_map
 
     def _needs_snapshot(self, keys: Sequence[bytes]) -> bool:
-        """A plain read checks several keys at one moment only in one shard, and while no transaction spans shards.
+        """Returns whether checking ``keys`` at one moment requires a snapshot read.
 
-        A map with a single shard does not rule those out, because it may be from before a split.
+        A plain read is enough only within one shard, and only while no transaction can span shards. A map with a single
+        shard does not rule those out, because it may be from before a split.
         """
         shard_map = self._shard_map
         if len(keys) < 2:
@@ -244,7 +253,8 @@ class TransactionRun:
         elif self._reservation.is_granted:
             return
         may_fetch = not workspace.writes and len(workspace.reads) > 1 and self._has_snapshots()
-        # A snapshot fails if the function reads other keys each time, or guards outside reads. Then it queues too.
+        # A snapshot read does not help if the function reads other keys each time, or guards outside reads. So a
+        # read-only transaction also queues once it has tried one.
         if not self._is_nested and (not may_fetch or self._has_tried_snapshot or self._ticket is not None):
             yield from self._queue()
         if self._lost_key and not self._reservation.is_granted:
@@ -264,16 +274,16 @@ class TransactionRun:
             self.leave_queues()
             yield self._back_off(self._losses)
         if self._ticket is None:
-            self._reservation.release()  # Those ahead in this router's queue may be waiting for it.
+            self._reservation.release()  # The transactions ahead in this router's queue may be waiting for it.
             self._ticket = self._shared.queues.join(accesses, self._wake)
         if self._ticket.blocked:
             yield from self._wait_for_turn(self._ticket)
-            self._lost_key = b""  # The rival was probably in this router.
+            self._lost_key = b""  # The conflicting writer was probably in this router.
         if self._lost_key or self._is_contended or self._losses > 1:
             yield from self._reserve(only_if_contended=not self._losses)
 
     def _reserve(self, only_if_contended: bool) -> Steps:
-        # A function that outlasts any reservation would block writers in vain.
+        # If the function outlasts even the longest reservation, blocking writers would not help.
         blocks = self._reserved_losses >= BLOCKING_AFTER_LOSSES and self._attempt_us < TURN_US_MAX
         yield from self._reservation.acquire(self.workspace.accesses(), self._turn_us, only_if_contended, blocks)
 
@@ -289,8 +299,8 @@ class TransactionRun:
     def _wait_for_turn(self, ticket: KeyTicket) -> Steps:
         while ticket.blocked and self._clock() < self.deadline_us:
             yield Pause(self.deadline_us)
-        # Under overload the first in line is always close to its deadline. If each spent its turn timing out, none
-        # would commit.
+        # Under overload, the first transaction in the queue is always close to its deadline. Fail it early: if each one
+        # timed out during its turn, none would commit.
         if self._clock() + 2 * ticket.expected_us >= self.deadline_us:
             raise DeadlineExceeded(
                 "the transaction timed out behind others of this router that use the same keys; it was not applied: "
@@ -307,7 +317,7 @@ class TransactionRun:
         return Pause(until_us)
 
     def leave_queues(self) -> None:
-        """Give up the turn or the position in line, and any reservation. Call it however the transaction ends."""
+        """Leave the router's queues and release any reservation. Call this however the transaction ends."""
         shared, ticket = self._shared, self._ticket
         self._reservation.release()
         if ticket is None:

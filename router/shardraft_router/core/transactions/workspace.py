@@ -23,11 +23,11 @@ Operation: TypeAlias = tuple[int, bytes, bytes, int]
 
 
 class Workspace:
-    """What one attempt of a transaction has read and means to write."""
+    """The reads and buffered writes of one attempt of a transaction."""
 
     def __init__(self) -> None:
         self.snapshot: dict[bytes, tuple[bytes | None, Revision]] = {}
-        """Keys that were fetched at one moment before the attempt began."""
+        """The values and revisions from a snapshot read that was made before the attempt began."""
         self.reads: dict[bytes, tuple[bytes | None, Revision]] = {}
         self.writes: dict[bytes, tuple[int, bytes]] = {}
 
@@ -41,7 +41,7 @@ class Workspace:
         return None if kind == DELETE else written_value(kind, value)
 
     def read_from_snapshot(self, keys: Sequence[bytes]) -> list[bytes]:
-        """Note those ``keys`` as read that the snapshot has, and return the others."""
+        """Record the ``keys`` that are in ``snapshot`` as read, and return the other keys."""
         for key in keys:
             if key in self.snapshot:
                 self.reads.setdefault(key, self.snapshot[key])
@@ -55,7 +55,7 @@ class Workspace:
         self.reads.setdefault(key, (value, revision))
 
     def put(self, key: bytes, value: bytes, ttl_ms: int) -> None:
-        """With a ``ttl_ms`` of 0 the key keeps its expiry, as earlier writes of this attempt have left it."""
+        """Buffer a put. With a ``ttl_ms`` of 0, the key keeps its expiry, including one set earlier in this attempt."""
         former = self.writes.get(key)
         if former is None or ttl_ms:
             self.writes[key] = (PUT_EXPIRING, with_ttl(ttl_ms, value))
@@ -68,14 +68,14 @@ class Workspace:
         self.writes[key] = (DELETE, b"")
 
     def accesses(self) -> dict[bytes, int]:
-        """How each key is used, as ``KeyQueues.join`` takes it."""
+        """Return the ``READS`` and ``WRITES`` bits of each key, for ``KeyQueues.join``."""
         accesses = dict.fromkeys(self.reads, READS)
         for key in self.writes:
             accesses[key] = accesses.get(key, 0) | WRITES
         return accesses
 
     def operations(self) -> list[Operation]:
-        """The atomic batch that commits it."""
+        """Return the operations of the atomic batch that commits this attempt."""
         reads, writes = self.reads, self.writes
         operations = [(KEEP, key, b"", revision) for key, (_, revision) in reads.items() if key not in writes]
         for key, (kind, value) in writes.items():

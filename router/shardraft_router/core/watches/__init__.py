@@ -1,1 +1,12 @@
-"""The client's side of watches."""
+"""The client side of watches and in-memory replicas (docs/protocol.md, "Watches" and "In-memory replicas").
+
+A watch is a series of long polls. The router tracks its position, so any replica can answer the next poll. A watch must
+never skip a change silently: if no replica has the next changes, it fails or lists its keys again.
+
+- ``cohorts``: watchers, their changes, and the groups in which they share polls. Start here.
+- ``positions``: a watcher's position, and its encoding as a token.
+- ``start``: opening a watch, and listing its keys.
+- ``polling``: sending polls, choosing replicas, and failing over.
+- ``local_replica``: loading an in-memory replica, and keeping it up to date.
+- ``replica_store``: the published and staged data of an in-memory replica.
+"""

@@ -1,7 +1,8 @@
 """Watchers, and the cohorts in which they share their polls.
 
-A cohort polls for the keys of all its members, from the lowest position of any. Each member has a ``floor`` and drops
-what is at or below it. So any watchers can form a cohort at any time, and a reply costs only those whom it concerns.
+A cohort polls for the keys of all its members, from the lowest position of any member. Each member drops the changes at
+or below its own ``floor``. So any watchers can form a cohort at any time, and a reply causes work only for the members
+whose keys changed.
 """
 
 from __future__ import annotations
@@ -19,11 +20,14 @@ from shardraft.types import Revision
 from shardraft_router.core.watches.positions import UNWATCHED, WatchPosition, encode_token, position_of
 
 CHANGE_BYTES: Final = 256
-"""What a queued change costs in memory besides its key and value, about."""
+"""The approximate memory that a queued change takes in addition to its key and value."""
 
 
 class ChangeOrigin:
-    """What a watcher knew when a page of changes to the routing keys ``shard`` came. Tokens are made on demand."""
+    """A watcher's position when a page of changes arrived, from which their tokens are computed on demand.
+
+    ``shard`` is the range of routing keys that the page covers, or None for changes that come from a listing.
+    """
 
     __slots__ = ("_cluster_id", "_keys", "_known", "_shard")
 
@@ -53,7 +57,7 @@ class ChangeOrigin:
 
 
 class Change:
-    """``key`` got ``value`` at ``revision``; a value of None says that it was deleted or has expired."""
+    """A change that set ``key`` to ``value`` at ``revision``. ``value`` is None if the key was deleted or expired."""
 
     __slots__ = ("_origin", "key", "revision", "value")
 
@@ -65,11 +69,11 @@ class Change:
 
     @property
     def token(self) -> str:
-        """Resumes a watch of the same keys right after this change, in any router of the cluster."""
+        """A token that resumes a watch of the same keys right after this change, in any router of the cluster."""
         return self._origin.token_after(self.revision)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Without this, a compiled class can be neither copied nor pickled."""
+        """Support copying and pickling, which a compiled class does not get by default."""
         return Change, (self.key, self.value, self.revision, self._origin)
 
     def __repr__(self) -> str:
@@ -77,7 +81,7 @@ class Change:
 
 
 class WatcherOwner(Protocol):
-    """What a watcher needs of those who poll for it."""
+    """The interface through which a watcher starts and stops being polled."""
 
     def join(self, watcher: Watcher) -> None: ...
 
@@ -85,10 +89,10 @@ class WatcherOwner(Protocol):
 
 
 class Watcher:
-    """One watch of the user keys ``keys``, and the changes that its consumer has not taken yet.
+    """One watch of the user keys ``keys``, with the changes that its consumer has not taken yet.
 
-    ``on_ready`` is called inside the core when it has started, has changes, or has ended with ``error``. Changes that
-    came before an error can still be taken. ``known`` has the revision of each key, for one that follows them.
+    ``on_ready`` is called inside the core when the watch has started, has changes, or has ended with ``error``. Changes
+    that arrived before an error can still be taken.
     """
 
     def __init__(
@@ -98,12 +102,17 @@ class Watcher:
         self.on_ready = on_ready
         self.outage_us_max = outage_us_max
         self.known: dict[bytes, Revision] | None = {} if follows else None
+        """For ``follow``, the revision of each existing key, used to find the differences after a new listing; else
+        None.
+        """
         self.cluster_id = b""
         self.floor = position_of((), UNWATCHED)
+        """The position at or below which this watcher drops changes."""
         self.cohort: Cohort | None = None
         self.error: ShardraftError | None = None
         self.is_started = False
         self.is_paused = False
+        """Whether polling is suspended because the backlog is too large."""
         self.is_ended = False
         self.backlog: deque[Change] = deque()
         self.backlog_bytes = 0
@@ -111,7 +120,7 @@ class Watcher:
 
     @property
     def token(self) -> str:
-        """Resumes after the last change that was taken. It also moves on while only other keys change."""
+        """A token that resumes after the last change that was taken. It also advances while only other keys change."""
         if self.backlog:
             return self.backlog[0]._origin.token_before(self.backlog[0].revision)
         position = self.floor if self.cohort is None else self.floor.joined(self.cohort.position())
@@ -131,7 +140,10 @@ class Watcher:
             self.known[change.key] = change.revision
 
     def pop(self) -> Change:
-        """The oldest change of the backlog. Flush the core after the last one: a paused watcher goes on then."""
+        """Remove and return the oldest change.
+
+        Flush the core after the last one, so that a paused watcher resumes polling.
+        """
         change = self.backlog.popleft()
         self.backlog_bytes -= _size_of(change)
         if self.is_paused and not self.backlog:
@@ -146,7 +158,7 @@ class Watcher:
             self.on_ready()
 
     def close(self) -> None:
-        """Nothing more comes; ``token`` stays good."""
+        """Stop receiving changes. ``token`` remains valid."""
         self.is_ended = True
         self._owner.forget(self)
 
@@ -156,35 +168,40 @@ def _size_of(change: Change) -> int:
 
 
 class CohortCursor:
-    """How far a cohort has come in one shard. ``request_id`` is that of the poll which it waits for, or 0.
-
-    ``lacking`` are the endpoints that could not tell what came next. ``first`` is the earliest revision at which the
-    history of one of them begins, and ``give_up_us`` when to stop waiting for another replica to ask.
-    """
+    """A cohort's polling state in one shard."""
 
     def __init__(self, shard: Shard, after: Revision) -> None:
         self.shard = shard.shard
         self.key_range = shard.key_range
         self.after = after
+        """The revision up to which the cohort has received the shard's changes."""
         self.request_id = 0
+        """The id of the poll in flight for this shard; 0 if there is none."""
         self.is_current = False
+        """Whether the last reply showed, with a freshness proof, that the cohort has caught up."""
         self.lacking: set[str] = set()
+        """The endpoints that could not supply the changes that follow ``after``."""
         self.first = UNWATCHED
+        """The lowest revision at which the history of any endpoint in ``without_history`` begins."""
         self.give_up_us = 0
+        """When to stop waiting for another replica that might still have the missing changes."""
         self.silent_holds = 0
-        """Since any replica answered with a proof. Counted, since a program that stood still has seen no outage."""
+        """The number of poll periods since any replica replied with a freshness proof.
+
+        Periods are counted rather than timed, so that a pause of this process is not mistaken for an outage.
+        """
         self.cause = "no replica is connected"
 
 
 class Cohort:
-    """Watchers that poll together. Members may leave and none joins, so its ``bounds`` go to each host once."""
+    """Watchers that poll together. Members can leave but not join, so ``bounds`` is sent to each host only once."""
 
     def __init__(self, number: int, watchers: Sequence[Watcher], shard_map: ShardMap) -> None:
         self.number = number
         self.size = self.first_size = len(watchers)
         self.slot_bytes = shard_map.partitioning.slot_bytes
         self.polls: dict[str, int] = {}
-        """The endpoints that have the bounds, and the request id of the last poll there."""
+        """For each endpoint that has received ``bounds``, the request id of the last poll sent there."""
         self._members: dict[KeyRange, dict[Watcher, None]] = {}
         for watcher in watchers:
             watcher.cohort = self
@@ -198,13 +215,14 @@ class Cohort:
         self._position: WatchPosition | None = None
         self._starts = sorted({b"", *[keys.start for keys in self._members], *[keys.end for keys in self._members]})
         self._segments: list[list[dict[Watcher, None]]] = [[] for _ in self._starts]
-        """Who watches the user keys from each of ``_starts`` to the next."""
+        """For each range of user keys from one of ``_starts`` to the next, the members that watch it."""
         for keys, members in self._members.items():
             last = bisect_left(self._starts, keys.end) if keys.end else len(self._starts)
             first = bisect_left(self._starts, keys.start)
             for segment in self._segments[first:last]:
                 segment.append(members)
         self.bounds: list[bytes] = []
+        """The watched ranges of user keys, as alternating start and end keys."""
         for start, segment in zip(self._starts, self._segments, strict=True):
             if bool(segment) != bool(len(self.bounds) & 1):
                 self.bounds.append(start)
@@ -222,7 +240,7 @@ class Cohort:
         return self._position
 
     def release(self, watchers: Sequence[Watcher]) -> None:
-        """These members leave, each with what the cohort has learned as its floor."""
+        """Remove ``watchers`` from the cohort, and advance the ``floor`` of each to the cohort's position."""
         floors: dict[WatchPosition, WatchPosition] = {}
         for watcher in watchers:
             if watcher.floor not in floors:
@@ -232,7 +250,10 @@ class Cohort:
         self.size -= len(watchers)
 
     def deliver(self, cursor: CohortCursor, page: ShardChanges) -> list[Watcher]:
-        """Give each change to those who watch its key, and move the cursor; returns who got any."""
+        """Queue each change for the members that watch its key, and advance ``cursor``.
+
+        Returns the members that got any.
+        """
         origins: dict[Watcher, ChangeOrigin] = {}
         for routing_key, value, revision in zip(page.keys, page.values, page.revisions, strict=True):
             key = routing_key[self.slot_bytes :]

@@ -30,7 +30,11 @@ REPLICA_BYTES_MAX: Final = 64 << 20
 REPLICA_AGE_US_MIN: Final = 100_000
 """The lowest age that a replica can be asked to maintain."""
 _HOLDS_PER_AGE: Final = PROOF_HOLDS + 3
-"""Besides the age of its proof, a poll takes one hold and must last through the next. One more is for the network."""
+"""The number of poll periods (holds) that must fit in a replica's maximum age.
+
+Besides the age of its proof, a poll takes one period, and its result must stay fresh during the next. One more period
+allows for network delay.
+"""
 _PAGE_TIMEOUT_US: Final = 10_000_000
 _STALE_AFTER_US: Final = 500_000
 """How long a replica that accepts stale data first tries to load current data."""
@@ -40,7 +44,10 @@ _MILLION: Final = 1_000_000
 
 @attrs.frozen(slots=True)
 class ReplicaOptions:
-    """``policy`` is that of reads that name none. Polls are timed to keep the proved age below ``age_us_max``."""
+    """The settings of an in-memory replica.
+
+    ``policy`` is the default read policy. Polls are timed to keep the proved age below ``age_us_max``.
+    """
 
     prefix: bytes
     policy: Freshness
@@ -64,13 +71,17 @@ class ReplicaPoller(Poller):
         self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
     ) -> None:
         cursor.after = page.revision
-        # The reply may have been delayed for any time. All that is certain is that it was made after the poll was sent.
+        # The reply may have been delayed for any time. It is only certain that the host sent it after the poll was
+        # sent.
         as_of_us = attempt.sent_us - PROOF_HOLDS * self._hold_us - 1
         self._replica.apply(cursor, page, as_of_us if page.is_proved else UNPROVED_US, link.tier)
 
 
 class LocalReplica:
-    """Scans each shard, then polls for its changes. ``on_change`` is called once it has loaded, and when it closes."""
+    """An in-memory replica of a prefix. It scans each shard, and then polls for the shard's changes.
+
+    ``on_change`` is called once the replica has loaded, and when it closes.
+    """
 
     def __init__(
         self,
@@ -91,7 +102,10 @@ class LocalReplica:
         """Why the last attempt to load failed. Loading is retried."""
         self.reloads = 0
         self.version = 0
-        """Odd while the published state changes. A thread without the lock compares it before and after a read."""
+        """A sequence lock: odd while the published state changes.
+
+        A thread without the lock compares it around each read.
+        """
         self.direct_until_ns = 0
         """Until this time, any thread may read one key from ``store.values`` under the default policy, without a lock.
 
@@ -99,7 +113,10 @@ class LocalReplica:
         """
         self._core = core
         self._ranges: ShardMap | None = None
-        """The map whose ranges ``shards`` has. The two change together, which a thread without the lock relies on."""
+        """The shard map that ``shards`` was divided by.
+
+        Threads without the lock depend on the two changing together.
+        """
         self._tasks = tasks
         self._exchange = exchange
         self._on_change = on_change
@@ -132,7 +149,7 @@ class LocalReplica:
     # --- reading
 
     def shard_for(self, key: bytes, freshness: Freshness, now_us: int) -> ReplicaShard | None:
-        """The shard of ``key`` if the read can be answered from memory, otherwise None."""
+        """Return the shard of ``key`` if the read can be answered from memory, otherwise None."""
         shard = self._locate(key)
         return shard if shard is not None and self.satisfies(shard, freshness, now_us) else None
 
@@ -163,7 +180,9 @@ class LocalReplica:
         return frontier.index_for(freshness, shard.shard) <= shard.index
 
     def host_answered(self, key: bytes, freshness: Freshness, applied_index: Index) -> None:
-        """Remember that a host accepted the token of a read, so that it need not be asked about that token again."""
+        """Record that a host accepted the token of a read, so that later reads with that token can be answered
+        locally.
+        """
         shard = self._locate(key)
         if shard is not None and isinstance(freshness, Demand):
             index = freshness.indexes.get(shard.shard, 0)
@@ -172,21 +191,21 @@ class LocalReplica:
 
     @property
     def as_of_us(self) -> int:
-        """That of the oldest shard."""
+        """The earliest ``as_of_us`` of any shard, or ``UNPROVED_US`` until the replica is loaded."""
         return min([shard.as_of_us for shard in self.shards.values()]) if self.is_loaded else UNPROVED_US
 
     def _expiry_us(self, as_of_us: int, age_us_max: int) -> int:
-        """When a state becomes too old, assuming that the local clock runs as slowly as it may."""
+        """Return the time at which a state exceeds ``age_us_max``, allowing for a local clock that runs slow."""
         return as_of_us + age_us_max * (_MILLION - self._exchange.limits.rho_ppm) // _MILLION
 
     def is_starved(self, now_us: int) -> bool:
-        """Whether the driver has not run the core for longer than it should."""
+        """Returns whether the driver is more than one poll period late in flushing the core."""
         return self.is_loaded and now_us >= self._renew_us + self._hold_us
 
     # --- splits
 
     def follow_splits(self, shard_map: ShardMap) -> None:
-        """Divide the shards by the ranges of a later map. The parts keep their keys and their position."""
+        """Divide the shards by the ranges of a newer map. The resulting shards keep their keys and their position."""
         if not self.shards:
             return
         span = span_of(shard_map, self._watcher.keys)[0]
@@ -213,7 +232,9 @@ class LocalReplica:
         self._must_subscribe = True
 
     def _has(self, shard: ReplicaShard) -> bool:
-        """False once the replica is closed, or ``shard`` was split."""
+        """Returns whether ``shard`` is still part of this replica: False after a close, or after the shard was
+        split.
+        """
         return self.shards.get(shard.shard) is shard
 
     # --- polling
@@ -238,7 +259,7 @@ class LocalReplica:
     def _renew_direct_reads(self, now_us: int) -> None:
         policy = self.options.policy
         self._renew_us = now_us + self._hold_us
-        # The permission expires even for stale reads. That is how readers notice a fork or a starved event loop.
+        # ``direct_until_ns`` expires even for stale reads, so that readers notice a fork or a starved event loop.
         until_us = self._renew_us + self._hold_us
         if isinstance(policy, Demand) and policy.age_us_max is not None:
             self.direct_until_ns = 1000 * max(0, min(until_us, self._expiry_us(self.as_of_us, policy.age_us_max)))
@@ -281,7 +302,10 @@ class LocalReplica:
         self.close(self._watcher.error)
 
     def history_lost(self, watcher: Watcher, error: Compacted) -> None:
-        """No host has the next changes of a shard. Readers keep its old state while it is loaded again."""
+        """Reload a shard whose next changes no host has retained.
+
+        Readers see its old state until the reload is done.
+        """
         self._must_subscribe = True
         for shard in self.shards.values():
             if shard.shard == error.shard:
@@ -304,7 +328,10 @@ class LocalReplica:
                 self._tasks.spawn(self._load(self.shards[shard.shard]))
 
     def _timeout_us(self) -> int:
-        """While opening, requests time out early enough for their error to explain why opening failed."""
+        """Return the timeout for one request.
+
+        While the replica opens, requests time out early enough for their error to explain why opening failed.
+        """
         return _PAGE_TIMEOUT_US if self.is_loaded else self.options.open_timeout_us // 2 + 1
 
     def _load(self, shard: ReplicaShard) -> Steps:

@@ -1,4 +1,4 @@
-"""The long polls of a router: which watchers poll together, at which replica, and when to go to another."""
+"""The long polls of a router: groups watchers into cohorts, chooses a replica per shard, and fails over."""
 
 from __future__ import annotations
 
@@ -33,23 +33,27 @@ from shardraft_router.core.watches.cohorts import Cohort, CohortCursor, Watcher
 from shardraft_router.core.watches.positions import UNWATCHED
 
 COHORT_WATCHERS_MAX: Final = 4096
-"""Further watchers form another cohort, so that the bounds of each fit in a request."""
+"""The most watchers in one cohort, so that the cohort's key ranges fit in a request."""
 PROOF_HOLDS: Final = 3
-"""A proof may be as old as so many holds. Hosts ask at half of that, so one is in time for the end of each hold."""
+"""The maximum age of a replica's freshness proof, in poll periods (holds).
+
+Hosts request a new proof at half this age, so that one is available at the end of each period.
+"""
 _FEW_COHORTS: Final = 8
-"""More are merged as soon as they are current, and not only every ``_MERGE_HOLDS``."""
+"""With more cohorts than this, cohorts are merged as soon as they have caught up, not only every ``_MERGE_HOLDS``."""
 _MERGE_HOLDS: Final = 4
+"""The interval, in poll periods, at which cohorts that have caught up are merged."""
 _MERGE_RATIO: Final = 4
-"""A cohort is not built anew at once for newcomers whom it outnumbers by more."""
+"""An early merge skips a cohort that is more than this many times larger than the others, to avoid rebuilding it."""
 _RETURN_HOLDS: Final = 30
-"""So often watches that fell back on a lower tier try the highest again."""
+"""The interval, in poll periods, at which watches that fell back to a lower tier try the highest tier again."""
 
 _TOO_OLD: Final = "no replica has the changes since this watch's position any more"
 _RECOVERED: Final = "the shard was recovered or restored since this watch's position, and what it saw may be lost"
 
 
 class PollAttempt:
-    """One request for changes. The host may say nothing until ``left_us``."""
+    """One long poll in flight. The host may delay its reply until ``timeout_from_us``."""
 
     __slots__ = ("cohort", "cursors", "left_us", "poller", "request_id", "sent_us")
 
@@ -73,7 +77,7 @@ class PollAttempt:
 
 
 class ChangeSource:
-    """The replica at which all cohorts poll one shard, for as long as it proves that it is up to date."""
+    """The replica that all cohorts poll for one shard. It is used as long as it proves that it is up to date."""
 
     def __init__(self) -> None:
         self.link: Link | None = None
@@ -81,11 +85,14 @@ class ChangeSource:
         self.failures = 0
         self.resume_us = 0
         self.trusted_us = 0
-        """When the replica was chosen, or last had a proof."""
+        """When the replica was chosen, or last replied with a freshness proof."""
 
 
 class Poller:
-    """Polls for the watchers that joined it. ``on_gap`` gets back one whose next changes no replica has."""
+    """Polls for the watchers that have joined it.
+
+    ``on_gap`` is called for a watcher whose next changes no replica has.
+    """
 
     def __init__(self, replicas: Replicas, exchange: Exchange, on_gap: Callable[[Watcher, Compacted], None]) -> None:
         self._replicas = replicas
@@ -94,12 +101,12 @@ class Poller:
         self._hold_us = exchange.limits.watch_hold_ms * 1000
         self._cohorts: dict[Cohort, None] = {}
         self._unsent: dict[Cohort, None] = {}
-        """Those that have a cursor without a poll."""
+        """The cohorts that have a cursor without a poll in flight."""
         self._joining: dict[Watcher, None] = {}
         self._sources: dict[ShardId, ChangeSource] = {}
         self._favourite: Link | None = None
         self._ended: dict[str, list[int]] = {}
-        """Subscriptions that the next poll to an endpoint ends."""
+        """For each endpoint, the subscriptions of dissolved cohorts, which the next poll to it cancels."""
         self._shard_map: ShardMap | None = None
         self._holds = 0
         self._review_us = 0
@@ -140,7 +147,10 @@ class Poller:
         return watchers
 
     def _merge(self, ratio: int) -> None:
-        """Join the smallest cohorts that are current. One that catches up stays apart: it would hold up the others."""
+        """Merge the smallest cohorts that have caught up.
+
+        A lagging cohort stays separate, as it would delay the others.
+        """
         merged: list[Cohort] = []
         size = 0
         for cohort in sorted([each for each in self._cohorts if each.is_current], key=lambda each: each.size):
@@ -154,7 +164,7 @@ class Poller:
     def _follow_map(self, shard_map: ShardMap) -> None:
         former, self._shard_map = self._shard_map, shard_map
         if former is not None and [s.key_range for s in former.shards] != [s.key_range for s in shard_map.shards]:
-            self._sources.clear()  # Replicas that refused the old ranges deserve another try.
+            self._sources.clear()  # Replicas that refused the old ranges may accept the new ones.
             for cohort in list(self._cohorts):
                 self._form(self._dissolve(cohort))
 
@@ -196,10 +206,11 @@ class Poller:
 
     def _send(self, cohort: Cohort, cursors: list[CohortCursor], link: Link, now_us: int) -> None:
         exchange = self._exchange
-        # A host holds one poll of a subscription, so this one takes over from any that waits there.
+        # A host holds only one poll per subscription, so this poll replaces any earlier one, and must include its
+        # cursors.
         former = cohort.polls.get(link.endpoint)
         cursors += [cursor for cursor in cohort.cursors if cursor.request_id == former]
-        # Pages are filled in this order, and a busy shard must not starve the others.
+        # The host fills pages in cursor order, so rotate the cursors to keep a busy shard from starving the others.
         first = exchange.random.randrange(len(cursors))
         cursors = cursors[first:] + cursors[:first]
         request_id = cohort.polls[link.endpoint] = exchange.take_request_id()
@@ -236,14 +247,17 @@ class Poller:
             source.link, source.trusted_us = self._choose(source.tried), now_us
             if source.link is not None or not source.tried:
                 return source.link
-            source.tried.clear()  # Nobody is left: begin anew after a while.
+            source.tried.clear()  # Every replica has failed, so start again after a backoff.
             source.failures += 1
             source.resume_us = now_us + self._exchange.back_off_us(source.failures)
         self._exchange.wake_at(source.resume_us)
         return None
 
     def _choose(self, tried: set[str]) -> Link | None:
-        """A replica to try; the same for all shards if it is as good as any, so that one request carries them."""
+        """Return a replica that is not in ``tried``, or None.
+
+        The last choice is reused if it is in the best tier, so that one request can poll all shards.
+        """
         link, last = self._replicas.next_link(tried), self._favourite
         if link is None or link in self._replicas.preferred:
             return link
@@ -252,7 +266,7 @@ class Poller:
         self._favourite = link
         return link
 
-    # --- what became of it
+    # --- replies and failures
 
     def answered(self, attempt: PollAttempt, link: Link, reply: ChangesReply, now_us: int) -> None:
         cohort = attempt.cohort
@@ -280,13 +294,15 @@ class Poller:
             if not self._settle(attempt, cursor):
                 continue
             attempt.cohort.polls.pop(link.endpoint, None)
-            if not isinstance(error, Conflict):  # That only asks for the bounds again.
+            if not isinstance(error, Conflict):  # ``Conflict`` only means that the host needs the bounds again.
                 self._pass_over(cursor, link, str(error))
             if isinstance(error, Overloaded):
                 self._source(cursor.shard).resume_us = now_us + error.retry_after_ms * 1000
 
     def _single_out(self, watchers: list[Watcher], error: PermissionDenied) -> None:
-        """One of them watches what the certificate does not allow, and the others must go on."""
+        """Bisect a cohort to find the watcher whose keys the certificate does not permit, so that only that watcher
+        fails.
+        """
         if len(watchers) == 1:
             watchers[0].fail(error)
         else:
@@ -294,7 +310,7 @@ class Poller:
             self._form(watchers[1::2])
 
     def _settle(self, attempt: PollAttempt, cursor: CohortCursor) -> bool:
-        """Whether ``cursor`` still waited for this poll; it needs another then."""
+        """End the poll of ``cursor`` and schedule its next one. Returns False if ``attempt`` has been superseded."""
         if cursor.request_id != attempt.request_id or attempt.cohort not in self._cohorts:
             return False
         cursor.request_id = 0
@@ -302,7 +318,11 @@ class Poller:
         return True
 
     def _judge(self, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int) -> None:
-        """A replica that is cut off has no news either. Only a proof tells the two apart."""
+        """Update the failover state from a page, and switch away from a replica that cannot prove that it is up to
+        date.
+
+        A partitioned replica also reports no changes. Only a freshness proof distinguishes it from a healthy one.
+        """
         source = self._source(cursor.shard)
         if page.is_proved:
             cursor.silent_holds = 0
@@ -339,14 +359,17 @@ class Poller:
             watcher.on_ready()
 
     def _give_up(self, cohort: Cohort, cursor: CohortCursor, why: str) -> None:
-        """What follows ``cursor`` is gone. Members that are ahead of it may go on."""
+        """Dissolve a cohort whose next changes in one shard are no longer available.
+
+        Members whose own position is past the gap continue. The others are passed to ``on_gap``.
+        """
         for watcher in self._dissolve(cohort):
             if watcher.floor.lowest(cursor.key_range) < cursor.first:
                 self._on_gap(watcher, Compacted(f"{why}: read the keys again, or use follow", shard=cursor.shard))
             else:
                 self.join(watcher)
 
-    # --- once in each hold
+    # --- maintenance, once per poll period
 
     def _review(self) -> None:
         self._holds += 1
@@ -358,7 +381,8 @@ class Poller:
                 source.link = None
         if not self._holds % _MERGE_HOLDS:
             self._merge(COHORT_WATCHERS_MAX)
-            # Hosts would go on sending what only former members watched.
+            # Rebuild cohorts that have lost members, or hosts would keep sending changes that only those members
+            # watched.
             for cohort in [each for each in self._cohorts if each.size < each.first_size and each.is_current]:
                 self._form(self._dissolve(cohort))
         for cohort in list(self._cohorts):

@@ -1,4 +1,4 @@
-"""Where a watcher stands, and the token that says so to another router (docs/protocol.md, "Watches")."""
+"""A watcher's position, and the token that lets any router resume from it (docs/protocol.md, "Watches")."""
 
 from __future__ import annotations
 
@@ -17,21 +17,22 @@ from shardraft.types import Revision
 from shardraft_router.core.routing.founding import digest_of, digests_differ
 
 UNWATCHED: Final = (1 << 62) - 1
-"""The revision of keys that are not watched: no change is after it."""
+"""The position of keys that are not watched. It is higher than the revision of any change."""
 
 _WATCH_TOKEN: Final = b"w"
 _CHECKSUM: Final = struct.Struct("<I")
 _SCOPE: Final = struct.Struct("<8sI")
 _STEP: Final = struct.Struct("<QH")
 _CLUSTER_ID_BYTES: Final = 16
-"""In the ``cluster_id`` of a watch, the founding id follows after this many bytes once it is known."""
+"""The length of a cluster id. A watch's ``cluster_id`` has the founding id appended once that is known."""
 
 
 @attrs.frozen(slots=True)
 class WatchPosition:
     """For each routing key, the revision up to which its changes are known: ``revisions[i]`` from ``starts[i]`` on.
 
-    It names keys and not shards, so it stays true when a shard is split: both parts count on from the same revision.
+    It refers to key ranges rather than shards, so it stays valid across a split: both halves continue from the same
+    revision.
     """
 
     starts: tuple[bytes, ...]
@@ -46,13 +47,15 @@ class WatchPosition:
         return min(self.revisions[first:last])
 
     def joined(self, other: WatchPosition) -> WatchPosition:
-        """The later of the two, key by key."""
+        """Return the position that has, for each key, the higher revision of this position and ``other``."""
         starts = sorted({*self.starts, *other.starts})
         return _of_steps({start: max(self.at(start), other.at(start)) for start in starts})
 
 
 def position_of(ranges: Iterable[tuple[KeyRange, Revision]], elsewhere: Revision) -> WatchPosition:
-    """The position with these revisions in ranges that do not overlap."""
+    """Return the position with the given revision in each of the disjoint ``ranges``, and ``elsewhere`` for
+    other keys.
+    """
     steps = {b"": elsewhere}
     for keys, revision in ranges:
         steps[keys.start] = revision
@@ -72,7 +75,10 @@ def _of_steps(steps: dict[bytes, Revision]) -> WatchPosition:
 
 
 def encode_token(cluster_id: bytes, keys: KeyRange, position: WatchPosition | None) -> str:
-    """The token of a watch of ``keys``. Without a position it is that of a list that was read in part."""
+    """Encode the token of a watch of ``keys``.
+
+    ``position`` is None in the middle of a listing, which cannot be resumed.
+    """
     pieces = [_SCOPE.pack(cluster_id, _digest(keys))]
     if position is not None:
         founding = digest_of(cluster_id[_CLUSTER_ID_BYTES:])
@@ -84,7 +90,11 @@ def encode_token(cluster_id: bytes, keys: KeyRange, position: WatchPosition | No
 
 
 def decode_token(token: str | bytes, cluster_id: bytes, keys: KeyRange) -> WatchPosition:
-    """Raises ``InvalidArgument`` unless it is of this cluster and these keys, ``Compacted`` if it has no position."""
+    """Return the position that a watch token encodes.
+
+    Raises ``InvalidArgument`` if the token is not for this cluster and these keys, and ``Compacted`` if it has no
+    position.
+    """
     body = unseal(_WATCH_TOKEN, token, "the token of a watch")
     steps: dict[bytes, Revision] = {}
     founding = 0
@@ -113,12 +123,14 @@ def _digest(keys: KeyRange) -> int:
 
 
 def seal(kind: bytes, body: bytes) -> str:
-    """``body`` as text that passes through URLs and shells, and in which a changed or missing character is noticed."""
+    """Encode ``body`` as text that is safe in URLs and shells, with a checksum to detect changed or missing
+    characters.
+    """
     return urlsafe_b64encode(kind + body + _CHECKSUM.pack(crc32(body))).rstrip(b"=").decode()
 
 
 def unseal(kind: bytes, text: str | bytes, what: str) -> bytes:
-    """The body of what ``seal`` made; raises ``InvalidArgument``, saying that it is not ``what``."""
+    """Decode the result of ``seal``. Raises ``InvalidArgument`` for invalid text; ``what`` names the expected kind."""
     try:
         bare = (text.encode() if isinstance(text, str) else text).strip()
         sealed = b64decode(bare + b"=" * (-len(bare) % 4), b"-_", validate=True)

@@ -29,18 +29,24 @@ class ReplicaShard:
         self.as_of_us = UNPROVED_US
         """The published state has every write that was acknowledged before this time."""
         self.token_index_min: Index = _NO_TOKENS
-        """A token with a lower index may predate a forced recovery, which only a host can tell."""
+        """A token with a lower index may predate a forced recovery, so only a host can validate it."""
         self.staged: dict[bytes, tuple[bytes | None, Revision]] = {}
         self.staged_index: Index = 0
-        """The highest applied index of any host that supplied data. Nothing below it can be published."""
+        """The highest applied index of any host that supplied data. No state below this index may be published."""
         self.staged_as_of_us = UNPROVED_US
         self.position: Revision | None = None
         """The revision after which to poll for changes; None while the shard is being scanned."""
         self.is_inherited = False
-        """The state is an ancestor's, perhaps from before the split. Tokens assume that a child has all up to that."""
+        """Whether the published state came from an ancestor shard, and may predate the split.
+
+        Such a state cannot satisfy tokens, which assume that a child shard has everything up to the split.
+        """
 
     def part_for(self, shard: Shard, span: KeyRange) -> ReplicaShard:
-        """The published state, still without keys, for one of the shards that this one was split into."""
+        """Return the entry for ``shard``, a result of splitting this shard.
+
+        It has this published state, but no keys yet.
+        """
         part = ReplicaShard(shard, span)
         part.is_loaded, part.tier, part.token_index_min = self.is_loaded, self.tier, self.token_index_min
         part.index = part.staged_index = self.index
@@ -84,7 +90,7 @@ class ReplicaStore:
         self.discard_staged(shard)
         shard.index, shard.as_of_us, shard.is_loaded = shard.staged_index, shard.staged_as_of_us, True
         shard.is_inherited = False
-        # Indexes jump above the gap at a recovery, so a shard below it has never had one.
+        # A forced recovery makes indexes jump above ``NUMBERS_GAP``, so a shard below it has never been recovered.
         shard.token_index_min = min(shard.token_index_min, 0 if shard.index < NUMBERS_GAP else shard.index)
 
     def discard_staged(self, shard: ReplicaShard) -> None:

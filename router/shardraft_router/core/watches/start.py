@@ -1,4 +1,4 @@
-"""How watches begin: now, at a token, or after a list of their keys. From there on ``polling`` keeps them going."""
+"""Starts watches: at the current revision, from a token, or after listing their keys. ``polling`` then takes over."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from shardraft_router.core.watches.polling import Poller
 from shardraft_router.core.watches.positions import UNWATCHED, WatchPosition, decode_token, position_of
 
 _PRESENT: Final = Demand(age_us_max=0)
-"""Linearizable at any replica: never behind what a watcher has seen, and no work for leaders."""
+"""Makes listings linearizable at any replica, so they are never behind a watcher and need not be served by leaders."""
 _TIMEOUT_US: Final = 10_000_000
 _RELIST_HOLDS: Final = 2
-"""Those who lose their position together list again at random times within so many holds."""
+"""Watchers that lose their position list their keys again after a random delay of up to this many poll periods."""
 
 
 class Listing:
-    """The keys of a span with the revision that each page had reached, for all ``watchers`` that begin together."""
+    """A scan of a range of routing keys, shared by all ``watchers`` that start together."""
 
     def __init__(self, span: KeyRange, within: KeyRange | None, timeout_us: int) -> None:
         self.span = span
@@ -39,6 +39,7 @@ class Listing:
         self.watchers: list[Watcher] = []
         self.found: dict[bytes, tuple[bytes, Revision]] = {}
         self.reached: list[tuple[KeyRange, Revision]] = []
+        """The key range of each page, with the shard's revision when the page was read."""
         self.error: ShardraftError | None = None
 
     def absorb(self, page: PageCall, slot_bytes: int) -> None:
@@ -60,9 +61,9 @@ class Watches:
         self._tasks = tasks
         self._exchange = exchange
         self._listings: dict[tuple[KeyRange, KeyRange | None, int], Listing] = {}
-        """Those that have not asked yet, which others can still join."""
+        """Listings that have not sent a request yet, which new watchers can still join."""
         self.watchers: dict[Watcher, str | bytes | None] = {}
-        """Each with the token from which it resumed."""
+        """The open watchers, each with the token from which it resumed, if any."""
         self.poller = Poller(replicas, exchange, self._lost_position)
 
     def open(
@@ -76,10 +77,11 @@ class Watches:
         timeout_us: int = _TIMEOUT_US,
         outage_us_max: int = NEVER_US,
     ) -> Watcher:
-        """Watch the user keys ``keys``: from ``token``, ``after`` a revision of the one shard that has them, or now.
+        """Start a watch of the user keys ``keys``: from ``token``, from revision ``after``, or else from now.
 
-        One that ``follows`` gets the present keys as its first changes. ``timeout_us`` is for each request that it
-        needs to start. Raises ``InvalidArgument`` for a range without keys.
+        ``after`` requires that all keys are in one shard. With ``follows``, the existing keys are delivered as the
+        first changes. ``timeout_us`` applies to each request that is needed to start. Raises ``InvalidArgument`` for an
+        empty range.
         """
         if keys.is_empty():
             raise InvalidArgument("no key lies in the range that is to be watched")
@@ -152,7 +154,7 @@ class Watches:
         if not watcher.is_ended:
             watcher.on_ready()
 
-    # --- lists
+    # --- listings
 
     def _list_first(self, listing: Listing) -> Steps:
         del self._listings[listing.span, listing.within, listing.timeout_us]
@@ -185,7 +187,10 @@ class Watches:
                 watcher.fail(Unavailable(f"the watch could not list its keys again ({listing.error})"))
 
     def _list(self, listing: Listing) -> Steps:
-        """Read all pages and start the watchers behind them, unless one fails or nobody waits any more."""
+        """Read all pages of ``listing``, and start its watchers at their revisions.
+
+        Stops early if a page fails or all watchers have ended.
+        """
         parts = [listing.span.overlap(shard.key_range) for shard in self._shard_map.shards]
         pages = deque([self._page(listing, part.start, part.end) for part in parts if not part.is_empty()])
         while pages:
@@ -211,12 +216,13 @@ class Watches:
         return page
 
     def _tell_differences(self, watcher: Watcher, listing: Listing, position: WatchPosition) -> None:
+        """For ``follow``, queue a change for each key in which ``listing`` differs from what ``watcher`` has seen."""
         known, found = watcher.known, listing.found
         if known is None:
             return
         keys = [key for key in known if key not in found] + [key for key in found if known.get(key) != found[key][1]]
         keys.sort()
-        # Only the last of them has a position: to resume from any other would skip the rest.
+        # Only the last change gets a resumable token, because resuming from an earlier one would skip the rest.
         midway, last = watcher.origin((), None), watcher.origin((position,), None)
         for key in keys:
             origin = last if key == keys[-1] else midway
