@@ -1,19 +1,72 @@
-"""One process as a pure machine: every shard of a host behind ``step``, ``begin_turn``, ``finish_turn``.
+"""One process as a pure state machine: all shards of a host behind ``step``, ``begin_turn`` and ``finish_turn``.
 
-What this room does: routes messages and requests to replicas, lets them take turns together,
-keeps the order of durability, decides when state is flushed and logs are compacted, copies state
-to those who fell behind, runs the rounds that idle groups rest on, and feeds the read tree. What it
-never does: I/O, clocks, threads, logging, or entropy of its own; ``server/`` and ``sim/`` drive the
-very same object.
+This package routes messages and requests to replicas, batches their writes into turns, decides when state is flushed
+and logs are compacted, transfers snapshots, sends heartbeats for quiescent groups, and feeds the read tree. It must
+never use I/O, clocks, threads, logging or unseeded randomness, because ``server`` and ``sim`` drive the same object.
 
 The driver's loop (docs/architecture.md, "Turns")::
 
     for event in events:
         host.step(event)
     turn = host.begin_turn(now_us)
-    send(turn.messages); reply(turn.replies); record(turn.notes)   # rest on nothing that is not yet durable
-    disk.commit_log(turn.log_batch)                                # one sync for all shards
-    ...                                                            # and when that commit is synced, in order:
+    send(turn.messages); reply(turn.replies); log(turn.log_events)  # These depend on no unsynced write.
+    disk.commit_log(turn.log_batch)                                 # One sync for all shards.
+    ...                                                             # Once that batch is durable:
     outcome = host.finish_turn(turn.number, now_us)
-    send(outcome.messages)                                         # votes and acknowledgements may leave
+    send(outcome.messages)                                          # Votes and acknowledgements.
+
+The driver must call ``finish_turn`` once for each turn that has a log batch, in the order of the turns, and never
+before the batch is synced. Meanwhile it may begin further turns. It must also call ``begin_turn`` at
+``Host.next_deadline_us`` if no event arrives. ``turn.Turn`` lists the other outputs of a turn.
+
+Start with ``events`` and ``turn``, then read ``Host.begin_turn`` and ``voter``.
+
+The interface to the driver:
+
+- ``host``: ``Host``, which creates the parts below, dispatches events and runs turns.
+- ``events``: all inputs.
+- ``turn``: all outputs.
+- ``ports``: the store and the codec that a driver must provide.
+- ``messages``: the messages between hosts, other than those of ``raft`` and ``learner``.
+- ``silence``: how a driver detects a connection that silently discards data.
+
+Replicas:
+
+- ``replica``: applying entries and answering reads, for voters and learners.
+- ``voter``: a replica in a Raft group, and the requests that wait for it.
+- ``lifecycle``: creating and removing local replicas.
+- ``expiry``: when a leader expires keys and idle sessions.
+- ``rounds``: host-level heartbeats for quiescent groups.
+- ``tree``: the feed to children in the read tree, and a learner's links to its parents.
+
+Persistence:
+
+- ``commits``: log batches in flight, and the messages that wait for their sync.
+- ``flushing``: when applied state is written to disk.
+- ``compaction``: when logs are compacted, and for which replicas entries are retained.
+- ``disk_space``: leadership transfers and refused writes on low disk space.
+
+Requests:
+
+- ``clients``: admission checks and dispatch.
+- ``pending``: waiting requests and their deadlines.
+- ``lock_queues``: a leader's index of lock queues.
+- ``readiness``: whether a rolling restart may move on from this process.
+- ``counters``: the counters for status replies and metrics.
+
+Shared by all parts:
+
+- ``context``: the state and services that each constructor receives.
+- ``outbox``: the output that is collected during a turn.
+- ``timing``: timer deadlines, piggybacked commit indexes and the detection of a stalled disk.
+
+Subpackages:
+
+- ``control``: administration: members, addresses, reports, feature levels, backup and recovery.
+- ``identity``: which cluster a data directory belongs to, and who may connect.
+- ``reads``: freshness proofs and scans.
+- ``snapshots``: snapshot transfers.
+- ``splits``: shard splits, and the measurements that they are planned from.
+- ``transactions``: two-phase commit across shards.
+- ``watches``: the change history, and the long polls of watchers.
 """

@@ -1,4 +1,4 @@
-"""The clients' door: every request is dispatched here, by type, to the replica it is for."""
+"""The entry point for client requests: checks each request and dispatches it by type."""
 
 from __future__ import annotations
 
@@ -43,16 +43,16 @@ from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import ShardId
 
 _MEETING_US: Final = 5_000_000
-"""Hosts have agreed on their feature level this long after the last of them has started and connected."""
+"""The hosts are expected to agree on their feature level within this time after the last of them has connected."""
 
 _PROBES_MAX: Final = 16
 _BUILD: Final = build()
 
 
 class _AgeProbes:
-    """Requests for the status that wait until every shard has proved its age anew, or failed to.
+    """Status requests that wait until each local replica has obtained a new freshness proof, or has failed to.
 
-    Those beyond ``_PROBES_MAX`` are answered at once, with the ages that are held.
+    At most ``_PROBES_MAX`` requests wait. Further ones are answered at once, from the existing proofs.
     """
 
     def __init__(
@@ -64,7 +64,10 @@ class _AgeProbes:
         self._count = 0
 
     def begin(self, connection: int, request: StatusRequest, now_us: int) -> bool:
-        """Whether it waits, and is answered later."""
+        """Request a proof for each replica.
+
+        Returns False if ``request`` does not wait, so the caller must answer it.
+        """
         if not request.timeout_ms or not self._replicas or self._count >= _PROBES_MAX:
             return False
         self._count += 1
@@ -82,7 +85,7 @@ class _AgeProbes:
 
 
 class Clients:
-    """Answers what can be answered at once and lets the rest wait at its replica."""
+    """Dispatches client requests: answers or refuses each at once, or passes it to the part that handles it."""
 
     def __init__(self, context: HostContext, now_us: int) -> None:
         self._value_bytes_max = context.config.limits.value_bytes_max
@@ -105,6 +108,7 @@ class Clients:
         self._touch = context.touch
         self._started_us = now_us
         self._met_us = now_us
+        """When a peer last connected, or when this host started if none has."""
         self._dispatch: dict[type, Callable[..., None]] = {
             WriteRequest: self._write,
             ReadRequest: self._read,
@@ -124,7 +128,7 @@ class Clients:
         }
 
     def route(self, kind: type, take: Callable[..., None]) -> None:
-        """Give requests of that class to ``take``, with their connection and the time."""
+        """Register ``take(connection, request, now_us)`` as the handler for requests of the class ``kind``."""
         self._dispatch[kind] = take
 
     def peer_connected(self, now_us: int) -> None:
@@ -140,7 +144,7 @@ class Clients:
             self._pending.refuse(connection, request, self._no_voter(request.shard, request.epoch))
             return
         if self._room.is_low:
-            # Refused before the disk is full: a commit that fails for want of room would end the process.
+            # Refuse writes before the disk is full, because a failed log write would end the process.
             error = self._room.refusal(voter, request)
             if error is not None:
                 self._pending.refuse(connection, request, error)
@@ -164,7 +168,11 @@ class Clients:
         return self._level_error(needed, text, now_us)
 
     def _level_error(self, needed: int, text: str, now_us: int) -> ShardraftError:
-        """Clients retry ``Overloaded``, so a new cluster whose level is about to rise fails none of their calls."""
+        """Return the error for a request that needs a feature level that is not in use.
+
+        If the level is about to rise, the error is ``Overloaded``. Clients retry that, so their calls to a new cluster
+        do not fail.
+        """
         status = self._levels.status()
         may_rise_soon = min(status.known, status.hold) >= needed and now_us - self._met_us < _MEETING_US
         return Overloaded(text) if status.raised >= needed or may_rise_soon else InvalidArgument(text)
@@ -175,7 +183,11 @@ class Clients:
         return self._unknown_shard(shard, epoch)
 
     def _unknown_shard(self, shard: int, epoch: int) -> ShardraftError:
-        """A shard of this host's map, or of a later one, is on other hosts. A new map would not help the client."""
+        """Return the error for a shard that has no replica on this host.
+
+        If the shard is in this host's map, or the client's map is newer, the error is ``NotLeader``: the shard is on
+        other hosts, and a new map would not help the client. Otherwise it is ``WrongShard``.
+        """
         shard_map = self._places.shard_map
         if shard_map is not None and (shard_map.shard_by_id(shard) is not None or epoch > shard_map.epoch):
             leader = self._places.redirect_target(shard, self._lifecycle.leader_hint(shard))
@@ -197,7 +209,8 @@ class Clients:
             return
         if request.consistency is not Consistency.LINEARIZABLE:
             if request.consistency is Consistency.AT_LEAST and self._may_split():
-                # The client ignores epochs. A lagging parent would miss a write that its token has under the child.
+                # This client does not check its token's epoch. A parent shard that has not applied a split yet would
+                # miss a write that went to the child shard, so require a state of age 0.
                 request = attrs.evolve(request, consistency=Consistency.BOUNDED, age_us_max=0)
             self._proofs.read(replica, pending, request, now_us)
             return

@@ -1,8 +1,8 @@
-"""Turns in flight: what the forming log batch holds, and what each submitted one will release.
+"""Log batches in flight, and the messages that must wait until they are durable.
 
-Turns may be in flight together, at most ``turns_in_flight_max``. At the limit a host still steps
-everything; what would be written waits in the forming batch, and so do the votes and
-acknowledgements that rest on it (docs/protocol.md, "Persistence").
+At most ``turns_in_flight_max`` batches are in flight. At that limit the host still processes all events, but new writes
+accumulate in the next batch, together with the votes and acknowledgements that depend on them (docs/protocol.md,
+"Persistence").
 """
 
 from __future__ import annotations
@@ -19,16 +19,18 @@ from shardraft.types import HostId, Index, ShardId, Term
 
 @attrs.frozen(slots=True)
 class SubmittedTurn:
-    """A log batch that the store has: the writes it confirms and the messages it releases when durable."""
+    """A log batch that was submitted to the store and is not known to be durable yet."""
 
     number: int
     begun_us: int
     writes: tuple[LogWrite, ...]
+    """Reported to their replicas as persisted once the batch is durable."""
     messages: tuple[tuple[HostId, PeerMessage], ...]
+    """Sent only once the batch is durable."""
 
 
 class Commits:
-    """The one owner of everything that waits for a log commit."""
+    """Collects the next log batch, and tracks the submitted batches until they are durable."""
 
     def __init__(self, turns_in_flight_max: int) -> None:
         self._turns_in_flight_max = turns_in_flight_max
@@ -36,6 +38,7 @@ class Commits:
         self._compactions: list[tuple[ShardId, Index, Term]] = []
         self._messages: list[tuple[HostId, PeerMessage]] = []
         self._submitted: deque[SubmittedTurn] = deque()
+        """The batches in flight, oldest first. They must become durable in this order."""
 
     def write(self, write: LogWrite) -> None:
         self._writes.append(write)
@@ -44,22 +47,25 @@ class Commits:
         self._compactions.append(compaction)
 
     def hold(self, host: HostId, message: PeerMessage) -> None:
-        """Let ``message`` leave once everything written so far is durable."""
+        """Hold ``message`` back until all log writes that were added so far are durable."""
         self._messages.append((host, message))
 
     @property
     def oldest_begun_us(self) -> int | None:
-        """When the commit that the disk works on longest was submitted."""
+        """When the oldest batch in flight was submitted, or None if no batch is in flight."""
         return self._submitted[0].begun_us if self._submitted else None
 
     def has_unsubmitted(self, shard: ShardId) -> bool:
-        """A write or a compaction of ``shard`` waits in the forming batch."""
+        """Returns whether a write or a compaction of ``shard`` is still waiting to be submitted."""
         return any(write.shard == shard for write in self._writes) or any(
             compaction[0] == shard for compaction in self._compactions
         )
 
     def submit(self, number: int, now_us: int) -> LogBatch | None:
-        """The batch of this turn, unless nothing is to be written or too many turns are in flight."""
+        """Return the log batch of turn ``number``, or None if nothing is waiting or too many batches are in flight.
+
+        Held messages without any write yield an empty batch, which orders them after the earlier writes.
+        """
         if not (self._writes or self._compactions or self._messages):
             return None
         if len(self._submitted) >= self._turns_in_flight_max:
@@ -71,7 +77,7 @@ class Commits:
         return batch
 
     def finish(self, number: int) -> SubmittedTurn:
-        """The oldest submitted batch is durable."""
+        """Remove and return the oldest batch in flight, which has become durable."""
         turn = self._submitted.popleft()
         assert turn.number == number, "log commits finish in the order they were submitted"
         return turn

@@ -1,10 +1,11 @@
-"""When a log is cut, and for whom it is kept longer (docs/protocol.md, "Compaction").
+"""When a log is compacted, and for which replicas entries are retained (docs/protocol.md, "Compaction").
 
-A log is cut by its bytes, and never past the flushed ``last_applied`` (docs/protocol.md, "Applied state").
-It is *held* for those who would else need a full copy, or one more: a leader's for every follower
-that was heard lately, any replica's for those who receive a copy of it or just did. What is held has
-a limit, ``log_held_bytes_max``, or what ``host_log_bytes_max`` leaves where a copy is on its way, so that
-nobody who is slow or dead pins a log. Where the disk has little room, all logs together may hold less.
+A log is compacted when it exceeds a size limit, and never beyond the flushed ``last_applied`` (docs/protocol.md,
+"Applied state"). Entries are *retained* longer for replicas that would otherwise need a snapshot: a leader retains them
+for each follower that responded recently, and any replica for the current and recent receivers of its snapshots.
+
+Retention is limited, so that a slow or dead replica cannot pin a log. The limit is ``log_held_bytes_max``, or the log's
+share of ``host_log_bytes_max`` during a snapshot transfer. Low disk space lowers the limit for all logs together.
 """
 
 from __future__ import annotations
@@ -20,20 +21,21 @@ from shardraft.raft.log import RaftLog
 from shardraft.types import NO_REPLICA, Index, ReplicaId, ShardId, Term
 
 _POLL_AGAIN_US: Final = 100_000
-"""A log that is held is looked at again after this, or when state was flushed."""
+"""An oversized log that could not be compacted is checked again after this time, or after the next flush."""
 
 _SHARE_WORTH_A_CUT: Final = 16
-"""A held log is cut once a sixteenth of its entries can go, not one by one as its followers catch up."""
+"""A log with retained entries is compacted once 1/16 of its entries can be dropped, rather than entry by entry."""
 
 _DISK_BYTES_OF_LOG: Final = 3
-"""A log takes so many times its bytes on the disk, at most: old entries are moved out of its files a few at a time, and
-the next file is made before it is needed."""
+"""A log occupies at most this multiple of its size on disk, because old entries are moved out of its files gradually
+and the next file is preallocated.
+"""
 
 Compact = Callable[[tuple[ShardId, Index, Term]], None]
 
 
 class Compaction:
-    """Cuts the logs of one host. ``compact`` adds a cut to the forming log batch."""
+    """Decides when to compact the logs of one host, and adds each compaction to the next log batch."""
 
     def __init__(self, context: HostContext) -> None:
         self._limits = context.config.limits
@@ -43,14 +45,16 @@ class Compaction:
         self._outbox = context.outbox
         self._hold_us = context.config.limits.log_hold_ms_max * 1000
         self._snapshot_receivers: dict[ShardId, set[ReplicaId]] = {}
+        """By shard, the followers that are receiving a snapshot or still catching up after one."""
         self._logs_bytes_max = context.config.limits.host_log_bytes_max
+        """The current limit for all logs together: ``host_log_bytes_max``, or less on low disk space."""
         self.log_bytes_max = context.config.limits.log_bytes_max
-        """What the log of each shard may hold at present."""
+        """The current size above which a shard's log is compacted."""
         self.room_bytes = context.config.limits.host_log_bytes_max
-        """What one that is held may hold at the very most."""
+        """The current upper limit for one log, including the entries that are retained for other replicas."""
 
     def space_measured(self, room: DiskUsage) -> bool:
-        """The disk has so much room; whether all logs together may hold less for it."""
+        """Derive the limit for all logs from the disk usage. Returns whether it is below ``host_log_bytes_max``."""
         limits = self._limits
         for_files = room.disk_bytes + room.log_bytes - limits.disk_free_bytes_min - limits.disk_regained_bytes
         bytes_max = max(for_files // _DISK_BYTES_OF_LOG, limits.host_log_bytes_min)
@@ -58,9 +62,9 @@ class Compaction:
         return bytes_max < limits.host_log_bytes_max
 
     def share_space(self, logs_bytes: Iterable[int]) -> None:
-        """Work out anew what each log may hold, given what each holds, so that there is room for all.
+        """Recompute the limits per log from the current log sizes, so that all logs together fit the host's limit.
 
-        The largest give way first: small logs keep what they have, and what these leave is shared evenly.
+        The largest logs shrink first: small logs keep their size, and the remaining space is shared evenly.
         """
         limits = self._limits
         self.log_bytes_max, self.room_bytes = limits.log_bytes_max, self._logs_bytes_max
@@ -73,12 +77,12 @@ class Compaction:
             room -= log_bytes
 
     def look(self, replica: Replica, now_us: int) -> None:
-        """The log of ``replica``, which is too long, may be cut; cheap, while there was a look a moment ago."""
+        """Call ``consider`` for the oversized log of ``replica``, unless a recent attempt compacted nothing."""
         if now_us >= replica.compaction_due_us:
             self.consider(replica, now_us)
 
     def consider(self, replica: Replica, now_us: int) -> None:
-        """Cut the log of ``replica`` if it is longer than it may be, and nobody who counts needs what goes."""
+        """Compact the log of ``replica`` if it is oversized, retaining what other replicas need within the limits."""
         log = replica.log
         if replica.installing or log.log_bytes <= self.log_bytes_max:
             return
@@ -95,12 +99,16 @@ class Compaction:
         replica.compaction_due_us = now_us + _POLL_AGAIN_US
 
     def _cut_of(self, replica: Replica, held_above: Index | None) -> Index:
-        """Up to where the log goes now; below its first index if nothing does."""
+        """Return the last index to drop, which is below the log's first index if nothing can be dropped.
+
+        The result never exceeds the flushed index. If that prevents a compaction, a flush is requested.
+        """
         log, bytes_max = replica.log, self.log_bytes_max
-        # Cutting a quarter at a time keeps the deletes few, and leaves the entries to those who are briefly away.
+        # Compact to three quarters of the limit. That keeps compactions rare, and leaves enough entries for a replica
+        # that was briefly disconnected.
         wanted = log.cut_for_bytes(bytes_max - bytes_max // 4)
         if held_above is None or held_above >= wanted:
-            self._snapshot_receivers.pop(replica.shard, None)  # They have caught up.
+            self._snapshot_receivers.pop(replica.shard, None)  # The snapshot receivers have caught up.
         elif self._is_held(replica):
             wanted = held_above
         else:
@@ -114,16 +122,21 @@ class Compaction:
         return replica.log.log_bytes <= self._held_bytes_max(replica)
 
     def _held_bytes_max(self, replica: Replica) -> int:
-        """How long a held log may be: as long as there is room, while somebody receives a copy or catches up after one.
+        """Return the size up to which the log of ``replica`` may grow to retain entries for other replicas.
 
-        A lower limit would be passed while the copy is on its way, and again by the next: they would never end.
+        While a replica receives a snapshot or catches up after one, only the host's limit applies. A lower limit could
+        be exceeded during every transfer, so the receiver would need one snapshot after another.
         """
         if replica.shard in self._snapshot_receivers or self._snapshots.needed_above(replica.shard) is not None:
             return self.room_bytes
         return max(self.log_bytes_max, min(self.room_bytes, self._limits.log_held_bytes_max))
 
     def _needs(self, replica: Replica, now_us: int) -> dict[ReplicaId, Index]:
-        """Who needs the entries above which index: followers, and ``NO_REPLICA`` for the receivers of our copies."""
+        """Return, for each follower that responded recently, the index above which it needs the entries.
+
+        The key ``NO_REPLICA`` stands for the receivers of snapshots that this replica sends. Also updates
+        ``_snapshot_receivers``.
+        """
         shard, copying = replica.shard, self._snapshots
         needs = {}
         above = copying.needed_above(shard)
@@ -137,9 +150,10 @@ class Compaction:
         for progress in alive:
             needs[progress.replica] = progress.match_index
             if progress.copying and not copying.is_on_its_way_to(shard, progress.replica):
-                del needs[progress.replica]  # It will need another copy whatever is kept.
+                del needs[progress.replica]  # It will need a new snapshot, whatever is retained.
             elif progress.copying:
-                # It will hold what the copy holds. While that is not known, nothing goes.
+                # The follower will continue after the snapshot's index. While that is unknown (0), retain everything
+                # above its match index.
                 needs[progress.replica] = max(
                     progress.match_index, copying.index_on_its_way_to(shard, progress.replica)
                 )
@@ -149,7 +163,10 @@ class Compaction:
         return needs
 
     def _tell_lost(self, replica: Replica, needs: dict[ReplicaId, Index], cut: Index) -> None:
-        """Say who will need a copy: a higher limit, or a faster disk there, would have spared it."""
+        """Log each follower that will need a snapshot because the log is compacted up to ``cut``.
+
+        An operator can prevent that with a higher limit, or with a faster disk for the follower.
+        """
         if not isinstance(replica, Voter):
             return
         for follower, index in sorted(needs.items()):
@@ -159,7 +176,10 @@ class Compaction:
 
 
 def compaction_at(replica: Replica, cut: Index) -> tuple[ShardId, Index, Term] | None:
-    """Delete the entries of ``replica`` up to and with ``cut``, which are flushed; None when they are gone already."""
+    """Return the compaction that drops the entries up to and including ``cut``, or None if they are already gone.
+
+    ``cut`` must not exceed the flushed index.
+    """
     assert cut <= replica.machine.flushed_index, "compaction never passes the flushed last_applied"
     if cut < replica.log.first_index:
         return None

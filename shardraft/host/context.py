@@ -63,7 +63,8 @@ class HostContext:
         self.codec = codec
         self.first_number = incarnation << 32
         """The first number for rounds, proofs and snapshots. It exceeds all numbers of earlier incarnations, so a
-        delayed reply to one of those is never taken for a current one."""
+        delayed reply to an earlier incarnation is never mistaken for a current one.
+        """
         self.outbox = Outbox()
         self.pending = PendingRequests(config.limits, self.outbox)
         self.reads = AnswerableReads(config.limits.turn_read_bytes_max, self.pending)

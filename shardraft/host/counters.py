@@ -1,7 +1,7 @@
-"""What a host has done since it started, counted by name for its status reply and from there for ``/metrics``.
+"""A host's counters since it started, which its status reply and ``/metrics`` report by name.
 
-Names follow Prometheus: those that only grow end in ``_total``. Nothing is counted per operation, only per request or
-per turn.
+Names follow Prometheus: monotonic counters end in ``_total``. Nothing is counted per operation, only per request or per
+turn.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from shardraft.raft.ready import BecameLeader, Campaigned, Reconfigured, Truncat
 
 SYNC_BUCKETS: Final = 18
 SYNC_US_FIRST: Final = 125
-"""Syncs of the log are counted by how long they took; each bucket ends at twice the time of the one before it."""
+"""The upper bound of the first bucket in the histogram of log sync times. Each further bucket doubles it."""
 
 OUTDATED_BACKUP_US: Final = 24 * 3600 * 1_000_000
-"""How long a backup by an older version is reported."""
+"""How long the status keeps reporting that a client of an older version has made a backup."""
 
 _EVENTS: Final[dict[type, str]] = {
     Campaigned: "raft_campaigns_total",
@@ -51,7 +51,7 @@ _OTHER_REFUSAL: Final = "requests_refused_total"
 
 
 class Counters:
-    """The counters of one host. What happens in every turn has an attribute, the rest is looked up by name."""
+    """The counters of one host. Frequently updated counters are attributes; the others are in a dictionary."""
 
     def __init__(self) -> None:
         self.write_requests = 0
@@ -63,13 +63,13 @@ class Counters:
         self.planned_moves = 0
         self.outdated_backup_us: int | None = None
         self.of_tls: dict[str, int] = {}
-        """Gauges that the server sets, where it has certificates."""
+        """Gauges about TLS, which the server sets if it has certificates."""
         self._sync_us = 0
         self._syncs = [0] * (SYNC_BUCKETS + 1)
         self._rare = dict.fromkeys([*_EVENTS.values(), *_REFUSALS.values(), _OTHER_REFUSAL], 0)
 
     def synced(self, took_us: int) -> None:
-        """A log batch became durable so long after it was submitted."""
+        """Record that a log batch became durable ``took_us`` after it was submitted."""
         bucket = 0
         while bucket < SYNC_BUCKETS and took_us > SYNC_US_FIRST << bucket:
             bucket += 1
@@ -89,7 +89,10 @@ class Counters:
         return self.outdated_backup_us is not None and now_us - self.outdated_backup_us < OUTDATED_BACKUP_US
 
     def named(self, gauges: dict[str, int]) -> tuple[tuple[str, int], ...]:
-        """All counters and ``gauges``. A bucket, ``log_sync_us_le_N``, holds every sync of at most N microseconds."""
+        """Return all counters and ``gauges`` as (name, value) pairs.
+
+        The histogram is cumulative: ``log_sync_us_le_N`` counts every sync of at most N microseconds.
+        """
         named = {
             "write_requests_total": self.write_requests,
             "read_requests_total": self.read_requests,

@@ -1,8 +1,9 @@
-"""What a host does when its disk has little room: others lead, and what makes room is still taken.
+"""What a host does on low disk space: it gives up its leaderships, and as a last resort refuses writes.
 
-A host whose disk is full ends, and one that refuses what others could take stops their shards. So leaderships go to
-hosts with room (``raft.transfer``). Where none has any, puts are refused, and deletes are taken out of a reserve. The
-log gives way on its own: the less room there is, the sooner it is cut (``host.compaction``).
+A full disk ends the process, and a leader that refuses writes makes its shard unavailable although another host could
+accept them. So leaders transfer to hosts with enough space (``raft.transfer``). If there is none, puts are refused,
+while deletes may still use a reserve. Independently, logs are compacted sooner as free space shrinks
+(``host.compaction``).
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from shardraft.host.voter import Voter
 from shardraft.requests import DiskStatus, Refused, WriteRequest
 
 RETRY_MS: Final = 1000
-"""What a client is asked to wait whose write finds no room anywhere."""
+"""The retry delay that a client is given when its write is refused for lack of disk space."""
 _STATE_SHARE_REGAINED: Final = 16
-"""A state that was full has room again once a sixteenth of it, or ``disk_regained_bytes``, is free."""
+"""A full state stops counting as full once 1/16 of its limit is free, or ``disk_regained_bytes`` if that is less."""
 
 
 class DiskSpaceMonitor:
-    """Whether a host has room, which all its voters are told. ``usage`` is what was measured last, None before that."""
+    """Decides whether this host is low on disk space, and notifies its voters."""
 
     __slots__ = (
         "_deletes_fit",
@@ -38,6 +39,7 @@ class DiskSpaceMonitor:
 
     def __init__(self, context: HostContext) -> None:
         self.usage: DiskUsage | None = None
+        """The latest measurement, or None before the first."""
         self._host = context.host
         self._limits = context.config.limits
         self._voters = context.voters
@@ -49,7 +51,7 @@ class DiskSpaceMonitor:
 
     @property
     def is_low(self) -> bool:
-        """Whether this host should lead only what nobody else can."""
+        """Whether the disk is nearly full or the state is at its limit, so that other hosts should lead if they can."""
         return self._disk_is_low or self._state_is_full
 
     def spare_bytes(self) -> int:
@@ -57,7 +59,7 @@ class DiskSpaceMonitor:
         return 1 if self.usage is None else self.usage.disk_bytes - self._limits.disk_free_bytes_min
 
     def measured(self, room: DiskUsage, now_us: int) -> None:
-        """So much room there is now."""
+        """Update ``is_low`` from a new measurement, with hysteresis, and notify the voters of a change."""
         limits = self._limits
         was_low = self.is_low
         self.usage = room
@@ -76,15 +78,16 @@ class DiskSpaceMonitor:
             self._outbox.log_events.append(DiskSpaceLogEvent(self.is_low, self._free_bytes(room), self._reason()))
 
     def tell(self, voter: Voter, now_us: int) -> None:
-        """Let a voter know whether its host has room, if that is news."""
+        """Notify ``voter`` if its view of whether the host is low on disk space is outdated."""
         if voter.raft.lacks_space is not self.is_low:
             voter.raft.space_changed(self.is_low, now_us)
             self._touch(voter)
 
     def refusal(self, voter: Voter, request: WriteRequest) -> ShardraftError | None:
-        """Why ``voter`` does not take a write for want of room, if that is so; who does not lead has nothing to refuse.
+        """Return the error for a write while the host is low on disk space, or None to let ``voter`` handle it.
 
-        Nor has a leader that is about to make way: the next one takes what comes then.
+        A follower redirects the write anyway. A leader that is about to transfer its leadership does not refuse it
+        either, since the next leader takes over the writes. Deletes pass while the reserve lasts.
         """
         leading = voter.raft.leading
         if leading is None or leading.transfer.will_transfer or (self._deletes_fit and voter.only_deletes(request)):
@@ -103,7 +106,7 @@ class DiskSpaceMonitor:
         return f"its disk has {_mib(room.disk_bytes)} left{unused}, and {_mib(limits.disk_free_bytes_min)} are needed"
 
     def status(self) -> DiskStatus:
-        """The room there is, and what this host refuses of what only it could take."""
+        """Return the free space, and which writes this host refuses in shards that no other host can lead."""
         room = self.usage
         if room is None:
             return DiskStatus()

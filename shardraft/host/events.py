@@ -1,7 +1,7 @@
-"""What happens to a host. Every event carries ``now_us``, the host's monotonic time of its arrival.
+"""The inputs of ``Host.step``. Every event carries ``now_us``, its arrival time on the host's monotonic clock.
 
-A *connection* is a number the driver gives to each inbound or outbound link of a client, child
-or parent; peers (voter hosts) are named by their host id, since there is one link per pair.
+A *connection* is the number that the driver assigns to a link with a client, a child or a parent. *Peers* (other voter
+hosts) are identified by host id, since there is one link per pair.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Tick:
 
 @attrs.frozen(slots=True)
 class PeerFrameReceived:
-    """One frame of another voter host, already decoded and checked for shape."""
+    """A frame from another voter host, already decoded and checked to be well-formed."""
 
     now_us: int
     host: HostId
@@ -36,7 +36,10 @@ class PeerFrameReceived:
 
 @attrs.frozen(slots=True)
 class PeerIsSending:
-    """Part of a frame of the peer arrived; on a slow link the rest may take long, and all that follows waits."""
+    """Part of a frame from the peer has arrived.
+
+    On a slow link the rest may take long, and all later messages, including heartbeats, wait behind it.
+    """
 
     now_us: int
     host: HostId
@@ -44,7 +47,7 @@ class PeerIsSending:
 
 @attrs.frozen(slots=True)
 class PeerIsReceiving:
-    """The peer says that it receives part of a frame of this host."""
+    """The peer reports that it has received part of a frame from this host."""
 
     now_us: int
     host: HostId
@@ -52,7 +55,7 @@ class PeerIsReceiving:
 
 @attrs.frozen(slots=True)
 class PeerConnected:
-    """A link with the peer exists again (either direction)."""
+    """A connection with the peer was established, in either direction."""
 
     now_us: int
     host: HostId
@@ -60,7 +63,7 @@ class PeerConnected:
 
 @attrs.frozen(slots=True)
 class HostDiscovered:
-    """A host that may be none of the map said hello as a voter host of this cluster, and that it listens there."""
+    """A voter host of this cluster, which may not be in the shard map yet, announced its address in a hello."""
 
     now_us: int
     host: HostId
@@ -69,7 +72,7 @@ class HostDiscovered:
 
 @attrs.frozen(slots=True)
 class PeerDisconnected:
-    """The peer's connection closed (a dying process closes its sockets): a hint, not a proof."""
+    """The peer's connection has closed. This suggests that its process died, but does not prove it."""
 
     now_us: int
     host: HostId
@@ -84,7 +87,7 @@ class RequestReceived:
 
 @attrs.frozen(slots=True)
 class ConnectionClosed:
-    """A client, child or parent connection is gone."""
+    """The connection with a client, a child or a parent has closed."""
 
     now_us: int
     connection: int
@@ -110,7 +113,7 @@ class ParentUnreachable:
 
 @attrs.frozen(slots=True)
 class LinkFrameReceived:
-    """One frame of a child or of the parent."""
+    """A frame from a child or a parent in the read tree."""
 
     now_us: int
     connection: int
@@ -119,7 +122,7 @@ class LinkFrameReceived:
 
 @attrs.frozen(slots=True)
 class LinkIsSending:
-    """Part of a frame of a child or of the parent arrived; on a slow link the rest may take long."""
+    """Part of a frame from a child or a parent has arrived. On a slow link the rest may take long."""
 
     now_us: int
     connection: int
@@ -127,7 +130,7 @@ class LinkIsSending:
 
 @attrs.frozen(slots=True)
 class LinkIsReceiving:
-    """A child or the parent says that it receives part of a frame of this host."""
+    """A child or a parent reports that it has received part of a frame from this host."""
 
     now_us: int
     connection: int
@@ -135,7 +138,7 @@ class LinkIsReceiving:
 
 @attrs.frozen(slots=True)
 class StateFlushed:
-    """The state batch of that number is durable."""
+    """The ``StateBatch`` with this ``number`` is durable."""
 
     now_us: int
     number: int
@@ -143,22 +146,22 @@ class StateFlushed:
 
 @attrs.frozen(slots=True)
 class SnapshotSpooled:
-    """The store made a snapshot of ``shard``; ``snapshot_id`` names it for ``Store.read_chunk``.
-
-    ``chunks`` is how many there are; ``index`` and ``term`` are its flushed ``last_applied``.
-    """
+    """The store has created a snapshot of ``shard``, which ``Store.read_chunk`` can read by ``snapshot_id``."""
 
     now_us: int
     shard: ShardId
     snapshot_id: int
     index: Index
+    """The snapshot's ``last_applied``."""
     term: Term
+    """The term of the entry at ``index``."""
     chunks: int
+    """The number of chunks."""
 
 
 @attrs.frozen(slots=True)
 class SnapshotNotSpooled:
-    """The store could not make the snapshot ``snapshot_id``, and nothing is left of it."""
+    """The store could not create the snapshot ``snapshot_id``, and has left no file behind."""
 
     now_us: int
     shard: ShardId
@@ -168,7 +171,10 @@ class SnapshotNotSpooled:
 
 @attrs.frozen(slots=True)
 class SnapshotNotStaged:
-    """The store had no room for the snapshot being received, and dropped it; ``receipt`` as asked."""
+    """The store could not write a chunk of an incoming snapshot, and has dropped all its staged chunks.
+
+    ``receipt`` is that of the ``StageChunk`` command.
+    """
 
     now_us: int
     shard: ShardId
@@ -178,7 +184,7 @@ class SnapshotNotStaged:
 
 @attrs.frozen(slots=True)
 class ChunkStaged:
-    """The store is done with a chunk that was awaited, and with all before it; ``receipt`` as asked."""
+    """The store has processed a ``StageChunk`` with ``is_awaited`` and this ``receipt``, and all earlier chunks."""
 
     now_us: int
     shard: ShardId
@@ -187,7 +193,7 @@ class ChunkStaged:
 
 @attrs.frozen(slots=True)
 class SnapshotInstalled:
-    """The received snapshot of ``shard`` is its ``state``, durably, and the log was reset; ``number`` as asked."""
+    """The ``InstallSnapshot`` with this ``number`` is complete: ``state`` is durable, and the log is reset."""
 
     now_us: int
     shard: ShardId
@@ -197,7 +203,10 @@ class SnapshotInstalled:
 
 @attrs.frozen(slots=True)
 class SnapshotRejected:
-    """The store found that the staged chunks are no such snapshot, and dropped them; ``number`` as asked."""
+    """The ``InstallSnapshot`` with this ``number`` has failed, and the shard's state is unchanged.
+
+    The staged chunks were unreadable or did not form the announced snapshot, and the store has dropped them.
+    """
 
     now_us: int
     shard: ShardId
@@ -215,7 +224,7 @@ class ReplicaCreated:
 
 @attrs.frozen(slots=True)
 class ReplicaRemoved:
-    """The replica of ``RemoveReplica`` is gone, durably: its state, its log and its vote."""
+    """A ``RemoveReplica`` is complete: the replica's state, log and vote are durably deleted."""
 
     now_us: int
     shard: ShardId
@@ -231,7 +240,7 @@ class ShardMapPersisted:
 
 @attrs.frozen(slots=True)
 class LevelRaised:
-    """The data directory is raised to that feature level, durably."""
+    """The data directory is durably raised to the feature level ``level``."""
 
     now_us: int
     level: int
@@ -239,7 +248,7 @@ class LevelRaised:
 
 @attrs.frozen(slots=True)
 class LevelHeld:
-    """The level of ``command`` is kept."""
+    """The store has persisted the feature level limit of ``command``."""
 
     now_us: int
     command: HoldLevel
@@ -255,7 +264,7 @@ class HostsFenced:
 
 @attrs.frozen(slots=True)
 class DiskSpace:
-    """So much room the disk has; told when that changed."""
+    """A new measurement of the disk usage. The driver sends it when the usage has changed."""
 
     now_us: int
     usage: DiskUsage
@@ -263,7 +272,7 @@ class DiskSpace:
 
 @attrs.frozen(slots=True)
 class StopAsked:
-    """The process will end soon: the host hands over what it leads (``Host.departure``) and goes on until then."""
+    """The process will stop soon. The host transfers its leaderships (``Host.departure``) and keeps serving."""
 
     now_us: int
 

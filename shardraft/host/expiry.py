@@ -13,11 +13,13 @@ from shardraft.raft.entry import EntryKind
 from shardraft.types import NEVER_US, Index
 
 _SESSION_CHECKS: Final = 16
-"""Idle sessions are looked for this often within one session timeout."""
+"""The number of checks for idle sessions per session timeout."""
 _TICK_US: Final = 250_000
-"""While keys may expire, a leader reads its clock this often: so it can tell an idle group from a paused process."""
+"""While its shard has expiring keys, a leader reads its clock at this interval, so that it can distinguish an idle
+group from a paused process.
+"""
 _GATHER_US: Final = 20_000
-"""Keys that are due within this time expire by one entry."""
+"""Expiry deadlines are rounded up to a multiple of this, so that keys that are due close together share an entry."""
 EXPIRY_SHARE: Final = 4
 """While keys are due, the log gets expiry entries for this many times the keys, or bytes, that clients write."""
 CATCH_UP_ENTRIES: Final = 8
@@ -25,7 +27,10 @@ CATCH_UP_ENTRIES: Final = 8
 
 
 class ExpiryTimer:
-    """Of one voter. ``tick`` is to be called at ``deadline_us``, and ``plan`` after a leader applied entries."""
+    """Proposes the expiry entries of one voter while it leads.
+
+    Call ``tick`` at ``deadline_us``, and ``plan`` after a leader has applied entries.
+    """
 
     def __init__(self, raft: Raft, machine: ShardStateMachine, limits: Limits, now_us: int) -> None:
         self._raft = raft
@@ -36,18 +41,20 @@ class ExpiryTimer:
         self._owed_rows = 0
         """Expiry work that recent writes call for and that has not been proposed yet."""
         self._round_time_us = 0
-        """The log's time at the last round of expiry. A remaining row that was due by then shows a backlog."""
+        """The log's time at the last round of expiry. If a key that was due by then remains, there is a backlog."""
         self._unlogged_us_max = 1000 * limits.unlogged_time_ms_max
         self._sessions_every_us = 1000 * limits.session_timeout_ms // _SESSION_CHECKS
         self._sessions_us = now_us + self._sessions_every_us
         self._refused_until_us = 0
         self._term = 0
         self._proposed: Index = 0
-        """The last entry that was proposed here, in ``_term``; the next waits until that is applied."""
+        """The index of the last entry that ``_propose`` appended, in ``_term``. The next round of key expiry waits
+        until it is applied.
+        """
         self.deadline_us = self._sessions_us
 
     def plan(self, now_us: int) -> None:
-        """Keys may have got or lost an expiry: set ``deadline_us``."""
+        """Recompute ``deadline_us``, because the earliest expiry time may have changed."""
         expiries, raft = self._machine.expiries, self._raft
         leading = raft.leading
         if leading is not None and not expiries.earliest_ms:
@@ -56,7 +63,7 @@ class ExpiryTimer:
         if leading is not None and expiries.earliest_ms < NEVER_MS:
             raft.advance(now_us)
             due_us = now_us + 1000 * expiries.earliest_ms - leading.time_us
-            # Multiples of the host's clock, so that all its shards wake it together.
+            # Align the deadline to the host's clock, so that one wake-up serves all shards.
             keys_us = _next_multiple(now_us, _TICK_US)
             if due_us < keys_us and self._may_propose(now_us):
                 keys_us = min(keys_us, _next_multiple(due_us, _GATHER_US))
@@ -64,7 +71,7 @@ class ExpiryTimer:
         self.deadline_us = min(self._sessions_us, max(keys_us, now_us))
 
     def tick(self, now_us: int) -> None:
-        """Propose what is due."""
+        """Propose entries for the sessions and keys that are due, if this replica leads, and set the next deadline."""
         raft = self._raft
         raft.advance(now_us)
         if now_us >= self._sessions_us:
@@ -79,8 +86,9 @@ class ExpiryTimer:
     def before_write(self, operations: int, size_bytes: int, now_us: int) -> None:
         """While keys are due, propose expiry entries in proportion to a write that is about to be appended.
 
-        A commit round takes any number of writes, so no fixed number of entries per round could keep up. These go
-        first, so that a full log refuses the write and not the expiry. Raises what ``Raft.propose`` raises.
+        A commit round can contain any number of writes, so no fixed number of entries per round could keep up. The
+        expiry entries are appended first, so that a full log refuses the write and not the expiry. Raises the same
+        errors as ``Raft.propose``.
         """
         earliest_ms, leading = self._machine.expiries.earliest_ms, self._raft.leading
         if not 0 < earliest_ms < NEVER_MS or leading is None or 1000 * earliest_ms > leading.time_us:
@@ -101,7 +109,8 @@ class ExpiryTimer:
                 self._propose(EntryKind.KEY_EXPIRY, self._budget, now_us)
             self._round_time_us = time_us
         elif self._raft.clock.passed_us >= self._unlogged_us_max:
-            self._propose(EntryKind.NOOP, b"", now_us)  # A host that restarts knows the time from its log alone.
+            # Persist the elapsed time: after a restart, a host knows the log's time only from its entries.
+            self._propose(EntryKind.NOOP, b"", now_us)
 
     def _may_propose(self, now_us: int) -> bool:
         is_in_flight = self._term == self._raft.term and self._machine.last_applied < self._proposed
@@ -111,7 +120,7 @@ class ExpiryTimer:
         try:
             entry = self._raft.propose(kind, payload, now_us)
         except Overloaded:
-            self._refused_until_us = now_us + _GATHER_US  # Late is allowed.
+            self._refused_until_us = now_us + _GATHER_US  # Retry later: expiry is allowed to be late.
             return
         self._term, self._proposed = entry.term, entry.index
 

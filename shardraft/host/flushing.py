@@ -1,8 +1,8 @@
-"""When applied state goes to disk; ``compaction`` cuts logs behind it.
+"""When applied state is written to disk. ``compaction`` then drops the log entries that it covers.
 
-State is applied into memory and flushed in whole images (docs/protocol.md, "Applied state"): an image equals
-exactly the state at its ``last_applied``, and leaves only once the log is persisted that far. The log is what makes a
-write durable.
+Entries are applied in memory and flushed atomically, as *images* (docs/protocol.md, "Applied state"). An image takes
+the stored state to exactly the state at its ``last_applied``, and is submitted only once the log is persisted up to
+that index. The log, not the flush, makes a write durable.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from shardraft.types import ShardId
 
 @attrs.frozen(slots=True)
 class _Flush:
-    """A flush under way; ``submitted`` tells whether the store has it or it still waits for the log."""
+    """A flush in progress. ``images[i]`` belongs to ``replicas[i]``."""
 
     number: int
     replicas: tuple[Replica, ...]
@@ -26,10 +26,10 @@ class _Flush:
 
 
 class Flusher:
-    """The flush policy of a host: one flush at a time, of every replica that applied something.
+    """The flush policy of a host: one flush at a time, covering every replica that has applied entries.
 
-    A flush begins at ``write_buffer_bytes_max`` or ``flush_age_ms_max``, or when the log of a shard
-    cannot be compacted without it. At twice the bytes applying waits (``stalled``).
+    A flush begins at ``write_buffer_bytes_max`` or ``flush_age_ms_max``, or when a compaction or a snapshot needs it.
+    At twice ``write_buffer_bytes_max``, applying pauses (``stalled``).
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -37,21 +37,26 @@ class Flusher:
         self._stalled_bytes_min = 2 * limits.write_buffer_bytes_max
         self._age_us_max = self._usual_age_us_max = 1000 * limits.flush_age_ms_max
         self._dirty: dict[ShardId, Replica] = {}
+        """The replicas with applied entries that are in no flush yet."""
         self._oldest_us = 0
+        """When ``_dirty`` last became non-empty."""
         self._number = 0
         self._waiting: _Flush | None = None
+        """The flush whose images are taken, and which waits until the logs are persisted that far."""
         self._submitted: _Flush | None = None
+        """The flush that the store is writing. At most one of ``_waiting`` and ``_submitted`` is set."""
         self._wanted = False
         self.buffer_bytes = 0
+        """The total size of all replicas' write buffers, including what is being flushed."""
 
     @property
     def stalled(self) -> bool:
-        """Applied state fills memory faster than the disk takes it: apply nothing until a flush is done."""
+        """Whether the write buffers are so large that no entry may be applied until a flush completes."""
         return self.buffer_bytes >= self._stalled_bytes_min
 
     @property
     def idle(self) -> bool:
-        """All that was applied is flushed."""
+        """Whether all applied entries are flushed."""
         return not self._dirty and self._waiting is None and self._submitted is None
 
     @property
@@ -61,7 +66,7 @@ class Flusher:
         return self._oldest_us + self._age_us_max
 
     def apply(self, replica: Replica, now_us: int) -> None:
-        """Let ``replica`` apply what it may and count what that adds."""
+        """Apply the committed entries of ``replica``, up to one turn's limit, and account for the buffered bytes."""
         machine = replica.machine
         applied, buffered = machine.last_applied, machine.buffer_bytes
         replica.apply_committed()
@@ -71,15 +76,15 @@ class Flusher:
         self.mark_dirty(replica, now_us)
 
     def space_changed(self, is_low: bool) -> None:
-        """Deletes make room only once they are flushed: where there is little, that is within two seconds."""
+        """Limit the flush delay to two seconds on low disk space, because deletes free space only once flushed."""
         self._age_us_max = min(self._usual_age_us_max, 2_000_000) if is_low else self._usual_age_us_max
 
     def want(self) -> None:
-        """Begin a flush at the next chance, whatever the bytes (a copy or a compaction waits for it)."""
+        """Request a flush as soon as possible, whatever the buffer size, because a snapshot or compaction needs it."""
         self._wanted = True
 
     def take(self, now_us: int) -> StateBatch | None:
-        """The flush to submit, if one is due and its entries are all persisted."""
+        """Return the flush to submit, or None unless one is due and all its entries are persisted in the log."""
         if self._submitted is not None:
             return None
         if self._waiting is None and self._due(now_us):
@@ -109,7 +114,7 @@ class Flusher:
         self._wanted = False
 
     def flushed(self, number: int) -> tuple[Replica, ...]:
-        """The submitted flush is durable; the replicas whose ``flushed_index`` moved."""
+        """Complete the submitted flush, which is durable. Returns the replicas whose ``flushed_index`` advanced."""
         flush = self._submitted
         assert flush is not None, "a flush that nobody submitted finished"
         assert flush.number == number, "flushes finish in the order they were submitted"
@@ -122,29 +127,29 @@ class Flusher:
         return flush.replicas
 
     def set_aside(self, replica: Replica) -> None:
-        """A copy is about to replace the state of ``replica``: no further flush begins that would overwrite it."""
+        """Exclude ``replica`` from the next flush, which would overwrite the snapshot that is about to be installed."""
         self._dirty.pop(replica.shard, None)
 
     def take_back(self, replica: Replica, now_us: int) -> None:
-        """The copy came to nothing: what ``replica`` has buffered is to be flushed after all."""
+        """Undo ``suspend`` after a failed snapshot install, so that the buffer of ``replica`` is flushed after all."""
         if replica.machine.last_applied > replica.machine.flushed_index:
             self.mark_dirty(replica, now_us)
 
     def replaced(self, replica: Replica) -> None:
-        """A copy replaced the state of ``replica``: what it has buffered is about to be dropped."""
+        """Stop counting the buffer of ``replica``, which is about to be dropped because a snapshot was installed."""
         self.buffer_bytes -= replica.machine.buffer_bytes
 
     def left(self, replica: Replica) -> None:
-        """``replica`` is about to be removed, and with it what it has buffered."""
+        """Forget ``replica`` and its buffer, because the replica is about to be removed."""
         self.set_aside(replica)
         self.replaced(replica)
 
     def mark_dirty(self, replica: Replica, now_us: int) -> None:
-        """``replica`` has applied something that the next flush must write."""
+        """Include ``replica`` in the next flush."""
         if not self._dirty:
             self._oldest_us = now_us
         self._dirty[replica.shard] = replica
 
     def is_flushing(self, replica: Replica) -> bool:
-        """A flush that holds an image of ``replica`` is under way."""
+        """Returns whether a flush that contains an image of ``replica`` is in progress."""
         return any(flush is not None and replica in flush.replicas for flush in (self._waiting, self._submitted))

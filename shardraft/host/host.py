@@ -1,4 +1,4 @@
-"""The host: every shard of one process behind ``step``, ``begin_turn`` and ``finish_turn``."""
+"""``Host``: creates the parts of a host, dispatches events to them, and runs each turn."""
 
 from __future__ import annotations
 
@@ -71,14 +71,14 @@ from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, NEVER_US, NO_HOST, Ho
 
 
 class Host:
-    """One process as a pure machine. The driver's loop is in the package's docstring.
+    """One process as a pure state machine. The package's docstring shows the loop that drives it.
 
-    ``recovered`` is what the store held at start and ``store`` its read side; ``random`` is seeded by the
-    driver. A learner's host has ``is_learner`` set, holds no voters and follows parents instead, those at
-    the endpoints ``parents`` if it can.
+    ``recovered`` is what the store held at startup, ``store`` is used only for reads, and ``random`` is seeded by the
+    driver. With ``is_learner``, the host has no voters and follows parents instead, preferably those at the endpoints
+    ``parents``.
 
-    ``feature_level`` is the highest that the program knows, and ``level_hold`` the one above which this process is not
-    to raise its data directory, whatever an operator said before.
+    ``feature_level`` is the highest level that this version supports. The process does not raise its data directory
+    above ``level_hold``, even if the limit that an operator has stored is higher.
     """
 
     def __init__(
@@ -122,7 +122,7 @@ class Host:
         self._steps = self._step_table()
 
     def _make_services(self, recovered: Recovered, feature_level: int, level_hold: int, now_us: int) -> None:
-        """Create the parts that work on the replicas, which exist by now."""
+        """Create the parts that need the replicas, in the dependency order of ``HostContext``."""
         context, limits = self._context, self.config.limits
         outbound = OutboundSnapshots(limits, context.first_number, context.store.read_chunk, self._log_first_index)
         self.snapshots = context.snapshots = SnapshotService(context, outbound)
@@ -182,11 +182,11 @@ class Host:
     def _log_first_index(self, shard: ShardId) -> Index:
         return self.replicas[shard].log.first_index
 
-    # Events in.
+    # Events.
 
     def _step_table(self) -> dict[type, Callable[..., None]]:
         return {
-            events.Tick: lambda event: None,  # Time is looked at in begin_turn; a tick only wakes the driver.
+            events.Tick: lambda event: None,  # ``begin_turn`` checks the timers; a tick only causes a turn.
             events.PeerFrameReceived: self._peer_frame,
             events.PeerIsSending: lambda event: self.rounds.peer_is_sending(event.host, event.now_us),
             events.PeerIsReceiving: self._peer_is_receiving,
@@ -218,7 +218,7 @@ class Host:
         }
 
     def step(self, event: events.Event) -> None:
-        """Take one event in. What comes of it leaves with the next turn."""
+        """Process one event. Its output is returned by the next ``begin_turn``."""
         self._steps[type(event)](event)
 
     def touch(self, voter: Voter) -> None:
@@ -227,7 +227,9 @@ class Host:
 
     def _peer_frame(self, event: events.PeerFrameReceived) -> None:
         self.reporter.heard_us[event.host] = event.now_us
-        is_heard = event.host not in self.levels.blocked_until_level  # What is not, Raft and rounds say again.
+        # Drop the messages of a peer that uses a feature level to which this host is not raised yet. That is safe,
+        # because Raft and the host-level rounds retransmit.
+        is_heard = event.host not in self.levels.blocked_until_level
         for message in event.messages:
             if isinstance(message, ShardMessage):
                 if is_heard:
@@ -310,14 +312,14 @@ class Host:
         self.reservations.connection_closed(event.connection, event.now_us)
 
     def _shard_map_kept(self, event: events.ShardMapPersisted) -> None:
-        """A learner heard which shards there are: follow those that are not followed yet, from nothing."""
+        """Handle a persisted shard map. A learner starts to follow each new shard, with an empty replica."""
         if self.tree.learner is None:
             self.addresses.kept(event)
             return
         self.addresses.followed_map = event.shard_map
         for replica in self.replicas.values():
             if event.shard_map.shard_by_id(replica.shard) is None:
-                # A forced recovery has undone its split. The next start deletes it.
+                # A forced recovery has undone the split that created this shard. The next start deletes it.
                 replica.serving = False
                 self.tree.feed.remove_shard(replica.shard)
         for shard in event.shard_map.shards:
@@ -353,7 +355,7 @@ class Host:
         if learner is not None and learner.is_linked_by(connection):
             self.levels.heard_from_parent(connection, notice)
         else:
-            self.outbox.closes.append(connection)  # A child says no such thing.
+            self.outbox.closes.append(connection)  # Only a parent may send a ``LevelNotice``.
 
     def _level_raised(self, event: events.LevelRaised) -> None:
         for waiting in self.levels.raised_to(event):
@@ -386,11 +388,11 @@ class Host:
         if self.compaction.space_measured(event.usage):
             self._cut_logs(event.now_us)
 
-    # Turns out.
+    # Turns.
 
     @property
     def next_deadline_us(self) -> int:
-        """When ``begin_turn`` must be called even if nothing happens; in the past when work is left over."""
+        """When ``begin_turn`` must be called even if no event arrives. In the past if work is left over."""
         if self.recovery.is_busy:
             return 0
         if self._context.touched or self.tree.busy or self.reads.waiting or self.addresses.has_changed:
@@ -409,7 +411,7 @@ class Host:
         )
 
     def begin_turn(self, now_us: int) -> Turn:
-        """Step all touched shards and hand out everything that came of it."""
+        """Process the due timers and all touched voters, and return the output for the driver to carry out."""
         self._turn += 1
         levels = self.levels.turn(now_us)
         if levels is not None:
@@ -422,7 +424,7 @@ class Host:
         for voter in touched.values():
             self._run_voter(voter, now_us)
         if now_us >= self.transactions.deadline_us:
-            # The next steps leave with this turn's frames and share its log write.
+            # Run these voters again, so that their transaction steps share this turn's frames and log write.
             for voter in self.transactions.turn(now_us):
                 self._run_voter(voter, now_us)
         self.rounds.send(now_us)
@@ -487,7 +489,8 @@ class Host:
         if voter.stopped:
             return
         if voter.is_quiet:
-            self._piggybacking.turn_of(voter)  # An answer that changed nothing else: every second one of two followers.
+            # The common case: an acknowledgement that changed nothing else, such as the second of two followers.
+            self._piggybacking.turn_of(voter)
             return
         if voter.collect(now_us):
             self.snapshots.leadership_lost(voter.shard, now_us)
@@ -517,19 +520,22 @@ class Host:
             self.compaction.look(voter, now_us)
 
     def _give_to_nobody(self, voter: Voter, now_us: int) -> None:
-        """It has stopped: what is wrong with it must not reach learners, nor others as a copy."""
+        """Stop feeding learners and sending snapshots from a stopped voter, because its data may be wrong."""
         self.tree.committed(voter)
         self.snapshots.stop_sending(voter.shard, now_us)
 
     def _apply(self, voter: Voter, now_us: int) -> None:
         if self.flushing.stalled or voter.installing:
-            return  # The flush or the installation that ends touches it again.
+            return  # The voter is touched again when the flush or the snapshot install completes.
         self.flushing.apply(voter, now_us)
         if voter.applied_behind:
             self._context.touched[voter.shard] = voter
 
     def finish_turn(self, number: int, now_us: int) -> Outcome:
-        """The log batch of that turn is durable: what rested on it may leave."""
+        """Handle the sync of the log batch of turn ``number``, and return the messages that waited for it.
+
+        Must be called in the order of the turns, and only once the batch is durable.
+        """
         submitted = self.commits.finish(number)
         self.outbox.counters.synced(now_us - submitted.begun_us)
         for write in submitted.writes:
@@ -545,11 +551,11 @@ class Host:
         self._piggybacking.released()
         return Outcome(self.outbox.take_peer_messages())
 
-    # What others ask.
+    # Queries.
 
     @property
     def tier(self) -> int:
-        """This host's place in the read tree: 0 for a voter host."""
+        """This host's depth in the read tree: 0 for a voter host."""
         return self.tree.tier
 
     def leads(self) -> tuple[ShardId, ...]:
@@ -558,7 +564,10 @@ class Host:
 
 
 def _either(takes: Callable[..., bool], otherwise: Callable[..., None]) -> Callable[..., None]:
-    """The step for what the store says of a copy, which an operator may have asked for, or a replica."""
+    """Return an event handler that calls ``takes``, and then ``otherwise`` if ``takes`` returned False.
+
+    A snapshot event from the store belongs either to a backup or recovery, or to a transfer between replicas.
+    """
 
     def step(event: events.Event) -> None:
         if not takes(event):

@@ -1,9 +1,8 @@
-"""Which replicas live on this host: made when a leader speaks to one, removed when they have left their group.
+"""Creates and removes the replicas of this host (docs/protocol.md, "Members").
 
-A host that hears a leader name a replica of it which it does not hold makes that replica,
-empty; what follows brings it up to date. A replica that has applied a configuration in which it has no
-part any more is removed, and a tombstone keeps its number from ever coming back: a number stands for
-one vote and one log, and those of a removed replica are gone (docs/protocol.md, "Members").
+When a leader addresses a replica that this host does not have, the host creates it empty, and the leader brings it up
+to date. A replica is removed once it has applied a configuration that excludes it. A tombstone then prevents its
+replica id from being used again here: an id stands for one vote and one log, and both are deleted.
 """
 
 from __future__ import annotations
@@ -32,11 +31,13 @@ from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, ReplicaId, ShardId
 
 _PREFERRED: Final = 1
-"""First replicas lie on all hosts in turn, so leaders begin even. Where this one has left, the planner sees to it."""
+"""The replica id of each shard's preferred leader. The initial map rotates it over the hosts, which spreads the leaders
+evenly. Once that replica has been removed, the planner balances the leaders.
+"""
 
 
 class ReplicaMaker:
-    """Makes the replicas of one host. ``random`` is the host's; every voter gets randomness of its own from it."""
+    """Builds the in-memory replicas of one host. Each voter gets its own generator, seeded from ``random``."""
 
     def __init__(self, context: HostContext, random: Random) -> None:
         self._context = context
@@ -48,12 +49,13 @@ class ReplicaMaker:
         self._rounds = context.rounds
         self._pending = context.pending
         self.noticed_splits: dict[ShardId, Replica] = {}
+        """Shared by all replicas; see ``Replica.noticed_splits``."""
 
     def voter(self, shard: Shard, stored: RecoveredShard, now_us: int, slot_bytes: int) -> Voter:
-        """A member of the group of ``shard``, which is as the map says.
+        """Build a voter from its stored data. ``shard`` is its entry in the shard map.
 
-        The configuration is the applied state's: the map may be older, and the entry that brought it compacted.
-        A replica that came to a running group knows none until its leader tells it.
+        The configuration comes from the applied state, because the map may be older and the configuration's entry may
+        be compacted. A replica that was added to a running group has no configuration until its leader sends one.
         """
         config = self._config
         state = stored.state if stored.replica else with_membership(stored.state, shard)
@@ -79,7 +81,7 @@ class ReplicaMaker:
         return voter
 
     def learner(self, stored: RecoveredShard) -> LearnerReplica:
-        """A replica outside the group, which follows a parent."""
+        """Build a learner's replica, which is outside the Raft group and follows a parent."""
         limits = self._config.limits
         machine = ShardStateMachine(stored.state, self._store, limits)
         replica = LearnerReplica(stored.shard, self._log_of(stored), machine, self._codec, limits, self._pending)
@@ -93,23 +95,26 @@ class ReplicaMaker:
 
 
 def _hard_state_of(stored: RecoveredShard) -> HardState:
-    """The recovered hard state; what was flushed was committed, even where the commit index was not yet written."""
+    """Return the stored hard state, with a commit index of at least ``last_applied``.
+
+    The persisted commit index may lag, but every flushed entry was committed.
+    """
     commit_index = max(stored.hard_state.commit_index, stored.state.last_applied)
     return attrs.evolve(stored.hard_state, commit_index=commit_index)
 
 
 class ReplicaLifecycle:
-    """The one who puts voters into the tables of a host and takes them out.
+    """Adds voters to the host's tables, and removes them.
 
-    A replica on its way out is *leaving*: it is stopped, and goes once nothing of it can reach the disk
-    any more. Until the store has said ``ReplicaRemoved``, or ``ReplicaCreated`` of one being made, what is said
-    to the shard here is dropped; whoever says it says it again.
+    A replica that is being removed is first *leaving*: it is stopped, and is deleted only once none of its writes
+    could reach the disk after the deletion. While the store creates or removes a replica, messages to the shard are
+    dropped; their senders retransmit them.
     """
 
     def __init__(self, context: HostContext) -> None:
         self._places = context.addresses
         self.former_leaders: dict[ShardId, HostId] = {}
-        """Of shards that were removed from here: who led them then, or is likely to know."""
+        """For each shard that was removed from this host: its leader at the time, or a host that probably knows it."""
         self.may_be_lost: Callable[[ShardId, ReplicaId], bool] = lambda shard, replica: False
         """Set by the driver: whether a replica without a tombstone may have existed on this host's former disk."""
         self.host = context.host
@@ -121,16 +126,21 @@ class ReplicaLifecycle:
         self._tree = context.tree
         self._touch = context.touch
         self._tombstones: dict[ShardId, ReplicaId] = {}
+        """By shard, the highest replica id that was removed from this host. No id up to it may be created again."""
         self._leaving: dict[ShardId, Voter] = {}
+        """Stopped voters that stay in the host's tables until ``turn`` finds that they can be removed safely."""
         self._withdrawn: set[ShardId] = set()
+        """Shards under forced recovery. Their replicas stay on disk, and none is created until ``resume``."""
         self._creating: dict[ShardId, CreateReplica] = {}
+        """Creations that wait for ``ReplicaCreated``."""
         self._removing: dict[ShardId, ReplicaId] = {}
+        """Removals that wait for ``ReplicaRemoved``, with the replica id for the tombstone."""
         self._commands: list[CreateReplica | RemoveReplica] = []
 
-    # Replicas come.
+    # Creating replicas.
 
     def begin(self, recovered: Recovered, now_us: int) -> None:
-        """Make the replicas that the store holds."""
+        """Build a voter for each replica that the store held at startup."""
         self._tombstones = {tombstone.shard: tombstone.replica for tombstone in recovered.tombstones}
         for stored in recovered.shards:
             shard = self._shard_of(stored.shard)
@@ -150,10 +160,13 @@ class ReplicaLifecycle:
 
     def _settle(self, voter: Voter) -> None:
         self._voters[voter.shard] = self._replicas[voter.shard] = voter
-        self._touch(voter)  # Its first turn offers it to children.
+        self._touch(voter)  # Its first turn adds it to the feed for children.
 
     def misdirected(self, host: HostId, message: ShardMessage, now_us: int) -> None:
-        """A message to a replica that is not here: one that is to be made, one that left, or nonsense."""
+        """Handle a message that is addressed to a replica that this host does not have.
+
+        A leader's message creates the replica, unless its id was or may have been used here before.
+        """
         shard, replica = message.shard, message.to_replica
         voter = self._voters.get(shard)
         if voter is not None and isinstance(message, RequestPreVote | RequestVote):
@@ -162,7 +175,7 @@ class ReplicaLifecycle:
             return
         if self.may_be_lost(shard, replica) or replica <= self._tombstones.get(shard, NO_REPLICA):
             if isinstance(message, SnapshotChunk):
-                # Unanswered, the transfer would keep one of the sender's few slots from the replicas that need it.
+                # Without a refusal, the transfer would occupy one of the sender's few slots, which other replicas need.
                 refusal = SnapshotChunkReply(
                     shard, message.term, replica, message.from_replica, message.snapshot_id, 0, True
                 )
@@ -173,15 +186,18 @@ class ReplicaLifecycle:
         shard_map = self._places.shard_map
         is_of_leader = type(message) in (AppendEntries, Heartbeat, SnapshotChunk)
         if shard_map is None or shard_map.shard_by_id(shard) is None:
-            if shard_map is None or not shard_map.is_reshaping:  # Otherwise the news of a split is on its way.
+            # During reshaping, a map with the new shard may be in flight.
+            if shard_map is None or not shard_map.is_reshaping:
                 self._outbox.log_events.append(Refused(shard, f"a message of host {host} for a shard that no map has"))
         elif isinstance(message, RequestPreVote | RequestVote) and shard_map.ancestors_of(shard):
             self.create(shard, replica)  # A member that missed the split may be needed to elect the first leader.
         elif not is_of_leader or (voter is not None and replica < voter.raft.replica):
-            return  # A leader says more, or it is said to a replica that was here before.
+            # Only a leader's message creates a replica, and a lower id belongs to a former replica of this host.
+            return
         elif voter is not None:
-            # A host gets a second number only after it is committed that the first has left. Who may be needed as a
-            # leader goes only when a member has said that it left: ask the one that names the second.
+            # A host gets a second replica id only after the removal of the first is committed. But a replica that may
+            # still be needed as a leader leaves only once a member confirms its removal, so request that from the
+            # sender.
             if voter.stopped or not voter.raft.may_stand():
                 self._leave(voter, now_us)
             else:
@@ -190,7 +206,11 @@ class ReplicaLifecycle:
             self.create(shard, replica)
 
     def _may_create(self, shard: ShardId, replica: ReplicaId) -> bool:
-        """False while the store works on the shard, and for a number that has been or may have been here before."""
+        """Returns whether ``replica`` may be created.
+
+        It may not while the shard is being created, removed or recovered here, nor if its id was or may have been used
+        on this host before: the new replica could then vote twice in one term.
+        """
         if shard in self._withdrawn or shard in self._creating or shard in self._removing:
             return False
         shard_map = self._places.shard_map
@@ -198,14 +218,14 @@ class ReplicaLifecycle:
         return replica > self.tombstone_of(shard) and not any(self.may_be_lost(each, replica) for each in lineage)
 
     def create(self, shard: ShardId, replica: ReplicaId) -> None:
-        """Make an empty replica of a shard of the map, unless there is one or this number must not be used."""
+        """Have the store create an empty replica of a shard in the map, unless one exists or ``_may_create`` fails."""
         if shard not in self._voters and self._may_create(shard, replica):
             assert self._places.shard_map is not None, "the shard is in the map"
             self._creating[shard] = command = CreateReplica(replica, empty_state(self._places.shard_map, shard))
             self._commands.append(command)
 
     def created(self, event: ReplicaCreated) -> None:
-        """The new replica is on the disk: from here on it follows. What it knows of its group, its leader tells."""
+        """Start a new replica, which is now durable. It learns its group's configuration from the leader."""
         command = self._creating.pop(event.shard)
         shard = self._shard_of(event.shard)
         assert shard is not None, "a shard leaves no map"
@@ -213,47 +233,49 @@ class ReplicaLifecycle:
         stored = RecoveredShard(event.shard, HardState(), LogSummary(), command.state, command.replica)
         voter = self._maker.voter(shard, stored, event.now_us, self._slot_bytes)
         if voter.awaits_split_state:
-            voter.raft.promised_until_us = 0  # No lease rests on a new replica, and writes wait for this election.
+            # Let it vote at once: no leader lease depends on a new replica, and writes wait for the child's first
+            # election.
+            voter.raft.promised_until_us = 0
         self._settle(voter)
         self._outbox.log_events.append(ReplicaJoined(event.shard, command.replica))
 
-    # Shards begin a new life (``host.control.recovery``).
+    # Forced recovery (``host.control.recovery``).
 
     def empty_state(self, shard: ShardId) -> MachineState | None:
-        """What a new replica of ``shard`` begins with; None if there can be none here."""
+        """Return the initial state of a replica created for a recovery, or None if the map lacks the shard or host."""
         place, shard_map = self._shard_of(shard), self._places.shard_map
         if place is None or shard_map is None or shard_map.host_by_id(self.host) is None:
             return None
         return attrs.evolve(empty_state(shard_map, shard), key_range=place.key_range, epoch=shard_map.epoch)
 
     def is_changing(self, shard: ShardId) -> bool:
-        """Whether a replica of ``shard`` is on its way in or out."""
+        """Returns whether a replica of ``shard`` is being created or removed."""
         return shard in self._creating or shard in self._leaving or shard in self._removing
 
     def tombstone_of(self, shard: ShardId) -> ReplicaId:
         return self._tombstones.get(shard, NO_REPLICA)
 
     def withdraw(self, shard: ShardId, now_us: int) -> None:
-        """Let the replica leave the tables but stay on the disk, and make no other, until ``resume``."""
+        """Stop the replica and take it out of the tables, but keep it on disk. None is created until ``resume``."""
         self._withdrawn.add(shard)
         if shard in self._voters:
             self._leave(self._voters[shard], now_us)
 
     def resume(self, stored: RecoveredShard, now_us: int) -> None:
-        """Go on with what the store now holds of a shard that was withdrawn."""
+        """Restart a withdrawn shard from ``stored``, its current data in the store."""
         shard = self._shard_of(stored.shard)
         assert shard is not None, "a shard leaves no map"
         self._withdrawn.remove(stored.shard)
         self._tombstones.pop(stored.shard, None)
         self._settle(self._maker.voter(shard, stored, now_us, self._slot_bytes))
 
-    # Replicas go.
+    # Removing replicas.
 
     def judge(self, voter: Voter, now_us: int) -> None:
-        """The configuration that ``voter`` has applied is another than before: has it left?
+        """Remove ``voter`` if the configuration that it has just applied excludes it.
 
-        It has when its own number was given out by then and is none of a member. A leader goes through
-        with its retirement first (thesis 4.2.2).
+        A configuration from before its replica id was assigned does not count. A leader is removed only after it has
+        stepped down (thesis 4.2.2), so it is checked again in later turns.
         """
         has_left = _has_left(voter, voter.raft.replica, self.host)
         if has_left and voter.raft.role is Role.LEADER:
@@ -263,7 +285,11 @@ class ReplicaLifecycle:
             self._leave(voter, now_us)
 
     def stranger(self, voter: Voter, host: HostId, message: ShardMessage) -> None:
-        """``host`` may not speak for the replica that it names. If that has left, it does not know: tell it."""
+        """Handle a message whose sender ``voter`` does not accept from ``host``.
+
+        If the sender is a removed replica that requests votes, it has missed its removal and is sent a
+        ``RemovalNotice``.
+        """
         if voter.has_removed(message.from_replica):
             if isinstance(message, RequestPreVote | RequestVote) and not voter.stopped:
                 self._tell(voter, host, message.from_replica)
@@ -271,23 +297,30 @@ class ReplicaLifecycle:
         self._outbox.log_events.append(Refused(voter.shard, f"a message of host {host} for another replica"))
 
     def asked_for_vote(self, voter: Voter, host: HostId, replica: ReplicaId) -> None:
-        """A member, as far as the kept log tells, would be elected: tell it if it is applied here that it left.
+        """Handle a vote request from ``replica``: send it a ``RemovalNotice`` if ``voter`` has applied its removal.
 
-        The leader sends it the log too, but may not be asked: a configuration that was never committed, by which
-        that replica goes, may be one without the leader. Nor may the log reach back to where theirs agree.
+        A leader would also send it the log, but that is not enough. The replica may use a configuration that was never
+        committed and lacks the leader, so that its requests never reach the leader. Or the leader's log may not reach
+        back to where the two logs agree.
         """
         if _has_left(voter, replica, host):
             self._tell(voter, host, replica)
 
     def ask_elsewhere(self, voter: Voter, hosts: tuple[HostId, ...]) -> None:
-        """Those that ``voter`` knows do not answer: they may have left, and it may. Ask on one of the other hosts."""
+        """Send a pre-vote request to a random host outside the configuration of ``voter``.
+
+        Its last pre-vote had no result. All members that it knows may have been removed, and so may ``voter`` itself.
+        """
         voter.is_unanswered = False
         others = [host for host in hosts if not voter.raft.membership.replica_on(host)]
         if others:
             self._ask(voter, voter.raft.random.choice(others), NO_REPLICA)
 
     def _ask(self, voter: Voter, host: HostId, replica: ReplicaId) -> None:
-        """Ask ``replica``, or whichever there is on ``host``, for a vote: it tells whether ``voter`` has left."""
+        """Send a pre-vote request to ``replica``, or with ``NO_REPLICA`` to whichever replica ``host`` has.
+
+        The purpose is to get a ``RemovalNotice`` in reply if ``voter`` has been removed.
+        """
         raft, log = voter.raft, voter.raft.log
         question = RequestPreVote(voter.shard, raft.term + 1, raft.replica, replica, log.last_index, log.last_term)
         self._outbox.to_host(host, question)
@@ -297,16 +330,17 @@ class ReplicaLifecycle:
         self._outbox.to_host(host, RemovalNotice(voter.shard, raft.term, raft.replica, replica))
 
     def told(self, voter: Voter, host: HostId, now_us: int) -> None:
-        """A member on ``host`` knows that it is committed that ``voter`` has left."""
+        """Handle a ``RemovalNotice`` from ``host``: the removal of ``voter`` is committed. A leader ignores it."""
         if voter.raft.role is not Role.LEADER:
             self._leave(voter, now_us)
             if voter.raft.leader == NO_REPLICA:
                 self.former_leaders[voter.shard] = host
 
     def drop_leftovers(self, shard_map: ShardMap, now_us: int) -> None:
-        """Remove replicas that never ask whether they have left: stopped ones, and those of a move that was given up.
+        """Remove obsolete replicas that never request votes, and so never get a ``RemovalNotice``.
 
-        A committed configuration with a higher number than theirs, and without this host, shows that they have.
+        These are stopped replicas, and staging replicas of an abandoned move. A replica is obsolete if ``shard_map``
+        has a committed configuration that excludes this host and contains a higher replica id.
         """
         for voter in self._voters.values():
             shard = shard_map.shard_by_id(voter.shard)
@@ -326,7 +360,9 @@ class ReplicaLifecycle:
         self._outbox.log_events.append(ReplicaLeft(voter.shard, voter.raft.replica))
 
     def _likely_leader(self, voter: Voter) -> HostId:
-        """The leader that it followed; for one that led itself, a voter of the configuration without it."""
+        """Return the host of the leader that ``voter`` followed, or another voter's host if it knows no other
+        leader.
+        """
         raft, encoded = voter.raft, voter.machine.membership
         if raft.leader_host not in (NO_HOST, self.host) or not encoded:
             return raft.leader_host
@@ -335,7 +371,10 @@ class ReplicaLifecycle:
         return next((host for host in hosts if host != self.host), NO_HOST)
 
     def turn(self, copying: SnapshotService, has_unsubmitted: Callable[[ShardId], bool], now_us: int) -> None:
-        """Let those go of whom nothing waits for the disk; called when the turn's batches are made."""
+        """Remove each leaving replica that has no flush, snapshot work or unsubmitted log write outstanding.
+
+        Must be called after this turn's batches are submitted, so that the removal follows the replica's last write.
+        """
         if not self._leaving:
             return
         for voter in list(self._leaving.values()):
@@ -351,28 +390,31 @@ class ReplicaLifecycle:
                 self._commands.append(RemoveReplica(shard, voter.raft.replica))
 
     def discard(self, shard: ShardId) -> None:
-        """Delete what a learner has stored of a shard whose split was undone. That id is never used again."""
+        """Delete a learner's stored replica of a shard whose split was undone. That shard id is never used again."""
         self._removing[shard] = NO_REPLICA
         self._commands.append(RemoveReplica(shard, NO_REPLICA))
 
     def take_commands(self) -> tuple[CreateReplica | RemoveReplica, ...]:
-        """What the store is to make and to remove."""
+        """Return and clear the pending commands for the store."""
         if not self._commands:
             return ()
         taken, self._commands = self._commands, []
         return tuple(taken)
 
     def removed(self, event: ReplicaRemoved) -> None:
-        """Nothing of the replica is left but its tombstone."""
+        """Record the tombstone of a replica that the store has deleted."""
         self._tombstones[event.shard] = self._removing.pop(event.shard)
 
     def leader_hint(self, shard: ShardId) -> HostId:
-        """Who may lead a shard that this host does not hold."""
+        """Return the probable leader's host for a shard that was removed from this host, or ``NO_HOST``."""
         return self.former_leaders.get(shard, NO_HOST)
 
 
 def _has_left(voter: Voter, replica: ReplicaId, host: HostId) -> bool:
-    """Whether ``voter`` has applied a configuration in which ``replica``, given out by then, has no part."""
+    """Returns whether the configuration that ``voter`` has applied shows that ``replica`` on ``host`` was removed.
+
+    That is the case if the replica id had been assigned by then, and is not a member on ``host``.
+    """
     machine = voter.machine
     given_out = machine.last_replica >= replica and machine.membership != b""
     return given_out and decode_membership(machine.membership).host_of(replica) != host

@@ -1,7 +1,8 @@
 """A leader's index of lock queues, and the requests that wait in them (docs/protocol.md, "Locks").
 
 The index is a cache of the claims' keys in order of revision. It is loaded by a scan and kept current from the change
-history, so it is neither replicated nor stored, and it includes the claims of clients that never ask it.
+history, so it is neither replicated nor stored, and it includes the claims of clients that never send a
+``LockRequest``.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ INDEX_ITEMS_MAX: Final = 100_000
 IDLE_QUEUES_MAX: Final = 256
 """Queues without a waiting request that stay cached per shard; the least recently used one is evicted."""
 _IDLE_REVISIONS_MAX: Final = 256
-"""An unused index that is further behind than this is cheaper to load again than to update."""
+"""An unused index that lags by more revisions than this is cheaper to load again than to update."""
 
 
 class _Waiter:
@@ -34,7 +35,7 @@ class _Waiter:
         self.connection = connection
         self.request = request
         self.is_due = not request.claim
-        """It is answered regardless of its claim's position."""
+        """Whether to answer the request regardless of its claim's position in the queue."""
 
 
 class _Queue:
@@ -47,9 +48,9 @@ class _Queue:
         self.revisions: dict[bytes, Revision] = {}
         self.order: list[tuple[Revision, bytes]] = []
         self.waiters: dict[bytes, dict[int, _Waiter]] = {}
-        """By claim and serial number."""
+        """The waiting requests, by claim and then by serial number."""
         self.to_check: dict[bytes, None] = {}
-        """Claims whose waiters may have an answer. No others are visited, so the queue's length does not matter."""
+        """Claims whose waiters may be answerable. Only these are checked, so the cost does not grow with the queue."""
 
     def update(self, claim: bytes, revision: Revision) -> int:
         """Record a claim's revision (0: deleted). Returns the change in the number of claims."""
@@ -129,7 +130,7 @@ class _ShardIndex:
             self.claim_count -= len(self.queues.pop(oldest).order)
 
     def catch_up(self, voter: Voter, bytes_max: int | None = None) -> bool:
-        """Take in what the shard has applied since ``revision``. Returns False if the index must be rebuilt."""
+        """Update the index with the changes since ``revision``. Returns False if it must be rebuilt instead."""
         if voter.raft.term != self.term or voter.machine.key_range.end != self.end:
             return False
         read_bytes = 0
@@ -176,7 +177,7 @@ class LockQueues:
 
     @property
     def deadline_us(self) -> int:
-        """When ``turn`` must be called even if nothing happens."""
+        """When ``turn`` must be called even if no event arrives."""
         if self._has_work:
             return 0
         return self._deadlines[0][0] if self._deadlines else NEVER_US
@@ -218,7 +219,7 @@ class LockQueues:
         return index if index.catch_up(voter, self._limits.turn_read_bytes_max) else _ShardIndex(voter)
 
     def turn(self, now_us: int) -> None:
-        """Answer the requests whose claim has reached the front or is gone, or whose hold time is over."""
+        """Answer the requests whose claim is first in its queue or was deleted, or whose ``hold_ms`` has passed."""
         if not self._active:
             return
         self._has_work, self._turn_bytes = False, self._limits.turn_read_bytes_max

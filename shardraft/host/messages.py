@@ -1,7 +1,7 @@
-"""The messages of a full copy (a snapshot in checksummed chunks), of rounds, and what may travel on each link.
+"""The messages between hosts that are not part of ``raft`` or ``learner``, and the types that each link carries.
 
-The same copy serves a follower (over the peer link) and a learner (over the feed's link). Chunks
-are numbered from 0; the receiver asks for the next it needs, so a broken link resumes.
+Followers and learners receive snapshots through the same messages. Chunks are numbered from 0, and the receiver replies
+with the next number that it needs, so a transfer can resume after a broken link.
 """
 
 from __future__ import annotations
@@ -19,81 +19,85 @@ from shardraft.types import HostId, Index, ReplicaId, ShardId, Term
 
 @attrs.frozen(slots=True)
 class SnapshotChunk(ShardMessage):
-    """Chunk ``number`` of ``chunks`` of the snapshot of ``shard`` at ``index``, whose entry has ``index_term``.
+    """One chunk of a snapshot of ``shard``.
 
-    ``term`` and ``from_replica`` are the sending leader's (0 on a learner's link); ``to_replica`` is the
-    receiver's (0 there). ``checksum`` is CRC-32 of ``data``; ``snapshot_id`` is the sender's name for it.
+    ``term`` and ``from_replica`` are the sending leader's, and ``to_replica`` is the receiver's. All three are 0 on a
+    learner's link.
     """
 
     snapshot_id: int
+    """The sender's id for the snapshot."""
     index: Index
+    """The snapshot's ``last_applied``."""
     index_term: Term
+    """The term of the entry at ``index``."""
     number: int
+    """The position of this chunk, from 0 to ``chunks`` - 1."""
     chunks: int
     checksum: int
+    """The CRC-32 of ``data``."""
     data: bytes
 
 
 @attrs.frozen(slots=True)
 class DelegatedChunk(SnapshotChunk):
-    """A chunk from a replica that the leader of ``term`` ordered to send the copy, by the ``SnapshotDelegation`` of that number.
-
-    ``from_replica`` is that replica's, which is not the leader.
-    """
+    """A snapshot chunk from a follower (``from_replica``) to which the leader of ``term`` delegated the transfer."""
 
     order: int
+    """The number of the ``SnapshotDelegation``."""
 
 
 @attrs.frozen(slots=True)
 class SnapshotDelegation(ShardMessage):
-    """The leader of ``term`` lets replica ``source`` send ``target`` a copy at ``index_min`` or later.
+    """The leader of ``term`` instructs replica ``source`` to send ``target`` a snapshot at ``index_min`` or later.
 
-    See docs/protocol.md, "Snapshot transfers".
-
-    It goes to both of them. ``order`` is above every number that the leader's host used before, so of two orders
-    for one target in one term the higher counts. An order that names the leader as its source withdraws the former.
+    The message is sent to both replicas. A delegation that names the leader as ``source`` revokes the previous one. See
+    docs/protocol.md, "Snapshot transfers".
     """
 
     order: int
+    """The delegation's number, above all that the leader's host has used before. Of two delegations for one target in
+    one term, the higher number is valid.
+    """
     index_min: Index
     source: ReplicaId
     target: ReplicaId
 
 
 class SnapshotDelegationOutcome(IntEnum):
-    """What has come of an order."""
+    """The state of a delegated snapshot transfer."""
 
     SENDING = 1
-    """The copy is being made, is being sent or waits for its turn."""
+    """The snapshot is being created, is being sent, or is waiting to be sent."""
     INSTALLED = 2
     FAILED = 3
-    """The source cannot send one, or the target fell silent or refused it."""
+    """The source cannot send a snapshot, or the target stopped responding or refused it."""
 
 
 @attrs.frozen(slots=True)
 class SnapshotDelegationReply(ShardMessage):
-    """What has come of ``order`` so far; the copy is at ``index``, 0 while that is not known."""
+    """Reports the state of the delegation with the number ``order`` to the leader."""
 
     order: int
     index: Index
+    """The snapshot's index, or 0 while that is unknown."""
     outcome: SnapshotDelegationOutcome
 
 
 @attrs.frozen(slots=True)
 class SnapshotChunkReply(ShardMessage):
-    """The receiver holds chunks below ``next_number``; equal to ``chunks`` once installed durably.
-
-    ``refused``: it will not have this copy (older than its state, wrong checksum twice, stale term).
-    """
+    """The receiver's acknowledgement or refusal of a snapshot chunk."""
 
     snapshot_id: int
     next_number: int
+    """The receiver has all chunks below this. It equals the number of chunks only once the install is durable."""
     refused: bool = False
+    """Whether the receiver rejects the snapshot, e.g. as older than its state, damaged twice or of a stale term."""
 
 
 @attrs.frozen(slots=True)
 class HashCheck(ShardMessage):
-    """The leader's rolling hash of everything applied up to ``index``; the receiver's must be the same there."""
+    """The leader's rolling hash of all entries up to ``index``. The receiver stops if its own hash there differs."""
 
     index: Index
     applied_hash: int
@@ -101,59 +105,63 @@ class HashCheck(ShardMessage):
 
 @attrs.frozen(slots=True)
 class RemovalNotice(ShardMessage):
-    """An answer to a replica that asks for votes: it is committed that ``to_replica`` has left the group for good.
+    """A reply to a vote request: the removal of ``to_replica`` from the group is committed.
 
-    The one that asks may have missed it, and nobody else's log may tell it any more (docs/protocol.md, "Members").
+    The requester may have missed its removal, and the entry may be compacted in every other log (docs/protocol.md,
+    "Members").
     """
 
 
 @attrs.frozen(slots=True)
 class Round:
-    """The heartbeat of all groups that rest, from the host of their leaders to a host of their followers.
+    """One heartbeat for all quiescent groups that the sending host leads and the receiving host follows.
 
-    ``number`` rises with every round of the sender, over its restarts too. The list of these groups has
-    a ``version``; ``groups`` and ``removed`` are what changed in it after version ``since``, as it is now,
-    and 0 means that they are all there is. A round that does not bring the receiver up to ``version``, since
-    it holds an earlier one than ``since``, is answered with the version that it holds.
+    It carries the changes to the versioned list of these groups. A receiver whose list is older than ``since`` ignores
+    the changes, and replies with the version that it has.
     """
 
     number: int
+    """Increases with each round of the sender, also across restarts."""
     version: int
+    """The version of the list after these changes."""
     since: int
+    """The version that the changes are relative to. 0 means that the receiver starts from an empty list."""
     groups: tuple[QuiescentGroup, ...] = ()
+    """The groups that were added or changed after ``since``, with their current values."""
     removed: tuple[ShardId, ...] = ()
 
 
 @attrs.frozen(slots=True)
 class RoundReply:
-    """Round ``number`` arrived, and the receiver holds the list as of ``version``.
-
-    ``excepted``: shards on that list for which it does not count, since the replica there is not, or no
-    more, that leader's follower in that term.
-    """
+    """Acknowledges round ``number``, and reports the ``version`` of the list of groups that the replying host has."""
 
     number: int
     version: int
     excepted: tuple[ShardId, ...] = ()
+    """Listed shards for which the round is no valid heartbeat, because the replying host's replica is not a quiescent
+    follower of that leader in that term.
+    """
 
 
 @attrs.frozen(slots=True)
 class LevelNotice:
-    """How far the sender is with feature levels (``host.control.levels``): first on each link, and when it changes.
+    """The sender's feature levels (``host.control.levels``), sent first on each link and whenever they change.
 
-    It is said only to programs that know levels. ``able`` is the level to which the sender may be raised, ``agreed``
-    the one to which all who share a shard with it may be, ``raised`` that of its data directory.
+    It is sent only to versions that support feature levels.
     """
 
     able: int
+    """The highest level to which the sender may be raised."""
     agreed: int
+    """The highest level to which all hosts that share a shard with the sender may be raised."""
     raised: int
+    """The level of the sender's data directory."""
     in_use: int
 
 
 @attrs.frozen(slots=True)
 class Ask:
-    """To the parent or the leader: send a ``Proof`` that is at most ``age_us_max`` old (``host.reads.proofs``)."""
+    """Requests a ``Proof`` of at most ``age_us_max`` from the parent or the leader (``host.reads.proofs``)."""
 
     shard: ShardId
     number: int
@@ -162,7 +170,10 @@ class Ask:
 
 @attrs.frozen(slots=True)
 class Proof:
-    """All that was acknowledged more than ``age_us`` before the ask ``number`` arrived lies at or before ``index``."""
+    """A freshness proof, in reply to the ``Ask`` with this ``number``.
+
+    Every write that was acknowledged more than ``age_us`` before the ``Ask`` arrived is at or below ``index``.
+    """
 
     shard: ShardId
     number: int
@@ -172,9 +183,9 @@ class Proof:
 
 @attrs.frozen(slots=True)
 class TransactionMessage:
-    """From the leader of ``from_shard``, on ``from_host``, to the leader of ``shard`` (``host.transactions``).
+    """A message from the leader of ``from_shard``, on ``from_host``, to the leader of ``shard``.
 
-    A host that does not lead ``shard`` forwards it; ``hops`` counts how often that has happened.
+    A host that does not lead ``shard`` forwards it, and ``hops`` counts the forwards. See ``host.transactions``.
     """
 
     shard: ShardId
@@ -185,13 +196,15 @@ class TransactionMessage:
 
 
 ROUND_CHANGES_MAX: Final = 4_096
-"""Changes in one Round, and exceptions in one RoundReply; further ones follow with the next. More are refused."""
+"""The limit for changes in one ``Round`` and exceptions in one ``RoundReply``. The sender leaves the rest for the next
+message, and the receiver rejects a message with more.
+"""
 
 PeerMessage: TypeAlias = ShardMessage | Round | RoundReply | LevelNotice | Ask | Proof | TransactionMessage
-"""What travels between voter hosts."""
+"""The messages between voter hosts."""
 
 LinkMessage: TypeAlias = LearnerMessage | SnapshotChunk | SnapshotChunkReply | LevelNotice | Ask | Proof
-"""What travels between a parent and a child of the read tree."""
+"""The messages between a parent and a child in the read tree."""
 
 MESSAGES_TO_PARENT: Final[tuple[type, ...]] = (ChildHello, Attach, Detach, FeedAck, SnapshotChunkReply, Ask)
 """The link messages that a learner's certificate permits it to send to its parent."""

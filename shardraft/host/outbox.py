@@ -1,4 +1,4 @@
-"""What a host has to send: collected during a turn, taken once."""
+"""The output that the parts of a host collect during a turn."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from shardraft.types import HostId
 
 
 class Outbox:
-    """Effects in the order in which they arose; the owner is the host, every part of it adds.
+    """Messages, replies, snapshot commands and log events, in the order in which they were added.
 
-    Nothing here rests on a write that is not durable: what does is kept by the turn (``turns``).
+    The driver may send all of it at once, so nothing here may depend on a log write that is not durable yet. Such
+    messages go to ``Commits.hold`` instead.
     """
 
     __slots__ = ("closes", "counters", "link_messages", "log_events", "peer_messages", "replies", "snapshots")
@@ -34,14 +35,14 @@ class Outbox:
             waiting.append(message)
 
     def sign_of_life(self, host: HostId) -> None:
-        """Send a frame to ``host``, even if there is nothing to say."""
+        """Send a frame to ``host`` in this turn, even if it is empty."""
         self.peer_messages.setdefault(host, [])
 
     def to_link(self, connection: int, message: LinkMessage) -> None:
         self.link_messages.setdefault(connection, []).append(message)
 
     def sign_of_life_on(self, connection: int) -> None:
-        """Send a frame to a child or to the parent, even if there is nothing to say."""
+        """Send a frame to a child or a parent in this turn, even if it is empty."""
         self.link_messages.setdefault(connection, [])
 
     def reply(self, connection: int, reply: ClientReply) -> None:

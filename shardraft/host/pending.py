@@ -1,4 +1,4 @@
-"""Client requests that wait: for a commit, for a read round, or for an index to be applied."""
+"""Client requests that wait for a commit, for a ReadIndex round, or for an index to be applied."""
 
 from __future__ import annotations
 
@@ -47,16 +47,13 @@ _BEGUN_AT_ONCE: Final = (
     RecordSplitRequest,
     SplitRequest,
 )
+"""Administrative requests that may take effect as soon as they are admitted, so a timeout leaves their outcome
+unknown.
+"""
 
 
 class Pending:
-    """One request and where its answer goes. Answered exactly once.
-
-    A scan that has to pass over much goes on in later turns: ``request`` then begins where the rest does.
-
-    ``batch`` and ``term`` are set once a write was appended: from then on its outcome is unknown until
-    it is applied, and the decoded batch is kept so that nobody decodes it twice.
-    """
+    """A waiting request and the connection for its reply. It is answered at most once."""
 
     __slots__ = (
         "age_us",
@@ -75,29 +72,35 @@ class Pending:
         self.serial = serial
         self.connection = connection
         self.request: WaitingRequest = request
+        """If a scan continues in a later turn, this is replaced by a request for the remaining range."""
         self.answered = False
         self.contended = False
+        """Whether transactions are queued for the keys of this read. Reported in the reply."""
         self.batch: Batch | None = None
+        """The decoded batch of a write, set when it is appended so that applying need not decode it again. From then on
+        the write's outcome is unknown until the entry is applied.
+        """
         self.term: Term = 0
+        """The term in which the write was appended."""
         self.age_us: int | None = 0
-        """Of a read: how old its answer was at most when it arrived; None when that is not proved."""
+        """For a read: the proved upper bound on the state's age when the read arrived, or None without a proof."""
         self.holds_index: Index = 0
-        """A linearizable read waits for holds taken up to this index. Later ones could make it wait forever."""
+        """A linearizable read waits only for holds taken up to this index. Later holds could delay it forever."""
         self.blocker: Hold | None = None
-        """The hold that it waits for."""
+        """The transaction's hold that this read is waiting for."""
 
     @property
     def applied(self) -> Applied:
-        """What may have become of it if it is given up on at this moment."""
+        """The outcome to report if the request fails now: "no" if it certainly had no effect, else "unknown"."""
         began = self.batch is not None or isinstance(self.request, _BEGUN_AT_ONCE)
         return "unknown" if began else "no"
 
 
 class PendingRequests:
-    """All waiting requests of a host: their number, their deadlines and the way to answer them.
+    """All waiting requests of a host: limits their number, enforces their deadlines and sends their replies.
 
-    At ``requests_in_flight_max`` a request is refused as Overloaded. A deadline above ``deadline_ms_max``
-    is capped. What is answered goes at once, with its payload; only its deadline stays until it comes up.
+    At ``requests_in_flight_max`` a new request is refused as ``Overloaded``. Timeouts are capped at
+    ``deadline_ms_max``. An answered request is released at once, with its payload.
     """
 
     __slots__ = ("_deadlines", "_limits", "_outbox", "_serial", "_waiting")
@@ -106,8 +109,9 @@ class PendingRequests:
         self._limits = limits
         self._outbox = outbox
         self._deadlines: list[tuple[int, int]] = []
+        """A heap of (deadline, serial number). Items of answered requests stay until they reach the top."""
         self._waiting: dict[int, Pending] = {}
-        """By serial number, which tells of whom a deadline is."""
+        """The unanswered requests, by serial number."""
         self._serial = 0
 
     @property
@@ -115,7 +119,7 @@ class PendingRequests:
         return len(self._waiting)
 
     def admit(self, connection: int, request: WaitingRequest, now_us: int) -> Pending | None:
-        """Begin waiting; None when it was refused (and answered) at once."""
+        """Register a waiting request. Returns None if it was refused, in which case the error has been sent."""
         if len(self._waiting) >= self._limits.requests_in_flight_max:
             self.refuse(connection, request, Overloaded("this host holds too many requests", shard=request.shard))
             return None
@@ -134,14 +138,14 @@ class PendingRequests:
         self._outbox.reply(connection, ErrorReply(request.request_id, error))
 
     def answer(self, pending: Pending, reply: ClientReply) -> None:
-        """Send the one answer; a request whose deadline passed was answered before and stays so."""
+        """Send ``reply``, unless the request was already answered, for example because its deadline passed."""
         if pending.answered:
             return
         self.drop(pending)
         self._outbox.reply(pending.connection, reply)
 
     def drop(self, pending: Pending) -> None:
-        """Nobody waits for the answer any more."""
+        """Release the request without sending a reply."""
         if not pending.answered:
             pending.answered = True
             del self._waiting[pending.serial]
@@ -160,7 +164,7 @@ class PendingRequests:
         return deadlines[0][0] if deadlines else None
 
     def expire(self, now_us: int) -> None:
-        """Answer every request whose deadline has passed."""
+        """Fail every request whose deadline has passed with ``DeadlineExceeded``."""
         deadlines = self._deadlines
         while deadlines and deadlines[0][0] <= now_us:
             pending = self._waiting.get(heapq.heappop(deadlines)[1])

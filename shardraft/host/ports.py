@@ -1,7 +1,7 @@
-"""The ports: what a host's driver must offer. Each has one contract suite that every implementation passes.
+"""The interfaces that a host's driver must provide. Every implementation passes the same contract tests.
 
-A host reads through ``Store`` synchronously, inline; everything it writes leaves as values of a
-``Turn``, which the driver gives to the same store, in the real world on its writer threads.
+A host reads from ``Store`` synchronously, but never writes to it. Writes are returned as commands in a ``Turn``, which
+the driver executes on the same store; the real server does that on its writer threads.
 """
 
 from __future__ import annotations
@@ -30,11 +30,10 @@ Convert: TypeAlias = Callable[[MachineState], MachineState]
 
 @attrs.frozen(slots=True)
 class RecoveredShard:
-    """One shard as the store holds it at start, already reconciled.
+    """One shard as the store holds it at startup, with its log and state made consistent.
 
-    Reconciled: a log that ends below the state's ``last_applied``, or differs from it in term there, was
-    reset there (docs/protocol.md, "Snapshot transfers"). ``replica`` is the number under which this host holds it;
-    ``NO_REPLICA`` on a learner, and where an earlier program made it: then it is the one that the map says.
+    If the log ended below the state's ``last_applied``, or had another term at that index, the store has reset it to
+    that index (docs/protocol.md, "Snapshot transfers").
     """
 
     shard: ShardId
@@ -42,11 +41,14 @@ class RecoveredShard:
     log: LogSummary
     state: MachineState
     replica: ReplicaId = NO_REPLICA
+    """This host's replica id. ``NO_REPLICA`` on a learner, and for a replica that an older version created, whose id is
+    the one in the shard map.
+    """
 
 
 @attrs.frozen(slots=True)
 class Tombstone:
-    """This host's replica of ``shard`` was removed, and with it every one of a number up to ``replica``."""
+    """Records that this host's replica of ``shard`` was removed. No replica id up to ``replica`` may return here."""
 
     shard: ShardId
     replica: ReplicaId
@@ -54,170 +56,173 @@ class Tombstone:
 
 @attrs.frozen(slots=True)
 class Recovered:
-    """Everything a host starts from. ``shard_map`` is None on a learner that never heard one.
-
-    ``level`` is the feature level to which the data directory is raised, ``level_hold`` the one above which an operator
-    does not want it raised.
-    """
+    """Everything that a host reads from its store at startup."""
 
     identity: Identity
     shard_map: ShardMap | None
+    """None on a learner that has never received a map."""
     shards: tuple[RecoveredShard, ...]
     tombstones: tuple[Tombstone, ...] = ()
     level: int = 0
+    """The feature level to which the data directory is raised."""
     level_hold: int = LEVEL_NOT_HELD
+    """The highest feature level to which the operator allows the data directory to be raised."""
 
 
 class Store(LogReader, Protocol):
-    """Log and applied state of all shards of one host. Durable when a commit returns.
+    """The logs and the applied state of all shards of one host. A commit is durable when its method returns.
 
-    Each method that writes runs on one thread of its own environment (log, state) and raises
-    ``StorageError`` when it cannot keep its promise; the process then ends.
+    The log and the state each have one writer thread, on which the methods that write to them run. Such a method raises
+    ``StorageError`` if it cannot guarantee durability, and the process then exits.
     """
 
     def recover(self) -> Recovered:
-        """Read and verify everything at start; raises ``StorageError`` with what to do about it.
+        """Read and verify the stored data at startup. Raises ``StorageError``, with advice for the operator.
 
-        What it finds is on the disk, whatever the kernel remembers: whoever opens the store makes sure of that.
-        Comes before everything else but ``save_shard_map``.
+        The result must be durable, not merely in the page cache; the code that opens the store ensures that. Must be
+        called before every other method except ``save_shard_map``.
         """
         ...
 
     @property
     def level(self) -> int:
-        """The feature level to which the data directory is raised; it never falls.
+        """The feature level to which the data directory is raised. It never decreases.
 
-        What a level brings to state, log or copies is written only where this is at least that level: no program
-        that does not understand it starts from such a directory.
+        A level's formats for the state, the log and snapshots may be written only once the directory is raised to that
+        level, because versions that do not understand them then refuse to open it.
         """
         ...
 
     def raise_level(self, level: int) -> None:
-        """Let no program start from this data directory again that knows only lower levels than ``level``.
+        """Durably raise the data directory to ``level``, so that versions without that level refuse to open it.
 
-        Durable when it returns. A level that it is raised to already changes nothing.
+        Does nothing if the directory is already raised that far.
         """
         ...
 
     def hold_level(self, level: int) -> None:
-        """Keep, durably, what ``Recovered.level_hold`` says from the next start on."""
+        """Persist ``level`` as the ``Recovered.level_hold`` of later starts."""
         ...
 
     def save_shard_map(self, shard_map: ShardMap) -> None:
-        """Keep the map (bootstrap, or a learner that heard a later one) and create the empty shards in it.
+        """Persist the shard map, and create empty replicas for the shards that ``shards_created_on`` returns.
 
-        Those are the ones of ``shards_kept_on``, under the map's replica number, but none that was removed.
+        Each gets the replica id that the map assigns. A shard that exists here or was removed from here is skipped.
         """
         ...
 
     def create_replica(self, replica: ReplicaId, state: MachineState) -> None:
-        """Keep ``state`` as that of a new replica of its shard, with an empty log. The host must hold none of it."""
+        """Persist a new replica with ``state`` and an empty log. The host must have no replica of that shard."""
         ...
 
     def remove_replica(self, shard: ShardId, replica: ReplicaId) -> None:
-        """Put a tombstone in place of the replica and its state, in one synced transaction of the state environment.
+        """Replace the replica and its state with a tombstone, in one synced transaction of the state environment.
 
-        The first half of a removal; the driver then has ``remove_log`` run on the log's own thread, after every
-        batch submitted before. A crash between the two is repaired by ``recover``.
+        This is the first half of a removal. The driver then runs ``remove_log`` on the log's thread, after all batches
+        that were submitted earlier. ``recover`` repairs a crash between the two.
         """
         ...
 
     def remove_log(self, shard: ShardId) -> None:
-        """Forget log and hard state of ``shard``: the second half of a removal."""
+        """Delete the log and the hard state of ``shard``. This is the second half of a removal."""
         ...
 
     def commit_log(self, batches: list[LogBatch]) -> None:
-        """Write several turns' batches, in order, with one sync: all of it is there after a crash, or none."""
+        """Write the batches of several turns in order, with one sync. After a crash, either all or none are present."""
         ...
 
     def commit_state(self, batch: StateBatch) -> None:
-        """Write one flush: synced, and to be read from one moment on, all of it."""
+        """Write and sync one flush. It becomes visible to readers atomically."""
         ...
 
     def get(self, shard: ShardId, key: bytes) -> Stored | None:
-        """The flushed value of a routing key."""
+        """Return the flushed value of a routing key, or None if the key is absent."""
         ...
 
     def get_many(self, shard: ShardId, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
-        """The flushed values of the first of ``keys``, up to the one that passes ``bytes_max`` bytes in all.
+        """Return the flushed values of a prefix of ``keys``, all from the same state.
 
-        They are all from one moment.
+        The result ends with the value that takes the total size above ``bytes_max``.
         """
         ...
 
     def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
-        """Flushed keys in [``start``, ``end``) in ascending order; an empty ``end`` means no end.
+        """Iterate over the flushed keys in [``start``, ``end``) in ascending order. An empty ``end`` is unbounded.
 
-        They are from one moment, each is read when it is its turn, and its record is not checked yet. What the store
-        has to pass over is told as well, so that the caller can stop when it has cost enough: deleted keys, without a
-        record, and the older records of a key behind its newest. With ``within``, only those user keys of each slot.
+        The rows are read lazily, all from the same state, and their records are not validated. The scan also yields the
+        rows that the caller must skip, so that the caller can limit its work: deleted keys, without a record, and a
+        key's older records after its newest. ``within`` restricts the scan to that range of user keys in each slot.
         """
         ...
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
-        """The flushed rows behind ``after`` of keys that were to end by ``until_ms`` of the log's time, in order.
+        """Return the flushed expiry rows after ``after`` that are due by ``until_ms`` of the log's time, in order.
 
-        They are there from feature level 1 on, and in copies for it. One counts only while the key's record names it.
-        After a split they may include rows of keys outside the shard's range, which the caller must skip.
+        The state and its snapshots have such rows from feature level 1 on. A row is valid only while the key's record
+        has the same expiry time. After a split, the result may include rows of keys outside the shard's range, which
+        the caller must skip.
         """
         ...
 
     def pin_snapshots(self, shards: dict[int, ShardId]) -> None:
-        """Make a later ``spool_snapshot`` of these copy ids read the state that is flushed now. Writes nothing.
+        """Make a later ``spool_snapshot`` of these snapshot ids read the state that is flushed now. Writes nothing.
 
-        Disk space is not reused until each of them has been spooled or dropped.
+        Disk space is not reused until each of the snapshots has been spooled or dropped.
         """
         ...
 
     def spool_snapshot(self, shard: ShardId, snapshot_id: int, level: int = 0) -> tuple[Index, Term, int]:
-        """Make a snapshot of the flushed state in one read transaction; its index, term and number of chunks.
+        """Create a snapshot of the flushed state in one read transaction. Returns its index, term and chunk count.
 
-        Programs that know the feature ``level`` understand it, whatever this store is raised to. Raises ``SnapshotFailed``
-        where it has no room, or its file cannot be written; nothing is left of it then.
+        The snapshot's format is that of feature level ``level``, whatever this store is raised to. Raises
+        ``SnapshotFailed`` if disk space is insufficient or the file cannot be written; nothing is left behind then.
         """
         ...
 
     def read_chunk(self, snapshot_id: int, number: int) -> bytes:
-        """One chunk of a spooled snapshot. Raises ``SnapshotFailed`` when its file cannot be read as it was written."""
+        """Return one chunk of a spooled snapshot. Raises ``SnapshotFailed`` if its file is unreadable or damaged."""
         ...
 
     def drop_snapshot(self, snapshot_id: int) -> None: ...
 
     def stage_chunk(self, shard: ShardId, number: int, data: bytes) -> None:
-        """Keep one received chunk; number 0 starts anew, any other follows the last. The old state can still be read.
+        """Store one chunk of an incoming snapshot. The shard's current state stays readable.
 
-        Raises ``SnapshotRefused`` for a chunk that is damaged or does not follow, and ``SnapshotFailed`` where there is
-        no room for what follows, or the file cannot be written: what was staged is gone then.
+        Chunk 0 starts a new snapshot, and any other chunk must follow the previous one. Raises ``SnapshotRefused`` if
+        the chunk is damaged or out of order, and ``SnapshotFailed`` if disk space is insufficient or the file cannot be
+        written. The staged chunks are then dropped.
         """
         ...
 
     def install_snapshot(
         self, shard: ShardId, index: Index, term: Term, convert: Convert | None = None
     ) -> MachineState:
-        """Replace the shard's state by the staged copy: durably when it returns, and all of it from one moment on.
+        """Replace the shard's state with the staged snapshot, atomically and durably.
 
-        The first half of an install; the driver then has ``reset_log`` run on the log's own thread, after
-        every batch submitted before. A crash between the two is repaired by ``recover``. Raises
-        ``SnapshotRefused`` when the staged chunks are not the whole state at (``index``, ``term``), and ``SnapshotFailed``
-        when they cannot be read: they are gone then, and nothing else changed.
+        This is the first half of an install. The driver then runs ``reset_log`` on the log's thread, after all batches
+        that were submitted earlier. ``recover`` repairs a crash between the two.
 
-        With ``convert``, its result is stored in place of the snapshot's state. From feature level 1 on that may have
-        a narrower range, and may replace the state of another shard instead.
+        Raises ``SnapshotRefused`` if the staged chunks are not the complete state at (``index``, ``term``), and
+        ``SnapshotFailed`` if they cannot be read. The chunks are then dropped, and nothing else changes.
+
+        With ``convert``, its result is stored instead of the snapshot's ``MachineState``. From feature level 1 on, that
+        result may have a narrower range, and may replace the state of another shard.
         """
         ...
 
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
         """Store both states in one synced transaction. The parent's keys in the child's range become the child's.
 
-        The parent is flushed up to the entry before the split, and the child is empty. No key is moved. This is the
-        first half of an install, like ``install_snapshot``.
+        The parent must be flushed up to the entry before the split, and the child must be empty. No key is moved. This
+        is the first half of an install, like ``install_snapshot``.
         """
         ...
 
     def reset_log(self, shard: ShardId, index: Index, term: Term) -> None:
-        """Make the log of ``shard`` empty with its next entry at ``index`` + 1: the second half of an install.
+        """Empty the log of ``shard``, so that it continues after an entry at ``index`` with ``term``.
 
-        The entry before that has ``term``. The hard state is kept, but ``commit_index`` is at least ``index`` then.
+        This is the second half of an install. The hard state is preserved, except that ``commit_index`` is raised to at
+        least ``index``.
         """
         ...
 
@@ -225,7 +230,7 @@ class Store(LogReader, Protocol):
 
 
 def empty_state(shard_map: ShardMap, shard: ShardId) -> MachineState:
-    """The state of a shard of the map before anything is applied, without a configuration.
+    """Return the state of ``shard`` before any entry is applied, without a configuration.
 
     It has the range that the shard began with: a replica that replays the log must get the original outcomes.
     """
@@ -235,14 +240,15 @@ def empty_state(shard_map: ShardMap, shard: ShardId) -> MachineState:
 
 
 def first_state(shard_map: ShardMap, shard: Shard) -> MachineState:
-    """The same with the map's configuration."""
+    """Return the ``empty_state`` of ``shard``, with the configuration from the shard map."""
     return with_membership(empty_state(shard_map, shard.shard), shard)
 
 
 def shards_kept_on(shard_map: ShardMap, host: HostId) -> tuple[Shard, ...]:
-    """The shards that keeping the map creates: on a learner all, on a voter host the founding ones it is a member of.
+    """Return the shards for which ``Store.save_shard_map`` creates an empty replica on ``host``.
 
-    An empty voter of a shard that came from a split must not know its configuration: it could be elected.
+    A learner gets all shards. A voter host gets the shards that it is a member of, except those that came from a split:
+    an empty voter of such a shard must not know its configuration, or it could be elected without the data.
     """
     if all(place.host != host for place in shard_map.hosts):
         return shard_map.shards
@@ -251,7 +257,7 @@ def shards_kept_on(shard_map: ShardMap, host: HostId) -> tuple[Shard, ...]:
 
 
 def with_membership(state: MachineState, shard: Shard) -> MachineState:
-    """``state`` with the configuration that the shard began with, if it knows none (an earlier program wrote it)."""
+    """Return ``state``, adding the configuration of ``shard`` if it has none, as when an older version wrote it."""
     if state.membership:
         return state
     members = shard.membership.members
@@ -263,7 +269,10 @@ def with_membership(state: MachineState, shard: Shard) -> MachineState:
 
 
 def install(store: Store, command: InstallSnapshot) -> MachineState:
-    """The first half of an install, on the thread of the state. Raises like ``Store.install_snapshot``."""
+    """Run the first half of ``command`` on the state's writer thread, and return the shard's new state.
+
+    Raises the same errors as ``Store.install_snapshot``.
+    """
     life, split = command.recovery, command.split
     if split is not None:
         store.split_shard(split.parent, split.child)
@@ -284,7 +293,10 @@ def install(store: Store, command: InstallSnapshot) -> MachineState:
 
 
 def _recovered_state(command: InstallSnapshot, life: ForcedRecovery, source: MachineState) -> MachineState:
-    """Raises ``SnapshotRefused`` if ``source`` lacks a part of the range."""
+    """Return the first state after a forced recovery from ``source``.
+
+    Raises ``SnapshotRefused`` if ``source`` does not cover the range that is being recovered.
+    """
     if source.key_range.overlap(life.key_range) != life.key_range:
         raise SnapshotRefused(f"shard {source.shard} was split meanwhile: run the recovery again")
     if source.shard != command.shard:
@@ -297,7 +309,10 @@ def _recovered_state(command: InstallSnapshot, life: ForcedRecovery, source: Mac
 def begin_recovery_epoch(
     former: MachineState, start: Index, term: Term, membership: bytes, last_replica: ReplicaId
 ) -> MachineState:
-    """The first state of a new life (docs/protocol.md, "Lineage"); the log is to be reset there."""
+    """Return the first state of a new recovery epoch (docs/protocol.md, "Lineage").
+
+    The caller must reset the log to (``start``, ``term``).
+    """
     return attrs.evolve(
         former,
         last_applied=start,
@@ -310,4 +325,4 @@ def begin_recovery_epoch(
 
 
 class Codec(BatchCodec, Protocol):
-    """What the pure host must have encoded or decoded; Cap'n Proto in the real world, plain in the simulated."""
+    """The encoding that the host needs for batches: Cap'n Proto in the server, a plain format in the simulator."""

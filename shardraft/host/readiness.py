@@ -13,28 +13,32 @@ from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSE
 from shardraft.types import NO_HOST, ShardId
 
 LOG_WRITE_US_MAX: Final = 3_000_000
-"""A log write that takes longer makes the process unready. Its leaders cannot tell, as it still answers heartbeats."""
+"""A log write that takes longer makes the process unready. Leaders cannot detect that, since the process still answers
+their heartbeats.
+"""
 
 _READY: Final = Readiness(True)
 _CONFIRM_TIMEOUT_MS: Final = 1_000
 
 
 class ReadinessCheck:
-    """Computes readiness on request, so it costs nothing per turn. ``peers`` is the live set of connected hosts."""
+    """Computes readiness on request, so it costs nothing per turn."""
 
     def __init__(self, context: HostContext) -> None:
         self._grace_us = context.config.limits.ready_grace_ms * 1000
         self._voters = context.voters
         self._learner = context.tree.learner
         self._peers = context.addresses.linked
+        """The connected voter hosts. ``AddressBook`` updates this set in place."""
         self._proofs = context.proofs
         self._commits = context.commits
         self._recovered = {shard: voter.raft.replica for shard, voter in context.voters.items()}
+        """By shard, the replica id that this host had at startup."""
         self._blocks: dict[str, str] = {}
         self._confirming: set[ShardId] = set()
         self._had_all_shards = False
         self.refusals: dict[str, str] = {}
-        """Set by the driver: the endpoints that reject this process for a lasting reason, and what each said."""
+        """Set by the driver: the endpoints that reject this process for a lasting reason, with that reason."""
         self.conflict = ""
         """Set by the driver: a founding conflict, which ``probe`` reports whether or not the process is ready."""
 
@@ -46,7 +50,7 @@ class ReadinessCheck:
         self._blocks.pop(code, None)
 
     def status(self, now_us: int) -> Readiness:
-        """The current readiness. Changes nothing."""
+        """Return the current readiness, without side effects."""
         for code, reason in self._blocks.items():
             return Readiness(False, code, reason)
         diverged = self._diverged()
@@ -60,7 +64,7 @@ class ReadinessCheck:
             endpoint = min(self.refusals)
             return Readiness(False, REFUSED, f"it is rejected by {endpoint}: {self.refusals[endpoint]}")
         if self._learner is not None:
-            # Once it has been ready, the empty child of a split does not take it out of service.
+            # A learner that has been ready stays ready while it waits for the state of a split's new shard.
             if self._had_all_shards or self._learner.has_every_shard:
                 return _READY
             return Readiness(False, CATCHING_UP, "this learner has not received every shard yet")
@@ -74,10 +78,11 @@ class ReadinessCheck:
         return _READY
 
     def probe(self, now_us: int) -> Readiness:
-        """Like ``status``, but also asks the leaders whether the awaited replicas are up to date, for the next probe.
+        """Return ``status``, and request proofs for idle replicas that are not known to have caught up.
 
-        A follower normally learns that from new entries, or when its group becomes quiescent. A group that serves only
-        reads, or uses leases, may do neither, and heartbeats look the same to a follower that needs a snapshot.
+        The next probe uses the result. A follower normally learns that it has caught up from new entries, or when its
+        group becomes quiescent. A group that serves only reads, or uses leases, may do neither, and heartbeats look the
+        same to a follower that needs a snapshot.
         """
         for shard, voter in self._voters.items():
             is_idle = voter.raft.clock.passed_us >= voter.raft.election_timeout_us
@@ -99,12 +104,16 @@ class ReadinessCheck:
         return [shard for shard, voter in self._voters.items() if voter.stopped and not voter.has_left]
 
     def _is_isolated(self) -> bool:
-        """A rejection matters only then: one peer's old address may simply have been reused by another cluster."""
+        """Returns whether this process is connected to no peer, leader or parent.
+
+        Only then does a rejection make it unready, since another cluster may simply have reused one peer's old address.
+        """
         if self._learner is not None:
             return self._learner.parent == NO_HOST
         return not self._peers and not any(voter.raft.leader for voter in self._voters.values())
 
     def _is_awaited(self, voter: Voter, now_us: int) -> bool:
+        """Returns whether the process is unready because ``voter`` has not caught up with its leader yet."""
         raft, machine = voter.raft, voter.machine
         # A replica that was staging when the host stopped may have been promoted since.
         may_vote = self._recovered.get(voter.shard) == raft.replica and raft.replica in raft.membership.staging
@@ -113,5 +122,6 @@ class ReadinessCheck:
         # A new leader's commit index is complete only once an entry of its own term is committed.
         if 0 < raft.caught_up_term <= machine.last_applied_term and machine.last_applied >= raft.caught_up_index:
             return False
-        # The grace period runs from the last sign of a leader, so an election during a long snapshot changes nothing.
+        # The grace period starts at the last contact with a leader, so an election during a long snapshot transfer does
+        # not make the process ready.
         return now_us - raft.clock.seen_us < self._grace_us

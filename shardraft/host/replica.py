@@ -1,7 +1,7 @@
-"""One shard on this host: its log, its machine, and reads of what is applied.
+"""A shard's replica on this host: its log, its state machine, and reads of the applied state.
 
-``Voter`` and ``LearnerReplica`` add how entries get here. Both apply committed entries in order,
-serve stale reads, are flushed and compacted alike, and may be a source of the read tree.
+``Voter`` and ``LearnerReplica`` differ in how they receive entries. Both apply committed entries in order, serve stale
+reads, are flushed and compacted in the same way, and can feed children in the read tree.
 """
 
 from __future__ import annotations
@@ -39,26 +39,23 @@ from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import NEVER_US, NO_REPLICA, HostId, Index, ShardId, Term
 
 _APPLY_BYTES_MAX: Final = 4 << 20
-"""Entry bytes applied per shard in one turn; more follow in the next, so that a turn stays short."""
+"""The entry bytes that one shard may apply per turn. The rest waits for the next turn, to keep turns short."""
 _APPLY_LOOKUPS_MAX: Final = 1024
-"""The same for keys that the store was asked for: a delete takes as long as dozens of puts."""
+"""The store lookups after which a shard stops applying for this turn. A delete takes as long as dozens of puts."""
 
 
 _READ_KEY_BYTES: Final = 1024
-"""Looking a key up takes about as long as copying so many bytes."""
+"""The cost of looking up one key, as the number of bytes that could be copied in the same time."""
 _SCAN_BYTES: Final = 32 << 10
-"""The same of a scan that finds nothing: it looks into every run and every part of the buffer."""
+"""The fixed cost of a scan, in bytes copied: even an empty one seeks in every run and every part of the buffer."""
 
 
 class UnknownEntryKind(Exception):
-    """A committed entry of a kind that this program does not know: the host stops, it never skips one."""
+    """A committed entry has a kind that this version does not know. The host stops, because it must not skip it."""
 
 
 class Replica:
-    """What a voter's and a learner's replica of one shard have in common.
-
-    ``tier`` is its place in the read tree (0: voter).
-    """
+    """The base class of a voter's and a learner's replica of one shard."""
 
     def __init__(
         self,
@@ -74,20 +71,29 @@ class Replica:
         self.machine = machine
         self.history = ChangeHistory(log, machine, codec, limits.history_bytes_max)
         self.tier: Callable[[], int] = lambda: 0
+        """Returns the host's depth in the read tree, which is 0 for a voter."""
         self.serving = not self.awaits_split_state
-        """Reads are answered; not while it is unfilled or a copy is being installed, nor once its log diverged."""
+        """Whether reads are answered. False while the replica awaits its state from a split or installs a snapshot, and
+        once it has stopped or diverged.
+        """
         self.split_entry: Entry | None = None
         """The next entry, if it splits the shard. Nothing is applied until ``host.splits.local`` has carried it out."""
         self.is_being_filled = False
-        """The store is giving this unfilled replica its part of the parent on this host."""
+        """Whether the store is creating this empty replica's state from its parent shard on this host."""
         self.noticed_splits: dict[ShardId, Replica] = {}
-        """Shared with ``host.splits.local``, which looks after the replicas in it."""
+        """The host's replicas that have reached a step of a split.
+
+        Shared with ``host.splits.local``, which acts on it.
+        """
         self.installing = False
-        """A received copy is about to replace state and log: no entry is taken or applied."""
+        """Whether a snapshot is about to replace the state and the log.
+
+        No entry may be appended or applied meanwhile.
+        """
         self.written_bytes = 0
-        """The size of all entries applied since this process started. The shard has not grown by more."""
+        """The size of all entries applied since this process started: an upper bound on the shard's growth."""
         self.compaction_due_us = 0
-        """From when on a log that is too long, and held for somebody, is looked at again."""
+        """When to check again whether an oversized log can be compacted."""
         self._codec = codec
         self._limits = limits
         self._pending = pending
@@ -102,22 +108,22 @@ class Replica:
         return self.machine.last_applied == 0 and self.machine.splits.parent != 0
 
     def begin_flush(self) -> MachineImage:
-        """The machine's image, with what lets watches resume after a restart."""
+        """Return the state machine's image to flush, with the history that lets watches resume after a restart."""
         image = self.machine.begin_flush()
         return attrs.evolve(image, state=attrs.evolve(image.state, history=self.history.save()))
 
     def compact(self, index: Index) -> None:
-        """Forget the entries up to and including ``index``, which are flushed."""
+        """Drop the entries up to and including ``index``, which must be flushed."""
         self.log.compact_to(index)
         self.history.trim()
 
     @property
     def applied_behind(self) -> bool:
-        """Committed entries wait to be applied."""
+        """Whether committed entries are waiting to be applied, and no split blocks them."""
         return self.machine.last_applied < self.commit_index and self.split_entry is None
 
     def apply_committed(self) -> None:
-        """Apply what is committed, up to the limits of one turn (section 5.3, "apply")."""
+        """Apply committed entries in order, up to the limits of one turn (section 5.3)."""
         machine = self.machine
         low = machine.last_applied + 1
         high = min(self.commit_index + 1, low + self._limits.apply_entries_max)
@@ -133,9 +139,9 @@ class Replica:
                 break
 
     def apply_entry(self, entry: Entry, *, may_defer: bool = False) -> None:
-        """Apply the next entry. With ``may_defer``, one that has much to read may need further calls.
+        """Apply the next entry. With ``may_defer``, an entry that must read much stored data may need further calls.
 
-        One that splits the shard is never applied here: it becomes ``split_entry``.
+        An entry that splits the shard is never applied here: it becomes ``split_entry``.
         """
         machine = self.machine
         if entry.kind == EntryKind.BATCH:
@@ -189,7 +195,7 @@ class Replica:
         self.report_steps(entry, steps, results)
 
     def steps_of(self, entry: Entry) -> list[Step]:
-        """The transaction steps in an entry. The leader overrides this, since it still has them."""
+        """Decode the transaction steps in ``entry``. ``Voter`` overrides this to reuse the steps that it proposed."""
         return decode_steps(entry.encoded, HEADER_BYTES)
 
     def report_steps(self, entry: Entry, steps: list[Step], results: list[StepResult]) -> None:
@@ -202,7 +208,7 @@ class Replica:
         )
 
     def batch_of(self, entry: Entry) -> Batch:
-        """The batch in an entry; the leader, who decoded it at the door, overrides this."""
+        """Decode the batch in ``entry``. ``Voter`` overrides this to reuse the batch that it decoded for validation."""
         return self._codec.decode_batch(entry.encoded, HEADER_BYTES)
 
     def applied_batch(self, entry: Entry, result: ApplyResult) -> None:
@@ -210,20 +216,20 @@ class Replica:
 
     @property
     def time_us(self) -> int:
-        """The log's time as far as it is known here; only the leader knows what has passed since the last entry."""
+        """The log's time as of the last applied entry. Only a leader adds the time that has passed since."""
         return self.machine.time_us
 
     def time_left_ms(self, stored: Stored) -> int:
-        """How long a key has to live, at least 1 ms; 0 if it does not expire."""
+        """Return the key's remaining TTL, which is at least 1 ms, or 0 if the key does not expire."""
         return max(1, stored.expires_ms - (self.time_us + 999) // 1000) if isinstance(stored, Expiring) else 0
 
     def answer_read(self, pending: Pending) -> int:
-        """Answer a read from the applied state; the range is checked after the wait.
+        """Answer a get or a scan from the applied state, and return the cost in bytes.
 
-        See docs/protocol.md, "Keys and shards".
+        The shard's range is checked here, after any wait (docs/protocol.md, "Keys and shards").
 
-        Returns what that cost, in bytes. A scan that cost enough before it found anything is not answered yet: call
-        again, and it goes on. Nor is a read that must wait for a transaction: it gets a ``blocker``.
+        In two cases the request stays unanswered, and the caller must call again later: a scan has used up its budget
+        before finding a key, or the read must wait for a transaction, which sets ``pending.blocker``.
         """
         request = pending.request
         if isinstance(request, ReadRequest):
@@ -286,7 +292,8 @@ class Replica:
             if pending.blocker is not None:
                 return _SCAN_BYTES + page.spent_bytes
         if next_start is not None and not found and not (request.goes_on and next_start > start):
-            # The client goes on after the last key that it got, so the search for a first one goes on here.
+            # The client can continue only after a key that it has received, so keep searching for a first key in a
+            # later call.
             pending.request = attrs.evolve(request, start=next_start)
             return _SCAN_BYTES + page.spent_bytes
         ttls_ms = [self.time_left_ms(stored) for _, stored in found]
@@ -307,7 +314,7 @@ class Replica:
         return _SCAN_BYTES + page.spent_bytes
 
     def check_read(self, request: ReadRequest | ScanRequest) -> None:
-        """The door's check of a read; raises ``InvalidArgument`` or ``WrongShard``."""
+        """Validate a read on arrival. Raises ``InvalidArgument`` or ``WrongShard``."""
         if isinstance(request, ReadRequest):
             if not 0 < len(request.keys) <= self._limits.read_keys_max:
                 raise InvalidArgument(f"a read names 1 to {self._limits.read_keys_max} keys", shard=self.shard)
@@ -321,28 +328,31 @@ class Replica:
 
 
 class HashChecker:
-    """Replicas compare what they have applied (docs/protocol.md, "Comparing replicas").
+    """Compares one replica's rolling hash with its leader's (docs/protocol.md, "Comparing replicas").
 
-    Each replica notes its rolling hash at every so many entries (``hash_check_entries``). The leader tells its own
-    to the others, and each compares it with its own at the same index, at once or when it gets there. A difference
-    means that a log holds something that was never agreed on: that replica stops, and says so.
-
-    What one replica was told by leaders and has not applied yet (``expected``).
+    Each replica records its hash every ``hash_check_entries`` entries, and the leader sends its own to the other
+    members. A member compares the two once it has applied that index. A difference means that one of the replicas has
+    applied something that was not committed, so the member logs an error and stops.
     """
 
     __slots__ = ("expected",)
 
     def __init__(self) -> None:
         self.expected: dict[Index, tuple[int, HostId]] = {}
+        """By index, the hashes that leaders have sent and that are not compared yet, each with the sender's host."""
 
     def expect(self, index: Index, applied_hash: int, host: HostId) -> None:
-        """``host`` has ``applied_hash`` at ``index``. Of more than ``HASH_CHECKS_MAX`` the lowest is forgotten."""
+        """Record that ``host`` has ``applied_hash`` at ``index``. Beyond ``HASH_CHECKS_MAX``, drop the lowest index."""
         self.expected[index] = applied_hash, host
         if len(self.expected) > HASH_CHECKS_MAX:
             del self.expected[min(self.expected)]
 
     def difference(self, hashes: Mapping[Index, int], last_applied: Index) -> tuple[Index, HostId] | None:
-        """Where this replica differs and from whom, as far as it has applied; what is compared is forgotten."""
+        """Compare and remove the expected hashes up to ``last_applied``.
+
+        Returns the index and the sender's host of the first mismatch, or None. An index that is missing from this
+        replica's ``hashes`` is skipped.
+        """
         due = sorted(index for index in self.expected if index <= last_applied)
         told = [(index, *self.expected.pop(index)) for index in due]
         for index, applied_hash, host in told:
@@ -352,11 +362,11 @@ class HashChecker:
 
 
 class AnswerableReads:
-    """Answers reads in the order in which they became answerable, ``bytes_max`` worth of answers in each turn.
+    """Answers reads in the order in which they became answerable, at a cost of about ``bytes_max`` per turn.
 
-    A read takes a hundred bytes and its answer up to ``page_bytes_max``. If a turn answered all that it was
-    asked, one connection could fill the memory, and hold up the heartbeats of every shard for seconds. A scan
-    that has to pass over many deleted keys takes several turns.
+    A request takes about a hundred bytes, but its reply up to ``page_bytes_max``. Without a limit per turn, one
+    connection could exhaust the memory and delay the heartbeats of all shards for seconds. A scan that skips many
+    deleted keys takes several turns.
     """
 
     def __init__(self, bytes_max: int, pending: PendingRequests) -> None:
@@ -364,20 +374,22 @@ class AnswerableReads:
         self._pending = pending
         self._ready: deque[tuple[Replica, Pending]] = deque()
         self._gone: set[int] = set()
+        """Closed connections that may still have reads in ``_ready``."""
         self._blocked: dict[Hold, tuple[Replica, list[Pending]]] = {}
+        """The reads that wait for each transaction's hold."""
         self.deadline_us = NEVER_US
-        """When reads that wait for a hold are refused."""
+        """The earliest time at which a read that waits for a hold times out."""
 
     @property
     def waiting(self) -> bool:
-        """Some are left for the next turn."""
+        """Whether answerable reads are left for the next turn."""
         return bool(self._ready)
 
     def add(self, replica: Replica, pending: Pending) -> None:
         self._ready.append((replica, pending))
 
     def waited(self, replica: Replica, pending: Pending, age_us: int | None, error: ShardraftError | None) -> None:
-        """The wait of a read for a proof, or for an index, has ended."""
+        """Resume a read that waited for a proof or an index: fail it with ``error``, or else queue it."""
         if error is not None:
             self._pending.fail(pending, error)
         else:
@@ -385,7 +397,7 @@ class AnswerableReads:
             self.add(replica, pending)
 
     def connection_closed(self, connection: int) -> None:
-        """Nobody waits there any more: what it asked for is not even looked up."""
+        """Mark the queued reads of ``connection`` to be dropped without being executed."""
         if self._ready:
             self._gone.add(connection)
 
@@ -411,7 +423,7 @@ class AnswerableReads:
         self.deadline_us = min(self.deadline_us, now_us + max(left_us, 0))
 
     def turn(self, now_us: int) -> None:
-        """Answer what this turn may."""
+        """Answer queued reads until this turn's budget is spent."""
         if self._blocked:
             self._review_blocked(now_us)
         if not self._ready:
@@ -428,7 +440,8 @@ class AnswerableReads:
                 if pending.blocker is not None:
                     self._block(replica, pending, pending.blocker, now_us)
                 elif not pending.answered:
-                    ready.append((replica, pending))  # Behind the others: they cost less.
+                    # Requeue the unfinished scan behind the other reads, which are cheaper.
+                    ready.append((replica, pending))
             else:
                 error = Unavailable("a snapshot of the shard is being installed here", shard=replica.shard)
                 self._pending.fail(pending, error)
@@ -437,9 +450,9 @@ class AnswerableReads:
 
 
 class LearnerReplica(Replica):
-    """A shard outside its Raft configuration. Its log holds committed entries only, so all of it is committed.
+    """A replica outside the shard's Raft configuration. Its log contains only committed entries.
 
-    Entries may be served, and given to children, before they are durable here: they are committed.
+    Since they are committed, entries may be applied and forwarded to children before they are durable here.
     """
 
     @property
@@ -463,17 +476,20 @@ class LearnerReplica(Replica):
         return self.machine.applied_hash
 
     def accept(self, entries: tuple[Entry, ...], commit_index: Index) -> None:
-        """Append committed entries that follow the log; this turn writes them."""
+        """Append committed entries that continue the log. The next turn writes them."""
         assert not self.installing, "a shard whose state is being replaced takes no entries"
         self.log.append(entries)
 
     def take_write(self) -> LogWrite | None:
-        """What this turn must write. Term and vote mean nothing here; the commit index is the log's end."""
+        """Return the log write for this turn, or None if there are no new entries.
+
+        A learner does not use the hard state's term and vote. Its commit index is the end of its log.
+        """
         if not self.log.has_unwritten:
             return None
         return self.log.take_write(HardState(self.log.last_term, NO_REPLICA, self.log.last_index))
 
     def restore(self, state: MachineState) -> None:
-        """A copy replaced state and stored log: go on from there."""
+        """Continue from an installed snapshot, which has replaced the stored state and log."""
         self.machine.restore(state)
         self.log.reset(state.last_applied, state.last_applied_term)

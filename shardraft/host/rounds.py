@@ -1,4 +1,4 @@
-"""Rounds between hosts: one heartbeat for every group that rests (docs/protocol.md, "Idle groups")."""
+"""Host-level heartbeat rounds, which replace the heartbeats of quiescent groups (docs/protocol.md, "Idle groups")."""
 
 from __future__ import annotations
 
@@ -13,40 +13,45 @@ from shardraft.raft.ready import Refused
 from shardraft.types import INTEGER_MAX, NEVER_US, NO_SHARD, HostId, ShardId
 
 _ROUNDS_MIN: Final = 3
-"""So many rounds lie within the shortest election timeout, unless heartbeats are rarer. No more than that: being woken
-is what an idle host costs, and nothing else wakes it."""
+"""The number of rounds per minimum election timeout, unless ``heartbeat_ms`` allows fewer. It is low because wake-ups
+are the main cost of an idle host, and only rounds wake it.
+"""
 
 
 class _Peer:
-    """The rounds to one host, and those from it.
-
-    To it: ``sent`` and ``answered`` are round numbers, ``held`` the version of the list that it is known to
-    hold (0: nothing known). From it: ``heard`` is the number of its
-    last round, ``owes`` whether that is not answered yet, ``version`` what is held of its list, ``followed``
-    the shards on that list, ``silent`` whether those who rest were told to look at their timers.
-    """
+    """The state of the rounds to and from one other host."""
 
     __slots__ = ("answered", "contact", "followed", "heard", "held", "owes", "sent", "silent", "version")
 
     def __init__(self, first_number: int) -> None:
         self.contact = Contact(first_number)
         self.sent = self.answered = first_number
+        """The numbers of the last round that was sent to the peer, and of the last that it acknowledged."""
         self.held = 0
+        """The version of this host's list of groups that the peer is known to have; 0 if unknown."""
         self.heard = 0
+        """The number of the last round received from the peer."""
         self.owes = False
+        """Whether the peer's last round is still unanswered."""
         self.version = 0
+        """The version of the peer's list of groups that this host has."""
         self.followed: set[ShardId] = set()
+        """The shards on the peer's list: the quiescent groups that it leads."""
         self.silent = False
+        """Whether the peer's rounds have timed out, and its quiescent followers here have restarted their own
+        timers.
+        """
 
 
 class Rounds:
-    """All rounds of one host. ``first_number`` is above every number and version of its earlier starts.
+    """Sends and answers the host-level heartbeat rounds of one host.
 
-    They prove nothing but that the peer's process lives, and serve election timers and check-quorum
-    alone, so whatever goes wrong with them costs a wake-up or an election, never a promise. All rounds of
-    a host leave in one turn, at once if they would leave soon anyway when one of a peer arrives, and an answer
-    that excepts nothing goes along with the next of them: hosts fall into step, and two of them exchange one
-    frame each way between two rounds.
+    A round proves only that the peer's process is alive, and affects only election timers and check-quorum. So an error
+    here can cause a wake-up or an election, but never a safety violation.
+
+    To minimize wake-ups, hosts synchronize their rounds. A host sends all its rounds in one turn, and sends them early
+    if a peer's round arrives shortly before they are due. A reply without exceptions is piggybacked on the next round.
+    So two hosts exchange one frame in each direction per interval.
     """
 
     def __init__(self, context: HostContext) -> None:
@@ -61,7 +66,7 @@ class Rounds:
         self._due_us = 0
 
     def contact_of(self, host: HostId) -> Contact:
-        """The contact with ``host``; raft's way to the rounds."""
+        """Return the ``Contact`` for ``host``, through which the Raft groups use the rounds."""
         return self._peer(host).contact
 
     def _peer(self, host: HostId) -> _Peer:
@@ -71,13 +76,13 @@ class Rounds:
         return peer
 
     def connection_changed(self, host: HostId, *, is_open: bool) -> None:
-        """The connection of ``host`` closed, or there is one again."""
+        """Record that the connection from ``host`` has closed or was reestablished."""
         self.contact_of(host).is_open = is_open
 
-    # Long messages, behind which rounds and all else wait
+    # Long messages, which delay the rounds and all other messages on their link.
 
     def peer_is_sending(self, host: HostId, now_us: int) -> None:
-        """Part of a long message of ``host`` arrived: it lives, and is to know that it is heard."""
+        """Handle part of a long message from ``host``: treat it as a heartbeat, and send a keepalive in return."""
         peer = self._peer(host)
         peer.contact.sends_us = now_us
         peer.contact.hear(now_us, self._pause_us_min)
@@ -85,14 +90,14 @@ class Rounds:
         self._outbox.sign_of_life(host)
 
     def peer_is_receiving(self, host: HostId, now_us: int) -> None:
-        """Part of a long message of this host arrived at ``host``, which says so."""
+        """Record that ``host`` reports having received part of a long message from this host."""
         self._peer(host).contact.receives_us = now_us
 
-    # Time
+    # Timers.
 
     @property
     def deadline_us(self) -> int | None:
-        """When ``tick`` or ``send`` has something to do."""
+        """When ``tick`` or ``send`` must next be called, or None if there is nothing to wait for."""
         deadline_us = NEVER_US
         for peer in self._peers.values():
             contact = peer.contact
@@ -105,7 +110,11 @@ class Rounds:
         return deadline_us if deadline_us < NEVER_US else None
 
     def tick(self, now_us: int) -> None:
-        """Whoever rests on a host that was not heard for the shortest election timeout looks for itself."""
+        """Handle the peers that have been silent for the minimum election timeout.
+
+        Quiescent leaders with a follower on such a peer wake up, and quiescent followers of it use their own election
+        timers again.
+        """
         for peer in self._peers.values():
             contact = peer.contact
             if contact.led and now_us >= contact.silent_since_us + self._silence_us:
@@ -118,7 +127,7 @@ class Rounds:
                     self._touch(voter)
 
     def send(self, now_us: int) -> None:
-        """The rounds that are due leave; called when all groups have taken their turn."""
+        """Send the rounds and replies that are due. Must be called after all voters have run in this turn."""
         if now_us < self._due_us:
             return
         for host, peer in self._peers.items():
@@ -144,10 +153,13 @@ class Rounds:
         removed = tuple(shard for shard in shards if shard not in contact.led)
         return Round(peer.sent, version, peer.held, places, removed)
 
-    # A round arrives
+    # Receiving rounds.
 
     def received(self, host: HostId, message: Round, now_us: int) -> None:
-        """Take the changes of the peer's list in, and answer; a round that was overtaken counts for nothing."""
+        """Apply a round's changes to the peer's list of groups, and reply now or with the next round.
+
+        A round that arrives after a later one is ignored.
+        """
         changes = len(message.groups) + len(message.removed)
         if not 0 <= message.since <= message.version <= INTEGER_MAX or changes > ROUND_CHANGES_MAX:
             self._refuse(f"an impossible round {message.number} of host {host}")
@@ -174,7 +186,11 @@ class Rounds:
             self._due_us = min(self._due_us, now_us)
 
     def _answer(self, host: HostId, peer: _Peer) -> None:
-        """The exceptions are those of this moment: a follower that left says so before it acknowledges again."""
+        """Reply to the peer's last round.
+
+        The exceptions are computed when the reply is sent, so no reply vouches for a follower that has stopped
+        following that leader since the round arrived.
+        """
         peer.owes = False
         excepted = tuple(sorted(peer.contact.left)[:ROUND_CHANGES_MAX])
         self._outbox.to_host(host, RoundReply(peer.heard, peer.version, excepted))
@@ -204,10 +220,10 @@ class Rounds:
         voters = [self._voters[shard] for shard in sorted(shards) if shard in self._voters]
         return [voter for voter in voters if voter.raft.quiescent_contact is peer.contact]
 
-    # An answer arrives
+    # Receiving replies.
 
     def answered(self, host: HostId, message: RoundReply, now_us: int) -> None:
-        """The peer lives; the groups that it excepts send rounds of their own again."""
+        """Handle a reply to a round: record that the peer is alive, and wake the groups that it lists as exceptions."""
         peer = self._peer(host)
         contact = peer.contact
         if message.number > peer.sent or message.version > INTEGER_MAX or len(message.excepted) > ROUND_CHANGES_MAX:
@@ -223,8 +239,9 @@ class Rounds:
                 if shard in contact.led and contact.version_of(shard) <= message.version:
                     self._wake_leader(peer, shard, now_us)
         else:
-            peer.held = 0  # It restarted, or missed something that is forgotten here: it is told all there is.
-        contact.answered_us = max(contact.answered_us, now_us)  # Now: for those that are excepted it does not count.
+            peer.held = 0  # The peer restarted, or missed changes that were discarded here. Send it the complete list.
+        # Update this last, so that the reply does not count for the groups that were woken above.
+        contact.answered_us = max(contact.answered_us, now_us)
 
     def _wake_leader(self, peer: _Peer, shard: ShardId, now_us: int) -> None:
         voter = self._voters.get(shard)

@@ -1,8 +1,8 @@
-"""When a host gives up a connection to another that stands, and on which nothing comes back.
+"""Detects a connection to another host that is still open but silently discards what is sent.
 
-Something between two hosts may forget their open connections and let new ones through, and go on taking what is sent.
-So whoever receives anything on a connection says there, about once a second, that it is there (docs/protocol.md,
-"Connections"). Who sends looks about as often, and connects anew when several looks found nothing.
+A firewall may lose the state of open connections and discard their data, while it lets new connections through. So a
+host that receives anything on a connection replies there about once a second (docs/protocol.md, "Connections"). The
+sender polls at about the same rate, and reconnects after several polls without a reply.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from __future__ import annotations
 from typing import Final
 
 ANSWER_US: Final = 1_000_000
-"""Whoever receives answers once in so long at most."""
+"""The minimum interval between a receiver's keepalive replies."""
 POLL_US: Final = 1_000_000
-"""Who sends looks once in so long, on average."""
+"""The average interval at which a sender checks for a reply."""
 
 
 class Silence:
-    """One connection, as the side that sends on it sees it at each look; ``silence_ms_max`` is how long it waits."""
+    """The sender's view of one connection. It gives up after about ``silence_ms_max`` of sending without a reply."""
 
     def __init__(self, silence_ms_max: int) -> None:
         self._looks_max = -(-silence_ms_max * 1000 // POLL_US)
@@ -25,10 +25,11 @@ class Silence:
         self._received_bytes = 0
 
     def is_too_long(self, sent_bytes: int, received_bytes: int, *, is_sending: bool = False) -> bool:
-        """Look: so much was sent and received since the connection was made; ``is_sending``: something still waits.
+        """Record one poll. Returns whether the connection has been silent for so long that it should be closed.
 
-        Looks are counted and not time, so that a process that was stopped blames nobody for its own absence. One since
-        which nothing was sent says nothing.
+        The byte counts are totals since the connection was opened, and ``is_sending`` means that data is still queued.
+        A poll counts as silent only if data was sent since the previous one or is queued. Polls are counted instead of
+        time, so that a process that was paused does not blame its peer.
         """
         if received_bytes != self._received_bytes:
             self._looks = 0
@@ -39,5 +40,5 @@ class Silence:
 
     @property
     def is_doubtful(self) -> bool:
-        """What was sent before the last look was not answered. Who has nothing more to say may ask, to find out."""
+        """Whether data sent before the last poll is unanswered. An idle sender may then send a keepalive as a probe."""
         return self._looks > 0

@@ -1,4 +1,4 @@
-"""What time alone brings about in a host: whose deadline has passed, and when the next one will."""
+"""A host's timers: which deadlines have passed, and when the next one is due."""
 
 from __future__ import annotations
 
@@ -11,27 +11,28 @@ from shardraft.host.voter import Voter
 from shardraft.types import NEVER_US, HostId, ShardId
 
 POLL_US: Final = 2_000
-"""So often a host that takes turn after turn looks whose time has come; one that slept until then does at once."""
+"""The interval at which a busy host checks its timers. A host that has slept until a deadline checks them at once."""
 
 
 class Deadlines:
-    """The deadlines of a host's voters, corrected lazily.
+    """A heap of the deadlines of a host's voters, which is updated lazily.
 
-    A deadline that moves later, as a follower's does with every message, leaves its place in the heap as
-    it is; only when it comes up is it looked at again. One that moves earlier is told by ``arm``, so every
-    change of ``Voter.deadline_us`` is followed by a turn of that voter, which ends with it. ``voters`` is
-    the host's own table; one that has left it is forgotten when its place comes up.
+    When a deadline moves later, as a follower's does with every message, its heap item is corrected only once it
+    reaches the top. A deadline that moves earlier needs ``arm``. So every change of ``Voter.deadline_us`` must be
+    followed by a turn of that voter, which ends with ``arm``.
     """
 
     __slots__ = ("_armed_us", "_heap", "_voters")
 
     def __init__(self, voters: dict[ShardId, Voter]) -> None:
         self._voters = voters
+        """The host's own table. The heap item of a removed voter is dropped when it reaches the top."""
         self._heap: list[tuple[int, ShardId]] = []
         self._armed_us: dict[ShardId, int] = {}
+        """By shard, the time of its valid heap item. Other items of that shard are stale."""
 
     def arm(self, voter: Voter) -> None:
-        """The turn of ``voter`` is over: remember its deadline unless its place comes up earlier anyway."""
+        """Schedule the deadline of ``voter`` at the end of its turn, unless it has an earlier heap item already."""
         shard, deadline_us = voter.shard, voter.deadline_us
         armed_us = self._armed_us.get(shard)
         if armed_us is None or deadline_us < armed_us:
@@ -39,7 +40,7 @@ class Deadlines:
 
     @property
     def deadline_us(self) -> int | None:
-        """The earliest deadline of all; None when there are no voters."""
+        """The earliest deadline of any voter, or None if there are no voters."""
         heap = self._heap
         while heap:
             armed_us, shard = heap[0]
@@ -50,9 +51,9 @@ class Deadlines:
         return None
 
     def take_due(self, now_us: int) -> list[Voter]:
-        """Every voter whose deadline has passed, earliest first; each is armed again when its turn ends."""
+        """Remove and return the voters whose deadline has passed, earliest first. Their turns arm them again."""
         if not self._heap or self._heap[0][0] > now_us:
-            return []  # A place is never later than the deadline that it stands for.
+            return []  # A heap item is never later than its voter's actual deadline.
         due: list[Voter] = []
         while (deadline_us := self.deadline_us) is not None and deadline_us <= now_us:
             shard = heapq.heappop(self._heap)[1]
@@ -61,7 +62,7 @@ class Deadlines:
         return due
 
     def _deadline_of(self, shard: ShardId, armed_us: int) -> int | None:
-        """The deadline that a place stands for; None for a place that another one of its voter replaced."""
+        """Return the actual deadline for a heap item, or None if the item is stale or its voter was removed."""
         if self._armed_us.get(shard) != armed_us:
             return None
         voter = self._voters.get(shard)
@@ -81,13 +82,11 @@ class Deadlines:
 
 
 class Piggybacking:
-    """Piggybacks commit indexes on frames that already go to a follower's host.
+    """Piggybacks commit indexes on frames that are sent to a follower's host anyway.
 
-    A frame costs its receiver a wake-up and a turn, many times what is in it. So a leader's commit index waits up to
-    ``commit_push_ms`` for entries of its own group (``raft.leader``), and meanwhile takes any frame that passes: an
-    acknowledgement, or entries of another group.
-
-    All leaders wait equally long, so their deadlines come in the order in which they began and need no heap.
+    A frame costs its receiver a wake-up and a turn, far more than processing its contents. So a new commit index waits
+    up to ``commit_push_ms`` for entries of its own group (``raft.leader``). Meanwhile it joins any other frame to that
+    host, such as an acknowledgement or entries of another group.
     """
 
     __slots__ = ("_outbox", "_released_to", "_voters")
@@ -95,10 +94,12 @@ class Piggybacking:
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
         self._voters: dict[ShardId, Voter] = {}
+        """The leaders with an unsent commit index. All wait equally long, so insertion order is deadline order."""
         self._released_to: set[HostId] = set()
+        """The hosts to which ``Host.finish_turn`` has released messages since the last turn."""
 
     def turn_of(self, voter: Voter) -> None:
-        """``voter`` has taken its turn."""
+        """Track whether ``voter`` has an unsent commit index. Called in each turn of the voter."""
         if voter.tell_us != NEVER_US:
             self._voters[voter.shard] = voter
         elif self._voters:
@@ -106,14 +107,14 @@ class Piggybacking:
 
     @property
     def deadline_us(self) -> int | None:
-        """When the first of them is to tell it in a frame of its own."""
+        """When the first leader must send its commit index in a frame of its own, or None if no leader is waiting."""
         for voter in self._voters.values():
             if voter.tell_us != NEVER_US:
                 return voter.tell_us
         return None
 
     def take_due(self, now_us: int) -> list[Voter]:
-        """Those whose time has come; each tells it when it is ticked."""
+        """Return the leaders whose commit index may wait no longer. Each sends it in its next ``tick``."""
         due: list[Voter] = []
         for voter in self._voters.values():
             if voter.tell_us <= now_us:
@@ -123,11 +124,11 @@ class Piggybacking:
         return due
 
     def released(self) -> None:
-        """A commit released what the outbox holds: it leaves in the frames of the next turn."""
+        """Record the hosts for which a log sync has released messages. These share the frames of the next turn."""
         self._released_to.update(self._outbox.peer_messages)
 
     def turn(self) -> None:
-        """All that leaves in this turn is known but this."""
+        """Add the unsent commit indexes to this turn's frames. Called after the other peer messages are collected."""
         if self._voters:
             hosts = self._released_to.union(self._outbox.peer_messages)
             if hosts:
@@ -137,12 +138,11 @@ class Piggybacking:
 
 
 class DiskWatch:
-    """Whether the oldest log commit of the host is not durable after an election timeout.
+    """Detects a stalled disk: the host's oldest log batch is still not durable after a maximum election timeout.
 
-    A group knows of its own writes only. One that is idle would go on leading on a disk that takes nothing
-    any more, until a client's write finds out, and would then lose another election timeout
-    (docs/protocol.md, "Stalled disks"; hashicorp/raft#503). ``stalled`` is false again when that commit is
-    durable, however long it took.
+    A group sees only its own writes. So an idle group would keep its leader on a stalled disk until the next client
+    write, and would then lose another election timeout (docs/protocol.md, "Stalled disks"; hashicorp/raft#503).
+    ``stalled`` is cleared once the batch is durable, however long that takes.
     """
 
     __slots__ = ("_commits", "_stall_us_max", "_touch", "_voters", "stalled")
@@ -156,12 +156,12 @@ class DiskWatch:
 
     @property
     def deadline_us(self) -> int | None:
-        """When the disk counts as hanging, unless the commit is durable by then."""
+        """When the disk counts as stalled unless the oldest batch is durable by then; None if idle or stalled."""
         begun_us = self._commits.oldest_begun_us
         return None if begun_us is None or self.stalled else begun_us + self._stall_us_max + 1
 
     def tick(self, now_us: int) -> None:
-        """Tell every group when the disk begins to hang, and when it works again."""
+        """Notify every voter when the disk stalls, and when it recovers."""
         begun_us = self._commits.oldest_begun_us
         stalled = begun_us is not None and now_us - begun_us > self._stall_us_max
         if stalled is self.stalled:
@@ -170,12 +170,15 @@ class DiskWatch:
         for voter in self._voters.values():
             voter.raft.host_disk_is_stalled = stalled
             if stalled:
-                voter.raft.wake(now_us)  # A leader at rest would look at nothing.
+                voter.raft.wake(now_us)  # A quiescent leader has no timer, and would not notice.
                 self._touch(voter)
 
 
 class Timing:
-    """The deadlines of all parts of one host. To ask them all costs a good part of a small turn, so few turns do."""
+    """Combines the timers of a host's parts.
+
+    Checking them all is a large part of a small turn, so most turns skip it.
+    """
 
     def __init__(
         self, context: HostContext, deadlines: Deadlines, piggybacking: Piggybacking, disk_watch: DiskWatch
@@ -190,11 +193,11 @@ class Timing:
         self._tree = context.tree
         self._touch = context.touch
         self._due_us = NEVER_US
-        """What ``next_deadline_us`` said last."""
+        """The last result of ``next_deadline_us``."""
         self._looked_us = -POLL_US
 
     def next_deadline_us(self) -> int:
-        """The earliest deadline of all parts, ``NEVER_US`` when there is none."""
+        """Return the earliest deadline of all parts, or ``NEVER_US`` if there is none."""
         earliest_us = NEVER_US
         for deadline_us in (
             self._deadlines.deadline_us,
@@ -212,7 +215,7 @@ class Timing:
         return earliest_us
 
     def turn(self, now_us: int) -> None:
-        """A turn begins: tell those whose time has come, if that may be anybody."""
+        """Fire the due timers at the start of a turn, if the known deadline or ``POLL_US`` has passed."""
         if now_us < self._due_us and now_us - self._looked_us < POLL_US:
             return
         self._looked_us = now_us

@@ -1,4 +1,4 @@
-"""This host's place in the read tree: a feed for its children, and on a learner the links to its parents."""
+"""This host's node in the read tree: the feed to its children, and on a learner the links to its parents."""
 
 from __future__ import annotations
 
@@ -23,13 +23,15 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, NO_SHARD, HostId, Index, ShardId, is_endpoint
 
 _LEADS_US: Final = 5_000_000
-"""A host that is found to lead twice, this far apart, hands children over: a short term of office moves nobody."""
+"""The interval for checking whether this host leads most of its shards. It redirects children only after two such
+checks in a row, so that a brief leadership moves none.
+"""
 
 
 class Tree:
-    """Every replica here is fed to whoever attaches; a learner's replicas are fed by its parent.
+    """Feeds the local replicas to attached children. On a learner, also follows parents and applies their entries.
 
-    ``write`` adds a log write to the forming batch, and ``level`` is the feature level that this program knows.
+    ``learner`` is None on a voter host. ``level`` is the highest feature level that this version supports.
     """
 
     def __init__(self, context: HostContext, shard_map: ShardMap | None, learner: Learner | None, level: int) -> None:
@@ -38,6 +40,7 @@ class Tree:
         self._led = False
         self._look_us = 0
         self._asks: dict[ShardId, LinkMessage] = {}
+        """By shard, a learner's newest proof request, for retransmission."""
         self._dials: tuple[str, ...] = ()
         self._host = context.host
         self.learner = learner
@@ -49,16 +52,17 @@ class Tree:
         self._flushing = context.flusher
         self._write = context.commits.write
         self._behind: dict[ShardId, LearnerReplica] = {}
+        """A learner's replicas that may have entries to apply."""
         if self.learner is None:
             self.feed.set_hello(ParentHello(context.host, 0, (context.host,), shard_map, level))
 
     def tell_map(self, shard_map: ShardMap) -> None:
-        """Clients are told another map from now on: so are children."""
+        """Announce a voter host's new shard map to its children."""
         assert self.learner is None, "a learner is told its map by its parent"
         self.feed.set_hello(ParentHello(self._host, 0, (self._host,), shard_map, self._level))
 
     def add_fed(self, replica: Replica) -> None:
-        """Offer a replica of this host to children."""
+        """Add ``replica`` to the feed, so that children can attach to it."""
 
         def hash_at(index: Index) -> int | None:
             return replica.machine.applied_hash if replica.machine.last_applied == index else None
@@ -66,7 +70,7 @@ class Tree:
         self.feed.add_shard(replica.shard, replica.log, replica.commit_index, hash_at)
 
     def add_followed(self, replica: LearnerReplica, from_us: int = 0) -> None:
-        """Follow one more shard, from that time on, and offer it to children in turn."""
+        """Follow the shard of ``replica`` from a parent, starting at time ``from_us``, and feed it to children."""
         assert self.learner is not None
         replica.tier = lambda: self.tier
         self.replicas[replica.shard] = replica
@@ -76,7 +80,7 @@ class Tree:
 
     @property
     def tier(self) -> int:
-        """0 for a voter host; a learner that never heard from a parent says 1."""
+        """This host's depth in the read tree: 0 for a voter host, and 1 for a learner that has had no parent yet."""
         return 0 if self.learner is None else self.learner.tier or 1
 
     @property
@@ -99,7 +103,7 @@ class Tree:
         self.feed.detach(connection)
 
     def received(self, connection: int, message: LearnerMessage, now_us: int) -> None:
-        """A message of a child or of the parent; a child that breaks the rules loses its connection."""
+        """Handle a message from a child or a parent. A protocol violation closes the connection."""
         try:
             if isinstance(message, FeedAck):
                 self.feed.acknowledged(connection, message)
@@ -119,16 +123,16 @@ class Tree:
             self.feed.detach(connection)
 
     def link_is_sending(self, connection: int, now_us: int) -> None:
-        """Part of a long frame arrived: who sends it lives, and is to know that it is heard."""
+        """Handle part of a long frame: treat it as a heartbeat from its sender, and send a keepalive in return."""
         if self.learner is not None:
             self.learner.heard(connection, now_us)
         self._outbox.sign_of_life_on(connection)
 
     def committed(self, voter: Voter) -> None:
-        """The commit index of a voter's replica may have moved: at once to the children, not at a heartbeat.
+        """Pass the commit index of ``voter`` to the feed, so that children get new entries without delay.
 
-        Only a replica that votes feeds children. One that is removed finds out, since it would stand for
-        election; one that never became a voter may lag for ever and not know (docs/protocol.md, "The read tree").
+        Only a running replica with a vote feeds children. If such a replica is removed, it finds out when it campaigns.
+        A staging replica never campaigns, so it could lag forever without noticing (docs/protocol.md, "The read tree").
         """
         shard = voter.shard
         if voter.stopped or not voter.raft.is_voter:
@@ -140,7 +144,7 @@ class Tree:
             self.add_fed(voter)
 
     def persisted(self, write: LogWrite) -> None:
-        """A learner's log write is durable: the parent may send as much again."""
+        """Handle a learner's durable log write: acknowledge it, which reopens the parent's flow-control window."""
         replica = self.replicas.get(write.shard)
         if replica is None or self.learner is None:
             return
@@ -151,20 +155,20 @@ class Tree:
     # Proofs.
 
     def ask(self, shard: ShardId, number: int, ask: LinkMessage, now_us: int) -> None:
-        """Send a learner's newest ask for a proof upward, for the first time or again."""
+        """Send or retransmit a learner's newest proof request to its parent."""
         assert self.learner is not None, "a voter asks its leader"
         self._asks[shard] = ask
         self.learner.asked(shard, number, now_us)
 
     def proved(self, connection: int, shard: ShardId, number: int, index: Index, now_us: int) -> bool:
-        """A proof arrived, perhaps for an ask that was answered before; whether it is of a parent, and so counts."""
+        """Report a proof to the learner, even a duplicate. Returns whether it came from a parent, and so is valid."""
         return self.learner is not None and self.learner.proved(connection, shard, number, index, now_us)
 
     # Turns.
 
     @property
     def busy(self) -> bool:
-        """Something is left for the next turn."""
+        """Whether a learner has entries to apply in the next turn."""
         return bool(self._behind) and not self._flushing.stalled
 
     @property
@@ -176,7 +180,10 @@ class Tree:
         return min(feed_us, learner_us)
 
     def turn(self, now_us: int) -> None:
-        """Forward first, then write, then apply (cut-through: a relay's children do not wait for it)."""
+        """Collect a learner's log writes, apply its entries, and send the feed to children.
+
+        A learner forwards entries without waiting until they are durable or applied here.
+        """
         if self.learner is not None:
             self._turn_of_learner(self.learner, now_us)
         elif now_us >= self._look_us:
@@ -187,7 +194,10 @@ class Tree:
             self._send_feed(ready)
 
     def _spare_leader(self, now_us: int) -> None:
-        """Where leaders are spread evenly, no host is better off than another, and none hands children over."""
+        """Redirect surplus children to other parents if this host keeps leading more than half of its shards.
+
+        If leaders are spread evenly, no other host has less load, so no child is redirected.
+        """
         self._look_us = now_us + _LEADS_US
         leads = 2 * sum([voter.raft.leading is not None for voter in self._voters.values()]) > len(self._voters)
         if leads and self._led:
@@ -246,62 +256,62 @@ class Tree:
         self._snapshots_wanted.extend(ready.snapshots_wanted)
 
     def restored(self, replica: LearnerReplica) -> None:
-        """A copy was installed: go on from there, and tell parent and children."""
+        """Continue after a learner has installed a snapshot, and notify its parent and its children."""
         assert self.learner is not None
         self.feed.committed(replica.shard, replica.commit_index)
         self.learner.snapshot_installed(replica.shard)
         self._behind[replica.shard] = replica
 
     def adopt_map(self, shard_map: ShardMap) -> None:
-        """A learner has reached a split before its parent told it the new map."""
+        """Adopt the shard map of a split that this learner has reached before its parent sent the new map."""
         assert self.learner is not None
         self.learner.adopt_map(shard_map)
         self._map_heard = shard_map
 
     def resume(self, replica: LearnerReplica) -> None:
-        """``replica`` had stopped at a split, and may apply entries again."""
+        """Resume applying the entries of ``replica``, which had paused at a split."""
         self._behind[replica.shard] = replica
 
     def filled(self, replica: LearnerReplica) -> None:
-        """``replica`` has its state from a split on this host, so it need not wait any longer."""
+        """Start following with ``replica``, which has just received its state from a split on this host."""
         assert self.learner is not None
         self.learner.end_wait(replica.shard)
         self.restored(replica)
 
     def snapshot_failed(self, shard: ShardId, now_us: int) -> None:
-        """A copy came and could not be taken in: ask for another, but not again and again at once."""
+        """Handle a received snapshot that could not be installed: request another one after a delay."""
         assert self.learner is not None
         self.learner.snapshot_failed(shard, now_us)
 
     def take_snapshots_wanted(self) -> Sequence[tuple[int, ShardId]]:
-        """Children (by connection) whose next entry is compacted here."""
+        """Return and clear the (connection, shard) pairs of children whose next entry is compacted here."""
         if not self._snapshots_wanted:
             return ()
         taken, self._snapshots_wanted = self._snapshots_wanted, []
         return taken
 
     def take_dials(self) -> tuple[str, ...]:
-        """Where the driver is to look for a parent."""
+        """Return and clear the endpoints of the possible parents that the driver should connect to."""
         taken, self._dials = self._dials, ()
         return taken
 
     def take_map_heard(self) -> ShardMap | None:
-        """A shard map that the parent told, to be kept; ``add_followed`` each shard once it is."""
+        """Return and clear a learner's new shard map. The caller persists it, then calls ``add_followed`` as needed."""
         taken, self._map_heard = self._map_heard, None
         return taken
 
-    # What others ask.
+    # Queries.
 
     def learner_addresses(self) -> tuple[LearnerAddress, ...]:
-        """Every learner below this host that it knows of and that clients can connect to."""
+        """Return the known learners below this host that clients can connect to."""
         return tuple(
             LearnerAddress(place.host, place.endpoint, place.tier, place.parent)
             for place in self.feed.descendants
-            if is_endpoint(place.endpoint)  # A learner further down may have been let in by an older host.
+            if is_endpoint(place.endpoint)  # An older version may have admitted a learner with an invalid address.
         )
 
     def with_parents(self, shards: list[ShardStatus]) -> tuple[ShardStatus, ...]:
-        """``shards``, on a learner with who feeds each and how."""
+        """Return ``shards``, on a learner with each shard's ``parent`` and ``following`` filled in."""
         if self.learner is None:
             return tuple(shards)
         fed = {status.shard: status for status in self.learner.shards()}
@@ -311,7 +321,7 @@ class Tree:
         )
 
     def children(self) -> tuple[ChildStatus, ...]:
-        """The learners attached here and how far each is behind."""
+        """Return the attached learners, with the lag of each."""
         return tuple(
             ChildStatus(child.child, child.endpoint, self.tier + 1, child.lag_entries, True)
             for child in self.feed.children()

@@ -1,4 +1,4 @@
-"""What a turn asks of its driver. A driver carries these out and understands none of them."""
+"""The outputs of a host: the messages, storage commands and log events of a turn, which the driver carries out."""
 
 from __future__ import annotations
 
@@ -18,21 +18,19 @@ from shardraft.types import HostId, Index, ReplicaId, ShardId, Term
 
 @attrs.frozen(slots=True)
 class LogBatch:
-    """Everything all shards write to the log in one turn, with one sync.
-
-    ``compactions``: delete the entries of that shard up to and including that index.
-    """
+    """All log writes of all shards in one turn, which share one sync."""
 
     writes: tuple[LogWrite, ...] = ()
     compactions: tuple[tuple[ShardId, Index, Term], ...] = ()
+    """Each deletes the shard's entries up to and including the index. The term is that of the entry at the index."""
 
 
 @attrs.frozen(slots=True)
 class StateBatch:
-    """What one flush writes to the state environment: whole images only, all to be read from one moment on.
+    """The images that one flush writes to the state environment. They become visible together, atomically.
 
-    Each image equals exactly the shard's state at its ``last_applied``: changed keys (None: deleted),
-    sessions, revision, range. Answered with ``StateFlushed(number)``, in order.
+    Each image takes a shard's stored state to exactly the state at its ``last_applied``: changed keys (None for a
+    deletion), sessions, revision and range. The driver answers with ``StateFlushed(number)``, in order.
     """
 
     number: int
@@ -41,23 +39,23 @@ class StateBatch:
 
 @attrs.frozen(slots=True)
 class DiskUsage:
-    """What a host's disk has left, and what takes the rest, in bytes.
-
-    ``disk_bytes`` are free on its file system, and ``unused_bytes`` inside the file of the state, which can take new
-    state. ``state_bytes`` is what the state holds, ``log_bytes`` what the files of the log take.
-    """
+    """A host's free and used disk space, in bytes."""
 
     disk_bytes: int
+    """The free space on the file system."""
     unused_bytes: int = 0
+    """The free space inside the state's file, which only new state can use."""
     state_bytes: int = 0
+    """The size of the stored state."""
     log_bytes: int = 0
+    """The size of the log's files."""
 
 
 @attrs.frozen(slots=True)
 class SpoolSnapshot:
-    """Make a snapshot of the flushed state of ``shard`` under ``snapshot_id``, for programs that know feature ``level``.
+    """Create a snapshot of the flushed state of ``shard``, in the format of feature level ``level``.
 
-    Answered with ``SnapshotSpooled``, or with ``SnapshotNotSpooled`` where there is no room for it.
+    Answered with ``SnapshotSpooled``, or with ``SnapshotNotSpooled`` if that fails, e.g. for lack of disk space.
     """
 
     shard: ShardId
@@ -67,44 +65,47 @@ class SpoolSnapshot:
 
 @attrs.frozen(slots=True)
 class DropSnapshot:
-    """The snapshot ``snapshot_id`` is no longer sent; its file may go."""
+    """Delete the file of the spooled snapshot ``snapshot_id``, which no transfer needs any more."""
 
     snapshot_id: int
 
 
 @attrs.frozen(slots=True)
 class StageChunk:
-    """Keep chunk ``number`` of the snapshot of ``shard`` being received; 0 starts anew.
+    """Store chunk ``number`` of an incoming snapshot of ``shard``. Chunk 0 starts a new snapshot.
 
-    ``receipt`` counts the snapshots that were begun here. One for which there is no room is answered with
-    ``SnapshotNotStaged``; of one with a bad chunk the install is refused. A chunk that ``is_awaited`` is answered with
-    ``ChunkStaged`` otherwise.
+    Answered with ``SnapshotNotStaged`` if the chunk cannot be written, and otherwise with ``ChunkStaged`` if
+    ``is_awaited``. A damaged chunk is not reported here: it makes the later install fail.
     """
 
     shard: ShardId
     number: int
     data: bytes
     receipt: int = 0
+    """Identifies the transfer, and is returned in the answer, so that an answer for an earlier one can be ignored."""
     is_awaited: bool = False
 
 
 @attrs.frozen(slots=True)
 class ForcedRecovery:
-    """A shard goes on under another configuration: from ``image``, or from the staged chunks if ``staged_index``.
+    """The part of an ``InstallSnapshot`` that restarts a shard in a new recovery epoch, with a new configuration.
 
-    ``created`` is the number of a replica that has to be made for it first. The shard gets ``key_range`` and at
-    least ``epoch``. The chunks are a snapshot of ``staged_shard``, which may be an ancestor from before a split.
+    The shard's data comes from the staged chunks if ``staged_index`` is not 0, and otherwise from ``image``.
     """
 
     image: MachineImage
     membership: bytes
     last_replica: ReplicaId
     created: ReplicaId
+    """The id of the replica that must be created first, or ``NO_REPLICA`` if this host has one."""
     staged_index: Index
     staged_term: Term
     staged_shard: ShardId
+    """The shard that the staged snapshot belongs to, which may be an ancestor from before a split."""
     key_range: KeyRange
+    """The range of the recovered shard."""
     epoch: int
+    """A lower bound for the shard map epoch in the recovered state."""
 
 
 @attrs.frozen(slots=True)
@@ -117,12 +118,11 @@ class SplitStates:
 
 @attrs.frozen(slots=True)
 class InstallSnapshot:
-    """Replace the state of ``shard`` by the staged chunks, then reset its log to (``index``, ``term``).
+    """Replace the state of ``shard`` with the staged snapshot, then reset its log to (``index``, ``term``).
 
-    State first, then the log, hard state kept (docs/protocol.md, "Snapshot transfers"); answered with
-    ``SnapshotInstalled(shard, number)``. The store refuses (StorageError) chunks that do not make up the state at
-    ``index``. With a ``recovery``, that begins at ``index``. With a ``split`` there are no chunks: ``shard`` is its child.
-    ``host.ports.install`` does the first half.
+    The state must be durable before the log is reset, and the hard state is preserved (docs/protocol.md, "Snapshot
+    transfers"). ``host.ports.install`` does the first half. Answered with ``SnapshotInstalled``, or with
+    ``SnapshotRejected`` if the chunks do not form the state at ``index``.
     """
 
     shard: ShardId
@@ -130,7 +130,9 @@ class InstallSnapshot:
     index: Index
     term: Term
     recovery: ForcedRecovery | None = None
+    """If set, the install is a forced recovery, whose new recovery epoch begins at ``index``."""
     split: SplitStates | None = None
+    """If set, the install carries out a split instead: there are no chunks, and ``shard`` is the child."""
 
 
 SnapshotCommand: TypeAlias = SpoolSnapshot | DropSnapshot | StageChunk | InstallSnapshot
@@ -138,7 +140,7 @@ SnapshotCommand: TypeAlias = SpoolSnapshot | DropSnapshot | StageChunk | Install
 
 @attrs.frozen(slots=True)
 class CreateReplica:
-    """Make a new replica of a shard, with that ``state``; answered with ``ReplicaCreated``."""
+    """Create a replica with ``state`` and an empty log. Answered with ``ReplicaCreated``."""
 
     replica: ReplicaId
     state: MachineState
@@ -146,9 +148,10 @@ class CreateReplica:
 
 @attrs.frozen(slots=True)
 class RemoveReplica:
-    """Remove this host's replica of ``shard``: tombstone and state first, then the log.
+    """Remove this host's replica of ``shard``: first replace its state with a tombstone, then delete its log.
 
-    The log goes on its own thread, after every batch submitted before. Answered with ``ReplicaRemoved``.
+    The log is deleted on the log's thread, after all batches that were submitted earlier. Answered with
+    ``ReplicaRemoved``.
     """
 
     shard: ShardId
@@ -176,7 +179,7 @@ class RaiseLevel:
 
 @attrs.frozen(slots=True)
 class HoldLevel:
-    """Keep the level at which an operator holds this host (``Store.hold_level``); answered with ``LevelHeld``."""
+    """Persist an operator's limit on the feature level (``Store.hold_level``); answered with ``LevelHeld``."""
 
     level: int
     connection: int
@@ -188,19 +191,20 @@ LevelCommand: TypeAlias = RaiseLevel | HoldLevel
 
 @attrs.frozen(slots=True)
 class LevelTurn:
-    """What a turn brings for the feature level (``host.control.levels``).
-
-    ``notice`` is said on all links to voter hosts and children before anything else of the turn. Those whose program
-    does not know the level in use are cut off instead, and those whose program knows no levels are told nothing.
-    """
+    """A turn's output about feature levels (``host.control.levels``)."""
 
     notice: LevelNotice | None
+    """Must be sent on all links to voter hosts and children before any other output of the turn.
+
+    A link is closed instead if the other side does not support the level in use. Versions that predate feature levels
+    are sent no notice.
+    """
     commands: tuple[LevelCommand, ...]
 
 
 @attrs.frozen(slots=True)
 class LevelChanged:
-    """The data directory is raised to a higher feature level, or a higher one is in use."""
+    """The data directory was raised to a higher feature level, or a higher level came into use."""
 
     raised: int
     in_use: int
@@ -208,7 +212,7 @@ class LevelChanged:
 
 @attrs.frozen(slots=True)
 class SnapshotLogEvent:
-    """A copy began, finished or failed; ``what`` is a few words."""
+    """A snapshot transfer with ``host`` began, finished, failed or became necessary. ``what`` briefly says which."""
 
     shard: ShardId
     host: HostId
@@ -217,7 +221,7 @@ class SnapshotLogEvent:
 
 @attrs.frozen(slots=True)
 class SnapshotImpossible:
-    """This host could not make a copy of ``shard``, or take one in, for the ``attempt``-th time in a row."""
+    """This host could not create or store a snapshot of ``shard``, for the ``attempt``-th time in a row."""
 
     shard: ShardId
     attempt: int
@@ -226,9 +230,10 @@ class SnapshotImpossible:
 
 @attrs.frozen(slots=True)
 class ReplicaStopped:
-    """This host's replica of ``shard`` applied other entries up to ``index`` than ``host``, and does nothing more.
+    """This host's replica of ``shard`` has stopped, because its hash at ``index`` differs from that of ``host``.
 
-    One of the two holds what was never agreed on: a broken disk or memory, or a bug. An operator replaces it.
+    One of the two has applied data that was never committed, through a hardware fault or a bug. An operator must
+    replace the replica.
     """
 
     shard: ShardId
@@ -238,7 +243,7 @@ class ReplicaStopped:
 
 @attrs.frozen(slots=True)
 class ReplicaJoined:
-    """A leader named a replica of ``shard`` on this host that was not here; it is by now, and empty."""
+    """This host has created an empty replica of ``shard``, to join that shard's group."""
 
     shard: ShardId
     replica: ReplicaId
@@ -246,7 +251,7 @@ class ReplicaJoined:
 
 @attrs.frozen(slots=True)
 class ReplicaLeft:
-    """This host's replica of ``shard`` has no part in its group any more, and is being removed."""
+    """This host's replica of ``shard`` has left its group, and is being removed."""
 
     shard: ShardId
     replica: ReplicaId
@@ -264,7 +269,7 @@ class ShardSplit:
 
 @attrs.frozen(slots=True)
 class DiskSpaceLogEvent:
-    """This host has little room for more, for that ``reason``, or has enough again."""
+    """This host has become low on disk space for ``reason``, or has enough space again."""
 
     is_low: bool
     free_bytes: int
@@ -315,36 +320,38 @@ HostLogEvent: TypeAlias = (
 
 @attrs.frozen(slots=True)
 class Turn:
-    """One turn of a host. All but the log batch's consequences may be carried out at once, ``levels`` first.
+    """The output of one turn. The driver may carry out all of it at once, but must begin with ``levels``.
 
-    ``messages`` go to voter hosts, one frame each; ``link_messages`` to children and the parent by
-    connection; ``replies`` to clients by connection. ``log_batch`` is None when nothing is written;
-    otherwise its commit is answered with ``Host.finish_turn(number)``, in order. ``shard_map`` is a map
-    to keep (``Store.save_shard_map``), answered with ``ShardMapPersisted``. ``addresses`` are the voter hosts to be
-    connected to from now on, all of them, or None while these stay as they are. ``closes`` names connections to close.
-    ``dials`` are endpoints at which a learner tries once to connect, answered with ``ParentConnected`` or
-    ``ParentUnreachable``.
+    Nothing in it depends on ``log_batch`` being durable. ``Host.finish_turn`` returns the messages that do.
     """
 
     number: int
     messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...] = ()
+    """The messages to voter hosts, one frame per host."""
     link_messages: tuple[tuple[int, tuple[LinkMessage, ...]], ...] = ()
+    """The messages to children and parents, by connection."""
     replies: tuple[tuple[int, tuple[ClientReply, ...]], ...] = ()
+    """The replies to clients, by connection."""
     log_batch: LogBatch | None = None
+    """Once this batch is durable, the driver calls ``Host.finish_turn(number)``, in the order of the turns."""
     state_batch: StateBatch | None = None
     snapshots: tuple[SnapshotCommand, ...] = ()
     replicas: tuple[ReplicaCommand, ...] = ()
     shard_map: ShardMap | None = None
+    """A map to persist (``Store.save_shard_map``); answered with ``ShardMapPersisted``."""
     addresses: tuple[HostAddress, ...] | None = None
+    """The complete list of voter hosts to be connected to from now on, or None if it is unchanged."""
     closes: tuple[int, ...] = ()
+    """The connections to close."""
     log_events: tuple[HostLogEvent, ...] = ()
     levels: LevelTurn | None = None
     dials: tuple[str, ...] = ()
+    """Endpoints for one connection attempt each; answered with ``ParentConnected`` or ``ParentUnreachable``."""
     fences: tuple[FenceHosts, ...] = ()
 
 
 @attrs.frozen(slots=True)
 class Outcome:
-    """What may leave once a turn's log batch is durable."""
+    """The messages, such as votes and acknowledgements, that may be sent now that a turn's log batch is durable."""
 
     messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...] = ()

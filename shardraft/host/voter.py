@@ -1,4 +1,4 @@
-"""One voter's replica of a shard: Raft around the log and the machine, and the clients that wait for it."""
+"""A voter's replica of a shard: connects Raft to the log, the state machine and the waiting client requests."""
 
 from __future__ import annotations
 
@@ -44,31 +44,32 @@ _ANSWERS: Final = (
     SnapshotDelegationReply,
     DelegatedChunk,
 )
-"""What a replica says because another asked it, and not because it leads or stands for election."""
+"""The messages that a replica sends in response to another, rather than as a leader or candidate."""
 
 LevelRefusal: TypeAlias = Callable[[Batch, int], ShardraftError]
-"""Given a batch and the time, returns the error saying that the feature level that it needs is not in use."""
+"""Given a batch and the time, returns the error for a batch whose feature level is not in use."""
 
 _LARGE_BYTES: Final = 16 << 10
-"""A batch from this size on is looked for among those under way before it is appended."""
+"""A batch of at least this size is not appended if an identical one is already in flight."""
 
 STRANGERS_MAX: Final = 64
-"""Strangers whose hosts are remembered; beyond, the one met first is forgotten."""
+"""The limit for remembered senders that no configuration confirms. Beyond it, the oldest is forgotten."""
 
 
 class ReplicaHosts(dict[ReplicaId, HostId]):
-    """The host of each replica that the group has to do with; ``NO_HOST`` for one that nobody has heard of.
+    """Maps a group's replica ids to their hosts. An unknown replica maps to ``NO_HOST``.
 
-    A lookup is one in a dictionary; what is not in it yet is asked of Raft, which knows the members of the
-    present and, while the log does, of former configurations. A *stranger* is a replica that Raft does not
-    know, or for certain: a leader or a candidate of a later configuration than this replica has seen. It is heard
-    all the same, and answered where it spoke from (docs/protocol.md, "Members"; thesis 4.1).
+    The dictionary is a cache of Raft's configurations: the current one, and former ones that are still in the log. It
+    also covers *unconfirmed* senders, such as a leader or candidate from a later configuration than this replica has
+    seen. Their messages must be accepted, and replies go to the host that sent them (docs/protocol.md, "Members";
+    thesis 4.1).
     """
 
     def __init__(self, raft: Group) -> None:
         super().__init__()
         self._raft = raft
         self._strangers: dict[ReplicaId, HostId] = {}
+        """The hosts of the unconfirmed senders, oldest first."""
 
     def __missing__(self, replica: ReplicaId) -> HostId:
         host = self._raft.host_of(replica) or self._strangers.get(replica, NO_HOST)
@@ -77,15 +78,18 @@ class ReplicaHosts(dict[ReplicaId, HostId]):
         return host
 
     def reconfigured(self) -> None:
-        """Another configuration is in effect."""
+        """Clear the cache, because another configuration has taken effect."""
         self.clear()
 
     def meet(self, replica: ReplicaId, host: HostId, *, is_answer: bool) -> bool:
-        """``replica`` speaks from ``host``: True unless it is known to be on another host.
+        """Return whether a message from ``replica`` on ``host`` is acceptable, and if so remember that host.
 
-        A configuration that is not committed may be lost, and a later leader gives its numbers to other hosts. So it
-        refutes nobody who leads or stands for election, for a number votes only once it is committed whose it is. It
-        does refute answers: those of a replica that was made in vain would count for the member of the same number.
+        If a committed configuration puts the replica on another host, the message is rejected. An uncommitted
+        configuration may be lost, and a later leader may assign its replica ids to other hosts. So it is no reason to
+        reject a leader or candidate, whose id got a vote only after its assignment to a host was committed.
+
+        A response (``is_answer``) is rejected in both cases. Otherwise a replica that was created for a lost
+        configuration could be counted as the member that now has the same id.
         """
         raft = self._raft
         known = raft.host_of(replica)
@@ -118,36 +122,47 @@ class Voter(Replica):
         self._slot_bytes = slot_bytes
         self._roster = ReplicaHosts(raft)
         self._appended: dict[Index, Pending] = {}
+        """By log index, the writes that this replica appended as leader and has not applied yet."""
         self._sent_again: dict[Index, list[Pending]] = {}
-        """Further requests with the batch that was appended there."""
+        """By log index, retries of the write in ``_appended``, which get the same result."""
         self._reads_arrived: list[Pending] = []
+        """The linearizable reads since the last ReadIndex request. They must not use an earlier round."""
         self._reads_asked: dict[int, list[Pending]] = {}
+        """By ReadIndex context, the reads that wait for a quorum to confirm the leadership."""
         self._reads_ready: deque[tuple[Index, list[Pending]]] = deque()
+        """The confirmed reads, each group with the read index that must be applied before they are answered."""
         self._read_context = 0
         self._ask_arrived = 0
+        """The number of the proof request that joins the next ReadIndex round, or 0."""
         self._asks: dict[int, int] = {}
-        """The number of the ask that shares a read index, by its context."""
+        """By ReadIndex context, the number of the proof request that shares that round."""
         self.confirmed: tuple[int, Index] | None = None
-        """The latest ask that a quorum has confirmed and its read index, until ``host.reads.proofs`` takes them."""
+        """The number and read index of the last confirmed proof request, until ``host.reads.proofs`` takes them."""
         self._leads = False
+        """Whether this replica was the leader at the last ``collect``."""
         self.stopped = False
-        """It differs from what was agreed on, or has left: it steps, votes, applies and answers nothing any more."""
+        """Whether the replica has diverged, lost acknowledged state or left its group. A stopped replica never again
+        processes a message, votes, applies an entry or serves a request.
+        """
         self.has_left = False
-        """It stopped because it was removed from its group, which is not a fault."""
+        """Whether the replica stopped because it was removed from its group, which is not a fault."""
         self.is_unanswered = False
-        """It asked for votes, and for an election timeout nobody whom it knows decided the matter."""
+        """Whether its last pre-vote timed out without a result, which may mean that the replica was removed."""
         self.judged_membership: bytes | None = None
-        """The applied configuration that this replica was last seen to be in."""
+        """The applied configuration that ``ReplicaLifecycle`` last checked for the removal of this replica."""
         self._comparing = HashChecker()
         self._told_index: Index = 0
         self.expiry = ExpiryTimer(raft, machine, context.config.limits, now_us)
         self.deferred: list[tuple[Pending, Batch | None]] = []
-        """For ``host.transactions`` to take: transactions, writes that met a hold, and snapshot reads (no batch)."""
+        """Requests for ``host.transactions`` to take: transactions, writes blocked by a hold, and snapshot reads, whose
+        batch is None.
+        """
         self.applied_steps: list[tuple[Index, list[Step], list[StepResult]]] = []
-        """Likewise: the transaction entries that were applied while this replica led."""
+        """The transaction entries that this replica applied as leader, for ``host.transactions`` to take."""
         self.proposed_steps: dict[tuple[Term, Index], list[Step]] = {}
+        """The steps of the transaction entries that this replica proposed, so that applying need not decode them."""
         self.is_draining = False
-        """A split is waiting for open transactions to finish, so no new one takes a hold."""
+        """Whether a split is waiting for open transactions to finish, so that no new one may take a hold."""
         self.load = Load()
 
     @property
@@ -166,7 +181,7 @@ class Voter(Replica):
 
     @property
     def deadline_us(self) -> int:
-        """When ``tick`` is to be called, but for a commit index that waits to be told (``tell_us``)."""
+        """When ``tick`` must be called. Excludes ``commit_push_us``, which ``Piggybacking`` tracks."""
         if self.stopped:
             return NEVER_US
         leading, expiry_us = self.raft.leading, self.expiry.deadline_us
@@ -175,28 +190,35 @@ class Voter(Replica):
         return deadline_us if deadline_us < expiry_us else expiry_us
 
     def host_of(self, replica: ReplicaId) -> HostId:
-        """The host of ``replica``, ``NO_HOST`` when nobody knows."""
+        """Return the host of ``replica``, or ``NO_HOST`` if it is unknown."""
         return self._roster[replica]
 
     def hears(self, message: ShardMessage, host: HostId) -> bool:
-        """Whether ``host`` may speak for the replica that ``message`` is from (``is_at``)."""
+        """Returns whether the sender of ``message`` is accepted as being on ``host`` (see ``is_at``)."""
         replica = message.from_replica
         return self._roster[replica] == host or self.is_at(replica, host, is_answer=isinstance(message, _ANSWERS))
 
     def is_at(self, replica: ReplicaId, host: HostId, *, is_answer: bool = False) -> bool:
-        """Whether ``host`` may speak for ``replica``, which may be one of a configuration not known here yet."""
+        """Returns whether ``replica`` is accepted as being on ``host``.
+
+        Its configuration need not be known here yet.
+        """
         return not self.has_removed(replica) and self._roster.meet(replica, host, is_answer=is_answer)
 
     def has_removed(self, replica: ReplicaId) -> bool:
-        """Whether it is applied here that ``replica`` has left; of those that the kept log names, Raft takes care."""
+        """Returns whether this replica has applied the removal of ``replica``, and no longer knows its host.
+
+        Raft itself handles former members that still appear in a configuration in the log.
+        """
         return replica <= self.machine.last_replica and self._roster[replica] == NO_HOST
 
-    # What clients ask.
+    # Client requests.
 
     def write(self, pending: Pending, request: WriteRequest, now_us: int, level: int, refusal: LevelRefusal) -> None:
-        """Decode and validate at the door, then append: an invalid batch never reaches the log.
+        """Decode, validate and append a write, or fail ``pending``. An invalid batch must never reach the log.
 
-        ``level`` is the feature level in use. See docs/protocol.md, "Entries".
+        Transactions, and writes to held keys, are put into ``deferred`` instead. ``level`` is the feature level in use.
+        See docs/protocol.md, "Entries".
         """
         try:
             if self.raft.role is not Role.LEADER:
@@ -223,7 +245,10 @@ class Voter(Replica):
             self._pending.fail(pending, error)
 
     def _must_wait(self, batch: Batch) -> bool:
-        """Saves an entry that would be refused. A retry goes ahead, since its session has the answer."""
+        """Returns whether ``batch`` conflicts with a hold, so that its entry would only be refused when applied.
+
+        A retry of an applied batch need not wait, since its session has the result.
+        """
         return self.machine.transactions.blocks(batch) and self.machine.sessions.result_of(batch) is None
 
     def append_deferred(self, pending: Pending, batch: Batch, now_us: int) -> None:
@@ -253,7 +278,10 @@ class Voter(Replica):
             )
 
     def only_deletes(self, request: WriteRequest) -> bool:
-        """Whether a write takes no room. One that is malformed takes none either: ``write`` refuses it."""
+        """Returns whether a write has only deletes and keeps, and so is allowed on low disk space.
+
+        Also True for a malformed write, which ``write`` refuses.
+        """
         try:
             kinds = self._codec.decode_batch(request.payload).kinds
         except ShardraftError:
@@ -261,20 +289,20 @@ class Voter(Replica):
         return kinds.count(DELETE) + kinds.count(KEEP) == len(kinds)
 
     def _is_in_flight(self, pending: Pending, payload: bytes) -> bool:
-        """Whether this very batch was appended already, and is not applied: then both requests wait for that.
+        """Attach ``pending`` to an unapplied entry of this term with the same payload. Returns whether there is one.
 
-        Clients send again what takes long. Appended again, a large batch would take longer each time on a slow link.
+        Clients retry slow writes. On a slow link, appending a large batch again would make each attempt slower.
         """
         for index, first in self._appended.items():
             request = first.request
             if first.term == self.raft.term and isinstance(request, WriteRequest) and request.payload == payload:
-                pending.batch = first.batch  # From now on its outcome is unknown, as that of the first.
+                pending.batch = first.batch  # From now on its outcome is unknown, like that of the first request.
                 self._sent_again.setdefault(index, []).append(pending)
                 return True
         return False
 
     def read(self, pending: Pending) -> None:
-        """A linearizable read: it joins the round that this turn will send (thesis 6.4)."""
+        """Queue a linearizable read for the next ReadIndex round (thesis 6.4), or fail it with ``NotLeader``."""
         if self.raft.role is not Role.LEADER:
             self._pending.fail(pending, self._not_leader())
             return
@@ -286,7 +314,7 @@ class Voter(Replica):
             self.load.note((request.start,))
 
     def read_snapshot(self, pending: Pending, keys: Sequence[bytes]) -> None:
-        """A read of keys in any shards, which runs as a transaction. Its keys enter the log, so they are checked."""
+        """Pass a snapshot read to ``host.transactions``. Its keys enter the log, so their length is checked first."""
         if max([len(key) for key in keys]) > self._limits.key_bytes_max + SLOT_BYTES:
             error = InvalidArgument(f"a key is longer than {self._limits.key_bytes_max} bytes", shard=self.shard)
             self._pending.fail(pending, error)
@@ -295,13 +323,13 @@ class Voter(Replica):
             self.deferred.append((pending, None))
 
     def confirm(self, number: int) -> None:
-        """This host's ask for a proof joins the round of this turn, as a read does. One that is lost comes again."""
+        """Add the proof request ``number`` to the next ReadIndex round. If the round fails, ``Proofs`` retries."""
         self._ask_arrived = number
 
     def _not_leader(self) -> NotLeader:
         return NotLeader(leader=self.raft.leader_host, shard=self.shard)
 
-    # What a turn takes.
+    # Turns.
 
     def tick(self, now_us: int) -> None:
         if now_us >= self.raft.deadline_us:
@@ -316,7 +344,7 @@ class Voter(Replica):
 
     @property
     def is_quiet(self) -> bool:
-        """Whether a turn would find nothing here to say, to write, to apply, to answer or to judge."""
+        """Whether the turn can skip this voter: it has nothing to send, persist, apply, answer or check."""
         raft, machine = self.raft, self.machine
         if raft.has_ready or machine.last_applied < raft.commit_index or self._leads is not (raft.role is Role.LEADER):
             return False
@@ -325,9 +353,10 @@ class Voter(Replica):
         return machine.membership is self.judged_membership
 
     def collect(self, now_us: int) -> bool:
-        """Take what Raft has to say; True when this replica ceased to lead since the last time.
+        """Collect Raft's output. Returns whether this replica has lost its leadership since the last call.
 
-        What it writes, and what waits until that is durable, joins the forming batch of the log.
+        The log write, and the messages that must wait until it is durable, join the next log batch. If the replica does
+        not lead, its waiting writes and new reads fail with ``NotLeader``.
         """
         if self._reads_arrived or self._ask_arrived:
             self._ask_read_index(now_us)
@@ -342,12 +371,12 @@ class Voter(Replica):
 
     @property
     def tell_us(self) -> int:
-        """When this replica, which leads, is to tell followers the commit index; ``NEVER_US`` if it is not."""
+        """When this leader must send its new commit index to followers, or ``NEVER_US`` if it has none to send."""
         leading = self.raft.leading
         return NEVER_US if leading is None or self.stopped else leading.push.due_us
 
     def tell_commit(self, hosts: Container[HostId]) -> bool:
-        """Let the commit index leave with the frames for ``hosts``; False when nobody is left to be told."""
+        """Add the commit index to the frames for ``hosts``. Returns whether other followers still need it."""
         leading = self.raft.leading
         if leading is None or self.stopped:
             return False
@@ -356,7 +385,7 @@ class Voter(Replica):
         return leading.push.is_pending
 
     def take_snapshots_wanted(self) -> Sequence[ReplicaId]:
-        """Followers whose next entry is compacted."""
+        """Return and clear the followers that need a snapshot because their next entry is compacted."""
         if not self._snapshots_wanted:
             return ()
         taken, self._snapshots_wanted = self._snapshots_wanted, []
@@ -367,7 +396,7 @@ class Voter(Replica):
         self.history.trim()
 
     def pass_on_reads(self, answerable: AnswerableReads) -> None:
-        """Hand on the reads whose index is applied by now."""
+        """Move the confirmed reads whose read index is applied to ``answerable``."""
         while self._reads_ready and self._reads_ready[0][0] <= self.machine.last_applied:
             for pending in self._reads_ready.popleft()[1]:
                 answerable.add(self, pending)
@@ -391,7 +420,7 @@ class Voter(Replica):
         if ready.log_events:
             self._heed(ready.log_events)
             if self.stopped:
-                return  # Nothing of this may leave: neither what it says nor what it would write.
+                return  # A replica that has lost state must neither send nor write anything.
         roster = self._roster
         for message in ready.messages:
             host = roster[message.to_replica]
@@ -423,9 +452,9 @@ class Voter(Replica):
             self._stop(self.raft.now_us)
 
     def _fail_waiting(self) -> None:
-        """What was appended may still commit under the next leader: its outcome is unknown.
+        """Fail the appended writes and the reads that are in no ReadIndex round yet, with ``NotLeader``.
 
-        See docs/protocol.md, "Sessions".
+        The next leader may still commit the writes, so their outcome is unknown (docs/protocol.md, "Sessions").
         """
         appended, self._appended = self._appended, {}
         sent_again, self._sent_again = self._sent_again, {}
@@ -436,17 +465,20 @@ class Voter(Replica):
         for pending in arrived:
             self._pending.fail(pending, self._not_leader())
 
-    # What replicas tell each other of what they applied.
+    # Comparing hashes, and stopping.
 
     def check_hash(self, message: HashCheck, host: HostId) -> None:
-        """``host`` leads, or led, and says what it applied; compared now or when this replica gets there."""
+        """Record the hash that a current or former leader on ``host`` sent.
+
+        It is compared once its index is applied.
+        """
         if not 0 < message.index <= TERM_MAX:
             self.raft.refuse(f"replica {message.from_replica} tells its hash at entry {message.index}")
             return
         self._comparing.expect(message.index, message.applied_hash, host)
 
     def compare(self) -> None:
-        """After something was applied: tell the others, if this replica leads, and compare what it was told."""
+        """Send any new hash to the other members if this replica leads, and stop if a received hash differs."""
         machine, comparing = self.machine, self._comparing
         if machine.checked_index > self._told_index:
             self._told_index = machine.checked_index
@@ -467,15 +499,15 @@ class Voter(Replica):
                 self._outbox.to_host(member.host, check)
 
     def leave(self, now_us: int) -> None:
-        """This replica has left its group: it is about to be removed, and nobody is to wait for it."""
+        """Stop this replica because it has left its group and is about to be removed."""
         self.has_left = True
         self._stop(now_us)
 
     def _stop(self, now_us: int) -> None:
-        """Take part in nothing any more; those who wait for an answer, or for a sign of life, are told so."""
+        """Stop permanently: fail the waiting requests, and leave the host-level heartbeat rounds."""
         raft = self.raft
         contact = raft.quiescent_contact
-        raft.wake(now_us)  # A leader's group rests on contacts, which would go on for it.
+        raft.wake(now_us)  # Otherwise the host's rounds would keep sending heartbeats for a quiescent leader.
         if contact is not None:
             contact.left.add(self.shard)
         self.stopped = True
@@ -488,7 +520,7 @@ class Voter(Replica):
         for pending in waiting:
             self._pending.fail(pending, self._not_leader())
 
-    # What applying calls.
+    # Hooks that ``Replica`` calls while applying entries.
 
     def steps_of(self, entry: Entry) -> list[Step]:
         return self.proposed_steps.pop((entry.term, entry.index), None) or super().steps_of(entry)
@@ -514,8 +546,8 @@ class Voter(Replica):
 
     def _answer_write(self, pending: Pending, term: Term, entry: Entry, result: ApplyResult) -> None:
         if term != entry.term:
-            # Another leader's entry took this place: what was appended here will never commit in this term,
-            # yet an earlier attempt of the same batch may have, so the outcome stays unknown.
+            # Another leader's entry has replaced this one, which therefore never commits. But an earlier attempt of the
+            # same batch may have committed, so the outcome stays unknown.
             self._pending.fail(pending, NotLeader(leader=self.raft.leader_host, applied="unknown", shard=self.shard))
         elif result is Refusal.KEY_HELD:
             self.deferred.append((pending, pending.batch))
@@ -540,7 +572,7 @@ def session_error(refusal: Refusal, shard: ShardId) -> ShardraftError:
 
 
 def followers_of(voter: Voter, now_us: int) -> tuple[FollowerStatus, ...]:
-    """The other members of the configuration, ascending by replica number; none where the shard is not led."""
+    """Return the status of the other members by ascending replica id, or nothing if ``voter`` does not lead."""
     leader = voter.raft.leading
     if leader is None:
         return ()
@@ -558,7 +590,7 @@ def followers_of(voter: Voter, now_us: int) -> tuple[FollowerStatus, ...]:
 
 
 def live_followers(voter: Voter, now_us: int) -> list[Progress]:
-    """The followers that were heard within an election timeout; none where the shard is not led."""
+    """Return the followers that responded within an election timeout, or nothing if ``voter`` does not lead."""
     leader = voter.raft.leading
     if leader is None:
         return []
@@ -569,7 +601,7 @@ def live_followers(voter: Voter, now_us: int) -> list[Progress]:
 
 
 def snapshot_sources(voter: Voter, target: ReplicaId, index_min: Index, now_us: int) -> list[Progress]:
-    """The members that live and are fed from the log, and so can send ``target`` a copy at ``index_min`` or later."""
+    """Return the live members in REPLICATE that can send ``target`` a snapshot at ``index_min`` or later."""
     members = {member.replica for member in voter.raft.membership.members} - {target}
     return [
         progress
@@ -581,5 +613,5 @@ def snapshot_sources(voter: Voter, target: ReplicaId, index_min: Index, now_us: 
 
 
 def held_by_live_followers(voter: Voter, now_us: int) -> list[Index]:
-    """Up to where each follower that lives, and gets entries, holds the log."""
+    """Return the match index of each live follower that is not waiting for a snapshot."""
     return [progress.match_index for progress in live_followers(voter, now_us) if not progress.copying]
