@@ -1,1 +1,10 @@
-"""Reads beyond a single lookup: proofs of age, scans, and the history and long polls behind watches."""
+"""Freshness proofs and scans: the parts of a read that go beyond looking up keys.
+
+``host.replica`` builds the replies, and ``host.voter`` runs ReadIndex for linearizable reads. A proof must never depend
+on comparing the clocks of two hosts.
+
+- ``proofs``: an upper bound on the age of each replica's state, and the reads that wait for a bound or a token.
+- ``scans``: selects the rows of one page of a scan.
+
+Start with ``Proofs.read``, after docs/protocol.md, "Proofs".
+"""

@@ -1,8 +1,8 @@
-"""Proofs of how old a replica's state can be at most, the same for voters and learners (docs/protocol.md, "Proofs").
+"""Freshness proofs: upper bounds on the age of a voter's or learner's state (docs/protocol.md, "Proofs").
 
-An ``Ask`` goes up, from a learner to its parent and from a follower to its leader, who runs a read index. A ``Proof``
-comes down. Every host answers from the proof that it holds if that is young enough, so a leader's load does not grow
-with the tree. Each measures time on its own clock only, and nothing is sent unless somebody reads.
+A learner sends a proof request (``Ask``) to its parent, and a follower to its leader, which runs ReadIndex. The reply
+is a ``Proof``. Every host answers from a proof that it already has if that is fresh enough, so the leader's load does
+not grow with the read tree. Each host measures time only on its own clock, and nothing is sent while nobody reads.
 """
 
 from __future__ import annotations
@@ -23,25 +23,35 @@ from shardraft.requests import NO_KEYS, Consistency, ReadRequest, ScanRequest
 from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
 
 ASKS_MAX: Final = 8
-"""Asks of one shard under way; who comes then waits for an answer. With only one, each tier would double the time of a
-linearizable read. Of a child that has more waiting here the oldest is forgotten."""
+"""The limit for one shard's proof requests in flight; further readers wait for a reply.
+
+With a limit of one, each tier would double the latency of a linearizable read. If a child has more requests waiting
+here, its oldest is dropped.
+"""
 REPEAT_US: Final = 100_000
-"""An unanswered ask is sent again this often."""
+"""The interval at which an unanswered proof request is retransmitted."""
 REFRESH_US: Final = 1_000_000
-"""Reads without a bound have the proof renewed at most this often."""
+"""Reads without an age bound refresh the proof at most once in this interval."""
 _CHILD_WAIT_US: Final = 5 * REPEAT_US
-"""An ask that is not repeated for so long is no longer waited for."""
+"""A child's proof request is dropped if the child does not retransmit it within this time."""
 _BACKGROUND_US: Final = 2_000_000
-"""Asking in vain goes on for so long after the last reader: long enough for a learner to find a better parent."""
+"""How long an unanswered proof request is retransmitted after the last read. This gives a learner time to find a better
+parent.
+"""
 _TICK_US: Final = 1
 _MILLION: Final = 1_000_000
 
 Done: TypeAlias = Callable[[int | None, ShardraftError | None], None]
-"""Told the proved age, as of when the wait began, or why the replica must not answer."""
+"""The callback of ``Proofs.wait``. It gets the proved age as of the start of the wait, or an error if the replica must
+not answer.
+"""
 
 
 def lineage_refusal(replica: Replica, index: Index) -> ShardraftError | None:
-    """An error if ``index`` is from a former life of the shard: being beyond it says nothing about having seen it."""
+    """Return an error if a token's ``index`` is from an earlier recovery epoch of the shard, otherwise None.
+
+    The recovery may have discarded that entry, so a higher applied index does not prove that the state includes it.
+    """
     if 0 < index < int.from_bytes(replica.machine.lineage, "big"):
         text = (
             "this token is from before the shard was recovered or restored; the writes it covers may be lost: "
@@ -53,30 +63,33 @@ def lineage_refusal(replica: Replica, index: Index) -> ShardraftError | None:
 
 @attrs.frozen(slots=True)
 class _HeldProof:
-    """The answer to the ask ``number``, which first left at ``asked_us``."""
+    """A proof that this host has received for its proof request ``number``."""
 
     number: int
     index: Index
     age_us: int
     asked_us: int
+    """When the request was first sent. The proof ages from this time, not from its arrival."""
     heard_us: int
 
 
 class _ProofWaiter:
-    """Wants a proof that was at most ``age_us_max`` old when it came; ``after`` is the last ask made before that.
-
-    ``age_us`` is set once there is one. A reader then waits on until ``index`` is applied.
-    """
+    """A reader, a child's request or a background refresh that waits for a proof."""
 
     __slots__ = ("after", "age_us", "age_us_max", "came_us", "index", "until_us")
 
     def __init__(self, age_us_max: int | None, after: int, came_us: int, until_us: int) -> None:
         self.age_us_max = age_us_max
+        """The required bound on the state's age as of ``arrived_us``, or None if no proof is required."""
         self.after = after
+        """The number of this host's last proof request before the waiter arrived."""
         self.came_us = came_us
         self.until_us = until_us
+        """When the waiter times out."""
         self.age_us: int | None = None
+        """The proved age, set once a proof satisfies the bound."""
         self.index: Index = 0
+        """The index of that proof. A reader keeps waiting until it is applied."""
 
     @property
     def lacks_proof(self) -> bool:
@@ -84,65 +97,75 @@ class _ProofWaiter:
 
 
 class _ShardProofs:
-    """The proofs of one replica, its asks under way, and who waits."""
+    """The proofs of one replica, its proof requests in flight, and its waiters."""
 
     def __init__(self, replica: Replica, rho_ppm: int) -> None:
         self.replica = replica
         self._rho_ppm = rho_ppm
         self.youngest: _HeldProof | None = None
-        """It serves children, who wait for its index themselves."""
+        """The freshest proof, even if its index is not applied here. Each user waits for that index itself."""
         self._applied: _HeldProof | None = None
+        """The freshest proof whose index is known to be applied."""
         self._next: _HeldProof | None = None
-        """Waits to be applied. Were it displaced by younger ones, none would ever count on a replica that lags."""
+        """The proof that takes effect next, once its index is applied. Fresher proofs do not replace it, because then
+        none would ever take effect on a lagging replica.
+        """
         self.asks: list[tuple[Ask, int]] = []
-        """With when each first left. The newest will do for all who waited when it was made."""
+        """The requests in flight, oldest first, each with the time when it was first sent. A reply to the newest
+        satisfies all waiters that existed when it was created.
+        """
         self.asked_of = 0
+        """The leader's host as of the last transmission. If it changes, the newest request is sent again at once."""
         self.repeat_us = NEVER_US
         self.unanswered_since_us = NEVER_US
         self.refresh_us = 0
         self.readers: list[tuple[_ProofWaiter, Index, Done]] = []
+        """The local waiters, each with the minimum index that it needs and its callback."""
         self.children: dict[tuple[HostId, int], dict[int, _ProofWaiter]] = {}
-        """By follower or connection, then by the number of the ask."""
+        """The waiting requests of followers and children, by (host, connection) and then by request number."""
         self.background: _ProofWaiter | None = None
+        """A waiter without a caller, which keeps a request in flight to refresh the proof for later readers."""
         self.may_ask = False
-        """Somebody came, or an answer that did not serve all."""
+        """Whether a new request may be needed: a waiter has arrived, or a reply did not satisfy all waiters."""
         self.due_us = NEVER_US
+        """When the waiters must be checked again."""
         self.due_index: Index = 0
-        """The waiters need a look at that time, or once that index is applied (0: at none)."""
+        """The waiters must also be checked once this index is applied; 0 if no reader waits for an index."""
 
     def applied(self) -> _HeldProof | None:
-        """The youngest proof that counts for the state here."""
+        """Return the freshest proof that is in effect, which means that its index is applied, or None."""
         while self._next is not None and self._next.index <= self.replica.machine.last_applied:
             self._applied = self._next
             self._next = None if self._next is self.youngest else self.youngest
         return self._applied
 
     def age_us(self, proof: _HeldProof | None, at_us: int) -> int | None:
-        """The age of ``proof``, even if this clock runs as slowly as it may and is about to tick."""
+        """Return an upper bound on the age of ``proof`` at ``at_us``, allowing for clock drift and one clock tick."""
         if proof is None:
             return None
         passed_us = max(at_us - proof.asked_us, 0) + _TICK_US
         return proof.age_us + passed_us * _MILLION // (_MILLION - self._rho_ppm) + 1
 
     def offer(self, waiter: _ProofWaiter, proof: _HeldProof | None) -> None:
-        """Let ``proof`` serve ``waiter`` if it is young enough."""
+        """Assign ``proof`` to ``waiter`` if the waiter needs one and it is fresh enough."""
         if proof is None or waiter.age_us is not None or waiter.age_us_max is None:
             return
-        # That it was asked for after the waiter came is told by number, so a linearizable read rests on no clock.
+        # A proof that was requested after the waiter arrived has not aged for that waiter. Request numbers decide this,
+        # so that a linearizable read does not depend on any clock.
         age_us = proof.age_us if proof.number > waiter.after else self.age_us(proof, waiter.came_us)
         if age_us is not None and age_us <= waiter.age_us_max:
             waiter.age_us = age_us
             waiter.index = proof.index
 
     def _asked_us(self, number: int, age_us: int) -> int | None:
-        """When the ask first left that such a proof answers; None unless it is under way."""
+        """Return when request ``number`` was first sent, or None unless it is in flight and ``age_us`` satisfies it."""
         for ask, asked_us in self.asks:
             if ask.number == number and age_us <= ask.age_us_max:
                 return asked_us
         return None
 
     def take(self, number: int, index: Index, age_us: int, now_us: int) -> None:
-        """An ask was answered."""
+        """Handle the reply to proof request ``number``. A reply that matches no request in flight is ignored."""
         asked_us = self._asked_us(number, age_us)
         if asked_us is None:
             return
@@ -168,7 +191,7 @@ class _ShardProofs:
         return waiters
 
     def age_to_ask_for(self) -> int | None:
-        """The bound for a new ask; None if those under way may do for all who wait, or are too many."""
+        """Return the age bound for a new request, or None if those in flight may suffice or are at their limit."""
         if len(self.asks) >= ASKS_MAX:
             return None
         lacking = [(each.age_us_max or 0, each.after) for each in self.waiters() if each.lacks_proof]
@@ -182,7 +205,7 @@ class _ShardProofs:
         return age_us_max if came_later or age_us_max < newest.age_us_max else None
 
     def is_stuck_since(self, since_us: int) -> bool:
-        """Whether an ask has waited for its answer, or a proof for its entries, from then until now."""
+        """Returns whether a request has been unanswered, or a proof's index unapplied, ever since ``since_us``."""
         self.applied()
         return self.unanswered_since_us <= since_us or (self._next is not None and self._next.heard_us <= since_us)
 
@@ -190,14 +213,16 @@ class _ShardProofs:
 class Proofs:
     """Proves the age of this host's replicas to its readers, children and followers.
 
-    A turn calls ``ask`` before the voters have theirs, and ``answer`` when all is applied. Asks are numbered from
-    ``first_number``, so that a late answer to a former start of this host fits none.
+    Each turn must call ``ask`` before the voters run, and ``answer`` after entries are applied.
     """
 
     def __init__(self, context: HostContext) -> None:
         self._rho_ppm = context.config.raft.rho_ppm
         self._wait_us = context.config.limits.replica_wait_ms_max * 1000
         self._number = context.first_number
+        """The number of the last proof request. It starts above the numbers of earlier incarnations, so that a late
+        reply to one of them matches no request.
+        """
         self.answered_us = 0
         """When waiters were last called back."""
         self._replicas = context.replicas
@@ -208,11 +233,11 @@ class Proofs:
         self._touch = context.touch
         self._shards: dict[ShardId, _ShardProofs] = {}
         self._active: dict[ShardId, _ShardProofs] = {}
-        """Those at which somebody waits."""
+        """The shards that have waiters."""
 
     @property
     def can_ask(self) -> bool:
-        """Whether all other hosts understand asks. Until then only a leader has proofs."""
+        """Whether all other hosts understand ``Ask`` (feature level 1). Until then only a leader has proofs."""
         return self._levels.in_use >= 1
 
     def _of(self, replica: Replica) -> _ShardProofs:
@@ -223,17 +248,17 @@ class Proofs:
         return shard
 
     def forget(self, shard: ShardId) -> None:
-        """The replica of ``shard`` is gone, and what was proved of it says nothing of the next."""
+        """Discard the proofs of a removed replica and fail its readers. The proofs do not apply to a later replica."""
         self._active.pop(shard, None)
         gone = self._shards.pop(shard, None)
         if gone is not None:
             for _, _, done in gone.readers:
                 done(None, Unavailable("this replica has left its group", shard=shard))
 
-    # What readers ask.
+    # Local readers.
 
     def read(self, replica: Replica, pending: Pending, request: ReadRequest | ScanRequest, now_us: int) -> None:
-        """A read that any replica may answer: at once if this one is as fresh as it asks, else after a wait."""
+        """Queue a read that any replica may answer: at once if this replica is fresh enough, otherwise after a wait."""
         age_us_max = request.age_us_max if request.consistency is Consistency.BOUNDED else None
         age_us = self.keep_fresh(replica, age_us_max, now_us)
         is_young = age_us_max is None or (age_us is not None and age_us <= age_us_max)
@@ -248,12 +273,15 @@ class Proofs:
             self.wait(replica, age_us_max, request.index_min, request.timeout_ms, now_us, done)
 
     def age_us(self, replica: Replica, now_us: int) -> int | None:
-        """How old the applied state is at most; None before the first proof. Nothing is sent."""
+        """Return an upper bound on the age of the applied state, or None before the first proof. Sends nothing."""
         shard = self._of(replica)
         return shard.age_us(shard.applied(), now_us)
 
     def keep_fresh(self, replica: Replica, age_us_max: int | None, now_us: int) -> int | None:
-        """As ``age_us``, and asks ahead for the next reader: at half the bound, or now and then without one."""
+        """Return ``age_us``, and request a fresher proof in the background for later readers.
+
+        A proof is requested once the age exceeds half of ``age_us_max``, or every ``REFRESH_US`` if that is None.
+        """
         shard = self._of(replica)
         age_us = shard.age_us(shard.applied(), now_us)
         if age_us_max is None:
@@ -261,7 +289,7 @@ class Proofs:
                 shard.refresh_us = now_us + REFRESH_US
                 self._ask_ahead(shard, REFRESH_US // 2, now_us)
         elif age_us is None or age_us > age_us_max // 2:
-            # Asked with the whole bound, the parent would answer with the same proof again.
+            # Request half the bound. With the full bound, the parent would send the same proof again.
             self._ask_ahead(shard, age_us_max // 2, now_us)
         return age_us
 
@@ -278,10 +306,12 @@ class Proofs:
     def wait(
         self, replica: Replica, age_us_max: int | None, index_min: Index, timeout_ms: int, now_us: int, done: Done
     ) -> None:
-        """Call ``done`` once the state was at most so old at ``now_us`` and has ``index_min``, or with a refusal.
+        """Call ``done`` once the state is proved to be at most ``age_us_max`` old as of ``now_us``, and ``index_min``
+        is applied.
 
-        That comes within a quarter of ``timeout_ms``, so that the client can try others, and at once where the replica
-        has been behind for longer than anybody would wait.
+        Otherwise ``done`` gets an error within a quarter of ``timeout_ms``, so that the client can try other replicas.
+        It gets the error without a wait if no proof can be requested, or if the replica has been stuck for
+        ``replica_wait_ms_max``.
         """
         shard = self._of(replica)
         is_futile = shard.is_stuck_since(now_us - self._wait_us)
@@ -305,10 +335,12 @@ class Proofs:
         shard.may_ask |= waiter.lacks_proof
         shard.due_us = min(shard.due_us, waiter.until_us)
 
-    # What other hosts say.
+    # Messages from other hosts.
 
     def received(self, host: HostId, connection: int, message: Ask | Proof, now_us: int) -> None:
-        """A message of the voter ``host``, or with ``NO_HOST`` one on a ``connection`` of the read tree."""
+        """Handle a message from the voter ``host``, or from ``connection`` in the read tree if ``host`` is
+        ``NO_HOST``.
+        """
         replica = self._replicas.get(message.shard)
         if replica is None:
             return
@@ -322,7 +354,7 @@ class Proofs:
     def _asked(self, shard: _ShardProofs, child: tuple[HostId, int], ask: Ask, now_us: int) -> None:
         asks = shard.children.get(child, {})
         if ask.number in asks:
-            # Were a repeated ask taken for a new one, asks would multiply from tier to tier.
+            # Treating a retransmission as a new request would multiply the requests from tier to tier.
             asks[ask.number].until_us = now_us + _CHILD_WAIT_US
             return
         waiter = self._waiter(shard, ask.age_us_max, now_us, _CHILD_WAIT_US)
@@ -351,7 +383,7 @@ class Proofs:
 
     @property
     def deadline_us(self) -> int:
-        """When a turn is needed; ``NEVER_US`` while nobody waits."""
+        """When the next turn is needed, or ``NEVER_US`` if there are no waiters."""
         earliest_us = NEVER_US
         if self._active:
             for shard in self._active.values():
@@ -361,7 +393,7 @@ class Proofs:
         return earliest_us
 
     def ask(self, now_us: int) -> None:
-        """Send one ask for each shard that needs it: a new one, or the newest again."""
+        """Send at most one proof request per shard: a new one, or a retransmission of the newest."""
         if not self._active:
             return
         for shard in self._active.values():
@@ -376,7 +408,7 @@ class Proofs:
                 self._send(shard, now_us)
 
     def _above(self, replica: Replica) -> int:
-        """A voter's leader: a new one is asked at once. The tree sees to that for a learner's new parent."""
+        """Return the host of a voter's leader, or ``NO_HOST`` for a learner, whose parent changes ``Tree`` handles."""
         return replica.raft.leader_host if isinstance(replica, Voter) else NO_HOST
 
     def _send(self, shard: _ShardProofs, now_us: int) -> None:
@@ -394,7 +426,7 @@ class Proofs:
             self._outbox.to_host(shard.asked_of, ask)
 
     def answer(self, now_us: int) -> None:
-        """Answer those for whom the proofs will do by now, and refuse those who have waited long enough."""
+        """Answer the waiters whose proof has arrived, and end the waits that have timed out."""
         if not self._active:
             return
         for shard in list(self._active.values()):
@@ -447,7 +479,7 @@ class Proofs:
         return TooStale(text, age_seconds=age_us / 1e6, shard=replica.shard)
 
     def _plan(self, shard: _ShardProofs, now_us: int) -> None:
-        """Note when the waiters need the next look; asking ends when none lacks a proof."""
+        """Schedule the next check of the waiters, and abandon the requests in flight if no waiter needs a proof."""
         background = shard.background
         if background is not None and (not background.lacks_proof or now_us >= background.until_us):
             shard.background = None

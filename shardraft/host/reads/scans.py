@@ -1,4 +1,4 @@
-"""Which keys of a shard answer a scan: those of a range, or those of the same range of user keys in each slot."""
+"""Selects the rows of one page of a scan: a range of routing keys, or the same range of user keys in each slot."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from shardraft.requests import NO_KEYS, ScanRequest
 from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange, slot_range
 
 PAGE_SLOTS_MAX: Final = 1024
-"""A page that picks keys out of slots ends after so many, and says that there is more."""
+"""A page that selects user keys from each slot covers at most this many slots, and reports where to continue."""
 LOWEST_PAGES_MAX: Final = 2
-"""A search for the lowest keys ends after the work of this many full pages, and says where to continue."""
+"""A search for the lowest keys ends after the work of this many full pages, and reports where to continue."""
 _SEEK_BYTES: Final = 16 << 10
-"""Looking into a slot, in every run and every part of the buffer, takes about as long as copying so many bytes."""
+"""The cost of seeking to a slot in every run and every part of the buffer, as an equivalent number of bytes copied."""
 
 
 def scan_page(machine: ShardStateMachine, request: ScanRequest, entries_max: int, bytes_max: int) -> Page | None:
-    """The first page of what ``request`` asks for; None when the shard holds nothing of its range."""
+    """Return the first page for ``request``, or None if its range does not overlap the shard's."""
     held = machine.key_range.overlap(KeyRange(request.start, request.end))
     if held.is_empty():
         return None
@@ -34,7 +34,7 @@ def scan_page(machine: ShardStateMachine, request: ScanRequest, entries_max: int
         page = _scan_slots(machine, held, request.within, entries_max, bytes_max, lowest=False)
     next_start = page.next_start
     if next_start is None and held.end != request.end:
-        # The shard ends sooner than the client's map says. Told that nothing is left, it would miss the rest.
+        # The shard ends earlier than in the client's map. Report a continuation, or the client would miss keys.
         next_start = held.end
     return Page(page.rows, next_start, page.spent_bytes)
 
@@ -56,7 +56,7 @@ def _scan_slots(
 
 
 def _scan_lowest(machine: ShardStateMachine, held: KeyRange, within: KeyRange, count: int, bytes_max: int) -> Page:
-    """The ``count`` lowest user keys between the start of ``held`` and the page's ``next_start``.
+    """Return the ``count`` lowest user keys between the start of ``held`` and the page's ``next_start``.
 
     Once there are enough candidates, only keys below the highest of them are read, so most slots cost a single seek.
     """
