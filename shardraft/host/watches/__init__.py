@@ -1,1 +1,10 @@
-"""The host's side of watches."""
+"""The host's side of watches: long polls that any replica answers from its log (docs/protocol.md, "Watches").
+
+A host must never queue changes for a watcher. Each poll carries the watcher's position, so a slow watcher needs no more
+memory than a fast one.
+
+- ``history``: derives the changes after a revision from the log of one shard.
+- ``polls``: subscriptions, and the polls that wait for a change.
+
+Start with ``Polls.requested`` and ``Polls.turn``.
+"""

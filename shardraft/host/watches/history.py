@@ -1,7 +1,7 @@
-"""What the applied entries of one shard changed, for watchers (docs/protocol.md, "Watches").
+"""The changes that one shard's applied entries made, for watchers (docs/protocol.md, "Watches").
 
-Keys and values stay in the log and are decoded again on demand. Kept here is only what the log does not say: at which
-revision each entry began, and what became of an entry that was not all fresh, successful puts.
+Keys and values stay in the log and are decoded again on demand. The history stores only what the log lacks: the
+revision before each entry, and an *annotation* with the outcomes of an entry that was not all newly applied puts.
 """
 
 from __future__ import annotations
@@ -33,17 +33,19 @@ _WRITTEN: Final = int(Outcome.WRITTEN)
 _DELETED: Final = int(Outcome.DELETED)
 _ADDED: Final = int(Outcome.ADDED)
 _REPEATED: Final = 0
-"""In place of an outcome: the operation was applied by an earlier entry, and took no revision in this one."""
+"""Replaces the outcome of an operation that an earlier entry had applied, so that it took no revision in this one."""
 _NOTE_BYTES: Final = 128
-"""What a note costs in memory besides its own bytes, about."""
+"""The approximate memory overhead of one annotation."""
 SAVED_BYTES_MAX: Final = 128 << 10
-"""The newest history that each flush keeps for a restart: 8,192 entries of plain puts. Older positions are too old."""
+"""The size of the newest history that each flush persists: 8,192 entries of plain puts. After a restart, a watch cannot
+resume from an older position.
+"""
 _SAVED: Final = struct.Struct("<QI")
 _SAVED_ENTRY_BYTES: Final = 16
 _TOTAL: Final = struct.Struct("<q")
 _KEY_LENGTH: Final = struct.Struct("<H")
 PIN_US: Final = 30_000_000
-"""An operator's compaction spares a watch's position for at least this long after it was used, and at most twice."""
+"""After a watch has used a position, an operator's compaction retains it for between one and two times this period."""
 
 
 class EntryChanges:
@@ -67,13 +69,13 @@ class EntryChanges:
         self._sorted: list[bytes] = []
 
     def matches(self, bounds: Sequence[bytes], slot_bytes: int) -> list[int]:
-        """Which changes are to user keys inside ``bounds`` (see ``ChangesRequest``), in order."""
+        """Return the ascending positions of the changes to user keys inside ``bounds`` (see ``ChangesRequest``)."""
         if slot_bytes != self._slot_bytes:
             self._slot_bytes = slot_bytes
             self._user_keys = [key[slot_bytes:] for key in self.keys]
             self._sorted = sorted(self._user_keys)
         if len(bounds) < len(self._sorted) and not self._has_any(bounds):
-            return []  # As for most watchers and most entries.
+            return []  # The common case: the entry changes no watched key.
         return [number for number, key in enumerate(self._user_keys) if bisect_right(bounds, key) & 1]
 
     def _has_any(self, bounds: Sequence[bytes]) -> bool:
@@ -86,7 +88,10 @@ class EntryChanges:
 
 
 class ChangeHistory:
-    """The entries that took revisions, as far back as the log has them and their notes fit in ``bytes_max``."""
+    """Maps a shard's revisions to the log entries that produced them.
+
+    It reaches back as far as the log has the entries and their annotations fit in ``bytes_max``.
+    """
 
     def __init__(self, log: RaftLog, machine: ShardStateMachine, codec: BatchCodec, bytes_max: int) -> None:
         self._log = log
@@ -94,10 +99,13 @@ class ChangeHistory:
         self._codec = codec
         self._bytes_max = bytes_max
         self._indexes = array("Q")
+        """The ascending indexes of the applied entries that took revisions."""
         self._revisions = array("Q")
-        """The shard's revision before each of these entries."""
+        """The shard's revision before each entry in ``_indexes``."""
         self._notes: dict[Index, bytes] = {}
-        """Of a batch, each operation's outcome and then each add's total; of an expiry, the keys that it ended."""
+        """By index: for a batch, each operation's outcome and then each add's total; for an expiry, the deleted keys;
+        for transaction steps, see ``record_steps``.
+        """
         self._notes_bytes = 0
         self._pins: dict[int, Revision] = {}
         """The lowest pinned revision in each of the last two periods of ``PIN_US``."""
@@ -105,7 +113,10 @@ class ChangeHistory:
     # Positions of watches.
 
     def pin(self, revision: Revision, now_us: int) -> None:
-        """A watch may ask for the changes after ``revision`` again: when it regroups, reconnects or ends a pause."""
+        """Protect the changes after ``revision`` from an operator's compaction for ``PIN_US``.
+
+        A watch may request them again when it regroups, reconnects or resumes after a pause.
+        """
         if revision < self.first_revision():
             return
         period = now_us // PIN_US
@@ -114,7 +125,7 @@ class ChangeHistory:
         self._pins[period] = min(revision, self._pins.get(period, revision))
 
     def pinned_above(self, now_us: int) -> Index | None:
-        """Watches may still need the entries above this index; None if they need none."""
+        """Return the index above which watches may still need the entries, or None if they need none."""
         pins = [revision for period, revision in self._pins.items() if period >= now_us // PIN_US - 1]
         if not pins or not self._indexes or min(pins) >= self._machine.revision:
             return None
@@ -124,10 +135,10 @@ class ChangeHistory:
     # Recording.
 
     def note_batch(self, index: Index, before: Revision, result: ApplyResult) -> None:
-        """The batch at ``index`` was just applied to the state at revision ``before``."""
+        """Record the batch at ``index``, which was just applied to the state at revision ``before``."""
         taken = self._machine.revision - before
         if not taken or not isinstance(result, BatchResult):
-            return  # Refused, or sent twice and answered from its session.
+            return  # The batch was refused, or was a retry that its session answered.
         self._indexes.append(index)
         self._revisions.append(before)
         outcomes = result.outcomes
@@ -138,7 +149,10 @@ class ChangeHistory:
             self._note(index, outcomes + _totals(result, before))
 
     def note_steps(self, index: Index, before: Revision, results: Sequence[StepResult]) -> None:
-        """The same for transaction steps. The note has the position and the outcomes of each step that wrote."""
+        """Record the transaction steps at ``index``, which were just applied to the state at revision ``before``.
+
+        The annotation has the position and the outcomes of each step that wrote.
+        """
         written = [
             bytes([position]) + each.result.outcomes
             for position, each in enumerate(results)
@@ -150,7 +164,7 @@ class ChangeHistory:
             self._note(index, b"".join(written))
 
     def note_expiry(self, index: Index, keys: Sequence[bytes]) -> None:
-        """The entry at ``index`` just ended ``keys``, each with a revision of its own."""
+        """Record that the entry at ``index`` has just expired ``keys``, with one revision each."""
         if keys:
             self._indexes.append(index)
             self._revisions.append(self._machine.revision - len(keys))
@@ -163,7 +177,7 @@ class ChangeHistory:
             self._forget(len(self._indexes) // 4 + 1)
 
     def trim(self) -> None:
-        """Forget the entries that the log has lost: by compaction, or all of them to an installed copy."""
+        """Drop the history of entries that have left the log, through a compaction or a snapshot install."""
         if self._indexes and self._indexes[0] < self._log.first_index:
             self._forget(bisect_left(self._indexes, self._log.first_index))
 
@@ -176,10 +190,12 @@ class ChangeHistory:
         del self._indexes[:count]
         del self._revisions[:count]
 
-    # Across a restart. Entries after the flushed one are applied again, and so noted again.
+    # Persistence. After a restart, the entries above the flushed index are applied and recorded again.
 
     def save(self) -> bytes:
-        """The newest part, as ``MachineState.history`` of ``schema/stored.capnp``."""
+        """Encode the newest ``SAVED_BYTES_MAX`` of the history, as ``MachineState.history`` in
+        ``schema/stored.capnp``.
+        """
         self.trim()
         indexes, room = self._indexes, SAVED_BYTES_MAX
         first = 0
@@ -197,7 +213,7 @@ class ChangeHistory:
         return _SAVED.pack(self._machine.revision, count) + columns + b"".join(notes[::-1])
 
     def load(self, saved: bytes) -> None:
-        """Begin with what ``save`` gave, unless the state has been moved on since without it, as by a recovery."""
+        """Restore the result of ``save``, unless the shard's revision has changed since, as in a forced recovery."""
         if not saved:
             return
         revision, count = _SAVED.unpack_from(saved)
@@ -209,19 +225,22 @@ class ChangeHistory:
         while end < len(saved):
             index, length = _SAVED.unpack_from(saved, end)
             end += _SAVED.size + length
-            if self._indexes and index >= self._indexes[0]:  # A lower limit than before may have pushed it out.
+            if self._indexes and index >= self._indexes[0]:  # A lowered ``bytes_max`` may have evicted the entry.
                 self._note(index, saved[end - length : end])
 
     # Reading.
 
     def first_revision(self) -> Revision:
-        """Every change after this revision can be told."""
+        """Return the revision after which the history has every change."""
         self.trim()
         first: Revision = self._revisions[0] if self._revisions else self._machine.revision
         return first
 
     def changes_after(self, revision: Revision) -> EntryChanges:
-        """The entry that took the next revision; ``revision`` is from ``first_revision`` on, and not the last."""
+        """Return the changes of the entry that took ``revision`` + 1.
+
+        ``revision`` must be at least ``first_revision()``, and below the shard's current revision.
+        """
         number = bisect_right(self._revisions, revision) - 1
         assert number >= 0, f"revision {revision} is before the history"
         index: Index = self._indexes[number]
@@ -256,7 +275,7 @@ class ChangeHistory:
 
 
 def _totals(result: BatchResult, before: Revision) -> bytes:
-    """The totals of the adds that were applied after revision ``before``. The log has only their amounts."""
+    """Encode the totals of the adds that were applied after revision ``before``. The log has only their amounts."""
     if _ADDED not in result.outcomes:
         return b""
     numbers = iter(result.found_revisions)

@@ -1,6 +1,7 @@
-"""The long polls of watchers: held until a watched key changes or their time is up (docs/protocol.md, "Watches").
+"""The long polls of watchers, which wait until a watched key changes or they time out (docs/protocol.md, "Watches").
 
-Nothing is queued for a watcher. A poll says where it stands and is answered from the history of each shard.
+No changes are queued for a watcher. A poll carries its position in each shard, and is answered from that shard's
+history.
 """
 
 from __future__ import annotations
@@ -20,18 +21,21 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NEVER_US, Revision, ShardId
 
 IDLE_US: Final = 10_000_000
-"""The bounds of a subscription that nobody polls are kept at least this long."""
+"""A subscription without a poll is kept for at least this long."""
 _SUBSCRIPTION_BYTES: Final = 4096
+"""The approximate memory overhead of a subscription and its poll."""
 _BOUND_BYTES: Final = 48
-"""What a subscription with its poll, and each of its bounds, cost in memory besides their own bytes, about."""
+"""The approximate memory overhead of each bound of a subscription."""
 _STEP_BYTES: Final = 4096
-"""Looking at a poll, or at an entry for it, takes about as long as copying so many bytes; decoding one takes four."""
+"""The cost of checking one poll, or one entry for a poll, as an equivalent number of bytes copied. Decoding an entry
+costs four times as much.
+"""
 _KEY_BYTES: Final = 256
-"""The same of comparing one key with the bounds."""
+"""The cost of comparing one key with the bounds, as an equivalent number of bytes copied."""
 
 
 class Subscription:
-    """The keys that one client watches, kept between its polls so that they travel once."""
+    """The key ranges that one client watches. The host keeps them between polls, so that they are sent only once."""
 
     def __init__(self, connection: int, number: int, bounds: Sequence[bytes]) -> None:
         self.connection = connection
@@ -42,7 +46,7 @@ class Subscription:
 
 
 class ShardSearch:
-    """How far a poll has looked in one shard, and what it found."""
+    """One poll's position in the history of one shard, and the changes that it has found there."""
 
     def __init__(self, cursor: ShardCursor) -> None:
         self.shard = cursor.shard
@@ -62,7 +66,7 @@ class ShardSearch:
 
 
 class HeldPoll:
-    """One request. ``has_news``: it found a change, or a shard that it must be refused for."""
+    """A ``ChangesRequest`` that has not been answered yet."""
 
     def __init__(self, serial: int, subscription: Subscription, request: ChangesRequest, limits: Limits) -> None:
         self.serial = serial
@@ -72,7 +76,9 @@ class HeldPoll:
         self.changes_left = min(request.limit, limits.scan_entries_max)
         self.room_bytes = limits.page_bytes_max
         self.has_news = False
+        """Whether the poll has found a change, or a shard with an error status, and so must be answered."""
         self.is_over = False
+        """Whether the poll's ``hold_ms`` has passed."""
 
     @property
     def is_full(self) -> bool:
@@ -80,7 +86,7 @@ class HeldPoll:
 
 
 class WatchedShard:
-    """The polls that wait for one shard, and how far it had applied when they were last woken."""
+    """The polls that wait for one shard, and the shard's applied index when they were last woken."""
 
     def __init__(self) -> None:
         self.applied_index = -1
@@ -88,7 +94,7 @@ class WatchedShard:
 
 
 class Polls:
-    """All watchers of a host. They get ``turn_read_bytes_max`` worth of work in each turn, one after the other."""
+    """Serves the polls of all watchers of a host, round-robin, with ``turn_read_bytes_max`` of work per turn."""
 
     def __init__(self, context: HostContext) -> None:
         self._replicas = context.replicas
@@ -96,15 +102,17 @@ class Polls:
         self._outbox = context.outbox
         self._limits = context.config.limits
         self._subscriptions: dict[int, dict[int, Subscription]] = {}
-        """By connection and number."""
+        """The subscriptions, by connection and then by number."""
         self._idle: OrderedDict[Subscription, int] = OrderedDict()
-        """Those without a poll, and since when."""
+        """The subscriptions without a poll, oldest first, each with the time when its last poll was answered."""
         self._held: dict[int, HeldPoll] = {}
+        """All unanswered polls, by serial number."""
         self._woken: OrderedDict[int, HeldPoll] = OrderedDict()
+        """The polls that must be checked for changes, in the order in which they are served."""
         self._shards: dict[ShardId, WatchedShard] = {}
         self._deadlines: list[tuple[int, int]] = []
         self._decoded: dict[tuple[ShardId, Revision], EntryChanges] = {}
-        """What this turn has decoded: most polls stand at the same revision."""
+        """The entries decoded in this turn, cached because most polls are at the same revision."""
         self._serial = 0
         self._turn_bytes = 0
         self.size_bytes = 0
@@ -115,7 +123,7 @@ class Polls:
 
     @property
     def deadline_us(self) -> int:
-        """When ``turn`` must be called even if nothing happens."""
+        """When ``turn`` must be called even if no event arrives."""
         if self._woken:
             return 0
         deadlines = self._deadlines
@@ -123,7 +131,7 @@ class Polls:
             heappop(deadlines)
         return deadlines[0][0] if deadlines else NEVER_US
 
-    # Polls come and go.
+    # Adding and removing polls.
 
     def requested(self, connection: int, request: ChangesRequest, now_us: int) -> None:
         while self._idle and next(iter(self._idle.values())) + IDLE_US <= now_us:
@@ -146,7 +154,7 @@ class Polls:
             if search.shard not in self._shards:
                 self._shards[search.shard] = WatchedShard()
             self._shards[search.shard].polls[poll.serial] = poll
-            self._is_proved(search.shard, request, now_us)  # Asks for a proof in time for the answer.
+            self._is_proved(search.shard, request, now_us)  # Request a proof now, so that it arrives before the reply.
             if search.shard in self._replicas:
                 for replica in self._history_chain(self._replicas[search.shard], search.revision):
                     replica.history.pin(max(search.revision, replica.machine.splits.first_revision), now_us)
@@ -205,7 +213,7 @@ class Polls:
     # Answering.
 
     def turn(self, now_us: int) -> None:
-        """Look for the polls whose shards have moved, and answer those that have news or whose time is up."""
+        """Check the polls whose shards have applied entries, and answer those that have a result or have timed out."""
         if not self._held:
             return
         self._wake(now_us)
@@ -227,7 +235,7 @@ class Polls:
     def _wake(self, now_us: int) -> None:
         for shard, watched in self._shards.items():
             replica = self._replicas.get(shard)
-            # The index moves with an installed copy too, which concerns those who wait.
+            # Compare the applied index, which also changes on a snapshot install: waiting polls must notice that too.
             if replica is None or not replica.serving:
                 self._woken.update(watched.polls)
             elif replica.machine.last_applied != watched.applied_index:
@@ -243,13 +251,14 @@ class Polls:
     def _search(self, poll: HeldPoll, search: ShardSearch, now_us: int) -> ChangesStatus:
         replica = self._replicas.get(search.shard)
         if replica is not None and replica.awaits_split_state and not poll.is_over:
-            search.awaits_fill = True  # It is about to serve, and a refusal would send watchers to a lower tier.
+            search.awaits_fill = True  # The replica will serve soon, and a refusal would send watchers to a lower tier.
             return ChangesStatus.CURRENT
         if replica is None or not replica.serving or replica.installing:
             return ChangesStatus.NOT_HERE
         if search.awaits_fill:
             search.awaits_fill = False
-            self._is_proved(search.shard, poll.request, now_us)  # Asks for a proof in time for the answer.
+            # Request a proof now, so that it arrives before the reply.
+            self._is_proved(search.shard, poll.request, now_us)
         machine = replica.machine
         search.applied_index = machine.last_applied
         end = machine.key_range.end
@@ -273,7 +282,7 @@ class Polls:
         return ChangesStatus.CURRENT
 
     def _history_chain(self, replica: Replica, revision: Revision) -> list[Replica]:
-        """``replica``, and then its ancestors on this host as far back as ``revision`` or the first gap in history."""
+        """Return ``replica`` and its ancestor shards on this host, back to ``revision`` or the first gap in history."""
         chain = [replica]
         while revision < replica.machine.splits.first_revision:
             inherited = replica.machine.splits.first_revision
@@ -301,7 +310,7 @@ class Polls:
             if revision <= search.revision or not wanted.holds(key):
                 continue
             if poll.is_full:
-                return  # Inside the entry: the next poll goes on after the last change that was told.
+                return  # Stop inside the entry. The next poll continues after the last change in this reply.
             search.keys.append(key)
             search.values.append(value)
             search.revisions.append(revision)
