@@ -1,6 +1,17 @@
-"""The read tree: how committed entries travel from voters to learners and on. Pure.
+"""The read tree: replication of committed entries from voters to learners, and from learners to further learners.
 
-What this room does: the parent's side (feed) and the child's side (learner) of its links, and
-who feeds whom. What it never does: vote, count, propose, hold uncommitted entries, or
-open connections; where the bytes lie and how they travel is the host's business.
+Learners are outside of Raft. This package never votes, counts towards a quorum, proposes, or sends or stores an
+uncommitted entry. It is pure: the host opens the connections and stores the entries. See docs/protocol.md, "The read
+tree".
+
+- ``messages``: the messages between a parent and a child.
+- ``ready``: the interface to the host: the logs that it provides, the output that it handles, and status.
+- ``feed``: the parent's side, for all shards and children of a host.
+- ``shard_feed``: one shard of a feed: a cursor per child, flow control and the divergence check.
+- ``peer_snapshots``: whether the parent or a sibling sends a child its snapshot.
+- ``learner``: the child's side, which validates, appends and acknowledges entries.
+- ``sources``: which parent feeds each shard of a learner, and when the shard switches to another.
+- ``parents``: a learner's connections to its parents, and reconnection backoff.
+
+Start with ``messages``, then read ``feed`` and ``learner``.
 """

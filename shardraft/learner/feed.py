@@ -1,20 +1,22 @@
-"""The parent's side of the read tree: every shard of a host, given to every child of it.
+"""The parent's side of the read tree: sends the committed entries of a host's shards to its children.
 
 The caller's contract::
 
-    feed.add_shard(shard, log, commit_index, hash_at)     # each shard here, voter's or learner's
-    feed.set_hello(ParentHello(...))                      # our place in the tree, again whenever it changed
-    feed.greet(connection, hello)                         # messages of children; both raise ProtocolError
-    feed.attach(connection, attach)
-    feed.acknowledged(connection, ack)
-    feed.detach(connection)                               # the connection is gone
-    feed.committed(shard, commit_index)                   # O(1); also as soon as a relay received entries
-    feed.tick(now_us)                                     # every turn, and at next_deadline_us
-    ready = feed.take_ready()                             # once per turn
+    feed.add_shard(shard, log, commit_index, hash_at)  # for each local replica, of a voter or a learner
+    feed.set_hello(ParentHello(...))                   # this host's position in the tree, whenever it changes
+    feed.handle_hello(connection, hello)               # a child's message; may raise ProtocolError
+    feed.attach(connection, attach)                    # a child's message; may raise ProtocolError
+    feed.acknowledged(connection, ack)                 # a child's message
+    feed.detach(connection)                            # the connection has closed
+    feed.committed(shard, commit_index)                # O(1); on a learner, as soon as it has received entries
+    feed.tick(now_us)                                  # every turn, and at next_deadline_us
+    ready = feed.take_ready()                          # once per turn
 
-Entries are sent up to the commit index only, and before this host applied or even persisted them:
-they are committed. A child's window is in bytes; a slow one falls from memory to the store's log
-and at last to a full copy, costs its siblings nothing and pins nothing.
+Only entries up to the commit index are sent. Because they are committed, it is safe to send them before this host has
+applied or even persisted them.
+
+Each child has a flow-control window in bytes. A slow child is fed from memory, then from the stored log, and finally
+with a snapshot. It neither delays its siblings nor prevents compaction.
 """
 
 from __future__ import annotations
@@ -53,52 +55,61 @@ from shardraft.types import HostId, Index, ShardId
 _IDLE_HEARTBEAT: Final = FeedHeartbeat(())
 _HEARTBEATS_PER_SILENCE: Final = 3
 _REFERRED_MAX: Final = 4
-"""So many children are named to a learner for which there is no room."""
+"""The most endpoints in the ``Referral`` to a learner that is rejected because this host has enough children."""
 
 
 class Feed:
-    """All children of one host. ``hello`` is None until the host knows its own place in the tree.
+    """Feeds committed entries to all children of one host.
 
-    ``heartbeat_ms`` is for children that do not say how much silence they bear; no others get heartbeats more often.
+    ``heartbeat_ms`` is the shortest heartbeat interval. It applies to children that announce no timeout.
     """
 
     def __init__(self, host: HostId, limits: Limits, heartbeat_ms: int) -> None:
         self.host = host
         self.hello: ParentHello | None = None
+        """This host's position in the tree, as announced to children. None until the host knows it."""
         self.descendants: tuple[DescendantAddress, ...] = ()
-        """Every learner below this host that it knows of, sorted by host; the same object while nothing changes."""
+        """All known learners below this host, sorted by host id. The object is replaced only when the list changes."""
         self.former_descendants: tuple[HostId, ...] = ()
-        """The latest learners that have left it since this host started: they moved, stopped, or are cut off."""
+        """The learners that most recently left ``descendants``, because they moved, stopped or were partitioned
+        away.
+        """
         self._limits = limits
         self._heartbeat_us = heartbeat_ms * 1000
         self._heartbeat_due_us = 0
         self._shards: dict[ShardId, ShardFeed] = {}
         self._links: dict[int, Link] = {}
+        """The links of all children and guests, by connection. A learner has at most one."""
         self._dirty: dict[int, Link] = {}
+        """The links whose outbox is not empty."""
         self._pending: dict[ShardId, ShardFeed] = {}
+        """The shards that may have entries to send, in the order in which they are served."""
         self._closes: list[int] = []
         self._log_events: list[LearnerLogEvent] = []
         self._lending = PeerSnapshots(limits, self._shards, self._links)
         self._lending_is_due = False
         self._now_us = 0
 
-    # What this host holds.
+    # Local shards.
 
     def add_shard(self, shard: ShardId, log: CommittedLog, commit_index: Index, hash_at: HashAt) -> None:
-        """Feed ``shard`` from ``log``. A learner's log is committed to its end, so that is its ``commit_index``."""
+        """Start offering ``shard`` to children, with the entries in ``log``.
+
+        A learner's log has only committed entries, so on a learner ``commit_index`` is the last index.
+        """
         assert shard not in self._shards, "a shard is fed from one log"
         self._shards[shard] = ShardFeed(shard, log, commit_index, hash_at, self._limits)
 
     def holds(self, shard: ShardId) -> bool:
-        """Whether this host is a source of ``shard``."""
+        """Returns whether this host offers ``shard`` to children."""
         return shard in self._shards
 
     def is_followed(self, shard: ShardId) -> bool:
-        """Whether any child waits for the next entry of ``shard``."""
+        """Returns whether any child is ready to receive the next committed entry of ``shard``."""
         return bool(self._links) and bool(self._shards[shard].open)
 
     def remove_shard(self, shard: ShardId) -> None:
-        """This host must not be a source of ``shard`` (any more): children that ask for it turn elsewhere."""
+        """Stop offering ``shard``. Its children get ``UNKNOWN_SHARD``, and search for another source."""
         feed = self._shards.pop(shard, None)
         if feed is None:
             return
@@ -110,7 +121,7 @@ class Feed:
                 self._reopen_waiting(link)
 
     def set_hello(self, hello: ParentHello | None) -> None:
-        """What children are told about this host; sent to all of them when it changed. Cheap when it is the same."""
+        """Set this host's position in the tree, and send it to all children if it has changed. None is ignored."""
         if hello is self.hello or hello is None or hello == self.hello:
             return
         self.hello = hello
@@ -119,7 +130,7 @@ class Feed:
         self._list_descendants()
 
     def committed(self, shard: ShardId, commit_index: Index) -> None:
-        """The commit index of ``shard`` is ``commit_index``; after a copy was installed here, too. O(1)."""
+        """Advance the commit index of ``shard``, in O(1). Must also be called after this host installs a snapshot."""
         feed = self._shards[shard]
         if commit_index == feed.commit_index:
             return
@@ -128,13 +139,15 @@ class Feed:
         if feed.open or commit_index >= feed.parked_index_min:
             self._pending[shard] = feed
 
-    # What children say.
+    # Messages from children.
 
     def greet(self, connection: int, hello: ChildHello) -> None:
-        """A child introduced itself, or its descendants changed.
+        """Handle a ``ChildHello``: the first message of a link, or an update to it.
 
-        Raises ``ProtocolError`` when the child is above this host (a loop) or ``check_room`` does; the caller closes
-        the connection. A child's former connection is forgotten and closed.
+        If the child has an earlier connection, that connection is forgotten and closed.
+
+        Raises ``ProtocolError`` if the child is an ancestor of this host (a loop), if the connection belongs to another
+        child, or if ``check_capacity`` fails. The caller must then close the connection.
         """
         if hello.child == self.host or any(place.host == self.host for place in hello.descendants):
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"host {hello.child} is above host {self.host}: a loop")
@@ -152,6 +165,7 @@ class Feed:
             self._list_descendants()
 
     def _take_as_child(self, link: Link) -> None:
+        """Make a guest a child. If this host has enough children, refer the guest to some of them instead."""
         children = self._children()
         link.is_guest = link.is_turned_away = len(children) >= self._limits.children_max
         if not link.is_turned_away:
@@ -166,7 +180,10 @@ class Feed:
         return [link for link in self._links.values() if not link.is_guest]
 
     def check_room(self, child: HostId, level: int = 0) -> None:
-        """Raise ``ProtocolError`` when there is no room for ``child``, not even to tell it where else to go."""
+        """Raise ``ProtocolError`` if this host cannot accept a connection from ``child``, even to redirect it.
+
+        ``level`` is the child's feature level. Below ``HEALING_LEVEL`` it cannot be redirected.
+        """
         limits = self._limits
         others = [link for link in self._links.values() if link.child != child]
         fed = sum([not link.is_guest for link in others])
@@ -176,13 +193,16 @@ class Feed:
             raise ProtocolError(ErrorCode.OVERLOADED, text)
 
     def hand_over(self) -> None:
-        """This host leads: ask the children beyond ``leader_children_max`` to move to another of their parents."""
+        """Request that the children beyond ``leader_children_max`` move to another parent, because this host leads."""
         for link in self._children()[self._limits.leader_children_max :]:
             if link.level >= HEALING_LEVEL:
                 link.post(Referral(ReferralReason.LEADS, WHOLE_LINK, ()))
 
     def attach(self, connection: int, attach: Attach) -> AttachOutcome:
-        """Begin feeding one shard; the ``AttachReply`` leaves with the next ready. Raises ``ProtocolError``."""
+        """Start feeding a shard to a child. The ``AttachReply`` is part of the next ``take_ready``.
+
+        Raises ``ProtocolError`` if the child has not sent its hello.
+        """
         link = self._links.get(connection)
         if link is None:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a child says hello before it attaches")
@@ -199,14 +219,14 @@ class Feed:
         return outcome
 
     def detach_shard(self, connection: int, shard: ShardId) -> None:
-        """The child has another source for ``shard``."""
+        """Stop feeding ``shard`` to a child that has switched to another source."""
         link = self._links.get(connection)
         if link is not None and shard in link.cursors:
             self._shards[shard].detach(link)
             self._reopen_waiting(link)
 
     def acknowledged(self, connection: int, ack: FeedAck) -> None:
-        """The child holds entries durably: its window opens. Late news of a former connection is ignored."""
+        """Handle a ``FeedAck``, which frees space in the child's window. Late acks after a detach are ignored."""
         link = self._links.get(connection)
         cursor = link.cursors.get(ack.shard) if link is not None else None
         if link is None or cursor is None:
@@ -218,7 +238,10 @@ class Feed:
         self._reopen_waiting(link)
 
     def snapshot_finished(self, connection: int, shard: ShardId, index: Index) -> None:
-        """The child holds a full copy of ``shard`` at ``index``: entries follow, or another copy."""
+        """Record that the child has installed a snapshot of ``shard`` at ``index``.
+
+        The child gets the following entries next, or another snapshot if they have been compacted meanwhile.
+        """
         link = self._links.get(connection)
         cursor = link.cursors.get(shard) if link is not None else None
         if link is None or cursor is None or cursor.place is not CursorState.COPYING:
@@ -230,9 +253,10 @@ class Feed:
         self._reopen_waiting(link)
 
     def snapshot_unavailable(self, connection: int, shard: ShardId) -> None:
-        """No copy of ``shard`` can be made here until ``snapshot_available``: the child that waits for one turns elsewhere.
+        """Record that this host cannot create snapshots of ``shard``, until ``snapshot_available`` is called.
 
-        So does every other that comes to need one, as if the shard were not here.
+        The child on ``connection``, and every child that needs a snapshot later, gets ``UNKNOWN_SHARD`` and searches
+        for another source.
         """
         feed, link = self._shards.get(shard), self._links.get(connection)
         if feed is None:
@@ -244,13 +268,13 @@ class Feed:
             self._reopen_waiting(link)
 
     def snapshot_available(self, shard: ShardId) -> None:
-        """Copies of ``shard`` can be made again."""
+        """Record that this host can create snapshots of ``shard`` again."""
         feed = self._shards.get(shard)
         if feed is not None:
             feed.can_make_snapshot = True
 
     def detach(self, connection: int) -> None:
-        """The connection is gone, or is none of a child. Its descendants are no longer ours."""
+        """Forget the child on a closed connection, and its descendants. Other connections are ignored."""
         link = self._links.pop(connection, None)
         if link is None:
             return
@@ -261,17 +285,17 @@ class Feed:
             self._note(WHOLE_LINK, link, "the child left")
             self._list_descendants()
 
-    # What leaves.
+    # Output.
 
     @property
     def next_deadline_us(self) -> int | None:
-        """When ``tick`` and ``take_ready`` are due; 0 while entries wait for the next turn, None without children."""
+        """The time at which ``tick`` and ``take_ready`` are due: 0 if entries are pending, None without links."""
         if self._pending:
             return 0
         return self._heartbeat_due_us if self._links else None
 
     def tick(self, now_us: int) -> None:
-        """Send heartbeats when they are due: one shared message to every child that waits for nothing."""
+        """Send heartbeats if they are due. Children without a paused shard all share one message object."""
         self._now_us = now_us
         if not self._links or now_us < self._heartbeat_due_us:
             return
@@ -284,9 +308,12 @@ class Feed:
         return FeedHeartbeat(tuple((shard, self._shards[shard].commit_index) for shard in sorted(link.waiting)))
 
     def take_ready(self) -> FeedReady:
-        """Everything to send, once. At most ``feed_turn_bytes_max``, to a round; the rest with the next call."""
+        """Return and clear the pending output.
+
+        Sending entries stops after the round that reaches ``feed_turn_bytes_max``, and continues in the next call.
+        """
         if not (self._pending or self._dirty or self._closes or self._log_events):
-            return NOTHING_TO_FEED  # The case of nearly every turn.
+            return NOTHING_TO_FEED  # The common case.
         if self._pending:
             self._give()
         wanted = self._lending.arrange(self._now_us) if self._lending_is_due else []
@@ -302,7 +329,7 @@ class Feed:
         return ready
 
     def _give(self) -> None:
-        """Round after round, shard after shard, until all were given what fits or the turn's bytes are spent."""
+        """Serve the pending shards round-robin, until none can send more or the turn's byte budget is used up."""
         budget = self._limits.feed_turn_bytes_max
         pending = self._pending
         while pending and budget > 0:
@@ -317,10 +344,10 @@ class Feed:
             if feed.behind:
                 pending[shard] = feed
 
-    # What others ask.
+    # Status.
 
     def children(self) -> tuple[ChildStatus, ...]:
-        """Every child, in the order in which they joined."""
+        """Return the status of each child, in the order in which they connected. Guests are excluded."""
         return tuple(self._status(link) for link in self._children())
 
     def _status(self, link: Link) -> ChildStatus:
@@ -349,9 +376,9 @@ class Feed:
         self._pending[shard] = feed
 
     def _reopen_waiting(self, link: Link) -> None:
-        """Let the shards that the link had no room for have another look once half of its window is free.
+        """Resume the shards that were paused by the link's window, once half of that window is free.
 
-        Half, so that many shards of one slow child are not visited for every single acknowledgement.
+        Waiting for half avoids visiting all shards of a slow child on each acknowledgement.
         """
         if link.waiting and 2 * link.in_flight_bytes <= self._limits.feed_link_bytes_in_flight_max:
             for shard, cursor in tuple(link.waiting.items()):
@@ -359,7 +386,10 @@ class Feed:
                     self._reopen(shard, cursor)
 
     def _list_descendants(self) -> None:
-        """Children first-hand, then what they told of theirs; nobody twice, ourselves never."""
+        """Rebuild ``descendants`` from the direct children and the descendants that they report.
+
+        If a host appears twice, the entry for a direct child wins.
+        """
         tier = self.hello.tier if self.hello is not None else 0
         found: dict[HostId, DescendantAddress] = {}
         for link in self._children():

@@ -1,24 +1,28 @@
-"""The child's side of the read tree: all shards of a learner, and what its parents say of them.
+"""The child's side of the read tree: receives the entries of all of a learner's shards from its parents.
 
 The caller's contract::
 
-    learner.add_shard(shard)                                # each LearnerShard that the host holds
-    learner.connected(connection, now_us, endpoint, host)   # an attempt of ``LearnerReady.dials`` succeeded
-    learner.unreachable(endpoint, now_us)                   # or failed
-    learner.received(connection, message, now_us)           # what a parent says
+    learner.add_shard(shard)                               # for each local LearnerShard
+    learner.connected(connection, now_us, endpoint, host)  # an attempt from LearnerReady.dials has succeeded
+    learner.unreachable(endpoint, now_us)                  # such an attempt has failed
+    learner.received(connection, message, now_us)          # a message from a parent
     learner.disconnected(connection, now_us)
-    learner.persisted(shard, index)                         # the log of that shard is durable up to there
-    learner.snapshot_installed(shard)                           # a copy replaced state and log
-    learner.snapshot_failed(shard, now_us)                      # one came, and could not be taken in
-    learner.set_descendants(feed.descendants)               # what is below us, every turn
-    learner.tick(now_us)                                    # every turn, and at next_deadline_us
-    ready = learner.take_ready()                            # once per turn
-    feed.set_hello(learner.hello)                           # what we tell our own children
+    learner.persisted(shard, index)                        # the shard's log is durable up to index
+    learner.snapshot_installed(shard)                      # a snapshot has replaced the state and the log
+    learner.snapshot_failed(shard, now_us)                 # a received snapshot could not be installed
+    learner.set_descendants(feed.descendants)              # every turn
+    learner.tick(now_us)                                   # every turn, and at next_deadline_us
+    ready = learner.take_ready()                           # once per turn
+    feed.set_hello(learner.hello)                          # passes this learner's position on to its children
 
-What it takes from a shard's source: entries that follow its log without a gap. A duplicate is dropped, a
-gap or anything else that no correct parent sends closes the link, and the next one resumes where
-the log ends. Heartbeats move no cursor. A shard that diverged takes and serves nothing more.
-``sources`` decides who feeds which shard, and ``parents`` keeps the links.
+A learner's log is always a gapless prefix of the committed log:
+
+- A shard accepts entries only from its current source, and only if they continue its log. Duplicates are dropped.
+- A gap, or anything else that no correct parent sends, closes the link. The next link resumes where the log ends.
+- A heartbeat never advances a shard's position.
+- A shard that has diverged accepts no more entries and serves no more reads.
+
+``sources`` chooses the source of each shard, and ``parents`` manages the connections.
 """
 
 from __future__ import annotations
@@ -52,14 +56,14 @@ from shardraft.types import FEATURE_LEVEL, NEVER_US, NO_HOST, HostId, Index, Sha
 
 
 class BadParent(Exception):
-    """The parent sent what closes the link; the text says what."""
+    """A parent violated the protocol, so its link must be closed. The message describes the violation."""
 
 
 class Learner:
-    """A learner below its parents, of which ``parents`` are given. ``level`` is the feature level of its program.
+    """The child's side of the read tree, for all shards of one learner.
 
-    ``hello`` is what this learner tells its own children: None until it first heard from a parent,
-    and still the last known place while it has none (its children stay where they are).
+    ``parents`` are the endpoints of the configured parents, and ``level`` is the feature level that this version
+    supports.
     """
 
     def __init__(
@@ -75,8 +79,13 @@ class Learner:
         self.host = host
         self.endpoint = endpoint
         self.hello: ParentHello | None = None
+        """This learner's position in the tree, as announced to its children.
+
+        None until a parent has sent its hello. While the learner has no parent, the last value stays, so that its
+        children remain attached.
+        """
         self.parent: HostId = NO_HOST
-        """The parent that feeds most shards, or ``NO_HOST``."""
+        """The parent that feeds the most shards, or ``NO_HOST`` if there is no parent."""
         introduction = ChildHello(host, endpoint, (), level, limits.silence_ms_max)
         self._parents = Parents(parents, introduction, timing or TransportConfig())
         self._sources = Sources(host, limits, self._parents, shard_map)
@@ -86,55 +95,64 @@ class Learner:
         self._silence_us = limits.silence_ms_max * 1000
         self._shun_us = limits.parent_lacks_ms_max * 1000
         self._acks: dict[ShardId, Followed] = {}
+        """The shards that may need to send a ``FeedAck`` in this turn."""
         self._shard_map_heard: ShardMap | None = None
+        """A map from a parent that the next ``take_ready`` passes to the host, to be persisted."""
 
-    # What the host holds and what became durable.
+    # Local shards and their storage.
 
     def add_shard(self, replica: LearnerShard, from_us: int = 0) -> None:
-        """Follow one more shard, from the end of its log on. No parent is asked before ``from_us``."""
+        """Start following a shard from the end of its log. No ``Attach`` is sent before the time ``from_us``."""
         assert replica.shard not in self._shards, "a shard is followed once"
         self._shards[replica.shard] = Followed(replica, persisted_index=replica.last_index, waits_until_us=from_us)
         self._sources.due_us = 0
 
     def end_wait(self, shard: ShardId) -> None:
+        """Let ``shard`` search for a source at once, without waiting for the ``from_us`` of ``add_shard``."""
         self._shards[shard].waits_until_us = self._sources.due_us = 0
 
     def adopt_map(self, shard_map: ShardMap) -> None:
-        """Use a map of a later epoch, and tell it to children. The caller stores it."""
+        """Switch to a map with a later epoch, and pass it on to the children. The caller must persist it."""
         self._sources.shard_map, self._shard_map_heard = shard_map, None
         self._sources.due_us = 0
 
     def persisted(self, shard: ShardId, index: Index) -> None:
-        """The log of ``shard`` is durable up to ``index``: its source may send as much again."""
+        """Record that the log of ``shard`` is durable up to ``index``, so that it can be acknowledged to the source."""
         followed = self._shards[shard]
         followed.persisted_index = index
         if index > followed.acknowledged_index:
             self._acks[shard] = followed
 
     def snapshot_installed(self, shard: ShardId) -> None:
-        """A received copy stands in place of state and log of ``shard``; whoever sent it goes on from there."""
+        """Record that a snapshot has replaced the state and log of ``shard``. The sender continues from its index."""
         followed = self._shards[shard]
         followed.acknowledged_index = followed.persisted_index = followed.replica.last_index
         followed.stalled_since_us = None
         self._sources.due_us = 0
 
     def snapshot_failed(self, shard: ShardId, now_us: int) -> None:
-        """A copy of ``shard`` could not be taken in. Its sender closes the link; the next is asked for another."""
+        """Record that a snapshot of ``shard`` could not be installed.
+
+        The sender closes the link, and the shard requests another snapshot from its next source.
+        """
         self._sources.snapshot_failed(self._shards[shard], now_us)
 
     def set_descendants(self, descendants: tuple[DescendantAddress, ...]) -> None:
-        """Every learner below this one; told to the parents when it changed. Cheap when it is the same."""
+        """Set the list of all learners below this one, and send it to the parents unless it is the same object."""
         if descendants is not self._parents.introduction.descendants:
             self._parents.tell_descendants(descendants)
 
-    # Proofs.
+    # Freshness proofs.
 
     def asked(self, shard: ShardId, number: int, now_us: int) -> None:
-        """The host has an ask for a proof to send; ``LearnerReady.asks`` says where, now and later."""
+        """Route the host's proof request with this ``number``.
+
+        ``LearnerReady.proof_requests`` lists where to send it.
+        """
         self._sources.asked(self._shards[shard], number, now_us)
 
     def proved(self, connection: int, shard: ShardId, number: int, index: Index, now_us: int) -> bool:
-        """A proof arrived; whether it came from above."""
+        """Handle a freshness proof. Returns False if the connection is not to a parent, or the shard is unknown."""
         link, followed = self._links.get(connection), self._shards.get(shard)
         if link is None or followed is None:
             return False
@@ -145,23 +163,23 @@ class Learner:
     # Links.
 
     def connected(self, connection: int, now_us: int, endpoint: str = "", host: HostId = NO_HOST) -> None:
-        """A link to ``endpoint`` is up, and ``host`` answered there."""
+        """Handle a successful connection attempt to ``endpoint``. ``host`` is the id of the host that answered."""
         self._parents.connected(connection, endpoint, host, now_us)
         self._sources.due_us = 0
 
     def unreachable(self, endpoint: str, now_us: int) -> None:
-        """Nobody answered at ``endpoint``, or this learner was refused."""
+        """Handle a connection attempt to ``endpoint`` that failed or was rejected."""
         self._parents.failed(endpoint, now_us)
         self._sources.due_us = 0
 
     def disconnected(self, connection: int, now_us: int) -> None:
-        """A connection is gone. Every shard keeps serving what it holds."""
+        """Handle a closed connection. Its shards search for another source, and continue to serve reads."""
         link = self._links.get(connection)
         if link is not None:
             self._forget(link, "the link to the parent closed", now_us)
 
     def received(self, connection: int, message: LearnerMessage, now_us: int) -> None:
-        """One message from above; what a former link still delivers is ignored."""
+        """Handle a message from a parent. Late messages from a closed link are ignored."""
         link = self._links.get(connection)
         if link is None:
             return
@@ -184,7 +202,10 @@ class Learner:
             self._close(link, str(bad), now_us)
 
     def heard(self, connection: int, now_us: int) -> None:
-        """Part of a long message arrived: its sender is not silent, and answers may be waiting behind it."""
+        """Record that part of a long message has arrived.
+
+        This resets the link's timeouts, since the parent is alive and its replies may be queued behind that message.
+        """
         link = self._links.get(connection)
         if link is None:
             return
@@ -194,7 +215,7 @@ class Learner:
                 followed.unanswered_since_us = followed.stalled_since_us = None
 
     def tick(self, now_us: int) -> None:
-        """Give up silent parents, and find a source for each shard that needs one."""
+        """Close the links to parents that have timed out, and find a source for each shard that needs one."""
         for link in [link for link in self._links.values() if now_us - link.heard_us >= self._silence_us]:
             self._close(link, "the parent is silent", now_us)
         if now_us >= self._sources.due_us:
@@ -203,7 +224,7 @@ class Learner:
 
     @property
     def next_deadline_us(self) -> int | None:
-        """When ``tick`` is due; None while only an event can change anything."""
+        """The time at which ``tick`` is due, or None if no timer is running."""
         due_us = 0 if self._sources.asks else self._sources.due_us
         for link in self._links.values():
             due_us = min(due_us, link.heard_us + self._silence_us)
@@ -219,10 +240,10 @@ class Learner:
         self._sources.link_ended(link)
         self._find_place()
 
-    # What leaves.
+    # Output.
 
     def take_ready(self) -> LearnerReady:
-        """Everything to say, once."""
+        """Return and clear the pending output."""
         parents, sources = self._parents, self._sources
         if self._acks:
             self._acknowledge()
@@ -247,30 +268,30 @@ class Learner:
                 self._parents.post(followed.source, FeedAck(shard, followed.persisted_index))
         self._acks.clear()
 
-    # What others ask.
+    # Status.
 
     @property
     def shard_map(self) -> ShardMap | None:
-        """None until it was ever heard."""
+        """The current shard map, or None if this learner has never received one."""
         return self._sources.shard_map
 
     @property
     def is_attached(self) -> bool:
-        """A parent answered our hello, and the link is up."""
+        """Whether the learner has an open link, other than as a guest, on which a parent has sent its hello."""
         return self.parent != NO_HOST
 
     def is_linked_by(self, connection: int) -> bool:
-        """Whether this learner made that connection."""
+        """Returns whether ``connection`` is one that this learner opened to a parent or as a guest."""
         return connection in self._links
 
     @property
     def tier(self) -> int | None:
-        """One more than the lowest parent's, as last heard; None before that."""
+        """This learner's last known tier: one more than the highest of its parents. None before the first attach."""
         return self.hello.tier if self.hello is not None else None
 
     @property
     def is_following(self) -> bool:
-        """Every shard of the map is here and in step with its parent: nothing is asked, copied or diverged."""
+        """Whether every shard of the map is present, and is streaming or parked."""
         shard_map = self.shard_map
         current = [followed for followed in self._shards.values() if not self._sources.is_undone(followed)]
         if shard_map is None or len(current) < len(shard_map.shards):
@@ -279,26 +300,29 @@ class Learner:
 
     @property
     def has_every_shard(self) -> bool:
-        """Every shard of the map has data here, however old."""
+        """Whether every local shard that is in the map has data, however stale. False if there is no such shard."""
         current = [followed for followed in self._shards.values() if not self._sources.is_undone(followed)]
         return bool(current) and all(followed.replica.last_index for followed in current)
 
     def has_diverged(self, shard: ShardId) -> bool:
-        """The shard must not be served: its log is not the committed one."""
+        """Returns whether the log of ``shard`` differs from the committed log. Such a shard must not serve reads."""
         return self._shards[shard].following is Following.DIVERGED
 
     def snapshot_source(self, connection: int, shard: ShardId) -> HostId:
-        """The host that announced a copy of ``shard`` on that connection; ``NO_HOST``: chunks come unasked."""
+        """Return the host that announced a snapshot of ``shard`` on ``connection``.
+
+        ``NO_HOST`` means that no snapshot is expected there, so its chunks must not be accepted.
+        """
         followed, link = self._shards.get(shard), self._links.get(connection)
         if followed is None or link is None or link is not followed.source:
             return NO_HOST
         return link.host if followed.following is Following.COPYING or followed.replica.installing else NO_HOST
 
     def shards(self) -> tuple[FollowedShardStatus, ...]:
-        """How every shard stands, by shard."""
+        """Return the status of each shard, sorted by shard id."""
         return tuple(_status(self._shards[shard]) for shard in sorted(self._shards))
 
-    # What parents say.
+    # Messages from parents.
 
     def _parent_hello(self, link: Uplink, message: ParentHello) -> None:
         heard, known = message.shard_map, self.shard_map
@@ -312,7 +336,10 @@ class Learner:
         self._sources.due_us = 0
 
     def _find_place(self) -> None:
-        """This learner is below all who feed it, and below their ancestors."""
+        """Recompute ``parent`` and ``hello`` from the parents that feed shards, or from all parents if none does.
+
+        The path includes the ancestors of all these parents, so that a loop through any of them is detected.
+        """
         fed = {link.connection: 0 for link in self._links.values() if link.hello is not None and not link.is_guest}
         for followed in self._shards.values():
             if followed.parent is not None and followed.parent.connection in fed:
@@ -340,7 +367,8 @@ class Learner:
         link.has_news = False
         if heard is None:
             return
-        # Hosts come and go within one epoch, and an older list of them than ours is corrected by the next parent.
+        # The list of hosts changes without a new epoch, so a different map of the same epoch is adopted too. If its
+        # list is older than the current one, the next parent corrects it.
         if known is None or heard.epoch > known.epoch or (heard.epoch == known.epoch and heard != known):
             self._sources.shard_map = self._shard_map_heard = heard
             self._sources.due_us = 0
@@ -358,7 +386,7 @@ class Learner:
     def _entries(self, link: Uplink, message: FeedEntries) -> None:
         followed = self._shards.get(message.shard)
         if followed is None or link is not followed.source or followed.following is not Following.STREAMING:
-            return  # They were on their way when the shard left, or attached anew.
+            return  # The entries were in flight when the shard switched sources or attached again.
         replica = followed.replica
         if replica.installing or not message.entries:
             return
@@ -368,7 +396,8 @@ class Learner:
         if entries:
             replica.accept(entries, message.commit_index)
         else:
-            # The former source sent them, so no write follows that would open the window of this one.
+            # All entries are duplicates of those from the previous source, so no log write will trigger an ack. Force
+            # one, or the new source's window would stay closed.
             followed.acknowledged_index = message.entries[0].index - 1
             self._acks[message.shard] = followed
         if followed.loan is not None:
@@ -381,7 +410,8 @@ class Learner:
                 continue
             followed.parent_commit_index = max(followed.parent_commit_index, commit_index)
             if followed.is_in_step and followed.persisted_index == followed.replica.last_index:
-                # The parent waits for what was said already. Only who speaks finds out that it is not heard.
+                # The parent is waiting for an ack that was already sent. Send it again: only sending reveals that the
+                # connection is broken in this direction.
                 self._parents.post(link, FeedAck(shard, followed.persisted_index))
 
 
@@ -393,7 +423,10 @@ def _status(followed: Followed) -> FollowedShardStatus:
 
 
 def _fresh_entries(message: FeedEntries, replica: LearnerShard) -> tuple[Entry, ...]:
-    """The entries of ``message`` that follow the log; raises ``BadParent`` when they do not fit it."""
+    """Return the entries of ``message`` that come after the end of the log.
+
+    Raises ``BadParent`` if there is a gap, if a term decreases, or if the entry at the last index has another term.
+    """
     entries = message.entries
     last_index, term = replica.last_index, replica.last_term
     first_index = entries[0].index

@@ -1,8 +1,7 @@
-"""The messages between a parent and a child of the read tree, one frozen class each.
+"""The messages between a parent and a child in the read tree.
 
-A link is an ordered stream: what was sent before arrives before, or the link is closed.
-Each message but the hellos and the heartbeat is about one shard. ``lineage`` is the cluster's life until forced
-recovery: a child of another lineage is refused. Heartbeats never move a cursor.
+A link is an ordered stream: messages arrive in the order in which they were sent, or the link is closed. Hellos,
+heartbeats and some referrals concern the whole link, and all other messages concern one shard.
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId, Term
 
 HEALING_LEVEL: Final = 1
-"""Programs of a lower feature level know no guests, ``Detach``, ``Referral`` or asks for proofs."""
+"""The feature level that introduced guests, ``Detach``, ``Referral`` and proof requests."""
 
 
 @attrs.frozen(slots=True)
 class DescendantAddress:
-    """A learner somewhere below the sender: where it listens, its tier and its parent."""
+    """The address and tree position of a learner anywhere below the sender."""
 
     host: HostId
     endpoint: str
@@ -32,70 +31,71 @@ class DescendantAddress:
 
 @attrs.frozen(slots=True)
 class ChildHello:
-    """The child's first message, and sent again whenever anything in it changed. ``endpoint`` is "HOST:PORT".
-
-    ``level`` is the feature level that its program knows, ``silence_ms`` how long it bears silence (0: not said).
-    A guest comes for a proof or a copy only: it is nobody's child or descendant for that.
-    """
+    """The child's first message on a link. It is sent again whenever one of its fields changes."""
 
     child: HostId
     endpoint: str
+    """The child's listening address, as "HOST:PORT"."""
     descendants: tuple[DescendantAddress, ...]
     level: int = 0
+    """The feature level that the child's version supports."""
     silence_ms: int = 0
+    """The child closes the link after this long without a message. 0 if the child does not announce a timeout."""
     is_guest: bool = False
+    """Whether the sender connects only for a proof or a snapshot. A guest is not listed as a child or descendant."""
 
 
 @attrs.frozen(slots=True)
 class ParentHello:
-    """The parent's answer: its tier (the child's is one more) and the path of ancestors, itself last.
-
-    A child that finds itself on the path leaves (a loop). ``shard_map`` tells a child which shards
-    there are; it keeps the one with the higher epoch. Sent again whenever anything in it changed.
-    ``ancestors`` are the endpoints of its own parent, of that one's, and so on: who can stand in for it.
-    """
+    """The parent's reply to a ``ChildHello``. It is sent again whenever one of its fields changes."""
 
     parent: HostId
     tier: int
+    """The parent's tier; 0 for a voter host."""
     path: tuple[HostId, ...]
+    """The parent's ancestors, and then the parent. A child that is in the path has formed a loop, and disconnects."""
     shard_map: ShardMap | None = None
+    """The child adopts this map unless its own has a higher epoch."""
     level: int = 0
+    """The feature level that the parent's version supports."""
     ancestors: tuple[str, ...] = ()
+    """The endpoints of the parent's parent, grandparent and so on. The child falls back to them if the parent fails."""
 
 
 @attrs.frozen(slots=True)
 class Attach:
-    """Feed me ``shard`` from ``applied_index`` + 1; my entry at ``applied_index`` has ``applied_term``.
-
-    ``applied_index`` is the last entry in the child's log: a learner's log holds committed entries only,
-    all of which it will apply. ``applied_hash`` is the rolling hash of the entries up to there, or 0
-    when the child has not applied its whole log (and at index 0). ``epoch`` is its shard map's.
-    """
+    """A child's request to be fed the entries of ``shard`` from ``applied_index`` + 1 on."""
 
     shard: ShardId
     applied_index: Index
+    """The last index of the child's log. That log has only committed entries, so the child will apply all of them."""
     applied_term: Term
+    """The term of the entry at ``applied_index``."""
     applied_hash: int
+    """The rolling hash at ``applied_index``. 0 at index 0, or if the child has not applied its whole log yet."""
     epoch: int
+    """The epoch of the child's shard map; 0 if it has none."""
 
 
 class AttachOutcome(IntEnum):
-    """What the parent makes of an Attach. Numbers are never reused."""
+    """The parent's response to an ``Attach``. The numbers are part of the wire format, and are never reused."""
 
     STREAMING = 1
-    """Entries from ``applied_index`` + 1 follow."""
+    """The parent sends the entries from ``applied_index`` + 1 on."""
     PARKED = 2
-    """The child is ahead of its parent: normal; entries follow once the parent is further."""
+    """The child is ahead of the parent's commit index, which is normal. Streaming starts once the parent catches up."""
     COPYING = 3
-    """The parent no longer has the entries: a full copy follows."""
+    """The parent has compacted the entries that the child needs, so the child gets a snapshot first."""
     DIVERGED = 4
-    """The terms or hashes differ at that index: the child must stop serving the shard and be made anew."""
+    """The term or hash at ``applied_index`` differs. The child must stop serving the shard until it is rebuilt."""
     UNKNOWN_SHARD = 5
-    """The parent does not hold the shard (yet), or has no room to make a copy; ask again later or elsewhere."""
+    """The parent lacks the shard, or the disk space for a snapshot. The child retries later or at another parent."""
 
 
 @attrs.frozen(slots=True)
 class AttachReply:
+    """The reply to an ``Attach``. The parent sends another one whenever the outcome changes."""
+
     shard: ShardId
     outcome: AttachOutcome
     commit_index: Index
@@ -103,7 +103,7 @@ class AttachReply:
 
 @attrs.frozen(slots=True)
 class FeedEntries:
-    """Committed entries in order, the first of them at the child's ``applied_index`` + 1 or the link is closed."""
+    """Consecutive committed entries. If they leave a gap after the end of the child's log, it closes the link."""
 
     shard: ShardId
     commit_index: Index
@@ -112,9 +112,9 @@ class FeedEntries:
 
 @attrs.frozen(slots=True)
 class FeedAck:
-    """The child holds everything up to ``applied_index`` durably; opens the feed's window.
+    """A child's acknowledgement that its log is durable up to ``applied_index``. It frees space in the window.
 
-    It is sent at the child's log append, not at apply, so that slow applying ages only the child itself.
+    It is sent when entries are persisted, not when they are applied, so that slow applying makes only this child stale.
     """
 
     shard: ShardId
@@ -123,36 +123,33 @@ class FeedAck:
 
 @attrs.frozen(slots=True)
 class FeedHeartbeat:
-    """From parent to child: I am here. It moves no cursor.
-
-    ``commit_indexes`` names, by shard, the parent's commit index where entries wait for the child's
-    window or for a copy; of all other shards the child was sent everything.
-    """
+    """A keepalive from parent to child. It never advances the child's position in a log."""
 
     commit_indexes: tuple[tuple[ShardId, Index], ...]
+    """The parent's commit index for each shard that is paused by the child's window or waits for a snapshot."""
 
 
 @attrs.frozen(slots=True)
 class Detach:
-    """Stop feeding me ``shard``: another host does."""
+    """A child's request to stop feeding it ``shard``, because it has switched to another source."""
 
     shard: ShardId
 
 
 class ReferralReason(IntEnum):
-    """Why a parent sends a child elsewhere. Numbers are never reused."""
+    """The reason why a parent redirects a child. The numbers are part of the wire format, and are never reused."""
 
     SNAPSHOT = 1
-    """Take the copy of the shard from this sibling, then attach here again."""
+    """The child should fetch the shard's snapshot from the listed sibling, and then attach to the parent again."""
     FULL = 2
-    """There is no room here; these children may have some."""
+    """The parent has no capacity for another child. The endpoints are some of its children, which may have capacity."""
     LEADS = 3
-    """This host leads: move to another of your parents if one can feed you."""
+    """The parent leads most of its shards. The child should move to another of its configured parents if it can."""
 
 
 @attrs.frozen(slots=True)
 class Referral:
-    """From parent to child. ``shard`` is 0 where it is about the whole link."""
+    """A parent's redirection of a child to other hosts. ``shard`` is 0 if it concerns the whole link."""
 
     reason: ReferralReason
     shard: ShardId

@@ -1,4 +1,4 @@
-"""A learner's links upward: who could be a parent, whom to dial and when, and the links that stand."""
+"""A learner's connections to its parents: the candidates, connection attempts with backoff, and the open links."""
 
 from __future__ import annotations
 
@@ -15,62 +15,69 @@ from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId
 
 @attrs.define(slots=True, eq=False)
 class Uplink:
-    """One connection to a parent, or to a host that this learner only visits, for a proof or a copy (``is_guest``)."""
+    """A learner's connection to a parent, or to a host at which it is a guest."""
 
     connection: int
     endpoint: str
     host: HostId
     is_guest: bool
+    """Whether the link is only for a proof or a snapshot, so that the learner is not a child of this host."""
     opened_us: int
     heard_us: int
+    """The time at which data last arrived on the link."""
     used_us: int
+    """The last time at which the link was needed. An unused link is closed."""
     hello: ParentHello | None = None
+    """The latest hello of the other host. The link cannot be used before the first has arrived."""
     has_news: bool = False
-    """The map in ``hello`` has not been looked at."""
+    """Whether the shard map in ``hello`` has yet to be compared with the learner's."""
     outbox: list[LearnerMessage] = attrs.field(factory=list)
 
     @property
     def level(self) -> int:
-        """The feature level that the other side knows."""
+        """The feature level that the other host supports; 0 until its hello has arrived."""
         return 0 if self.hello is None else self.hello.level
 
 
 @attrs.define(slots=True, eq=False)
 class _Address:
-    """What came of the attempts at one endpoint. ``host`` is who listens there: one host may have several names."""
+    """The state of the connection attempts to one endpoint."""
 
     host: HostId = NO_HOST
+    """The host that last answered at this endpoint. Several endpoints may lead to the same host."""
     is_dialing: bool = False
     as_guest: bool = False
     dialed_us: int = 0
     failures: int = 0
     rests_until_us: int = 0
+    """The end of the backoff. No attempt starts before this time."""
 
 
 @attrs.frozen(slots=True)
 class Reach:
-    """A link that can be used now, or else when to look again; ``is_pending``: an attempt is worth waiting for."""
+    """The result of ``Parents.reach``: a usable link, or else the time at which to call it again."""
 
     link: Uplink | None = None
     due_us: int = NEVER_US
     is_pending: bool = False
+    """Whether a connection attempt is in progress, and the caller should wait for it."""
 
 
 class Parents:
-    """All links of one learner. The driver makes one attempt at each of ``dials``, and says what came of it.
-
-    ``given`` are the parents that an operator named, best first; ``introduction`` is what each link begins with.
-    """
+    """All links of one learner to its parents, and the attempts to open them."""
 
     def __init__(self, given: tuple[str, ...], introduction: ChildHello, timing: TransportConfig) -> None:
         self.given = given
+        """The endpoints of the parents that the operator configured, in order of preference."""
         self.introduction = introduction
+        """The first message on each link."""
         self.referred: tuple[str, ...] = ()
-        """Children of a parent that had no room."""
+        """The endpoints from the last ``FULL`` referral: children of a parent that had no capacity."""
         self.ancestors: tuple[str, ...] = ()
-        """Who fed the last parent, and so on upward."""
+        """The endpoints of the latest parent's ancestors, nearest first."""
         self.links: dict[int, Uplink] = {}
         self.dials: list[str] = []
+        """The endpoints to connect to. The driver makes one attempt for each, and reports the result."""
         self.closes: list[int] = []
         self.has_messages = False
         self._host = introduction.child
@@ -78,10 +85,13 @@ class Parents:
         self._random = Random(introduction.child)
         self._addresses: dict[str, _Address] = {}
 
-    # Who there is.
+    # Candidates.
 
     def voters(self, shard_map: ShardMap | None, shard: ShardId) -> list[str]:
-        """All voter hosts, those of ``shard`` first. Each learner begins with another, so that they spread."""
+        """Return the endpoints of all voter hosts, starting with the members of ``shard``.
+
+        The order is rotated by this learner's host id, so that learners spread over the hosts.
+        """
         if shard_map is None:
             return []
         members = [one.host for each in shard_map.shards if each.shard == shard for one in each.membership.members]
@@ -93,13 +103,13 @@ class Parents:
         return endpoints
 
     def is_given(self, link: Uplink) -> bool:
-        """Whether an operator named this parent, or named none."""
+        """Returns whether ``link`` leads to a configured parent. Always True if no parents are configured."""
         return not self.given or any(self._link_at(endpoint) is link for endpoint in self.given)
 
     def reach(self, endpoints: Sequence[str], tried: set[HostId], timeout_us: int, now_us: int, guest: bool) -> Reach:
-        """A link to the first of ``endpoints`` that answers, other than the hosts that were ``tried``.
+        """Return a link to the first reachable host in ``endpoints`` that is not in ``tried``, dialing as needed.
 
-        An attempt that takes longer than ``timeout_us`` goes on, and the next one begins beside it.
+        An attempt that takes longer than ``timeout_us`` continues, and the next endpoint is dialed in parallel.
         """
         due_us = NEVER_US
         for endpoint in endpoints:
@@ -114,7 +124,8 @@ class Parents:
                     continue
                 address.is_dialing, address.as_guest, address.dialed_us = True, guest, now_us
                 self.dials.append(endpoint)
-            # One that just failed again holds nobody up, or a long list of dead hosts would never be got through.
+            # Do not wait for an endpoint that has failed repeatedly. Otherwise the search would never get to the end of
+            # a long list of dead hosts.
             is_hopeless = address.failures > 1 and not guest
             if now_us < address.dialed_us + timeout_us and not is_hopeless:
                 return Reach(None, address.dialed_us + timeout_us, True)
@@ -133,10 +144,14 @@ class Parents:
                 return link
         return None
 
-    # What comes of attempts.
+    # Results of connection attempts.
 
     def connected(self, connection: int, endpoint: str, host: HostId, now_us: int) -> None:
-        """An attempt succeeded. A second link to one host is closed unused: the host would end the first for it."""
+        """Register a new connection, and send the hello on it.
+
+        A connection to this learner itself is closed. So is a second connection to one host, because a hello on it
+        would make that host close the first.
+        """
         address = self._address(endpoint)
         address.is_dialing, address.host = False, host
         if host == self._host or (host != NO_HOST and any(link.host == host for link in self.links.values())):
@@ -146,7 +161,7 @@ class Parents:
         self._introduce(link)
 
     def failed(self, endpoint: str, now_us: int) -> None:
-        """Nobody answers there, or the link ended: the next attempt waits, twice as long each time."""
+        """Record a failed attempt or a lost link. The next attempt waits for an exponential backoff with jitter."""
         address, timing = self._address(endpoint), self._timing
         address.is_dialing = False
         address.failures += 1
@@ -154,36 +169,36 @@ class Parents:
         address.rests_until_us = now_us + self._random.randint(longest_us // 2, longest_us)
 
     def shun(self, endpoint: str, until_us: int) -> None:
-        """Another attempt there would be in vain before then."""
+        """Make no attempt to connect to ``endpoint`` before ``until_us``."""
         self._address(endpoint).rests_until_us = until_us
 
     def lost(self, link: Uplink, now_us: int) -> None:
-        """The link ended against this learner's will. One that did not last counts as one more attempt in vain."""
+        """Forget a link that has failed. The backoff is reset only if the link lasted at least ``settled_ms_min``."""
         del self.links[link.connection]
         if now_us - link.opened_us >= self._timing.settled_ms_min * 1000:
             self._address(link.endpoint).failures = 0
         self.failed(link.endpoint, now_us)
 
     def release(self, link: Uplink) -> None:
-        """Close a link that is not needed any more."""
+        """Close a link that is no longer needed, without a backoff."""
         del self.links[link.connection]
         self._address(link.endpoint).failures = 0
         self.closes.append(link.connection)
 
-    # What is said.
+    # Outgoing messages.
 
     def post(self, link: Uplink, message: LearnerMessage) -> None:
         link.outbox.append(message)
         self.has_messages = True
 
     def become_child(self, link: Uplink) -> None:
-        """Ask for a place among the children of a host that was only visited so far."""
+        """Request to become a child of the host on ``link``, if this learner is a guest there."""
         if link.is_guest:
             link.is_guest = False
             self._introduce(link)
 
     def tell_descendants(self, descendants: tuple[DescendantAddress, ...]) -> None:
-        """Tell all parents who is below this learner now."""
+        """Send the new list of this learner's descendants to all parents."""
         self.introduction = attrs.evolve(self.introduction, descendants=descendants)
         for link in self.links.values():
             if not link.is_guest:
@@ -194,7 +209,7 @@ class Parents:
         self.post(link, attrs.evolve(hello, descendants=(), is_guest=True) if link.is_guest else hello)
 
     def take_messages(self) -> tuple[tuple[int, tuple[LearnerMessage, ...]], ...]:
-        """What was posted, by connection."""
+        """Return and clear the queued messages, by connection."""
         self.has_messages = False
         messages: list[tuple[int, tuple[LearnerMessage, ...]]] = []
         for link in self.links.values():

@@ -1,7 +1,8 @@
-"""Who sends a child the full copy that it needs: a sibling where one can, so that the parent sends about one.
+"""Chooses the sender of each snapshot that a child needs.
 
-Each child that holds the shard lends it to one sibling at a time, so those who hold it double with each round. A child
-that was referred attaches again when it is done, or has failed.
+A sibling is preferred, so that the parent sends only about one snapshot itself. Each child that has the shard serves
+one sibling at a time, so the number of children that have it doubles with each round of transfers. A referred child
+attaches to the parent again when its transfer has finished or failed.
 """
 
 from __future__ import annotations
@@ -16,16 +17,18 @@ from shardraft.types import ShardId
 
 @attrs.define(slots=True, eq=False)
 class _Need:
-    """A cursor that waits for a copy. Once ``is_begun``, ``lender`` sends it, or else this host."""
+    """One child's need for a snapshot of one shard."""
 
     cursor: Cursor
     since_us: int
     is_begun: bool = False
+    """Whether a sender has been chosen."""
     lender: Link | None = None
+    """The sibling that sends the snapshot. None if this host sends it, or if no sender has been chosen yet."""
 
 
 class PeerSnapshots:
-    """The copies that the children in ``links`` need."""
+    """Assigns a sender to each snapshot that the children in ``links`` need."""
 
     def __init__(self, limits: Limits, shards: dict[ShardId, ShardFeed], links: dict[int, Link]) -> None:
         self.needs: dict[ShardId, dict[int, _Need]] = {}
@@ -34,11 +37,14 @@ class PeerSnapshots:
         self._links = links
 
     def want(self, shard: ShardId, connection: int, now_us: int) -> None:
-        """The next entry of that child is compacted here."""
+        """Record that the child on ``connection`` needs a snapshot, because its next entry has been compacted."""
         self.needs.setdefault(shard, {})[connection] = _Need(self._links[connection].cursors[shard], now_us)
 
     def arrange(self, now_us: int) -> list[tuple[int, ShardId]]:
-        """Refer whoever can be referred; returns the copies that this host is to send itself."""
+        """Refer waiting children to siblings where possible.
+
+        Returns the (connection, shard) of each snapshot that this host must start sending itself.
+        """
         own: list[tuple[int, ShardId]] = []
         for shard, needs in tuple(self.needs.items()):
             for connection, need in tuple(needs.items()):
@@ -69,7 +75,7 @@ class PeerSnapshots:
                     busy.add(lender.child)
                     link.post(Referral(ReferralReason.SNAPSHOT, shard, (lender.endpoint,)))
                     continue
-                # One sibling behind a slow link must not hold all others up.
+                # Limit the wait, so that one sibling with a slow link cannot block all others.
                 is_overdue = (
                     now_us - need.since_us >= limits.snapshot_queue_ms_max * 1000 and sending < limits.snapshots_max
                 )
@@ -81,4 +87,5 @@ class PeerSnapshots:
 
 
 def _takes_part(link: Link) -> bool:
+    """Returns whether the learner on ``link`` can send snapshots to its siblings, and be referred to them."""
     return link.level >= HEALING_LEVEL and not link.is_guest

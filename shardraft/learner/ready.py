@@ -1,4 +1,4 @@
-"""The read tree's contract with its host: the logs and replicas it needs, what it asks for, and its status."""
+"""The interface between the read tree and its host: the logs and replicas that it uses, its output and its status."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId, Term
 
 PROBE: Final = 0
-"""The number of an ask that only finds out whether a host is in touch with the leader; no other ask has it."""
+"""The number of a proof request that only tests whether a host can reach the leader. No other request uses it."""
 
 WHOLE_LINK: ShardId = 0
-"""In a ``LearnerLogEvent``: it is about the link, not about one shard (the meta group is never fed)."""
+"""The shard id of a log event or referral that concerns the whole link. Shard 0, the meta group, is never fed."""
 
 
 class CommittedLog(Protocol):
-    """The log that a feed reads, and of it only what is committed. ``raft.log.RaftLog`` is one.
+    """The log from which a feed reads committed entries. ``raft.log.RaftLog`` implements it.
 
-    Compaction raises ``first_index`` and a reset moves both ends at any time; the feed pins nothing.
+    The feed does not pin entries: compaction may raise ``first_index``, and a snapshot may move both ends, at any time.
     """
 
     @property
@@ -32,23 +32,26 @@ class CommittedLog(Protocol):
     def last_index(self) -> Index: ...
 
     def term_at(self, index: Index) -> Term | None:
-        """The term of the entry at ``index``, also just before ``first_index`` (0 at 0); None when it is not known."""
+        """Return the term of the entry at ``index``, or None if it is unknown.
+
+        The term at ``first_index`` - 1 is known too. At index 0 it is 0.
+        """
         ...
 
     def entries(self, low: Index, high_exclusive: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries from ``low`` on, without ``high_exclusive``: at most ``bytes_max`` bytes, but at least one."""
+        """Return entries from [``low``, ``high_exclusive``): as many as fit in ``bytes_max``, but at least one."""
         ...
 
 
 class LearnerShard(Protocol):
-    """One shard of a learner, as the child side of its link sees it."""
+    """A learner's local replica of one shard, as ``Learner`` uses it."""
 
     @property
     def shard(self) -> ShardId: ...
 
     @property
     def last_index(self) -> Index:
-        """The last entry in the log, whether durable yet or not; after a restart the last durable one."""
+        """The last index of the log, including entries that are not durable yet. A restart loses such entries."""
         ...
 
     @property
@@ -64,21 +67,23 @@ class LearnerShard(Protocol):
 
     @property
     def installing(self) -> bool:
-        """A received copy is about to replace state and log; the shard takes no entries until it has."""
+        """Whether a received snapshot is about to replace the state and the log. No entries are accepted meanwhile."""
         ...
 
     def accept(self, entries: tuple[Entry, ...], commit_index: Index) -> None:
-        """Append committed entries, the first of them at ``last_index + 1``.
+        """Append committed entries that start at ``last_index + 1``. ``commit_index`` is the parent's.
 
-        They are in memory, for this host's own feed, when this returns, and written in the same turn;
-        when they are durable the host says ``Learner.persisted``. ``commit_index`` is the parent's.
+        On return the entries are in memory, where this host's own feed can read them. The host writes them in the same
+        turn, and calls ``Learner.persisted`` once they are durable.
         """
         ...
 
 
 @attrs.frozen(slots=True)
 class LearnerLogEvent:
-    """Something an operator cares about in the read tree: ``what`` is a few words, ``host`` the other side."""
+    """A read tree event for the operator's log. ``what`` is a short description, and ``host`` the other end of the
+    link.
+    """
 
     shard: ShardId
     host: HostId
@@ -87,16 +92,18 @@ class LearnerLogEvent:
 
 @attrs.frozen(slots=True)
 class FeedReady:
-    """What a feed has to send. Everything may leave at once: it is committed.
-
-    ``messages`` by child connection, in order. ``snapshots_wanted`` names (connection, shard) whose
-    entries the log no longer holds; the caller sends a copy and says ``Feed.snapshot_finished``, or
-    closes the connection. ``closes``: connections that the feed already forgot.
-    """
+    """The output of a ``Feed``. It has only committed entries, so it may be sent without waiting for the disk."""
 
     messages: tuple[tuple[int, tuple[LearnerMessage, ...]], ...] = ()
+    """The messages to send, in order, for each child's connection."""
     snapshots_wanted: tuple[tuple[int, ShardId], ...] = ()
+    """The (connection, shard) of each child whose next entry has been compacted.
+
+    The caller must send a snapshot and then call ``Feed.snapshot_finished``. If it cannot, it must call
+    ``Feed.snapshot_unavailable`` or close the connection.
+    """
     closes: tuple[int, ...] = ()
+    """The connections to close. The feed has already forgotten them."""
     log_events: tuple[LearnerLogEvent, ...] = ()
 
 
@@ -105,7 +112,10 @@ NOTHING_TO_FEED: Final = FeedReady()
 
 @attrs.frozen(slots=True)
 class ChildShardStatus:
-    """How a child stands in one shard; ``lag_entries`` counts committed entries it does not hold durably."""
+    """A child's progress in one shard.
+
+    ``lag_entries`` is the number of committed entries that it has not acknowledged.
+    """
 
     shard: ShardId
     outcome: AttachOutcome
@@ -115,7 +125,9 @@ class ChildShardStatus:
 
 @attrs.frozen(slots=True)
 class ChildStatus:
-    """A connected child; ``lag_entries`` is the sum over ``shards``, which are those it attached."""
+    """The status of a connected child. ``shards`` are those that it has attached, and ``lag_entries`` is their total
+    lag.
+    """
 
     connection: int
     child: HostId
@@ -126,20 +138,21 @@ class ChildStatus:
 
 @attrs.frozen(slots=True)
 class LearnerReady:
-    """What a learner has to say to its parents, by connection, and what it learnt.
-
-    ``asks`` names (connection, shard, is_probe): send there the newest ask for a proof of that shard, or else
-    one for age 0 with the number ``PROBE``.
-    ``dials``: make one attempt to connect to each of these endpoints.
-    ``shard_map``: keep it, make the shards in it and ``Learner.add_shard`` each that is not there yet.
-    ``closes``: connections that the learner already forgot.
-    """
+    """The output of a ``Learner``, which the host must act on."""
 
     messages: tuple[tuple[int, tuple[LearnerMessage, ...]], ...] = ()
+    """The messages to send, in order, for each parent's connection."""
     asks: tuple[tuple[int, ShardId, bool], ...] = ()
+    """The (connection, shard, is_probe) of each proof request to send.
+
+    A probe is a request for age 0 with the number ``PROBE``. Otherwise the host sends the shard's newest request.
+    """
     shard_map: ShardMap | None = None
+    """A new map. The host must persist it, create any missing shards, and pass them to ``Learner.add_shard``."""
     dials: tuple[str, ...] = ()
+    """The endpoints to connect to, with one attempt each."""
     closes: tuple[int, ...] = ()
+    """The connections to close. The learner has already forgotten them."""
     log_events: tuple[LearnerLogEvent, ...] = ()
 
 
@@ -147,25 +160,26 @@ NOTHING_TO_SAY: Final = LearnerReady()
 
 
 class Following(Enum):
-    """How a learner follows one shard. All but DIVERGED keep serving what they hold."""
+    """The replication state of one shard of a learner. The shard serves reads in every state except DIVERGED."""
 
     DETACHED = "detached"
-    """No parent, or a copy is being installed."""
+    """The shard has no source, or is installing a snapshot."""
     ATTACHING = "attaching"
-    """Asked, not answered."""
+    """The shard has sent an ``Attach``, and waits for the reply."""
     STREAMING = "streaming"
     PARKED = "parked"
-    """Ahead of the parent."""
+    """The shard is ahead of its source, and waits for it to catch up."""
     COPYING = "copying"
+    """The shard is waiting for a snapshot, or receiving one."""
     UNKNOWN = "unknown"
-    """Whoever was asked last does not hold the shard."""
+    """The host that got the last ``Attach`` does not have the shard."""
     DIVERGED = "diverged"
-    """Serves nothing and takes nothing until it is made anew."""
+    """The shard's log differs from the committed log. It serves no reads and accepts no entries until it is rebuilt."""
 
 
 @attrs.frozen(slots=True)
 class FollowedShardStatus:
-    """How this learner stands in one shard; ``parent_commit_index`` is the highest it heard of."""
+    """The status of one shard of a learner. ``parent_commit_index`` is the highest that any source has reported."""
 
     shard: ShardId
     following: Following

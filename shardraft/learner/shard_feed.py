@@ -1,15 +1,15 @@
-"""One shard as its parent feeds it: a cursor per child, never a queue.
+"""The parent's side of one shard. Each child has a cursor into the log, and no entries are queued for it.
 
-Every child has one cursor, which is in one place at a time::
+A cursor is in one of these states::
 
-    open      entries are sent to it as they commit
-    full      too many bytes are unacknowledged, of this shard or of the child's whole link
-    parked    the child is ahead of this host, which is normal; it is checked when we get there
-    copying   its next entry is compacted here; a full copy comes first
-    diverged  its entry is not the one committed here; it gets nothing more
+    open      entries are sent as they commit
+    full      too many bytes are unacknowledged, for this shard or for the child's whole link
+    parked    the child is ahead of the commit index; its last entry is checked once this host catches up
+    copying   the child's next entry has been compacted, so it needs a snapshot
+    diverged  the child's last entry differs from the committed one; nothing more is sent
 
-The cost of an advance is one visit per open cursor; all others are visited only when what they
-wait for happens. Children at the same index are given the same message object, made once.
+Advancing the commit index visits only the open cursors. Any other cursor is visited when the event that it waits for
+occurs. Children at the same index share one message object.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from shardraft.learner.ready import CommittedLog
 from shardraft.types import TERM_MAX, HostId, Index, ShardId, Term
 
 HashAt = Callable[[Index], int | None]
-"""The rolling hash of the applied entries up to that index, when this host has applied exactly up to it."""
+"""Returns this host's rolling hash at an index, or None unless that index is exactly its ``last_applied``."""
 
 _MARKS_MAX: Final = 256
-"""Sent and unacknowledged messages told apart by one cursor; beyond it the last two count as one."""
+"""The most unacknowledged messages that a cursor tracks separately. Further ones are merged into the last record."""
 
 
 class CursorState(Enum):
-    """Where a cursor is; see the module."""
+    """The state of a child's cursor in one shard. The module docstring describes each state."""
 
     OPEN = AttachOutcome.STREAMING
     SHARD_FULL = "full"
@@ -52,29 +52,32 @@ class CursorState(Enum):
 
     @property
     def outcome(self) -> AttachOutcome:
-        """The place as the child was told it."""
+        """The ``AttachOutcome`` that the child sees in this state. A full window is reported as STREAMING."""
         return self.value if isinstance(self.value, AttachOutcome) else AttachOutcome.STREAMING
 
 
 @attrs.define(slots=True, eq=False)
 class Link:
-    """One child's connection. ``waiting`` holds its cursors that are full or copying, by shard."""
+    """A parent's connection to one child or guest."""
 
     connection: int
     child: HostId
     endpoint: str
     descendants: tuple[DescendantAddress, ...]
     dirty: dict[int, Link]
-    """Shared by all links of a feed: those with something in ``outbox``."""
+    """The links whose ``outbox`` is not empty, by connection. All links of a feed share this dictionary."""
     outbox: list[LearnerMessage] = attrs.field(factory=list)
     cursors: dict[ShardId, Cursor] = attrs.field(factory=dict)
     waiting: dict[ShardId, Cursor] = attrs.field(factory=dict)
+    """The subset of ``cursors`` that is paused by a full window or waits for a snapshot."""
     in_flight_bytes: int = 0
+    """The unacknowledged entry bytes. Always the sum of ``Cursor.in_flight_bytes`` over ``cursors``."""
     level: int = 0
     heartbeat_us: int = 0
     is_guest: bool = True
-    """It has no place among the children, because it wants none or ``is_turned_away``."""
+    """Whether the learner is not a child, because it has not requested that or was rejected."""
     is_turned_away: bool = False
+    """Whether the learner was refused as a child for lack of capacity. Each ``Attach`` then gets ``UNKNOWN_SHARD``."""
 
     def post(self, message: LearnerMessage) -> None:
         if not self.outbox:
@@ -84,19 +87,23 @@ class Link:
 
 @attrs.define(slots=True, eq=False)
 class Cursor:
-    """One child in one shard. ``child_term`` and ``child_hash`` are of its last entry at its attach (0: not known)."""
+    """The replication progress of one child in one shard."""
 
     link: Link
     next_index: Index
+    """The index of the next entry to send."""
     acknowledged_index: Index
+    """The index up to which the child needs no entries from this host. Always below ``next_index``."""
     child_term: Term
+    """The term of the child's last entry when it attached. 0 skips the comparison with this host's log."""
     child_hash: int
+    """The child's rolling hash when it attached. 0 skips the comparison with this host's hash."""
     place: CursorState = CursorState.OPEN
     in_flight_bytes: int = 0
     marks: deque[tuple[Index, int]] = attrs.field(factory=deque)
-    """(last index, entry bytes) of each message that was sent and not acknowledged."""
+    """The (last index, entry bytes) of each unacknowledged message, oldest first."""
     lenders: tuple[HostId, ...] = ()
-    """The siblings that it was referred to for the copy that it needs."""
+    """The siblings that the child has been referred to for its current snapshot. None of them is chosen twice."""
 
     def sent(self, last_index: Index, entry_bytes: int) -> None:
         self.next_index = last_index + 1
@@ -107,7 +114,7 @@ class Cursor:
         self.marks.append((last_index, entry_bytes))
 
     def acknowledge(self, index: Index) -> None:
-        """The child holds everything up to ``index``; more than was sent is taken as all that was sent."""
+        """Record that the child has all entries up to ``index``, which is capped at the last index that was sent."""
         index = min(index, self.next_index - 1)
         if index > self.acknowledged_index:
             self.acknowledged_index = index
@@ -115,7 +122,7 @@ class Cursor:
             self._release(self.marks.popleft()[1])
 
     def restart_at(self, index: Index) -> None:
-        """The child's last entry is ``index``, whatever was sent before."""
+        """Continue after ``index``, the child's last entry, and forget all messages in flight."""
         self.forget_in_flight()
         self.next_index = index + 1
         self.acknowledged_index = index
@@ -130,26 +137,27 @@ class Cursor:
 
 
 class ShardFeed:
-    """The cursors of all children in one shard. ``commit_index`` is set by its owner and never goes back."""
+    """Feeds one shard to all children, with one cursor for each."""
 
     def __init__(self, shard: ShardId, log: CommittedLog, commit_index: Index, hash_at: HashAt, limits: Limits) -> None:
         self.shard = shard
         self.commit_index = commit_index
+        """No entry above this index is sent. ``Feed`` sets it, and it never decreases."""
         self.open: dict[int, Cursor] = {}
         self.parked_index_min: Index = TERM_MAX
-        """The lowest index of a parked child; nobody is woken before the commit index gets there."""
+        """The lowest last index of a parked child. Parked cursors are not visited until the commit index reaches it."""
         self.behind = False
-        """An open cursor is below the commit index: there is more to give."""
+        """Whether an open cursor still had committed entries to send at the end of the last round."""
         self.snapshots_wanted: dict[int, ShardId] = {}
         self.can_make_snapshot = True
-        """Whether this host can make a copy for those who need one."""
+        """Whether this host can create snapshots. If not, a child that needs one gets ``UNKNOWN_SHARD``."""
         self._parked: dict[int, Cursor] = {}
         self._log = log
         self._hash_at = hash_at
         self._limits = limits
 
     def attach(self, link: Link, attach: Attach) -> AttachOutcome:
-        """Put the child where it belongs and tell it; a cursor that it had is forgotten."""
+        """Create the child's cursor, replacing any previous one, and send the ``AttachReply``."""
         former = link.cursors.get(self.shard)
         self.detach(link)
         index = attach.applied_index
@@ -166,39 +174,44 @@ class ShardFeed:
             self._leave(cursor)
 
     def turn_away(self, cursor: Cursor) -> AttachOutcome:
-        """Only another host can give the child what it needs."""
+        """Drop the cursor and reply ``UNKNOWN_SHARD``, so that the child searches for another source."""
         self.detach(cursor.link)
         cursor.link.post(AttachReply(self.shard, AttachOutcome.UNKNOWN_SHARD, 0))
         return AttachOutcome.UNKNOWN_SHARD
 
     def holds(self, link: Link) -> bool:
-        """Whether that child holds so much that the log here goes on from there."""
+        """Returns whether the child on ``link`` has not diverged, and can catch up from this log without a snapshot."""
         cursor = link.cursors.get(self.shard)
         if cursor is None or cursor.place in (CursorState.COPYING, CursorState.DIVERGED):
             return False
         return cursor.acknowledged_index + 1 >= self._log.first_index
 
     def lag_of(self, cursor: Cursor) -> int:
-        """Committed entries that the child does not hold durably."""
+        """Return the number of committed entries that the child has not acknowledged."""
         return max(0, self.commit_index - cursor.acknowledged_index)
 
     def snapshot_finished(self, cursor: Cursor, index: Index) -> AttachOutcome:
-        """The child holds a full copy at ``index``, made of this host's own stored state.
+        """Resume a cursor whose child has installed a snapshot of this host's stored state at ``index``.
 
-        That may be above ``commit_index``: a copy is being installed here too, and reached the store first.
+        ``index`` may be above ``commit_index``, if this host is itself installing a snapshot that has already reached
+        its store. The child is then parked.
         """
         cursor.restart_at(index)
-        cursor.child_term = cursor.child_hash = 0  # What the child holds is our own: there is nothing to compare.
+        # The child's state came from this host, so there is nothing to compare.
+        cursor.child_term = cursor.child_hash = 0
         self._leave(cursor)
         return self._place(cursor, self._outcome(cursor))
 
     def reopen(self, cursor: Cursor) -> None:
-        """What ``cursor`` was full of was acknowledged; the next round finds out whether that is enough."""
+        """Reopen a cursor that was paused by a full window.
+
+        The next round pauses it again if the window is still full.
+        """
         self._leave(cursor)
         self._enter(cursor, CursorState.OPEN)
 
     def give_round(self) -> int:
-        """Give every open child that is behind one message; returns the entry bytes given."""
+        """Send one message to each open cursor that is behind the commit index. Returns the entry bytes sent."""
         if self.commit_index >= self.parked_index_min:
             self._unpark()
         made: dict[Index, tuple[FeedEntries, int]] = {}
@@ -210,7 +223,7 @@ class ShardFeed:
         return given_bytes
 
     def has_room(self, cursor: Cursor) -> bool:
-        """One more message fits the child's window of this shard (an idle window takes any)."""
+        """Returns whether another message fits in the child's window for this shard. An empty window fits any size."""
         limits, in_flight_bytes = self._limits, cursor.in_flight_bytes
         return not in_flight_bytes or in_flight_bytes + limits.feed_message_bytes_max <= limits.feed_bytes_in_flight_max
 
@@ -250,9 +263,10 @@ class ShardFeed:
         )
 
     def _outcome(self, cursor: Cursor) -> AttachOutcome:
+        """Compare the child's last entry with this host's log and hash, and return how the child must be fed."""
         index = cursor.next_index - 1
         if index > self.commit_index:
-            # What lies above the commit index here may yet be truncated, so it proves nothing about the child.
+            # Entries above the commit index may still be truncated, so a mismatch there would not prove divergence.
             return AttachOutcome.PARKED
         term = self._log.term_at(index)
         if term is not None and cursor.child_term not in (0, term):
@@ -264,14 +278,18 @@ class ShardFeed:
         return AttachOutcome.COPYING if index + 1 < self._log.first_index else AttachOutcome.STREAMING
 
     def _unpark(self) -> None:
-        """This host got to where some parked children are: now their last entries can be checked."""
+        """Check and resume the parked children whose last index the commit index has reached."""
         for cursor in tuple(self._parked.values()):
             if cursor.next_index - 1 <= self.commit_index:
                 self._leave(cursor)
                 self._place(cursor, self._outcome(cursor))
 
     def _place(self, cursor: Cursor, outcome: AttachOutcome) -> AttachOutcome:
-        """Put the cursor where ``outcome`` says and tell the child."""
+        """Move the cursor to the state for ``outcome``, and send the child an ``AttachReply``.
+
+        Returns the outcome that was sent, which is ``UNKNOWN_SHARD`` if the child needs a snapshot and none can be
+        created.
+        """
         if outcome is AttachOutcome.COPYING and not self.can_make_snapshot:
             return self.turn_away(cursor)
         if outcome is not AttachOutcome.COPYING:

@@ -1,13 +1,14 @@
-"""Who feeds which shard of a learner (docs/protocol.md, "The read tree").
+"""Chooses the source of each shard of a learner: the host that feeds it (docs/protocol.md, "The read tree").
 
-Each shard has at most one source, and finds it by itself::
+Each shard has at most one source, and chooses it independently of other shards. It is in one of these phases::
 
-    searching   no source: it attaches at the first candidate that answers and holds the shard
-    following   its source feeds it
-    moving      its source feeds it while another is tried; it changes over only once that one has proved better
-    borrowing   a sibling sends it a copy; then it returns to its parent
+    searching      it has no source, and attaches to the first candidate that answers and has the shard
+    following      it receives entries from its source
+    switching      it also tries another candidate, and switches only once that one has proved to be better
+    peer snapshot  it receives a snapshot from a sibling, and then returns to its parent
 
-A new source always goes on where the log ends, so no change leaves a gap, and the learner's children see none of it.
+A new source always continues from the end of the shard's log. So a switch never leaves a gap, and does not affect the
+entries that the learner's children receive.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId, Index, ShardId
 
 _ASK_AGAIN_US: Final = 20_000
-"""Those who lacked a shard are asked again after this, then after twice as long, up to ``silence_ms_max``."""
+"""The first delay before retrying hosts that lack a shard. It doubles each time, up to ``silence_ms_max``."""
 _DOUBT_US_MAX: Final = 10_000_000
-"""So long after the last ask nobody looks for who could answer it."""
+"""The search for a source that answers proof requests stops this long after the last request."""
 _DOUBLINGS_MAX: Final = 3
-"""How often the wait for an answer doubles, from one candidate to the next."""
+"""The timeout for a candidate's proof doubles from one candidate to the next, at most this many times."""
 _LINGER_US: Final = 2_000_000
-"""A link that feeds nothing is kept this long if it may be needed again."""
+"""An unused link stays open this long if it may be needed again: as a guest, or while a shard is searching."""
 
 _FOLLOWING: Final = {
     AttachOutcome.STREAMING: Following.STREAMING,
@@ -44,7 +45,7 @@ _FOLLOWING: Final = {
 
 
 class SwitchReason(Enum):
-    """Why a shard that has a source tries another; the words go into the log."""
+    """The reason why a shard tries to replace its source. The value is the text for the log event."""
 
     UNANSWERED = "proves nothing, and may be cut off from the voters"
     STALLED = "does not send what is committed"
@@ -54,82 +55,105 @@ class SwitchReason(Enum):
 
 @attrs.define(slots=True, eq=False)
 class Trial:
-    """The search for a better source. ``link`` is the candidate that has until ``due_us``."""
+    """A shard's search for a better source. The current source continues to feed the shard meanwhile."""
 
     motive: SwitchReason
     began_us: int
     tried: set[HostId]
+    """The hosts to skip: the current source, and the candidates that have failed."""
     link: Uplink | None = None
+    """The current candidate, if any."""
     due_us: int = 0
+    """The time at which the current step times out."""
     rounds: int = 0
+    """The number of candidates that were probed because the source does not answer. The timeout doubles with it."""
     has_proved: bool = False
+    """Whether the candidate has answered the latest probe, or needs none."""
     is_confirming: bool = False
-    """The candidate is probed a second time: a leader without a majority still answers while its lease lasts."""
+    """Whether the candidate is being probed a second time.
+
+    One proof is not enough, because a leader that has lost its majority still answers while its lease lasts.
+    """
     attached_index: Index | None = None
+    """The index in the ``Attach`` that was sent to the candidate. None until it is sent."""
 
 
 @attrs.define(slots=True, eq=False)
 class PeerSnapshot:
-    """A copy from the sibling at ``endpoint``. It is over once the log reaches ``index``, where the sibling was."""
+    """A snapshot transfer from the sibling at ``endpoint``, after which the shard returns to ``parent``."""
 
     parent: Uplink
     endpoint: str
     index: Index | None = None
+    """The shard returns once its log reaches this index: the sibling's commit index, or 0 if that link was lost.
+
+    None until the snapshot is installed and the sibling has sent its next ``AttachReply``.
+    """
 
 
 @attrs.define(slots=True, eq=False)
 class Followed:
-    """One shard, and how it stands with its source."""
+    """The replication state of one shard of a learner."""
 
     replica: LearnerShard
     source: Uplink | None = None
+    """The only link from which the shard accepts entries and snapshots."""
     following: Following = Following.DETACHED
     told: Following = Following.DETACHED
-    """What was last said of it in a note."""
+    """The state from the previous ``AttachReply``, so that a repeated reply is not logged again."""
     parent_commit_index: Index = 0
     acknowledged_index: Index = 0
+    """The last index reported to ``source``. A ``FeedAck`` is due when ``persisted_index`` is above it."""
     persisted_index: Index = 0
+    """The index up to which the log is durable. No ``FeedAck`` goes beyond it."""
     trial: Trial | None = None
     loan: PeerSnapshot | None = None
 
     searching_since_us: int | None = None
     lacking: set[HostId] = attrs.field(factory=set)
-    """Who was asked for the shard in vain, in this round of the search."""
+    """The hosts that have replied ``UNKNOWN_SHARD`` in this round of the search."""
     rounds: int = 0
+    """The number of retry delays since the shard last had a working source. The delay doubles with it."""
     waits_until_us: int = 0
+    """The shard does not attach or switch sources before this time."""
 
     refused_index: Index = 0
     refused_snapshots: int = 0
-    """So many copies could not be taken in while the log ended at ``refused_index``."""
+    """The number of snapshots that failed to install while the log ended at ``refused_index``."""
 
     ask_number: int | None = None
+    """The number of the newest proof request, or None if there has been none."""
     asked_us: int = 0
     unanswered_since_us: int | None = None
+    """The time since which the source has owed a proof. None if it owes none."""
     stalled_since_us: int | None = None
-    """Since when entries are proved to exist, and none came."""
+    """The time at which a proof showed that committed entries are missing here. None once entries arrive."""
     return_us: int | None = None
+    """The time at which a shard with a fallback source next tries the configured parents."""
     returns: int = 0
-    """How often the given parents were tried since one of them last fed the shard."""
+    """The number of attempts to return to the configured parents since one of them last fed the shard."""
 
     @property
     def parent(self) -> Uplink | None:
-        """The source, unless that is a sibling which lends a copy."""
+        """The shard's parent. This is ``source``, except during a snapshot transfer from a sibling."""
         return self.source if self.loan is None else self.loan.parent
 
     @property
     def is_in_step(self) -> bool:
+        """Whether the shard is streaming from its parent or parked there."""
         return self.loan is None and self.following in (Following.STREAMING, Following.PARKED)
 
 
 class Sources:
-    """Decides for every shard. ``arrange`` is due at ``due_us``; whoever changes anything else sets that to 0."""
+    """Chooses and changes the sources of all shards of a learner."""
 
     def __init__(self, host: HostId, limits: Limits, parents: Parents, shard_map: ShardMap | None) -> None:
         self.shard_map = shard_map
         self.tier = 0
-        """This learner's; 0 until it first had a parent."""
+        """This learner's tier; 0 until it has had a parent."""
         self.shards: dict[ShardId, Followed] = {}
         self.due_us = 0
+        """The time at which ``arrange`` must run. Code that changes the state of a shard or link sets it to 0."""
         self.asks: list[tuple[int, ShardId, bool]] = []
         self.log_events: list[LearnerLogEvent] = []
         self._host = host
@@ -140,7 +164,7 @@ class Sources:
         self._relieves_from_us = 0
 
     def arrange(self, now_us: int) -> None:
-        """Take the next step for every shard, and close the links that none needs."""
+        """Advance the search or switch of each shard, and close the links that no shard needs."""
         self.due_us = NEVER_US
         if not self.shards:
             if self.shard_map is None:
@@ -162,17 +186,20 @@ class Sources:
         self._release_links(now_us)
 
     def is_undone(self, followed: Followed) -> bool:
-        """Whether a forced recovery has undone the split that made the shard."""
+        """Returns whether the shard is missing from the map, because a forced recovery undid the split that
+        created it.
+        """
         return self.shard_map is not None and self.shard_map.shard_by_id(followed.replica.shard) is None
 
     def _has_come(self, time_us: int, now_us: int) -> bool:
-        """Whether it is that time; if not, ``arrange`` is due then."""
+        """Returns whether ``time_us`` has been reached. If not, schedules ``arrange`` for that time."""
         if now_us < time_us:
             self.due_us = min(self.due_us, time_us)
         return now_us >= time_us
 
     def _reach(self, endpoints: Sequence[str], tried: set[HostId], now_us: int, guest: bool) -> Reach:
-        # Processes that start together are slow to answer, and nobody reads here yet.
+        # Wait longer before the first attach: processes that start together are slow to answer, and no client reads
+        # from this learner yet.
         timeout_us = self._hedge_us if self.tier else self._lacks_us
         while True:
             reach = self._parents.reach(endpoints, tried, timeout_us, now_us, guest)
@@ -180,7 +207,7 @@ class Sources:
             if link is None or link.hello is None or self._host not in link.hello.path:
                 self.due_us = min(self.due_us, reach.due_us)
                 return reach
-            tried.add(link.host)  # It is below this learner.
+            tried.add(link.host)  # That host is a descendant of this learner, so following it would form a loop.
 
     def _release_links(self, now_us: int) -> None:
         needed: set[int] = set()
@@ -205,7 +232,8 @@ class Sources:
             if link.hello is not None and not link.is_guest and link.host not in followed.lacking:
                 self._follow(followed, link)
                 return
-        # An operator places learners below learners to spare the voter hosts, so these come last, and late.
+        # Operators put learners below other learners to take load off the voter hosts. So voter hosts are tried last,
+        # and below tier 1 only after a delay, or if a parent lacks the shard.
         widens_us = followed.searching_since_us + self._limits.parent_search_ms_max * 1000
         is_wide = self.tier == 1 or bool(followed.lacking) or self._has_come(widens_us, now_us)
         reach = self._reach(self._candidates(followed, is_wide), followed.lacking, now_us, False)
@@ -230,7 +258,7 @@ class Sources:
         self._parents.become_child(link)
         self._attach(followed, link)
         if followed.unanswered_since_us is not None:
-            followed.unanswered_since_us = None  # The new source has its time from the next ask on.
+            followed.unanswered_since_us = None  # The new source's timeout starts with the next proof request.
             self._ask(followed, link)
 
     def _attach(self, followed: Followed, link: Uplink) -> None:
@@ -245,12 +273,15 @@ class Sources:
         return index
 
     def _detach(self, followed: Followed, link: Uplink | None) -> None:
-        """An older program is not told: it stops sending when its window is full."""
+        """Send a ``Detach``, unless the host's version predates it.
+
+        Such a host stops sending when its window is full.
+        """
         if link is not None and link.level >= HEALING_LEVEL:
             self._parents.post(link, Detach(followed.replica.shard))
 
     def answered(self, followed: Followed, link: Uplink, reply: AttachReply, now_us: int) -> None:
-        """A source or a candidate says what it makes of an attach, or that this changed."""
+        """Handle an ``AttachReply`` from the shard's source or from the candidate of its trial."""
         trial = followed.trial
         if trial is not None and link is trial.link:
             self._candidate_answered(followed, trial, link, reply)
@@ -273,7 +304,11 @@ class Sources:
             followed.lacking.clear()
 
     def _lacks(self, followed: Followed, link: Uplink, now_us: int) -> None:
-        """A voter host holds only some shards. A learner is about to hold all, so it is given time."""
+        """Handle ``UNKNOWN_SHARD`` from the source.
+
+        A learner will soon have every shard, so it is retried for ``parent_lacks_ms_max``. A voter host has only some
+        shards, so the search moves on at once.
+        """
         if followed.searching_since_us is None:
             followed.searching_since_us = now_us
         if link.hello is not None and link.hello.tier and now_us < followed.searching_since_us + self._lacks_us:
@@ -283,7 +318,7 @@ class Sources:
             followed.source = None
 
     def link_ended(self, link: Uplink) -> None:
-        """Every shard that depended on the link goes on without it."""
+        """Remove a closed link from every shard that used it as a source or candidate."""
         self.due_us = 0
         for followed in self.shards.values():
             trial, loan = followed.trial, followed.loan
@@ -298,7 +333,11 @@ class Sources:
                     loan.index = 0
 
     def snapshot_failed(self, followed: Followed, now_us: int) -> None:
-        """After the first another is asked for at once; after each further one there is a wait, whoever sends it."""
+        """Record a snapshot that could not be installed.
+
+        The first failure is retried at once. Further failures at the same index back off, whichever host sent the
+        snapshot.
+        """
         if followed.refused_index != followed.replica.last_index:
             followed.refused_index, followed.refused_snapshots = followed.replica.last_index, 0
         if followed.refused_snapshots:
@@ -306,16 +345,17 @@ class Sources:
         followed.refused_snapshots += 1
         self.due_us = 0
 
-    # Borrowing.
+    # Snapshots from siblings.
 
     def referred(self, followed: Followed, link: Uplink, endpoint: str) -> None:
-        """The parent says that a sibling has the copy that this shard waits for."""
+        """Handle the parent's referral to the sibling at ``endpoint``, if the shard is waiting for a snapshot."""
         if link is followed.source and followed.following is Following.COPYING and followed.loan is None:
             self.log_event(followed.replica.shard, link, f"taking a copy from {endpoint}")
             followed.loan, followed.source = PeerSnapshot(link, endpoint), None
             self.due_us = 0
 
     def _borrow(self, followed: Followed, loan: PeerSnapshot, now_us: int) -> None:
+        """Attach to the sibling, and return to the parent once the transfer has finished or failed."""
         if followed.source is None and loan.index is None:
             reach = self._parents.reach((loan.endpoint,), set(), self._lacks_us, now_us, True)
             if reach.link is not None:
@@ -325,7 +365,7 @@ class Sources:
                 self._has_come(reach.due_us, now_us)
                 return
         elif loan.index is None or followed.replica.last_index < loan.index:
-            return  # The entries after the copy come from the sibling too: the parent may have cut them off its log.
+            return  # Take the entries after the snapshot from the sibling too: the parent may have compacted them.
         self._detach(followed, followed.source)
         followed.loan, followed.source, followed.following = None, None, Following.DETACHED
         if loan.parent.connection in self._parents.links:
@@ -333,10 +373,10 @@ class Sources:
         else:
             self._search(followed, now_us)
 
-    # Asks for proofs, by whose answers a source is judged.
+    # Proof requests. A source that does not answer them is replaced.
 
     def asked(self, followed: Followed, number: int, now_us: int) -> None:
-        """The newest ask of this shard goes to its source, and to a candidate that answers in its place."""
+        """Send the shard's newest proof request to its source, and to the candidate if the source is not answering."""
         followed.ask_number, followed.asked_us = number, now_us
         if followed.unanswered_since_us is None:
             followed.unanswered_since_us = now_us
@@ -352,7 +392,11 @@ class Sources:
             self.asks.append((link.connection, followed.replica.shard, is_probe))
 
     def proved(self, followed: Followed, link: Uplink, number: int, index: Index, now_us: int) -> None:
-        """Of a candidate only the answer to a probe counts: any other may come from a proof that it still holds."""
+        """Handle a proof from the source or from the candidate.
+
+        A candidate qualifies only by answering a probe. It could answer other requests from an earlier proof, without
+        being able to reach the leader.
+        """
         trial = followed.trial
         if link is followed.source:
             if followed.unanswered_since_us is not None and number != PROBE:
@@ -366,16 +410,19 @@ class Sources:
         elif trial is not None and link is trial.link and number == PROBE and not trial.has_proved:
             trial.has_proved = True
             if trial.motive is SwitchReason.UNANSWERED:
-                # When an election ends, everybody answers, in any order. And when an ancestor is cut off, it moves
-                # sooner than those below it would. So the source gets a last chance, the longer the lower it is.
+                # Give the source a grace period, because all hosts answer in arbitrary order when an election ends. It
+                # grows with the tier, so that a partitioned ancestor switches before its descendants do.
                 trial.due_us = now_us + self._limits.parent_grace_ms * 1000 * self.tier // 2
                 self._ask(followed, followed.source)
             self.due_us = 0
 
-    # Moving.
+    # Switching sources.
 
     def relieve(self, link: Uplink, now_us: int) -> None:
-        """A parent that leads asks to be left. Not often: two leaders could pass a learner back and forth."""
+        """Handle a ``LEADS`` referral: try to move the shards on ``link`` to another configured parent.
+
+        This is rate-limited, because two leaders could otherwise pass a learner back and forth.
+        """
         if now_us < self._relieves_from_us:
             return
         self._relieves_from_us = now_us + self._limits.parent_return_ms_max * 1000
@@ -385,6 +432,7 @@ class Sources:
         self.due_us = 0
 
     def _judge(self, followed: Followed, source: Uplink, now_us: int) -> None:
+        """Start, continue or end the shard's trial, depending on how its source performs."""
         trial = followed.trial
         is_unanswered = self._is_unanswered(followed, source, now_us)
         if trial is not None and is_unanswered is not (trial.motive is SwitchReason.UNANSWERED):
@@ -410,7 +458,7 @@ class Sources:
         stalled_us = followed.stalled_since_us
         if stalled_us is not None and self._has_come(stalled_us + self._lacks_us * self.tier, now_us):
             followed.stalled_since_us = None
-            if followed.persisted_index >= followed.replica.last_index:  # Else it is our disk that holds it up.
+            if followed.persisted_index >= followed.replica.last_index:  # Otherwise the local disk is the cause.
                 return SwitchReason.STALLED
         if self._parents.is_given(source):
             followed.return_us, followed.returns = None, 0
@@ -441,7 +489,8 @@ class Sources:
 
     def _try_next(self, followed: Followed, trial: Trial, source: Uplink, now_us: int) -> None:
         is_doubt = trial.motive is SwitchReason.UNANSWERED
-        # An election leaves every learner's asks unanswered, and must not bring them all to the voter hosts.
+        # During an election no learner's proof requests are answered. The delay prevents all of them from connecting to
+        # the voter hosts.
         has_lasted = now_us - trial.began_us >= self._lacks_us * (self.tier - 1)
         is_wide = trial.motive is SwitchReason.STALLED or (is_doubt and has_lasted)
         endpoints = self._candidates(followed, True) if is_wide else list(self._parents.given)
@@ -468,7 +517,10 @@ class Sources:
                 self._ask(followed, link, is_probe=True)
 
     def _candidate_answered(self, followed: Followed, trial: Trial, link: Uplink, reply: AttachReply) -> None:
-        """It becomes the source once it has all that this learner has. A copy is worth it only to get on at all."""
+        """Handle the candidate's ``AttachReply``, and switch to it if it has caught up with this learner.
+
+        A switch that needs a snapshot is accepted only if the current source is stalled or does not answer.
+        """
         if trial.attached_index is None or reply.outcome is AttachOutcome.PARKED:
             return
         self.due_us = 0
