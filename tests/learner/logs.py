@@ -1,6 +1,6 @@
-"""Logs and shards for the tests of the read tree, small enough to be obviously right.
+"""Minimal logs and shards for the read tree tests.
 
-``ListLog`` stands in for ``RaftLog``; ``test_logs`` holds both to the same sentences.
+``ListLog`` replaces ``RaftLog``; ``test_logs`` runs the same tests against both.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ SHARD: ShardId = 1
 
 
 def entry(index: Index, term: Term = 1, *, shard: ShardId = SHARD, payload_bytes: int = 0) -> Entry:
-    """One entry; equal arguments make equal entries."""
+    """Return an entry that depends only on the arguments."""
     return encode_entry(shard, index, term, EntryKind.BATCH, index, bytes(payload_bytes))
 
 
 def entries(low: Index, high: Index, term: Term = 1, *, shard: ShardId = SHARD, payload_bytes: int = 0) -> list[Entry]:
-    """Entries from ``low`` to ``high``, both included."""
+    """Return the entries from ``low`` to ``high``, inclusive."""
     return [entry(index, term, shard=shard, payload_bytes=payload_bytes) for index in range(low, high + 1)]
 
 
 class ListLog:
-    """A ``CommittedLog`` that is a plain list. ``reads`` counts calls of ``entries``."""
+    """A ``CommittedLog`` backed by a plain list. ``reads`` counts the calls of ``entries``."""
 
     def __init__(self, kept: list[Entry] | None = None, *, first_index: Index = 1, previous_term: Term = 0) -> None:
         self.first_index = first_index
@@ -62,7 +62,7 @@ class ListLog:
             self.kept.append(item)
 
     def compact_to(self, index: Index) -> None:
-        """Drop the entries up to and with ``index``."""
+        """Drop the entries up to and including ``index``."""
         if index >= self.first_index:
             term = self.term_at(index)
             assert term is not None
@@ -71,14 +71,14 @@ class ListLog:
             self.first_index = index + 1
 
     def reset(self, index: Index, term: Term) -> None:
-        """A copy at ``index`` took the place of everything."""
+        """Drop all entries, as after installing a snapshot at ``index``."""
         self.kept.clear()
         self.first_index = index + 1
         self.previous_term = term
 
 
 class ListShard:
-    """A ``LearnerShard`` around a ``ListLog``; applies nothing unless told to."""
+    """A ``LearnerShard`` backed by a ``ListLog``. It never applies entries; tests set ``last_applied`` directly."""
 
     def __init__(self, log: ListLog | None = None, *, shard: ShardId = SHARD) -> None:
         self.shard = shard

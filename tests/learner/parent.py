@@ -1,4 +1,4 @@
-"""A feed with a log that the test writes, as the tests of the parent's side see it."""
+"""A test harness for the parent's side of the read tree."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ENTRY_BYTES = len(entry(1).encoded)
 
 
 class Parent:
-    """A feed of one shard whose log the test writes; everything sent is kept by connection."""
+    """A feed of one shard, whose log the test writes. ``sent`` records all messages, by connection."""
 
     def __init__(self, limits: Limits | None = None, log: ListLog | None = None) -> None:
         self.log = log if log is not None else ListLog()
@@ -46,7 +46,7 @@ class Parent:
         return outcome
 
     def commit(self, index: Index, term: Term = 1, *, payload_bytes: int = 0) -> None:
-        """Append and commit everything up to ``index``, and take a turn."""
+        """Append and commit all entries up to ``index``, and run a turn."""
         self.log.append(entries(self.log.last_index + 1, index, term, payload_bytes=payload_bytes))
         self.feed.committed(SHARD, index)
         self.turn()
@@ -61,7 +61,7 @@ class Parent:
             self.sent.setdefault(connection, []).extend(messages)
 
     def given(self, connection: int) -> list[Index]:
-        """Every index sent to that child, in order."""
+        """Return the indexes of all entries sent on ``connection``, in order."""
         sent = [m for m in self.sent.get(connection, []) if isinstance(m, FeedEntries)]
         return [item.index for message in sent for item in message.entries]
 

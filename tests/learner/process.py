@@ -1,8 +1,9 @@
-"""One process of a read tree in memory: real feed, learner, logs and copies; simulated disk and links.
+"""One in-memory process of a read tree, with the real feed, learner, logs and snapshots, and a simulated disk and
+links.
 
-A ``Process`` is a host reduced to what the read tree needs: it owns logs and applied state, drives
-the pure parts turn by turn, and can lose everything its disk does not hold. State is the list of
-checksums of the applied entries, so "is a prefix of what was committed" is one comparison.
+A ``Process`` is a host reduced to what the read tree needs. It owns logs and applied state, drives the pure components
+turn by turn, and loses everything that is not on its disk in a crash. Its state is the list of the checksums of the
+applied entries, so one comparison checks that it is a prefix of the committed log.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ _CHUNK_ENTRIES = 4
 
 
 class World(Protocol):
-    """What a process sees of the tree it is in."""
+    """The part of the test's ``Tree`` that a process uses: the clock."""
 
     now_us: int
 
@@ -82,7 +83,7 @@ class Replica:
     def __init__(self, process: Process, shard: ShardId) -> None:
         stored = process.disk[shard]
         if stored.last_index < len(stored.applied):
-            stored.reset_log()  # A crash between the two halves of an installation; the store reconciles it.
+            stored.reset_log()  # The crash came between storing a snapshot and resetting the log.
         terms = tuple(item.term for item in stored.log)
         sizes = tuple(len(item.encoded) for item in stored.log)
         summary = LogSummary(stored.first_index, stored.previous_term, terms, sizes)
@@ -128,7 +129,7 @@ class Replica:
 
 
 class Link:
-    """One connection: ordered frames both ways, until it breaks. Each end learns of that in its own time."""
+    """One connection, which delivers frames in order in both directions. Each end notices a break independently."""
 
     def __init__(self, connection: int, child: Process, parent: Process) -> None:
         self.connection = connection
@@ -146,7 +147,7 @@ class Link:
 
 
 class Process:
-    """A voter (``host`` 1) or a learner, around its disk. ``crash`` begins anew from the disk."""
+    """A voter (``host`` 1) or a learner, with its disk. ``crash`` restarts it from the disk."""
 
     def __init__(self, host: HostId, tree: World) -> None:
         self.host = host
@@ -194,7 +195,7 @@ class Process:
         """The connection of the link to the parent; 0 without one."""
         return next((n for n, link in self.links.items() if link.child is self and link.is_open), 0)
 
-    # What arrives.
+    # Incoming messages.
 
     def received(self, link: Link, frame: tuple[LinkMessage, ...]) -> None:
         for message in frame:
@@ -246,7 +247,7 @@ class Process:
             self.feed.detach(connection)
             self.copies.forget_connection(connection, self.tree.now_us)
 
-    # What a turn does.
+    # Turns.
 
     def turn(self) -> None:
         now_us = self.tree.now_us
@@ -298,10 +299,10 @@ class Process:
             link.close()
             self.closed(connection)
 
-    # What the disk does.
+    # Disk operations.
 
     def persist_one(self) -> None:
-        """The oldest write is durable."""
+        """Make the oldest pending log write durable."""
         if not self.writes:
             return
         write = self.writes.popleft()
@@ -312,7 +313,7 @@ class Process:
         self.learner.persisted(write.shard, replica.log.persisted_index)
 
     def flush(self, shard: ShardId) -> None:
-        """State up to what is applied and persisted is durable."""
+        """Flush the state up to the last entry that is both applied and persisted."""
         replica, stored = self.replicas[shard], self.disk[shard]
         index = min(len(replica.applied), replica.log.persisted_index)
         if index > len(stored.applied) and not replica.installing:
@@ -325,7 +326,7 @@ class Process:
         self.disk[shard].compact_to(index)
 
     def spool_one(self) -> None:
-        """The oldest snapshot that was asked for is there: the flushed state, in chunks."""
+        """Complete the oldest snapshot request, by dividing the flushed state into chunks."""
         if not self.spools:
             return
         command = self.spools.pop(0)
@@ -342,7 +343,7 @@ class Process:
         self.copies.spooled(spooled)
 
     def install_one(self, shard: ShardId) -> None:
-        """A staged copy takes the place of state and log; writes that were submitted before go first."""
+        """Replace the state and log with the staged snapshot, after completing all earlier log writes."""
         replica = self.replicas[shard]
         command, replica.install = replica.install, None
         if command is None:
@@ -368,7 +369,7 @@ class Process:
         stored.applied, stored.applied_term = state, command.term
 
     def crash(self, random: Random) -> None:
-        """Lose what is not on disk: some of the writes under way, and perhaps half of an installation."""
+        """Restart from the disk, losing some of the writes in flight and possibly half of a snapshot installation."""
         for _ in range(random.randint(0, len(self.writes))):
             self.persist_one()
         for replica in self.replicas.values():

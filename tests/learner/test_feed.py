@@ -1,4 +1,4 @@
-"""Which child a parent feeds, parks, copies to or turns away, told one rule at a time."""
+"""When a parent streams to a child, parks it, sends it a snapshot or rejects it."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from tests.learner.parent import ENTRY_BYTES, HELLO, Parent
 # Attaching.
 
 
-def test_a_child_hears_the_place_of_its_parent_first() -> None:
+def test_a_child_receives_the_parents_hello_first() -> None:
     parent = Parent()
     parent.attach(9, 0, 0)
     assert parent.sent[9][:2] == [HELLO, AttachReply(SHARD, AttachOutcome.STREAMING, 0)]
 
 
-def test_a_child_is_given_what_follows_its_last_entry() -> None:
+def test_a_child_is_sent_the_entries_after_its_last_index() -> None:
     parent = Parent(log=ListLog(entries(1, 5)))
     assert parent.attach(9, 3) is AttachOutcome.STREAMING
     assert parent.given(9) == [4, 5]
 
 
-def test_a_child_that_has_everything_is_given_what_commits_next_and_nothing_twice() -> None:
+def test_an_up_to_date_child_is_sent_each_new_entry_once() -> None:
     parent = Parent(log=ListLog(entries(1, 5)))
     parent.attach(9, 5)
     assert parent.given(9) == []
@@ -49,7 +49,7 @@ def test_entries_above_the_commit_index_are_never_sent() -> None:
     assert parent.given(9) == [1, 2, 3, 4, 5, 6, 7]
 
 
-def test_a_shard_that_is_not_here_is_unknown() -> None:
+def test_attaching_to_a_missing_shard_returns_unknown_shard() -> None:
     parent = Parent()
     parent.child(9)
     assert parent.feed.attach(9, Attach(SHARD + 1, 0, 0, 0, 1)) is AttachOutcome.UNKNOWN_SHARD
@@ -63,7 +63,7 @@ def test_attaching_without_a_hello_is_refused() -> None:
         parent.feed.attach(9, Attach(SHARD, 0, 0, 0, 1))
 
 
-def test_a_child_that_attaches_again_starts_from_where_it_says() -> None:
+def test_a_child_that_attaches_again_restarts_from_its_reported_index() -> None:
     parent = Parent(log=ListLog(entries(1, 3)))
     parent.attach(9, 0, 0)
     parent.attach(9, 2)
@@ -72,7 +72,7 @@ def test_a_child_that_attaches_again_starts_from_where_it_says() -> None:
     assert parent.given(9) == [1, 2, 3, 3, 4]
 
 
-def test_a_shard_taken_back_is_unknown_to_those_who_had_it() -> None:
+def test_removing_a_shard_sends_unknown_shard_to_its_children() -> None:
     parent = Parent(log=ListLog(entries(1, 3)))
     parent.attach(9, 3)
     parent.feed.remove_shard(SHARD)
@@ -84,7 +84,7 @@ def test_a_shard_taken_back_is_unknown_to_those_who_had_it() -> None:
 # A child ahead of its parent (the parent restarted without its tail, or is itself behind).
 
 
-def test_a_child_ahead_of_its_parent_is_parked_and_goes_on_once_the_parent_got_there() -> None:
+def test_a_child_ahead_of_its_parent_is_parked_until_the_parent_catches_up() -> None:
     parent = Parent(log=ListLog(entries(1, 5)))
     assert parent.attach(9, 8) is AttachOutcome.PARKED
     parent.commit(7)
@@ -94,7 +94,7 @@ def test_a_child_ahead_of_its_parent_is_parked_and_goes_on_once_the_parent_got_t
     assert parent.told(9) == [AttachOutcome.PARKED, AttachOutcome.STREAMING]
 
 
-def test_uncommitted_entries_of_the_parent_prove_nothing_about_a_child_ahead() -> None:
+def test_a_child_is_not_compared_with_uncommitted_entries_of_the_parent() -> None:
     parent = Parent(log=ListLog(entries(1, 5)))
     parent.log.append(entries(6, 8, term=2))
     assert parent.attach(9, 7, term=3) is AttachOutcome.PARKED
@@ -108,7 +108,7 @@ def test_a_parked_child_whose_entry_has_another_term_diverged() -> None:
     assert parent.given(9) == []
 
 
-def test_a_parked_child_that_the_parent_jumps_over_with_a_copy_gets_a_copy_too() -> None:
+def test_a_parked_child_needs_a_snapshot_if_the_parent_installs_a_later_one() -> None:
     parent = Parent(log=ListLog(entries(1, 5)))
     parent.attach(9, 8)
     parent.log.reset(20, 2)
@@ -118,7 +118,7 @@ def test_a_parked_child_that_the_parent_jumps_over_with_a_copy_gets_a_copy_too()
     assert parent.last.snapshots_wanted == ((9, SHARD),)
 
 
-def test_a_parked_child_exactly_at_the_copy_of_its_parent_goes_on() -> None:
+def test_a_parked_child_at_the_parents_snapshot_index_resumes_streaming() -> None:
     parent = Parent(log=ListLog(entries(1, 5)))
     parent.attach(9, 20, term=2)
     parent.log.reset(20, 2)
@@ -129,10 +129,10 @@ def test_a_parked_child_exactly_at_the_copy_of_its_parent_goes_on() -> None:
     assert parent.given(9) == [21]
 
 
-# A child of another history.
+# A child whose log has diverged.
 
 
-def test_a_child_whose_last_entry_has_another_term_diverged_and_is_given_nothing() -> None:
+def test_a_child_whose_last_entry_has_another_term_diverged_and_gets_no_entries() -> None:
     parent = Parent(log=ListLog(entries(1, 5, term=2)))
     assert parent.attach(9, 4, term=1) is AttachOutcome.DIVERGED
     assert [log_event.what for log_event in parent.last.log_events if log_event.shard == SHARD] == [
@@ -142,7 +142,7 @@ def test_a_child_whose_last_entry_has_another_term_diverged_and_is_given_nothing
     assert parent.given(9) == []
 
 
-def test_a_child_whose_hash_differs_at_the_very_index_applied_here_diverged() -> None:
+def test_a_child_whose_hash_differs_at_the_parents_applied_index_diverged() -> None:
     parent = Parent(log=ListLog(entries(1, 5)))
     parent.hashes[4] = 0xABC
     assert parent.attach(9, 4, applied_hash=0xDEF) is AttachOutcome.DIVERGED
@@ -151,10 +151,10 @@ def test_a_child_whose_hash_differs_at_the_very_index_applied_here_diverged() ->
     assert parent.attach(9, 4, applied_hash=0) is AttachOutcome.STREAMING, "the child has not applied its whole log"
 
 
-# A child that needs a full copy.
+# A child that needs a snapshot.
 
 
-def test_a_child_whose_next_entry_is_compacted_gets_a_copy_and_then_what_follows() -> None:
+def test_a_child_whose_next_entry_is_compacted_gets_a_snapshot_and_then_entries() -> None:
     parent = Parent(log=ListLog(entries(1, 9)))
     parent.log.compact_to(6)
     assert parent.attach(9, 3) is AttachOutcome.COPYING
@@ -168,14 +168,14 @@ def test_a_child_whose_next_entry_is_compacted_gets_a_copy_and_then_what_follows
     assert parent.given(9) == [9, 10]
 
 
-def test_a_child_at_the_entry_just_before_the_first_needs_no_copy() -> None:
+def test_a_child_just_before_the_first_index_needs_no_snapshot() -> None:
     parent = Parent(log=ListLog(entries(1, 9)))
     parent.log.compact_to(6)
     assert parent.attach(9, 6) is AttachOutcome.STREAMING
     assert parent.given(9) == [7, 8, 9]
 
 
-def test_a_host_that_cannot_make_a_copy_says_that_it_lacks_the_shard_to_those_who_need_one() -> None:
+def test_children_that_need_an_unavailable_snapshot_get_unknown_shard() -> None:
     parent = Parent(log=ListLog(entries(1, 9)))
     parent.log.compact_to(6)
     parent.attach(8, 6)
@@ -192,7 +192,7 @@ def test_a_host_that_cannot_make_a_copy_says_that_it_lacks_the_shard_to_those_wh
     assert parent.last.snapshots_wanted == ((9, SHARD),)
 
 
-def test_a_copy_that_the_log_no_longer_follows_is_followed_by_another() -> None:
+def test_compaction_past_a_finished_snapshot_causes_another_snapshot() -> None:
     parent = Parent(log=ListLog(entries(1, 9)))
     parent.log.compact_to(6)
     parent.attach(9, 3)
@@ -203,8 +203,8 @@ def test_a_copy_that_the_log_no_longer_follows_is_followed_by_another() -> None:
     assert parent.last.snapshots_wanted == ((9, SHARD),)
 
 
-def test_a_child_whose_copy_is_ahead_of_its_parent_is_parked_until_the_parent_gets_there() -> None:
-    """The parent installs a copy itself: its stored state, of which the child's was made, is there first."""
+def test_a_child_whose_snapshot_is_ahead_is_parked_until_the_parent_catches_up() -> None:
+    """The parent is itself installing a snapshot, so its stored state is ahead of its commit index."""
     parent = Parent(log=ListLog(entries(1, 9)))
     parent.log.compact_to(6)
     parent.attach(9, 3)
@@ -216,7 +216,7 @@ def test_a_child_whose_copy_is_ahead_of_its_parent_is_parked_until_the_parent_ge
     assert parent.given(9) == [13, 14]
 
 
-def test_news_of_a_copy_that_nobody_waits_for_changes_nothing() -> None:
+def test_snapshot_finished_is_ignored_if_no_child_waits_for_a_snapshot() -> None:
     parent = Parent(log=ListLog(entries(1, 9)))
     parent.attach(9, 9)
     parent.feed.snapshot_finished(9, SHARD, 4)
@@ -225,7 +225,7 @@ def test_news_of_a_copy_that_nobody_waits_for_changes_nothing() -> None:
     assert parent.given(9) == [10]
 
 
-def test_a_feed_pins_nothing_so_a_slow_child_falls_from_the_log_to_a_copy() -> None:
+def test_a_slow_child_does_not_prevent_compaction_and_falls_back_to_a_snapshot() -> None:
     limits = Limits(feed_bytes_in_flight_max=3 * ENTRY_BYTES, feed_message_bytes_max=ENTRY_BYTES)
     parent = Parent(limits, ListLog(entries(1, 9)))
     parent.attach(9, 0, 0)
@@ -236,7 +236,7 @@ def test_a_feed_pins_nothing_so_a_slow_child_falls_from_the_log_to_a_copy() -> N
     assert parent.last.snapshots_wanted == ((9, SHARD),)
 
 
-def test_a_parent_that_was_itself_replaced_by_a_copy_gives_its_children_one() -> None:
+def test_a_parent_that_installs_a_snapshot_sends_one_to_its_children() -> None:
     parent = Parent(log=ListLog(entries(1, 5)))
     parent.attach(9, 5)
     parent.log.reset(30, 2)

@@ -1,4 +1,4 @@
-"""The children of a host: who they are, where they are, and how they keep in touch."""
+"""How a feed tracks its children: admission, descendants, heartbeats and status."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from shardraft.learner.messages import (
 from tests.learner.logs import SHARD, ListLog, entries
 from tests.learner.parent import ENTRY_BYTES, HELLO, Parent
 
-# Children, their places and their number.
+# Admission and descendants.
 
 
 def test_one_child_more_than_the_limit_is_refused_as_overloaded() -> None:
@@ -35,7 +35,7 @@ def test_one_child_more_than_the_limit_is_refused_as_overloaded() -> None:
     assert [child.connection for child in parent.feed.children()] == [2, 3]
 
 
-def test_who_asks_for_room_beforehand_hears_the_same_and_a_child_keeps_its_own() -> None:
+def test_a_full_feed_has_capacity_only_for_its_existing_children() -> None:
     parent = Parent(Limits(children_max=1))
     parent.child(1, host=50)
     parent.feed.check_room(50)
@@ -43,7 +43,7 @@ def test_who_asks_for_room_beforehand_hears_the_same_and_a_child_keeps_its_own()
         parent.feed.check_room(51)
 
 
-def test_a_child_that_connects_again_takes_the_place_of_its_former_connection() -> None:
+def test_a_childs_new_connection_replaces_its_old_one() -> None:
     parent = Parent(Limits(children_max=1), ListLog(entries(1, 2)))
     parent.child(1, host=50)
     parent.feed.attach(1, Attach(SHARD, 0, 0, 0, 1))
@@ -54,7 +54,7 @@ def test_a_child_that_connects_again_takes_the_place_of_its_former_connection() 
     assert [child.connection for child in parent.feed.children()] == [2]
 
 
-def test_a_child_above_this_host_is_refused_as_a_loop() -> None:
+def test_an_ancestor_is_refused_as_a_child() -> None:
     feed = Feed(5, Limits(), heartbeat_ms=50)
     with pytest.raises(ProtocolError):
         feed.greet(1, ChildHello(5, "us:1", ()))
@@ -63,7 +63,7 @@ def test_a_child_above_this_host_is_refused_as_a_loop() -> None:
     assert feed.children() == ()
 
 
-def test_a_detached_child_is_given_nothing_more_and_its_late_news_is_ignored() -> None:
+def test_a_detached_child_gets_no_more_entries_and_its_late_ack_is_ignored() -> None:
     parent = Parent(log=ListLog(entries(1, 2)))
     parent.attach(9, 0, 0)
     parent.feed.detach(9)
@@ -73,7 +73,7 @@ def test_a_detached_child_is_given_nothing_more_and_its_late_news_is_ignored() -
     assert parent.last.messages == ()
 
 
-def test_descendants_are_the_children_and_what_they_told_of_theirs() -> None:
+def test_descendants_are_the_children_and_the_descendants_that_they_report() -> None:
     feed = Feed(1, Limits(), heartbeat_ms=50)
     feed.set_hello(HELLO)
     grandchild = DescendantAddress(30, "grandchild:1", 2, 20)
@@ -106,7 +106,7 @@ def test_the_latest_former_descendants_are_remembered_until_they_return() -> Non
     assert feed.former_descendants == (22, 24)
 
 
-def test_a_host_that_does_not_know_its_place_says_hello_only_when_it_does() -> None:
+def test_a_parent_sends_its_hello_once_it_is_set_and_whenever_it_changes() -> None:
     feed = Feed(5, Limits(), heartbeat_ms=50)
     feed.greet(1, ChildHello(6, "six:1", ()))
     feed.tick(0)
@@ -124,7 +124,7 @@ def test_a_host_that_does_not_know_its_place_says_hello_only_when_it_does() -> N
 # Heartbeats and status.
 
 
-def test_heartbeats_come_at_their_interval_and_move_no_cursor() -> None:
+def test_heartbeats_are_sent_at_their_interval_and_move_no_cursor() -> None:
     parent = Parent()
     parent.attach(9, 0, 0)
     parent.sent.clear()
@@ -137,7 +137,7 @@ def test_heartbeats_come_at_their_interval_and_move_no_cursor() -> None:
     assert parent.given(9) == [1]
 
 
-def test_a_heartbeat_tells_a_waiting_child_how_far_its_parent_is() -> None:
+def test_a_heartbeat_carries_the_commit_index_of_a_paused_shard() -> None:
     limits = Limits(feed_bytes_in_flight_max=ENTRY_BYTES, feed_message_bytes_max=ENTRY_BYTES)
     parent = Parent(limits, ListLog(entries(1, 5)))
     parent.attach(9, 0, 0)
@@ -146,7 +146,7 @@ def test_a_heartbeat_tells_a_waiting_child_how_far_its_parent_is() -> None:
     assert parent.sent[9][-1] == FeedHeartbeat(((SHARD, 5),))
 
 
-def test_lag_is_what_is_committed_and_not_acknowledged() -> None:
+def test_lag_counts_the_committed_entries_that_are_not_acknowledged() -> None:
     parent = Parent(log=ListLog(entries(1, 5)))
     parent.attach(9, 2)
     parent.attach(8, 7)
@@ -157,7 +157,7 @@ def test_lag_is_what_is_committed_and_not_acknowledged() -> None:
     assert (status.outcome, status.acknowledged_index) == (AttachOutcome.STREAMING, 4)
 
 
-def test_the_commit_index_never_goes_back() -> None:
+def test_the_commit_index_never_decreases() -> None:
     parent = Parent(log=ListLog(entries(1, 5)))
     parent.feed.committed(SHARD, 5)
     with pytest.raises(AssertionError):

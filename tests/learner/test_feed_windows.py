@@ -1,4 +1,4 @@
-"""How much a child is sent and what that costs, told one rule at a time."""
+"""The feed's flow control, and the work that it does per commit."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_a_child_is_sent_no_more_bytes_than_its_window_until_it_acknowledges() -
     assert parent.given(9) == [1, 2, 3, 4, 5], "an old acknowledgement opens nothing"
 
 
-def test_an_entry_larger_than_the_window_goes_alone() -> None:
+def test_an_entry_larger_than_the_window_is_sent_alone() -> None:
     limits = Limits(feed_bytes_in_flight_max=ENTRY_BYTES, feed_message_bytes_max=ENTRY_BYTES)
     parent = Parent(limits)
     parent.attach(9, 0, 0)
@@ -36,7 +36,7 @@ def test_an_entry_larger_than_the_window_goes_alone() -> None:
     assert parent.given(9) == [1, 2]
 
 
-def test_an_acknowledgement_of_what_was_never_sent_counts_as_one_of_all_that_was() -> None:
+def test_an_acknowledgement_is_capped_at_the_last_index_sent() -> None:
     limits = Limits(feed_bytes_in_flight_max=2 * ENTRY_BYTES, feed_message_bytes_max=ENTRY_BYTES)
     parent = Parent(limits, ListLog(entries(1, 9)))
     parent.attach(9, 0, 0)
@@ -45,7 +45,7 @@ def test_an_acknowledgement_of_what_was_never_sent_counts_as_one_of_all_that_was
     assert parent.feed.children()[0].lag_entries == 7, "it holds what it was sent, no more"
 
 
-def test_a_slow_child_costs_its_sibling_nothing() -> None:
+def test_a_slow_child_does_not_delay_its_sibling() -> None:
     limits = Limits(feed_bytes_in_flight_max=2 * ENTRY_BYTES, feed_message_bytes_max=ENTRY_BYTES)
     parent = Parent(limits)
     parent.attach(8, 0, 0)
@@ -83,7 +83,7 @@ def test_the_window_of_a_whole_link_bounds_all_its_shards_together() -> None:
 
 
 class TwoShards:
-    """One child of two shards whose link has room for six entries, all taken by shard 1."""
+    """One child with two shards. The link's window fits six entries, and shard 1 has filled it."""
 
     def __init__(self) -> None:
         limits = Limits(
@@ -111,21 +111,21 @@ class TwoShards:
         return ready
 
 
-def test_a_shard_that_attaches_again_leaves_its_part_of_the_link_to_the_others() -> None:
+def test_attaching_again_frees_the_shards_part_of_the_link_window() -> None:
     two = TwoShards()
     two.feed.attach(9, Attach(1, 6, 1, 0, 1))
     two.turn()
     assert two.given[2] == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_shard_that_is_taken_back_leaves_its_part_of_the_link_to_the_others() -> None:
+def test_removing_a_shard_frees_its_part_of_the_link_window() -> None:
     two = TwoShards()
     two.feed.remove_shard(1)
     two.turn()
     assert two.given[2] == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_shard_that_got_a_copy_leaves_its_part_of_the_link_to_the_others() -> None:
+def test_a_finished_snapshot_frees_the_shards_part_of_the_link_window() -> None:
     two = TwoShards()
     two.logs[1].append(entries(7, 9, shard=1))
     two.logs[1].compact_to(8)
@@ -138,7 +138,7 @@ def test_a_shard_that_got_a_copy_leaves_its_part_of_the_link_to_the_others() -> 
     assert [status.acknowledged_index for status in two.feed.children()[0].shards] == [8, 0]
 
 
-def test_many_small_messages_are_released_to_the_last_byte() -> None:
+def test_acknowledging_many_small_messages_frees_the_whole_window() -> None:
     limits = Limits(feed_bytes_in_flight_max=600 * ENTRY_BYTES, feed_message_bytes_max=ENTRY_BYTES)
     parent = Parent(limits, ListLog(entries(1, 2000)))
     parent.attach(9, 0, 0)
@@ -148,7 +148,7 @@ def test_many_small_messages_are_released_to_the_last_byte() -> None:
     assert parent.given(9) == list(range(1, 2001))
 
 
-def test_one_turn_gives_a_bounded_number_of_bytes_and_the_rest_follows() -> None:
+def test_one_turn_sends_a_bounded_number_of_bytes_and_the_rest_follows() -> None:
     limits = Limits(feed_message_bytes_max=ENTRY_BYTES, feed_turn_bytes_max=3 * ENTRY_BYTES)
     parent = Parent(limits, ListLog(entries(1, 9)))
     parent.child(9)
@@ -179,7 +179,7 @@ def test_siblings_at_the_same_index_share_one_message_made_from_one_read() -> No
     assert parent.sent[7][-1] is parent.sent[8][-1] is parent.sent[9][-1]
 
 
-def test_an_advance_without_children_reads_and_says_nothing() -> None:
+def test_a_commit_without_children_reads_and_sends_nothing() -> None:
     parent = Parent()
     parent.commit(3)
     assert parent.log.reads == 0
@@ -187,7 +187,7 @@ def test_an_advance_without_children_reads_and_says_nothing() -> None:
     assert parent.feed.next_deadline_us is None
 
 
-def test_an_advance_looks_at_no_child_that_waits() -> None:
+def test_a_commit_reads_no_entries_for_paused_or_parked_children() -> None:
     limits = Limits(feed_bytes_in_flight_max=ENTRY_BYTES, feed_message_bytes_max=ENTRY_BYTES)
     parent = Parent(limits, ListLog(entries(1, 2)))
     parent.attach(8, 0, 0)
@@ -199,7 +199,7 @@ def test_an_advance_looks_at_no_child_that_waits() -> None:
     assert parent.given(8) == [1]
 
 
-def test_parked_children_cost_an_advance_nothing_until_it_gets_to_the_nearest() -> None:
+def test_parked_children_are_skipped_until_the_commit_index_reaches_the_lowest() -> None:
     parent = Parent(log=ListLog(entries(1, 5)))
     for connection, index in ((7, 50), (8, 20), (9, 30)):
         parent.attach(connection, index)

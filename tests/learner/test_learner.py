@@ -1,4 +1,4 @@
-"""What a learner takes from its parent and what it says, told one rule at a time."""
+"""How a learner handles the messages of its parent, and what it sends in return."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ HELLO = ParentHello(PARENT, 1, (GRANDPARENT, PARENT), SHARD_MAP)
 
 
 class Child:
-    """A learner of one shard; ``said`` is everything it ever sent to its parent."""
+    """A learner with one shard. ``sent`` records all its messages to the parent."""
 
     def __init__(self, log: ListLog | None = None, shard_map: ShardMap | None = SHARD_MAP) -> None:
         self.shard = ListShard(log)
@@ -83,10 +83,10 @@ def child() -> Child:
     return child
 
 
-# Meeting the parent.
+# Connecting to the parent.
 
 
-def test_a_learner_says_hello_first_and_attaches_when_it_was_answered() -> None:
+def test_a_learner_sends_its_hello_first_and_attaches_after_the_reply() -> None:
     child = Child(ListLog(entries(1, 5)))
     child.shard.applied_hash = 0xABC
     child.connect()
@@ -97,7 +97,7 @@ def test_a_learner_says_hello_first_and_attaches_when_it_was_answered() -> None:
     assert child.learner.parent == PARENT
 
 
-def test_the_hash_is_told_only_when_the_whole_log_is_applied() -> None:
+def test_the_hash_is_sent_only_when_the_whole_log_is_applied() -> None:
     child = Child(ListLog(entries(1, 5)))
     child.shard.applied_hash = 0xABC
     child.shard.last_applied = 4
@@ -114,14 +114,14 @@ def test_a_learner_is_one_tier_below_its_parent_and_adds_itself_to_the_path() ->
     assert child.learner.hello == ParentHello(US, 2, (GRANDPARENT, PARENT, US), SHARD_MAP, FEATURE_LEVEL)
 
 
-def test_children_stay_where_they_are_while_their_parent_has_none(child: Child) -> None:
+def test_a_learner_that_loses_its_parent_still_announces_the_same_position(child: Child) -> None:
     told = child.learner.hello
     child.learner.disconnected(1, child.now_us)
     assert child.learner.parent == 0
     assert child.learner.hello is told
 
 
-def test_a_learner_that_finds_itself_among_its_ancestors_leaves() -> None:
+def test_a_learner_disconnects_if_it_is_in_its_parents_path() -> None:
     child = Child()
     child.connect()
     child.hear(ParentHello(PARENT, 2, (GRANDPARENT, US, PARENT), SHARD_MAP))
@@ -130,12 +130,12 @@ def test_a_learner_that_finds_itself_among_its_ancestors_leaves() -> None:
     assert child.learner.hello is None
 
 
-def test_a_loop_that_arises_later_is_left_too(child: Child) -> None:
+def test_a_loop_that_arises_later_closes_the_link(child: Child) -> None:
     child.hear(ParentHello(PARENT, 3, (GRANDPARENT, US, 60, PARENT), SHARD_MAP))
     assert child.ready.closes == (1,)
 
 
-def test_a_fresh_learner_hears_from_its_parent_which_shards_there_are() -> None:
+def test_a_new_learner_gets_the_shard_map_from_its_parent() -> None:
     learner = Learner(US, "us:1", Limits())
     learner.connected(1, 0)
     learner.received(1, HELLO, 0)
@@ -148,7 +148,7 @@ def test_a_fresh_learner_hears_from_its_parent_which_shards_there_are() -> None:
     assert learner.take_ready().messages == ((1, (Attach(SHARD, 0, 0, 0, 3),)),)
 
 
-def test_only_a_later_map_takes_the_place_of_the_one_known(child: Child) -> None:
+def test_a_later_map_is_adopted_and_an_earlier_one_is_ignored(child: Child) -> None:
     assert child.ready.shard_map is None, "the same epoch is no news"
     child.hear(attrs.evolve(HELLO, shard_map=attrs.evolve(SHARD_MAP, epoch=2)))
     assert child.ready.shard_map is None
@@ -159,7 +159,7 @@ def test_only_a_later_map_takes_the_place_of_the_one_known(child: Child) -> None
     assert child.learner.hello.shard_map == later
 
 
-def test_a_parent_of_another_cluster_is_left() -> None:
+def test_the_link_to_a_parent_of_another_cluster_is_closed() -> None:
     child = Child()
     child.connect()
     child.hear(attrs.evolve(HELLO, shard_map=attrs.evolve(SHARD_MAP, cluster_id=b"d" * 16, epoch=9)))
@@ -167,7 +167,7 @@ def test_a_parent_of_another_cluster_is_left() -> None:
     assert child.learner.shard_map == SHARD_MAP
 
 
-def test_descendants_are_told_when_they_change_and_only_then(child: Child) -> None:
+def test_descendants_are_sent_only_when_they_change_or_a_link_opens(child: Child) -> None:
     below = (DescendantAddress(60, "below:1", 3, US),)
     child.learner.set_descendants(below)
     child.turn()
@@ -190,7 +190,7 @@ def test_entries_that_follow_the_log_are_accepted(child: Child) -> None:
     assert child.learner.shards()[0].parent_commit_index == 12
 
 
-def test_what_is_known_already_is_dropped_whole_or_in_part(child: Child) -> None:
+def test_duplicate_entries_are_dropped(child: Child) -> None:
     child.hear(feed(6, 8))
     child.hear(feed(6, 8), feed(4, 7), feed(7, 10), feed(7, 10))
     assert child.shard.log.kept == entries(1, 10)
@@ -236,7 +236,7 @@ def test_a_term_below_that_of_the_last_entry_closes_the_link() -> None:
     assert child.ready.closes == (1,)
 
 
-def test_what_a_former_link_still_delivers_is_ignored(child: Child) -> None:
+def test_late_messages_from_a_closed_link_are_ignored(child: Child) -> None:
     child.learner.disconnected(1, child.now_us)
     child.connect(2)
     child.hear(feed(6, 8), connection=1)
@@ -273,7 +273,7 @@ def test_entries_are_acknowledged_when_they_are_persisted_and_not_before(child: 
     assert child.said == [FeedAck(SHARD, 7), FeedAck(SHARD, 8)]
 
 
-def test_what_was_received_over_a_former_link_is_not_acknowledged_over_the_next(child: Child) -> None:
+def test_entries_from_an_old_link_are_not_acknowledged_on_the_next(child: Child) -> None:
     child.hear(feed(6, 8))
     child.learner.disconnected(1, child.now_us)
     child.connect(2)
@@ -283,7 +283,7 @@ def test_what_was_received_over_a_former_link_is_not_acknowledged_over_the_next(
     assert child.said == [], "the attach said it"
 
 
-def test_an_acknowledgement_that_its_link_did_not_outlive_is_not_sent_over_the_next(child: Child) -> None:
+def test_an_ack_that_is_pending_when_its_link_closes_is_not_sent_on_the_next(child: Child) -> None:
     child.hear(feed(6, 8))
     child.learner.persisted(SHARD, 8)
     child.learner.disconnected(1, child.now_us)
@@ -291,10 +291,10 @@ def test_an_acknowledgement_that_its_link_did_not_outlive_is_not_sent_over_the_n
     assert child.said == [ChildHello(US, "us:1", (), FEATURE_LEVEL, 1_000)]
 
 
-# What the parent makes of it.
+# Attach outcomes.
 
 
-def test_a_parked_learner_keeps_serving_and_goes_on_when_its_parent_got_there() -> None:
+def test_a_parked_learner_keeps_serving_and_resumes_when_its_parent_catches_up() -> None:
     child = Child(ListLog(entries(1, 5)))
     child.attach(AttachOutcome.PARKED)
     assert child.following is Following.PARKED
@@ -304,7 +304,7 @@ def test_a_parked_learner_keeps_serving_and_goes_on_when_its_parent_got_there() 
     assert (child.following, child.shard.last_index) == (Following.STREAMING, 7)
 
 
-def test_a_diverged_shard_serves_nothing_and_takes_nothing_over_any_link() -> None:
+def test_a_diverged_shard_stays_diverged_and_accepts_no_entries_on_any_link() -> None:
     child = Child(ListLog(entries(1, 5)))
     child.attach(AttachOutcome.DIVERGED)
     assert child.learner.has_diverged(SHARD)
@@ -321,7 +321,7 @@ def test_a_diverged_shard_serves_nothing_and_takes_nothing_over_any_link() -> No
     assert child.shard.last_index == 5
 
 
-def test_after_a_copy_the_learner_takes_what_follows_it() -> None:
+def test_a_learner_accepts_the_entries_after_a_snapshot() -> None:
     child = Child(ListLog(entries(1, 5)))
     child.attach(AttachOutcome.COPYING)
     assert child.learner.snapshot_source(1, SHARD) == PARENT
@@ -335,7 +335,7 @@ def test_after_a_copy_the_learner_takes_what_follows_it() -> None:
     assert child.said == [FeedAck(SHARD, 42)]
 
 
-def test_no_entries_are_asked_for_or_taken_while_a_copy_is_being_installed() -> None:
+def test_a_shard_neither_attaches_nor_accepts_entries_while_installing_a_snapshot() -> None:
     child = Child(ListLog(entries(1, 5)))
     child.attach(AttachOutcome.COPYING)
     child.shard.installing = True
@@ -353,7 +353,7 @@ def test_no_entries_are_asked_for_or_taken_while_a_copy_is_being_installed() -> 
     assert child.said[1:] == [Attach(SHARD, 40, 2, 0, 3)]
 
 
-def test_a_shard_that_the_parent_does_not_hold_is_asked_for_again_after_a_while() -> None:
+def test_an_attach_is_retried_after_unknown_shard() -> None:
     child = Child()
     child.attach(AttachOutcome.UNKNOWN_SHARD)
     asked = len(child.said)
@@ -364,10 +364,10 @@ def test_a_shard_that_the_parent_does_not_hold_is_asked_for_again_after_a_while(
     assert child.said[asked:] == [Attach(SHARD, 0, 0, 0, 3)]
 
 
-# Silence.
+# Timeouts.
 
 
-def test_a_parent_that_says_nothing_for_too_long_is_left(child: Child) -> None:
+def test_the_link_to_a_silent_parent_times_out(child: Child) -> None:
     child.now_us = 600_000
     child.hear(FeedHeartbeat(()))
     assert child.learner.next_deadline_us == 1_600_000
@@ -378,7 +378,7 @@ def test_a_parent_that_says_nothing_for_too_long_is_left(child: Child) -> None:
     assert child.following is Following.DETACHED
 
 
-def test_part_of_a_message_is_a_sign_of_life(child: Child) -> None:
+def test_part_of_a_message_resets_the_link_timeout(child: Child) -> None:
     silence_us = Limits().silence_ms_max * 1000
     for _ in range(1, 9):
         child.now_us += silence_us - 1
@@ -390,12 +390,12 @@ def test_part_of_a_message_is_a_sign_of_life(child: Child) -> None:
     assert child.turn().closes == (1,), "another link says nothing of this one"
 
 
-def test_a_parent_that_never_answers_the_hello_is_left() -> None:
+def test_the_link_times_out_if_the_parent_never_answers_the_hello() -> None:
     child = Child()
     child.connect()
     child.learner.tick(SECOND_US)
     assert child.turn().closes == (1,)
 
 
-def test_a_learner_with_nothing_to_say_says_nothing(child: Child) -> None:
+def test_an_idle_learner_has_no_output(child: Child) -> None:
     assert child.turn() == LearnerReady()

@@ -1,4 +1,4 @@
-"""The list log of these tests and the real log answer a feed alike."""
+"""``ListLog`` and the real ``RaftLog`` behave alike as a ``CommittedLog``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.learner.logs import SHARD, ListLog, entries
 
 
 class _Disk:
-    """Where the real log reads what is no longer in memory."""
+    """The storage from which the real log reads entries that are not in memory."""
 
     def __init__(self, kept: list[Entry]) -> None:
         self.kept = kept
@@ -50,7 +50,7 @@ both = pytest.mark.parametrize("make", [_list_log, _raft_log])
 
 
 @both
-def test_a_log_knows_the_terms_of_what_it_keeps_and_of_the_entry_before_it(make: MakeLog) -> None:
+def test_a_log_knows_the_terms_of_its_entries_and_of_the_entry_before_them(make: MakeLog) -> None:
     log = make(5, [*entries(5, 6, 1), *entries(7, 8, 3)])
     assert (log.first_index, log.last_index) == (5, 8)
     assert [log.term_at(index) for index in (3, 4, 5, 6, 7, 8, 9)] == [None, 1, 1, 1, 3, 3, None]
@@ -63,7 +63,7 @@ def test_the_term_before_the_very_first_entry_is_zero(make: MakeLog) -> None:
 
 
 @both
-def test_entries_come_in_order_up_to_the_bytes_asked_for_but_at_least_one(make: MakeLog) -> None:
+def test_entries_are_returned_in_order_up_to_the_byte_limit_but_at_least_one(make: MakeLog) -> None:
     log = make(5, entries(5, 9))
     entry_bytes = len(entries(5, 5)[0].encoded)
     assert [item.index for item in log.entries(6, 9, 1 << 20)] == [6, 7, 8]
@@ -72,6 +72,6 @@ def test_entries_come_in_order_up_to_the_bytes_asked_for_but_at_least_one(make: 
 
 
 @both
-def test_entries_below_the_first_are_gone(make: MakeLog) -> None:
+def test_reading_below_the_first_index_raises_compacted(make: MakeLog) -> None:
     with pytest.raises(Compacted):
         make(5, entries(5, 9)).entries(4, 6, 1 << 20)

@@ -1,9 +1,8 @@
-"""Whole read trees: a voter, two learners below it, three below those, and everything that can go wrong.
+"""Whole read trees under random faults: a voter, two tier 1 learners and three tier 2 learners.
 
-Links break, stick and deliver frames twice; processes lose their unpersisted tails; logs are
-compacted, parents are replaced by copies, children change parents, also to ones below them.
-Through all of it every learner has applied a prefix of what was committed, without a gap; and once
-things work again, everybody has all of it.
+Links break, stall and duplicate frames. Processes lose their unpersisted entries. Logs are compacted, parents install
+snapshots, and children switch parents, even to their own descendants. Every learner must always have applied a gapless
+prefix of the committed log, and must catch up once the faults stop.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ def run_processes(tree: Tree) -> None:
 
 
 def go_wrong(tree: Tree) -> None:
-    """One fault, sometimes."""
+    """Inject at most one random fault."""
     random = tree.random
     process = random.choice(list(tree.processes.values()))
     links = [link for link in tree.links if link.is_open]
@@ -114,7 +113,7 @@ def run(tree: Tree, steps: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_whatever_happens_learners_apply_a_prefix_without_gaps_and_catch_up_in_the_end(seed: int) -> None:
+def test_learners_apply_a_gapless_prefix_under_faults_and_catch_up_afterwards(seed: int) -> None:
     tree = Tree(seed)
     run(tree, 400)
     assert [len(tree.committed[shard]) > 100 for shard in SHARDS] == [True, True], "the run was about something"
@@ -123,7 +122,7 @@ def test_whatever_happens_learners_apply_a_prefix_without_gaps_and_catch_up_in_t
 
 
 def calm(steps: int = 60) -> Tree:
-    """A tree in which everything works and everybody has the first entries."""
+    """Return a tree without faults, in which every process has applied the first entries."""
     tree = Tree(1)
     for shard in SHARDS:
         tree.commit(shard, 5)
@@ -167,7 +166,7 @@ def test_a_relay_restarted_without_its_tail_parks_its_children_and_they_lose_not
         while child.writes:
             child.persist_one()
     assert child.replicas[1].last_index == 8
-    relay.writes.clear()  # Its disk did nothing all the while.
+    relay.writes.clear()  # None of its writes reached the disk.
     relay.crash(tree.random)
     assert relay.replicas[1].last_index == 5
     tree.commit(1, 1)
@@ -176,7 +175,7 @@ def test_a_relay_restarted_without_its_tail_parks_its_children_and_they_lose_not
     assert is_caught_up(tree)
 
 
-def test_grandchildren_stay_attached_while_their_parent_looks_for_its_own() -> None:
+def test_grandchildren_stay_attached_while_their_parent_is_disconnected() -> None:
     tree = calm()
     (up,) = [link for link in tree.links if link.child is tree.processes[2]]
     up.close()

@@ -1,4 +1,4 @@
-"""A whole read tree in memory, and the one sequence of committed entries that it must carry."""
+"""A whole read tree in memory, and the committed entries that it must replicate."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.learner.process import SHARDS, Link, Process
 
 
 class Tree:
-    """All processes and links, and the one sequence of committed entries per shard."""
+    """All processes and links. ``committed`` has the checksums of each shard's committed entries."""
 
     def __init__(self, seed: int, hosts: int = 6) -> None:
         self.random = random.Random(seed)
@@ -30,7 +30,7 @@ class Tree:
         return self.processes[1]
 
     def commit(self, shard: ShardId, count: int) -> None:
-        """The voter appends, persists, commits and applies some more entries."""
+        """Have the voter append, persist, commit and apply ``count`` more entries."""
         replica = self.voter.replicas[shard]
         for _ in range(count):
             payload_bytes = self.random.randint(0, 60)
@@ -51,7 +51,9 @@ class Tree:
             voter.replicas[shard].apply(index)
 
     def jump(self, shard: ShardId, count: int) -> None:
-        """The voter, as a follower that fell behind, gets a copy: it never sees some of the entries."""
+        """Have the voter install a snapshot, like a follower that fell behind, so that its log skips ``count``
+        entries.
+        """
         voter, replica = self.voter, self.voter.replicas[shard]
         index = replica.last_index
         for offset in range(1, count + 1):
@@ -86,7 +88,7 @@ class Tree:
         self.links.remove(link)
 
     def check(self) -> None:
-        """Every learner applied a prefix of what was committed, and never goes back within one life."""
+        """Assert that each process has applied a prefix of the committed log, which shrinks only in a restart."""
         for host, process in self.processes.items():
             for shard, replica in process.replicas.items():
                 applied, committed = replica.applied, self.committed[shard]
