@@ -1,6 +1,22 @@
-"""What is replicated: commands, the machine that applies them, and exactly-once sessions. Pure.
+"""The replicated state machine of a shard: batches of writes, their results, and exactly-once sessions.
 
-What this room does: defines a client's batch and its results, applies committed batches to the
-state of one shard, and remembers results so that a retry applies once. What it never does:
-consensus, disks, networks, clocks; it knows routing keys as bytes and nothing of slots or hosts.
+Applying an entry must be deterministic and must not fail, because every replica applies it. So the package is pure: it
+has no consensus, disk, network or clock, and its only time is the timestamp of entries. Keys are routing keys.
+
+- ``commands``: batches, their results, and validation before a batch is appended.
+- ``batches``: helpers for batches that need no state.
+- ``machine``: the state machine, which applies entries, serves reads and produces flushes.
+- ``evaluation``: computes the result and the changes of one batch.
+- ``sessions``: the session table, which deduplicates retries.
+- ``records``: the stored format of a key's value.
+- ``buffer``: applied writes that are not flushed yet.
+- ``scan``: merges the write buffer and the store into pages of sorted keys.
+- ``prefetch``: reads the keys of a large batch over several turns.
+- ``expiries``: the queue of keys by expiry time.
+- ``renewals``: new expiry times for large values.
+- ``counters``: the encoding of ``ADD`` operations.
+- ``splits``: the log entries and the state of shard splits.
+- ``transactions``: the replicated state of transactions across shards.
+
+Start with ``commands``, then read ``ShardStateMachine.apply_batch``.
 """

@@ -1,4 +1,4 @@
-"""What can be derived from a batch without reading any state."""
+"""Helpers for batches that do not read the shard's keys."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from shardraft.shards.keyspace import KeyRange
 
 
 def only_puts(batch: Batch, key_range: KeyRange) -> bool:
-    """Whether all of ``batch`` is certain to be written, whatever the state is."""
+    """Returns whether ``batch`` has only unconditional plain puts in ``key_range``, which succeed in any state."""
     if batch.conditions or not is_all(batch.kinds, PUT):
         return False
     return key_range.holds_all(batch.keys)
@@ -19,13 +19,13 @@ def only_puts(batch: Batch, key_range: KeyRange) -> bool:
 
 @lru_cache(maxsize=256)
 def all_written(count: int) -> bytes:
-    """The outcomes of so many operations, if all were written."""
-    # One object for all results of a size, because the session tables keep very many of them.
+    """Return the ``outcomes`` of a batch of ``count`` operations that were all written."""
+    # Cached so that results of one size share an object: session tables store very many of them.
     return bytes([Outcome.WRITTEN]) * count
 
 
 def select(batch: Batch, places: Sequence[int], atomic: bool = False, groups: Sequence[int] = ()) -> Batch:
-    """The batch of only the operations at ``places``, each with the position it had when first sent."""
+    """Return a batch of the operations at ``indexes``. Each keeps its original position, and so its identity."""
     return Batch(
         session=batch.session,
         sequence=batch.sequence,

@@ -1,7 +1,7 @@
-"""The write buffer above the store: what was applied and is not flushed yet.
+"""The write buffer: changes that are applied but not yet flushed to the store.
 
-It has two layers. Writes go to the *active* one; a flush moves that aside as a whole, and until it
-is durable the *flushing* layer still answers reads between the active layer and the store.
+Writes go to the *active* layer. A flush turns it into the *flushing* layer, and starts a new active one. Until the
+flush is durable, a read checks the active layer, then the flushing layer, then the store.
 """
 
 from __future__ import annotations
@@ -20,19 +20,22 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Revision
 
 ENTRY_BYTES: Final = 160
-"""What an entry costs in memory besides its key and record, about: their headers and its table slot.
+"""The approximate memory overhead of one buffered key: the object headers of key and record, and a dict slot.
 
-It is counted, because a buffer of tiny values would otherwise be many times its limit.
+Without it, a buffer of tiny values would use many times its memory limit.
 """
 
 RUN_KEYS_MAX: Final = 16_384
-"""Keys in one ordered run: sorting so many takes some 5 ms, and a full buffer has a dozen runs."""
+"""The most keys in one sorted run. Sorting them takes about 5 ms, and a full buffer has about a dozen runs."""
 _RUN_GROWTH: Final = 4
-"""A run is joined with the one before unless that is so many times as long: few runs, and each key is moved seldom."""
+"""A new run is merged with the previous one, unless that is at least this many times as long.
+
+So there are few runs, and each key is moved only a few times.
+"""
 
 
 class Missing(Enum):
-    """What ``WriteBuffer.find`` answers for a key that it knows nothing of, as None means deleted."""
+    """The result of ``WriteBuffer.find`` for a key that is not buffered. None cannot be used: it means deleted."""
 
     MISSING = 0
 
@@ -41,24 +44,25 @@ MISSING: Final = Missing.MISSING
 
 
 class Layer:
-    """The records of changed keys (None: deleted), their size, and on demand their order.
+    """One layer of the write buffer: the records of changed keys.
 
-    Writers pay nothing for the order. Whoever scans has the new keys put in order first, in pieces, since a layer may
-    have hundreds of thousands of them. They form runs, each in order, which are merged while they are read.
+    Keys are sorted only when a scan needs them, so writes do not pay for it. A layer may have hundreds of thousands of
+    keys, so they are sorted in bounded runs, which the scan merges as it reads.
     """
 
     __slots__ = ("_noticed", "_runs", "_unordered", "changes", "size_bytes")
 
     def __init__(self) -> None:
         self.changes: dict[bytes, Record | None] = {}
+        """The latest record of each key, or None if it was deleted. Keys are never removed."""
         self.size_bytes = 0
         self._runs: list[list[bytes]] = []
         self._unordered: list[bytes] = []
         self._noticed = 0
-        """How many keys are in either."""
+        """The number of keys in ``_runs`` and ``_unsorted`` together. They are the first keys of ``changes``."""
 
     def install(self, changes: Mapping[bytes, Record | None]) -> None:
-        """Take over ``changes``, the later records of their keys."""
+        """Add ``changes``, replacing any earlier records of the same keys."""
         held = self.changes
         if not held.keys().isdisjoint(changes):
             self.size_bytes -= _bytes_of({key: held[key] for key in changes if key in held})
@@ -66,15 +70,15 @@ class Layer:
         self.size_bytes += _bytes_of(changes)
 
     def put(self, keys: Sequence[bytes], values: Sequence[bytes], first_revision: Revision) -> None:
-        """Take over the puts of a batch, which have consecutive revisions."""
+        """Add the puts of a batch, with consecutive revisions from ``first_revision``."""
         more_keys, more_bytes = put_records(self.changes, keys, values, first_revision)
         self.size_bytes += ENTRY_BYTES * more_keys + more_bytes
 
     def order(self, keys_max: int) -> int:
-        """Put up to about ``keys_max`` new keys in order; how many are left."""
+        """Sort about ``keys_max`` of the unsorted keys into runs. Returns the number of keys that remain unsorted."""
         fresh = len(self.changes) - self._noticed
         if fresh:
-            # A layer never forgets a key and a dict keeps the order of insertion, so the new ones are its last.
+            # Keys are never removed, and a dict preserves insertion order, so the new keys are the last ones.
             self._unordered += islice(reversed(self.changes), fresh)
             self._noticed += fresh
         unordered = self._unordered
@@ -93,7 +97,9 @@ class Layer:
         runs.append(run)
 
     def scans(self, start: bytes, end: bytes, within: KeyRange | None = None) -> list[Scan]:
-        """The ordered keys in [``start``, ``end``), each in one of several scans."""
+        """Return one scan for each run that has keys in [``start``, ``end``). Call ``sort_keys`` first, until it
+        returns 0.
+        """
         scans: list[Scan] = []
         for run in self._runs:
             low = bisect_left(run, start)
@@ -110,7 +116,7 @@ class Layer:
 
 
 class WriteBuffer:
-    """The active layer and, while a flush is in flight, the one being flushed."""
+    """A shard's unflushed writes: the active layer and, while a flush is in flight, the flushing layer."""
 
     __slots__ = ("_active", "_flushing")
 
@@ -120,7 +126,7 @@ class WriteBuffer:
 
     @property
     def size_bytes(self) -> int:
-        """Keys, records and ``ENTRY_BYTES`` for each key, of both layers."""
+        """The estimated memory of both layers: keys, records and ``ENTRY_BYTES`` per key."""
         return self._active.size_bytes + (self._flushing.size_bytes if self._flushing else 0)
 
     @property
@@ -128,33 +134,33 @@ class WriteBuffer:
         return self._flushing is not None
 
     def find(self, key: bytes) -> Record | Missing | None:
-        """The key's record; None when it is deleted, ``MISSING`` when only the store can tell."""
+        """Return the key's record, None if the key was deleted, or ``MISSING`` if the store must be read."""
         found = self._active.changes.get(key, MISSING)
         if found is MISSING and self._flushing is not None:
             return self._flushing.changes.get(key, MISSING)
         return found
 
     def install(self, changes: Mapping[bytes, Record | None]) -> None:
-        """Make applied ``changes`` visible."""
+        """Make applied ``changes`` visible to reads."""
         self._active.install(changes)
 
     def put(self, keys: Sequence[bytes], values: Sequence[bytes], first_revision: Revision) -> None:
-        """The same for the puts of a batch, which have consecutive revisions and of one key the last one counts."""
+        """Make the puts of a batch visible to reads, with consecutive revisions. The last put of a key wins."""
         self._active.put(keys, values, first_revision)
 
     def layers(self) -> tuple[Layer, ...]:
-        """The layers, the older one first."""
+        """Return the layers, oldest first."""
         return (self._active,) if self._flushing is None else (self._flushing, self._active)
 
     def begin_flush(self) -> Mapping[bytes, Record | None]:
-        """Move the active layer aside and return its changes, which do not change any more."""
+        """Freeze the active layer for a flush, and return its changes. Later writes go to a new layer."""
         assert self._flushing is None, "one flush at a time: a second would hide the first from reads"
         self._flushing = self._active
         self._active = Layer()
         return self._flushing.changes
 
     def end_flush(self) -> None:
-        """What was moved aside is in the store."""
+        """Drop the flushing layer. Its changes must be readable from the store."""
         assert self._flushing is not None, "no flush is in flight"
         self._flushing = None
 

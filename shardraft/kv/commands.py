@@ -1,12 +1,14 @@
-"""A client's batch of writes, what is checked before it is appended, and what became of it.
+"""Batches of client writes, their validation before they are appended, and their results.
 
-A batch is columnar: one column per property, an operation is a position across them. The
-encoded batch is what travels and what lies in the log (docs/protocol.md, "Entries"); these values are its
-decoded form. A coalesced batch is no transaction: its operations apply in order, each sees the
-earlier ones and has its own outcome. Only an ``atomic`` batch is all or nothing.
+A batch is columnar: it has one sequence per property, and operation ``i`` consists of item ``i`` of each. The encoded
+batch is both the client's request and the payload of the log entry (docs/protocol.md, "Entries"). The classes here are
+its decoded form.
 
-The identity of an operation is (session, sequence of its batch, position in it) and stays with
-it through every retry (docs/protocol.md, "Sessions").
+A plain batch is not a transaction: its operations are applied in order, and each sees the earlier ones and has its own
+outcome. Only an ``atomic`` batch is all or nothing.
+
+An operation is identified by (session, sequence number of its batch, position in that batch). It keeps this identity
+through every retry (docs/protocol.md, "Sessions").
 """
 
 from __future__ import annotations
@@ -28,10 +30,12 @@ from shardraft.types import INTEGER_MAX, Revision, SessionId, ShardId
 PUT: Final = 1
 DELETE: Final = 2
 PUT_EXPIRING: Final = 3
-"""A put whose value begins with a time to live (``with_ttl``); with 0 the key keeps the expiry that it has, if any."""
+"""A put whose value begins with a TTL (``with_ttl``). A TTL of 0 preserves the key's current expiry time, if any."""
 KEEP: Final = 4
-"""Changes neither value nor revision. With a time to live as its value it renews a key, which must exist; with an empty
-value it only checks its condition."""
+"""An operation that changes neither value nor revision.
+
+If its value is a TTL, it renews the key, which must exist. If its value is empty, it only checks its condition.
+"""
 ADD: Final = 5
 """Adds to the decimal integer stored under the key (``kv.counters``). Not allowed in an atomic batch."""
 ADD_LEVEL: Final = 2
@@ -47,43 +51,43 @@ TTL_BYTES: Final = 8
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000
 
 ANY_REVISION: Final = INTEGER_MAX
-"""In ``Batch.conditions``: no condition."""
+"""In ``Batch.conditions``: the operation is unconditional."""
 ABSENT: Final = 0
-"""In ``Batch.conditions``: the key must be absent. Any other number is the revision it must have."""
+"""In ``Batch.conditions``: the key must be absent. Any other number is the revision that the key must have."""
 
 SESSION_BYTES: Final = 16
 
 
 def with_ttl(ttl_ms: int, value: bytes = b"") -> bytes:
-    """The value of a ``PUT_EXPIRING`` or ``KEEP`` as it stands in a batch."""
+    """Return the value of a ``PUT_EXPIRING`` or ``KEEP`` operation: the TTL, followed by ``value``."""
     return ttl_ms.to_bytes(TTL_BYTES, "little") + value
 
 
 def ttl_in(value: bytes) -> int:
-    """The milliseconds that such a value begins with."""
+    """Return the TTL in milliseconds from a value that ``with_ttl`` encoded."""
     return int.from_bytes(value[:TTL_BYTES], "little")
 
 
 def written_value(kind: int, value: bytes) -> bytes:
-    """What a put of either kind stores."""
+    """Return the value that a ``PUT`` or ``PUT_EXPIRING`` stores, without the TTL prefix."""
     return value[TTL_BYTES:] if kind == PUT_EXPIRING else value
 
 
 class Outcome(IntEnum):
-    """What became of one operation, one byte each in ``BatchResult.outcomes``. Numbers are never reused."""
+    """The outcome of one operation: one byte of ``BatchResult.outcomes``. The numbers are never reused."""
 
     WRITTEN = 1
     DELETED = 2
     MISSING = 3
     """A delete of an absent key: applied, and nothing changed."""
     CONFLICT = 4
-    """Its condition did not hold; not applied."""
+    """The operation's condition failed, so it was not applied."""
     WRONG_SHARD = 5
-    """The shard does not hold the key; certainly not applied."""
+    """The key is outside of the shard's range, so the operation was certainly not applied."""
     ABORTED = 6
-    """Another operation of the same atomic batch failed; not applied."""
+    """Another operation of the same atomic batch failed, so this one was not applied."""
     KEPT = 7
-    """The condition of a ``KEEP`` held; the key's revision is as it was."""
+    """A ``KEEP`` succeeded. The key's revision is unchanged."""
     ADDED = 8
     """An ``ADD`` wrote the key; the new total is in ``BatchResult.found_revisions``."""
     NOT_ADDED = 9
@@ -96,76 +100,96 @@ OUTCOMES_WITH_NUMBER: Final = bytes((Outcome.CONFLICT, Outcome.ADDED))
 
 @attrs.frozen(slots=True)
 class Batch:
-    """Writes of one session to one shard, frozen when first sent.
+    """Writes of one session to one shard. The client does not change the operations after it first sends them.
 
-    ``session``: 16 random bytes. ``sequence``: the batch's number in its session, any order of
-    arrival. ``answered_below``: the client holds results of all sequences below. ``opens_session``
-    stands until one batch of the session was acknowledged by this shard. ``epoch``: the shard
-    map's version the client used. ``kinds`` has one byte per operation; ``keys`` are routing keys;
-    ``values`` are as long (empty for deletes); ``conditions`` is empty when no operation has one,
-    else one number per operation. ``positions`` is empty unless the batch was regrouped after a
-    map change: then it names, ascending, each operation's position in the batch first sent.
-
-    ``groups`` is empty unless several atomic batches share this one. It then holds the size of each, in order, and
-    ``atomic`` is false. Each group applies entirely or not at all, and sees the groups before it.
-
-    ``cross_shard`` marks an atomic batch whose keys may be in any shards. It is sent to the shard of its lowest key,
-    which coordinates the transaction.
-
-    A batch without operations *closes* its session: the shard forgets it.
+    A batch without operations *closes* its session, which the shard then deletes.
     """
 
     session: SessionId
+    """The session's id: 16 random bytes."""
     sequence: int
+    """The batch's sequence number in its session. Batches may arrive in any order."""
     answered_below: int
+    """The client will not retry any sequence number below this, so the shard drops their results and rejects them."""
     opens_session: bool
+    """Whether the shard may create the session. Set until the shard has acknowledged one batch of the session."""
     atomic: bool
     epoch: int
+    """The epoch of the shard map that the client used."""
     kinds: bytes
+    """The kind of each operation, one byte each."""
     keys: Sequence[bytes]
+    """The routing key of each operation."""
     values: Sequence[bytes]
+    """The value of each operation; empty for a delete."""
     conditions: Sequence[int] = ()
+    """The condition of each operation. Empty if no operation has one."""
     positions: Sequence[int] = ()
+    """Each operation's position in the batch that was first sent, ascending.
+
+    Empty unless the client has *regrouped* that batch: divided it, for example after a change of the shard map.
+    """
     groups: Sequence[int] = ()
+    """The sizes of the atomic batches that share this batch, in order. Otherwise empty.
+
+    Each group is all or nothing, and sees the groups before it. ``atomic`` must be False if there are groups.
+    """
     cross_shard: bool = False
+    """Whether this is an atomic batch whose keys may be in any shards.
+
+    It is sent to the shard of its lowest key, which coordinates the transaction.
+    """
 
 
 def group_ranges(groups: Sequence[int]) -> list[range]:
-    """The indexes of the operations of each of ``Batch.groups``."""
+    """Return the range of operation indexes for each group size in ``Batch.groups``."""
     return [range(end - size, end) for size, end in zip(groups, accumulate(groups), strict=True)]
 
 
 @attrs.frozen(slots=True)
 class BatchResult:
-    """What became of each operation of a batch, in order.
-
-    Operation ``i`` of the batch has revision ``first_revision + i``, whatever its outcome: a batch of
-    n takes n consecutive ones. ``found_revisions`` has one number per CONFLICT or ADDED outcome, in order:
-    the revision the key had (0: absent), or the new total (``kv.counters.encode_total``).
-    ``revisions`` is empty but for a transaction across shards and for a retry of *regrouped* operations,
-    which first applied at different times: then it has one number per operation (0: not applied),
-    and ``first_revision`` is the first of them.
-    """
+    """The outcome and revision of each operation of a batch, in order."""
 
     first_revision: Revision
+    """The revision of the first operation.
+
+    A batch of n operations takes n consecutive revisions, whatever their outcomes. So operation ``i`` has revision
+    ``first_revision + i``, unless ``revisions`` is set.
+    """
     outcomes: bytes
     found_revisions: tuple[Revision, ...] = ()
+    """One number for each CONFLICT or ADDED outcome, in order.
+
+    For CONFLICT it is the key's revision, or 0 if the key was absent. For ADDED it is the new total
+    (``kv.counters.encode_total``).
+    """
     revisions: tuple[Revision, ...] = ()
+    """The revision of each operation (0: not applied), where they need not be consecutive. Otherwise empty.
+
+    It is set for a transaction across shards, and for a retry of regrouped operations that were first applied at
+    different times.
+    """
 
     def revision_of(self, operation: int) -> Revision:
-        """The revision of the operation at that place in the batch."""
+        """Return the revision of the operation at index ``operation`` of the batch."""
         return self.revisions[operation] if self.revisions else self.first_revision + operation
 
 
 class Refusal(IntEnum):
-    """Why a whole batch was not applied now. Numbers are never reused."""
+    """The reason why an entry applied no operation of its batch. The numbers are never reused."""
 
     SESSION_EXPIRED = 1
-    """Unknown or expired session without ``opens_session``, or a sequence below the window: outcome unknown."""
+    """The session is unknown and the batch does not open it, or the sequence number is below the session's window.
+
+    Whether an earlier attempt was applied is unknown.
+    """
     SESSIONS_FULL = 2
-    """The shard holds ``sessions_max`` sessions, all in use of late; certainly not applied."""
+    """The shard has ``sessions_max`` sessions, and none is idle enough to evict.
+
+    The batch was certainly not applied.
+    """
     WINDOW_FULL = 3
-    """The sequence is ``session_window_max`` or more above the oldest unanswered one; certainly not applied."""
+    """The sequence number is at least ``session_window_max`` above ``answered_below``. Certainly not applied."""
     KEY_HELD = 4
     """A transaction holds one of the keys. This entry applied nothing, and the leader proposes the batch again."""
 
@@ -175,7 +199,7 @@ ApplyResult: TypeAlias = BatchResult | Refusal
 
 @attrs.frozen(slots=True)
 class Stored:
-    """A key's value and its revision, as they stand in the state of a shard."""
+    """The value and revision of a key in a shard's state."""
 
     revision: Revision
     value: bytes
@@ -183,31 +207,32 @@ class Stored:
 
 @attrs.frozen(slots=True)
 class Expiring(Stored):
-    """The same of a key that ends once the log's time reaches ``expires_ms``."""
+    """The value and revision of a key that expires once the log's time reaches ``expires_ms``."""
 
     expires_ms: int
 
 
 Expiry: TypeAlias = tuple[int, bytes]
-"""When a key was once to end, in milliseconds of the log's time, and the key.
+"""A row of the expiry index: (expiry time in milliseconds of the log's time, key).
 
-It counts only while the key's record names that time: a plain put reads nothing, so it leaves the row behind.
+A row is valid only while the key's record has the same time. A plain put does not read the old record, so it leaves a
+stale row behind.
 """
 FIRST_EXPIRY: Final[Expiry] = (0, b"")
-"""Earlier than every row."""
+"""A value that sorts before every expiry row."""
 
 
 class BatchCodec(Protocol):
-    """Encodes and decodes batches; Cap'n Proto in the real world, a plain codec in the simulated one."""
+    """Encodes and decodes batches. Servers use Cap'n Proto, and the simulator uses a simpler codec."""
 
     def encode_batch(self, batch: Batch) -> bytes:
-        """The bytes that travel and lie in the log; deterministic."""
+        """Return the bytes that are sent and stored in the log. The encoding is deterministic."""
         ...
 
     def decode_batch(self, payload: bytes, start: int = 0) -> Batch:
-        """The batch that begins at the byte ``start`` of ``payload`` and ends with it.
+        """Decode the batch in ``payload[start:]``.
 
-        Raises ``InvalidArgument`` when it is malformed (shape only, not limits).
+        Raises ``InvalidArgument`` if it is malformed. Limits are not checked.
         """
         ...
 
@@ -219,7 +244,7 @@ TRANSACTIONS_NOT_IN_USE: Final = (
 
 
 def level_of(batch: Batch) -> int:
-    """The feature level that must be in use before ``batch`` may be appended."""
+    """Return the feature level that must be in use before ``batch`` may be appended."""
     kinds = batch.kinds
     if batch.cross_shard:
         return TRANSACTIONS_LEVEL
@@ -233,14 +258,16 @@ def level_of(batch: Batch) -> int:
 def check_batch(
     batch: Batch, limits: Limits, shard: ShardId, key_range: KeyRange, epoch: int, slot_bytes: int = 0
 ) -> None:
-    """Refuse a batch that must not be appended; it is then certainly not applied.
+    """Validate a batch before it is appended. A batch that fails is certainly not applied.
 
-    A batch that passes can be applied by every replica for ever; one that does not would crash them all, or outgrow a
-    limit. Checks are over whole columns, since every batch pays for them.
+    A committed entry cannot be rejected, so a batch that passes must be safe for every replica to apply, at any later
+    time. An invalid one would crash all replicas or exceed a limit. The checks work on whole columns, because they run
+    for every batch.
 
-    ``slot_bytes``: how many leading bytes of each key are not the user's (2 with hash partitioning). Raises
-    ``InvalidArgument``, ``TooLarge``, and ``WrongShard`` when not one of the keys lies in ``key_range``; a single key
-    outside is that operation's own outcome.
+    ``slot_bytes`` is the length of the slot prefix of each key: 2 with hash partitioning, otherwise 0.
+
+    Raises ``InvalidArgument`` or ``TooLarge``, and ``WrongShard`` if no key is in ``key_range``. If only some keys are
+    outside of it, their operations get the outcome ``WRONG_SHARD`` when they are applied.
     """
     try:
         _check_shape(batch, limits)
@@ -286,7 +313,7 @@ def _check_identity(batch: Batch, limits: Limits) -> None:
         raise InvalidArgument("an atomic batch is sent whole: its operations are never regrouped")
     if not all(earlier < later for earlier, later in pairwise(batch.positions)):
         raise InvalidArgument("the positions of a batch must ascend")
-    # A client divides a batch of more operations than are allowed here, and each keeps its position.
+    # A client divides a batch that exceeds this host's limit, and the operations keep their original positions.
     position_max = max(limits.batch_operations_max, CLIENT_OPERATIONS_MAX) - 1
     if batch.positions[0] < 0 or batch.positions[-1] > position_max:
         raise InvalidArgument(f"positions in a batch are 0 to {position_max}")
@@ -313,7 +340,10 @@ def _check_operations(batch: Batch, limits: Limits, slot_bytes: int) -> None:
 
 
 def _value_bytes(kind: int, key: bytes, value: bytes) -> int:
-    """The size of the user's value in one operation; ``InvalidArgument`` unless ``value`` fits the kind."""
+    """Return the size of an operation's value without its TTL.
+
+    Raises ``InvalidArgument`` if the kind is unknown, or the value or key is invalid for that kind.
+    """
     if kind not in KINDS:
         raise InvalidArgument("a batch has an operation of unknown kind")
     if kind == ADD and len(value) != ADD_VALUE.size:

@@ -15,7 +15,7 @@ _NUMBER: Final = re.compile(rb"\s*([-+]?\d{1,100})\s*")
 
 
 def parse_counter(value: bytes | None) -> int | None:
-    """The number in a stored value, 0 for an absent key, or None if the value is not a decimal integer."""
+    """Return the number in a stored value: 0 for an absent key, or None if the value is not a decimal integer."""
     if value is None:
         return 0
     match = _NUMBER.fullmatch(value)
@@ -23,7 +23,7 @@ def parse_counter(value: bytes | None) -> int | None:
 
 
 def encode_total(total: int) -> int:
-    """Two's complement, because the numbers in a ``BatchResult`` are unsigned."""
+    """Encode a total in two's complement, because the numbers in a ``BatchResult`` are unsigned."""
     return total + _MODULUS if total < 0 else total
 
 

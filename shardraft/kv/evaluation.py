@@ -1,4 +1,4 @@
-"""The result of one batch and what it changes, computed without changing anything."""
+"""Computes the result of a batch and the changes that it makes, without modifying the shard's state."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Read: TypeAlias = Callable[[bytes], Stored | None]
 
 
 class Effects:
-    """What a batch changes, as in ``MachineImage``. Each renewal comes with the size of its value."""
+    """The changes that a batch makes, in the form of ``MachineImage``. Each renewal also has the size of its value."""
 
     __slots__ = ("changes", "expiries", "renewals")
 
@@ -44,13 +44,13 @@ class Effects:
 def evaluate(
     batch: Batch, first_revision: Revision, key_range: KeyRange, read: Read, time_us: int
 ) -> tuple[BatchResult, Effects]:
-    """The result of ``batch`` at the log's time ``time_us``, and what it changes.
+    """Return the result of ``batch`` at the log's time ``time_us``, and the changes that the caller must install.
 
-    Nothing is changed yet. Operations are taken in order and each sees the earlier ones. An unconditional put reads
-    nothing, and a batch of nothing else (``only_puts``) needs no evaluation.
+    Operations are evaluated in order, and each sees the earlier ones. An unconditional plain put reads nothing, so a
+    batch of only such puts (``only_puts``) needs no evaluation.
 
-    An operation whose key ``key_range`` does not hold is WRONG_SHARD (docs/protocol.md, "Keys and shards"). In an
-    atomic batch that comes first of all, so that it does not depend on values the shard holds.
+    An operation whose key is outside of ``key_range`` gets WRONG_SHARD (docs/protocol.md, "Keys and shards"). For an
+    atomic batch this is checked before any condition, so that the result does not depend on this shard's values.
     """
     keys = batch.keys
     is_inside = key_range.holds_all(keys)
@@ -70,14 +70,14 @@ def evaluate(
 
 
 class Evaluation(Effects):
-    """The state as the next operation of one batch sees it, and what came of those before."""
+    """The outcomes and changes of the operations evaluated so far. Later operations read through these changes."""
 
     __slots__ = ("_read", "_time_ms", "found_revisions", "outcomes")
 
     def __init__(self, read: Read, time_us: int) -> None:
         super().__init__()
         self._read = read
-        self._time_ms = (time_us + 999) // 1000  # Rounded up, since no key may expire early.
+        self._time_ms = (time_us + 999) // 1000  # Rounded up, so that no key expires early.
         self.outcomes = bytearray()
         self.found_revisions: list[Revision] = []
 
@@ -120,13 +120,14 @@ class Evaluation(Effects):
         self.found_revisions.append(encode_total(total))
 
     def renew(self, key: bytes, found: Stored, ttl_ms: int) -> None:
+        """Set a new TTL without changing the revision. A large value gets a ``Renewal`` instead of a new record."""
         if len(found.value) <= REWRITTEN_VALUE_BYTES_MAX:
             self._write(key, found, found.revision, found.value, ttl_ms)
         else:
             self.renewals[key] = Renewal(found.revision, self._move_expiry(key, found, ttl_ms)), len(found.value)
 
     def _write(self, key: bytes, found: Stored | None, revision: Revision, value: bytes, ttl_ms: int) -> None:
-        """Write a key that expires in ``ttl_ms``, or with 0 when it would have."""
+        """Write a key that expires in ``ttl_ms``. With 0, the key retains its current expiry time, if any."""
         expires_ms = found.expires_ms if isinstance(found, Expiring) else 0
         if ttl_ms:
             expires_ms = self._move_expiry(key, found, ttl_ms)
@@ -145,7 +146,7 @@ class Evaluation(Effects):
             self.expiries[found.expires_ms, key] = False
 
     def _find(self, key: bytes) -> Stored | None:
-        """The key as it is by now."""
+        """Return the key's value after the operations evaluated so far, or None if it is absent."""
         if key in self.changes:
             record = self.changes[key]
             found = None if record is None else stored_in(record)

@@ -1,7 +1,7 @@
-"""Which key of a shard expires next: rows of (time, key), in memory until they are flushed and in the store after that.
+"""The expiry index of a shard: rows of (time, key), which are in memory until a flush writes them to the store.
 
-The rows are replicated state. Each replica takes the same ones in the same order, however many of them it has flushed
-(docs/protocol.md, "Expiry").
+The rows are replicated state. Every replica must consume the same rows in the same order, no matter how many of them it
+has flushed (docs/protocol.md, "Expiry").
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from shardraft.types import NEVER_US, Revision, ShardId
 
 NEVER_MS: Final = NEVER_US // 1000
 EXPIRY_BUDGET: Final = struct.Struct("<QQ")
-"""The payload of an entry that expires keys: it stops after so many rows, or so many bytes of values."""
+"""The payload of a key expiry entry: the number of rows, and the bytes of values, after which applying it stops."""
 SKIPPED_ROWS_MAX: Final = 1024
-"""After about so many rows of other shards, in a millisecond or two, a search stops until it is called again."""
+"""A search pauses after skipping about this many rows of other shards, which takes a millisecond or two."""
 _READ_AHEAD_ROWS: Final = 256
 
 
 class ExpiryReader(Protocol):
-    """Where flushed rows are read from."""
+    """Reads flushed expiry rows from the store."""
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]: ...
 
@@ -42,14 +42,14 @@ class Ended:
 
 
 class Expiries:
-    """The rows of one shard as a queue, the earliest first.
+    """A shard's expiry rows as a priority queue, which merges the unflushed changes with the rows in the store.
 
-    No row is earlier than ``earliest_ms``, which is exact after ``first`` found one. Changes have two layers, as in
-    the write buffer; True is a new row and False one that is gone.
+    The changes have two layers, like the write buffer. True marks an added row, and False a removed one.
     """
 
     def __init__(self, shard: ShardId, reader: ExpiryReader) -> None:
         self.earliest_ms = 0
+        """A lower bound for the time of every row. It is exact after ``first`` has returned a row."""
         self.size_bytes = 0
         self._shard = shard
         self._reader = reader
@@ -57,15 +57,15 @@ class Expiries:
         self._flushing: dict[Expiry, bool] = {}
         self._flushing_bytes = 0
         self._unflushed: list[Expiry] = []
-        """A heap of the new rows of both layers, and of some that are gone since."""
+        """A heap of the rows added in both layers. Rows that were removed since are dropped when they reach the top."""
         self._read_ahead: deque[Expiry] = deque()
         self._read_after: Expiry | None = FIRST_EXPIRY
-        """Where reading the store goes on; None at its end."""
+        """The row after which reading from the store continues. None once all stored rows have been read."""
         self._taken: Expiry = FIRST_EXPIRY
-        """The last row that was due. New rows lie in the future, so there will never be an earlier one."""
+        """The last row that ``take_due`` returned. New rows expire in the future, so none can sort before it."""
 
     def change(self, rows: Mapping[Expiry, bool]) -> None:
-        """Add and remove rows."""
+        """Add the rows that map to True, and remove those that map to False."""
         for row, is_new in rows.items():
             if is_new and not self._active.get(row):
                 heapq.heappush(self._unflushed, row)
@@ -78,9 +78,10 @@ class Expiries:
         self._active[row] = is_new
 
     def first(self, key_range: KeyRange) -> Expiry | None:
-        """The earliest row of a key in ``key_range``, unless too many rows of other shards come before it.
+        """Return the earliest row whose key is in ``key_range``, or None.
 
-        There is none if ``earliest_ms`` is then ``NEVER_MS``. Otherwise the next call continues the search.
+        After None, ``earliest_ms`` is ``NEVER_MS`` if there is no such row. Otherwise the search has paused after
+        skipping too many rows of other shards, and the next call continues it.
         """
         unflushed = self._unflushed
         while unflushed and not self._exists(unflushed[0], key_range):
@@ -93,7 +94,7 @@ class Expiries:
         return first
 
     def take_due(self, until_ms: int, key_range: KeyRange) -> Expiry | None:
-        """Remove the earliest row and return it, if it is due by ``until_ms``."""
+        """Remove and return the earliest row, or return None if no row is due by ``until_ms``."""
         row = self.first(key_range)
         while row is None and self.earliest_ms <= until_ms:
             row = self.first(key_range)
@@ -104,7 +105,10 @@ class Expiries:
         return row
 
     def prefetch(self, until_ms: int, rows: int, key_range: KeyRange) -> bool:
-        """Read ahead for up to ``rows`` calls of ``take_due``. False: call again, after many rows of others."""
+        """Read ahead for up to ``rows`` calls of ``take_due``.
+
+        Returns False if it paused after skipping too many rows of other shards, and must be called again.
+        """
         skipped = 0
         while len(self._read_ahead) < rows and self._read_after is not None and self._read_after[0] <= until_ms:
             if skipped >= SKIPPED_ROWS_MAX:
@@ -127,7 +131,10 @@ class Expiries:
             skipped += self._read_page(self._read_after, key_range)
 
     def _read_page(self, after: Expiry, key_range: KeyRange) -> int:
-        """Returns how many rows belonged to other shards: after a split, both halves have theirs in one sequence."""
+        """Read the next page of stored rows, and return how many of them belong to other shards.
+
+        The halves of a split shard share one index, so each has to skip the rows of the other.
+        """
         page = self._reader.due(self._shard, NEVER_MS, _READ_AHEAD_ROWS, after)
         own = [row for row in page if key_range.holds(row[1])]
         self._read_ahead.extend(own)
@@ -135,17 +142,18 @@ class Expiries:
         return len(page) - len(own)
 
     def begin_flush(self) -> Mapping[Expiry, bool]:
-        """Move the changes aside and return them."""
+        """Freeze the active changes for a flush, and return them."""
         self._flushing, self._active = self._active, {}
         self._flushing_bytes = self.size_bytes
         return self._flushing
 
     def end_flush(self) -> None:
-        """What was moved aside is in the store."""
+        """Drop the flushed changes, which must be readable from the store."""
         if not self._flushing:
             return
         self._flushing = {}
         self.size_bytes -= self._flushing_bytes
         self._unflushed = sorted([row for row, is_new in self._active.items() if is_new])
+        # The flushed rows may sort before the read position, so restart at the earliest point where a row can be.
         self._read_ahead.clear()
         self._read_after = max(self._taken, (self.earliest_ms, b""))

@@ -1,7 +1,7 @@
-"""The state machine of one shard: applies committed batches, keeps the sessions, serves reads.
+"""The state machine of one shard: applies committed entries, maintains the sessions and serves reads.
 
-Applied state lives in a write buffer above the store and is flushed in whole images; a read looks
-at the buffer, then at the image being flushed, then at the store (docs/protocol.md, "Applied state").
+Applied writes go to a write buffer, which is flushed to the store as one atomic ``MachineImage``. A read checks the
+buffer, then the image that is being flushed, then the store (docs/protocol.md, "Applied state").
 """
 
 from __future__ import annotations
@@ -46,16 +46,16 @@ from shardraft.types import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Ter
 __all__ = ["ShardStateMachine", "MachineImage", "MachineState", "SessionRecord", "StateReader"]
 
 ORDER_BYTES: Final = 128
-"""Putting a key of the buffer in order takes about as long as copying so many bytes."""
+"""The cost of sorting one buffered key, as the number of bytes that can be copied in the same time."""
 LOOKUP_BYTES: Final = 8192
 """Reading this many bytes of a value takes about as long as looking up a key."""
 HASH_CHECKS_MAX: Final = 8
-"""Of so many indexes a replica remembers its rolling hash; a comparison that comes later says nothing."""
+"""The number of recent rolling hashes that a replica retains. A comparison at an older index is skipped."""
 _NOT_APPLIED: Final = OperationResult(Outcome.ABORTED, 0)
 
 
 class StateReader(ExpiryReader, Protocol):
-    """Where flushed state is read from. Synchronous."""
+    """Reads flushed state from the store, synchronously."""
 
     @property
     def level(self) -> int: ...
@@ -69,33 +69,34 @@ class StateReader(ExpiryReader, Protocol):
 
 @attrs.frozen(slots=True)
 class MachineState:
-    """Everything of a shard's state but its keys, exactly as of ``last_applied``.
-
-    ``applied_hash`` is the rolling hash of all applied entries (64 bits); replicas at equal
-    ``last_applied`` must agree on it. ``time_us`` is the leader's time of the last applied entry.
-    ``membership`` is the configuration in effect at ``last_applied`` in the encoding of ``raft.membership``;
-    empty means that none was ever applied, so it is the one that the shard began with. ``last_replica`` is the
-    highest replica number in any configuration that was applied: no new replica gets it again.
-
-    ``lineage`` says of which life of the cluster the state is, and ``splits`` is an encoded ``SplitState``.
-    Both are empty until something writes them.
-    """
+    """All of a shard's state except its keys and expiry rows, exactly as of ``last_applied``."""
 
     shard: ShardId
     key_range: KeyRange
     epoch: int
+    """The shard map epoch that the shard has reached. A split with this or a lower epoch has no effect."""
     last_applied: Index = 0
     last_applied_term: Term = 0
     applied_hash: int = 0
+    """The 64-bit rolling hash of all applied entries. It must be equal on replicas with equal ``last_applied``."""
     revision: Revision = 0
+    """The last revision that was assigned to an operation or an expired key."""
     time_us: int = 0
+    """The log's time: the timestamp of the last applied entry. It never decreases."""
     sessions: tuple[SessionRecord, ...] = ()
     membership: bytes = b""
+    """The Raft configuration at ``last_applied``, as encoded by ``raft.membership``.
+
+    Empty if no configuration entry has been applied, so that the shard's initial configuration is in effect.
+    """
     last_replica: ReplicaId = NO_REPLICA
+    """The highest replica id in any applied configuration. New replicas get higher ids, so none is reused."""
     lineage: bytes = b""
+    """The index at which the current recovery epoch began, big-endian. Empty before any recovery or restore."""
     splits: bytes = b""
+    """The encoded ``SplitState``; empty if the shard has never taken part in a split."""
     history: bytes = attrs.field(default=b"", eq=False, repr=False)
-    """What this host knows for watchers of the last entries (``host.watches.history``); it differs between replicas."""
+    """This host's recent changes for watchers (``host.watches.history``). It is not replicated, and may differ."""
     founding_id: bytes = b""
     """Set only in the lowest shard of a cluster that got its founding id in an upgrade."""
     transactions: bytes = b""
@@ -104,23 +105,22 @@ class MachineState:
 
 @attrs.frozen(slots=True)
 class MachineImage:
-    """One shard's part of a flush: its state and the records of keys changed since the last one (None: deleted).
-
-    ``expiries`` are the rows by which keys that expire are found: True for one that is new, False for one that is done.
-    ``renewals`` apply on top of ``changes`` and of the records flushed earlier.
-    """
+    """One shard's part of a flush. The store must write it atomically."""
 
     state: MachineState
     changes: Mapping[bytes, Record | None]
+    """The record of each key that has changed since the previous flush, or None if it was deleted."""
     expiries: Mapping[Expiry, bool] = attrs.field(factory=dict)
+    """The changes to the expiry index: True for a row to add, and False for a row to remove."""
     renewals: Mapping[bytes, Renewal] = attrs.field(factory=dict)
+    """New expiry times. They apply on top of ``changes`` and of the records that were flushed earlier."""
 
 
 class ShardStateMachine:
-    """One shard's applied state. Its attributes are read by others and written here only.
+    """The applied state of one shard. Other code may read its attributes, but must not assign them.
 
-    ``sessions_max``, ``session_idle_ms_min`` and ``session_window_max`` decide outcomes at apply and must be the
-    same on all replicas of a cluster; every other limit is used at the door only, where a difference harms nobody.
+    ``sessions_max``, ``session_idle_ms_min`` and ``session_window_max`` decide the outcomes of entries, so they must be
+    equal on all replicas. No other limit affects how an entry is applied, so the others may differ.
     """
 
     def __init__(self, state: MachineState, reader: StateReader, limits: Limits) -> None:
@@ -128,18 +128,21 @@ class ShardStateMachine:
         self._limits = limits
         self._flushing_index: Index = 0
         self.lookups = 0
-        """The cost of what operations had to read, in lookups of a small key in the store."""
+        """The total cost of reads so far, in lookups of a small key in the store.
+
+        It limits how much one turn applies.
+        """
         self._hash_check_entries = limits.hash_check_entries
         self.hash_checks: dict[Index, int] = {}
         """The rolling hash at the last few multiples of ``hash_check_entries``, ascending."""
         self.checked_index: Index = 0
-        """The last of these."""
+        """The highest index in ``hash_checks``; 0 if that is empty."""
         self.restore(state)
 
     def restore(self, state: MachineState) -> None:
-        """Go on from ``state``, which the store holds: at start, or after a copy was installed.
+        """Reset the machine to ``state``, which the store must have: at startup, or after installing a snapshot.
 
-        What is in the buffer is dropped, a flush in flight is forgotten (``end_flush`` must not follow).
+        This drops the write buffer and forgets any flush in flight, for which ``end_flush`` must not be called.
         """
         self.shard = state.shard
         self.key_range = state.key_range
@@ -156,6 +159,7 @@ class ShardStateMachine:
         self.founding_id = state.founding_id
         self.transactions = TransactionTable(state.transactions)
         self.flushed_index = state.last_applied
+        """The ``last_applied`` of the state that is durable in the store. Log compaction must not go beyond it."""
         self.hash_checks.clear()
         self.checked_index = 0
         self._buffer = WriteBuffer()
@@ -166,7 +170,7 @@ class ShardStateMachine:
 
     @property
     def buffer_bytes(self) -> int:
-        """Applied state not known to be in the store: what waits for a flush and what is being flushed."""
+        """The size of the applied changes that are not known to be durable, including those of a flush in flight."""
         return self._buffer.size_bytes + self.expiries.size_bytes + self._renewals.size_bytes
 
     @property
@@ -183,11 +187,11 @@ class ShardStateMachine:
 
     @property
     def results_bytes(self) -> int:
-        """What the sessions and their remembered results take in the stored state, about."""
+        """The approximate stored size of the sessions and their results."""
         return self._sessions.size_bytes
 
     def state(self) -> MachineState:
-        """The state as of ``last_applied``; costs as much as there are sessions."""
+        """Return the state as of ``last_applied``. The cost grows with the number of sessions."""
         return MachineState(
             shard=self.shard,
             key_range=self.key_range,
@@ -209,11 +213,13 @@ class ShardStateMachine:
     # Before an entry is proposed.
 
     def check(self, batch: Batch, slot_bytes: int = 0) -> None:
-        """Refuse a decoded batch that must not be appended; see ``kv.commands.check_batch``.
+        """Validate a decoded batch before the leader appends it; see ``kv.commands.check_batch``.
 
-        Raises ``InvalidArgument``, ``TooLarge``, or ``WrongShard`` when every key is outside the range.
-        The batch's own ``epoch`` decides nothing: a key that the range holds is this shard's by any map. Raises
-        ``Overloaded`` for a new session where the shard remembers as much as it may: the leader alone looks after that.
+        Raises ``InvalidArgument`` or ``TooLarge``, and ``WrongShard`` if every key is outside of the range. The batch's
+        ``epoch`` is ignored: a key in the range belongs to this shard, whichever map the client used.
+
+        Raises ``Overloaded`` if the batch opens a new session and the stored results have reached
+        ``session_results_bytes_max``. Only the leader enforces that limit, so it may differ between hosts.
         """
         sessions = self._sessions
         if (
@@ -227,7 +233,10 @@ class ShardStateMachine:
         check_batch(batch, self._limits, self.shard, self.key_range, self.epoch, slot_bytes)
 
     def renews_more_than(self, batch: Batch, bytes_max: int) -> bool:
-        """Whether the large values that ``batch`` would renew exceed ``bytes_max``. Stops reading once they do."""
+        """Returns whether the large values that ``batch`` would renew exceed ``bytes_max``.
+
+        Stops reading once they do.
+        """
         for place, kind in enumerate(batch.kinds):
             found = self.get(batch.keys[place]) if kind == KEEP and batch.values[place] else None
             if found is not None and len(found.value) > REWRITTEN_VALUE_BYTES_MAX:
@@ -237,17 +246,23 @@ class ShardStateMachine:
         return False
 
     def expirable_before(self, now_us: int) -> int | None:
-        """The ``before_us`` of an expiry entry worth proposing at the leader's time ``now_us``, or None."""
+        """Return the ``before_us`` for a session expiry entry at the log's time ``now_us``, or None if none is due.
+
+        Sessions expire sooner once their results take half of ``session_results_bytes_max``.
+        """
         limits = self._limits
         is_full = self._sessions.size_bytes >= limits.session_results_bytes_max // 2
         before_us = now_us - (limits.session_idle_ms_min if is_full else limits.session_timeout_ms) * 1_000
         oldest_us = self._sessions.oldest_us()
         return before_us if oldest_us is not None and oldest_us < before_us else None
 
-    # Applying, one call per entry of the log.
+    # Applying entries: exactly one call for each entry, in log order.
 
     def prefetch(self, batch: Batch) -> bool:
-        """Read ahead for ``batch``, the next entry. False: call again in a later turn, before applying it."""
+        """Read ahead for ``batch``, which must be the next entry.
+
+        Returns whether it can be applied. If not, the caller must call this again in a later turn.
+        """
         if len(batch.kinds) < PREFETCH_OPERATIONS_MIN or (not batch.conditions and is_all(batch.kinds, PUT)):
             return True
         if self._prefetch is None:
@@ -255,7 +270,7 @@ class ShardStateMachine:
         return self._prefetch.advance(batch, self._buffer, self.get)
 
     def apply_batch(self, index: Index, term: Term, time_us: int, checksum: int, batch: Batch) -> ApplyResult:
-        """Apply a committed batch, or answer it from the session table when its operations have been applied."""
+        """Apply a committed batch. Operations that were applied before get their results from the session table."""
         self._advance(index, term, time_us, checksum)
         result = self._apply_in_session(batch, time_us)
         self._prefetch = None
@@ -281,11 +296,11 @@ class ShardStateMachine:
 
     @property
     def is_in_transaction(self) -> bool:
-        """Whether a transaction has keys or its record here. Receipts do not count: they name no key and no session."""
+        """Whether a transaction has a hold or a record here. Receipts are ignored: they refer to no key or session."""
         return bool(self.transactions.holds) or bool(self.transactions.records)
 
     def will_divide(self, step: SplitStep) -> bool:
-        """Whether ``step``, the next entry, splits this shard. It is then applied by ``divide``."""
+        """Returns whether ``step``, the next entry, splits this shard. If so, it must be applied with ``divide``."""
         if step.action != DIVIDE:
             return False
         split = step.split
@@ -293,7 +308,10 @@ class ShardStateMachine:
         return split.epoch > self.epoch and is_inside and not self.is_in_transaction
 
     def apply_split_step(self, index: Index, term: Term, time_us: int, checksum: int, step: SplitStep) -> None:
-        """Apply a step that leaves the range as it is."""
+        """Apply a split step that does not change the range.
+
+        That includes a ``DIVIDE`` for which ``will_divide`` is False, which uses up its epoch like a ``CANCEL``.
+        """
         self._advance(index, term, time_us, checksum)
         if step.action == RECORD:
             if step.previous_epoch == self.splits.intent_epoch:
@@ -302,9 +320,12 @@ class ShardStateMachine:
             self.epoch = max(self.epoch, step.split.epoch)
 
     def divide(self, index: Index, term: Term, time_us: int, checksum: int, step: SplitStep) -> MachineState:
-        """Give up the keys from the boundary on, which must all be flushed. Returns the first state of the child."""
+        """Apply a split: narrow the range to the keys below the boundary, and return the child's initial state.
+
+        The keys from the boundary on must all be flushed, because the child reads them from the store.
+        """
         split, end = step.split, self.key_range.end
-        # The hash tells this from a replica at which the same entry was cancelled.
+        # Mix in the child's id, so that the hash differs from that of a replica on which this entry did not split.
         self._advance(index, term, time_us, checksum ^ split.child)
         self.epoch = split.epoch
         self.key_range = KeyRange(self.key_range.start, split.boundary)
@@ -321,31 +342,31 @@ class ShardStateMachine:
         )
 
     def apply_noop(self, index: Index, term: Term, time_us: int, checksum: int) -> None:
-        """Pass over a committed entry that changes nothing here."""
+        """Advance past a committed entry that changes no keys or sessions."""
         self._advance(index, term, time_us, checksum)
 
     def apply_membership(
         self, index: Index, term: Term, time_us: int, checksum: int, membership: bytes, last_replica: ReplicaId
     ) -> None:
-        """Keep a committed configuration, whose highest replica number is ``last_replica``.
+        """Record a committed Raft configuration, whose highest replica id is ``last_replica``.
 
-        It took effect when it was appended; from here copies of the state hold it.
+        The configuration took effect when it was appended. Applying it makes it part of flushes and snapshots.
         """
         self._advance(index, term, time_us, checksum)
         self.membership = membership
         self.last_replica = max(self.last_replica, last_replica)
 
     def apply_expiry(self, index: Index, term: Term, time_us: int, checksum: int, before_us: int) -> int:
-        """End the sessions last used before ``before_us``, leader's time; how many that were."""
+        """Expire the sessions that were last used before the log's time ``before_us``, and return their number."""
         self._advance(index, term, time_us, checksum)
         return self._sessions.expire(before_us)
 
     def prefetch_expiries(self, time_us: int, budget: bytes) -> bool:
-        """As ``prefetch``, for an entry that expires keys."""
+        """Read ahead for a key expiry entry. Returns whether it can be applied, like ``prefetch``."""
         return self.expiries.prefetch(time_us // 1000, EXPIRY_BUDGET.unpack(budget)[0], self.key_range)
 
     def apply_key_expiry(self, index: Index, term: Term, time_us: int, checksum: int, budget: bytes) -> Ended:
-        """Delete the keys that are due at the entry's time, the earliest first, as far as its ``budget`` goes."""
+        """Delete the keys that are due at the entry's time, earliest first, until its ``budget`` is used up."""
         self._advance(index, term, time_us, checksum)
         rows_left, bytes_left = EXPIRY_BUDGET.unpack(budget)
         deleted: dict[bytes, Record | None] = {}
@@ -366,21 +387,24 @@ class ShardStateMachine:
         self._buffer.install(deleted)
         ended = Ended(self.revision + 1, tuple(deleted))
         self.revision += len(deleted)
-        # The entry names no keys, so its checksum would not show that this replica lacks a row.
+        # The entry lists no keys, so its checksum would not reveal a replica that lacks a row. The revision does.
         self.applied_hash = mix(self.applied_hash, self.revision)
         if index == self.checked_index:
             self._note_hash(index)
         return ended
 
     def _delay_expiry(self, key: bytes, found: Stored) -> None:
-        """The key's expiry row has been consumed, so without a new one it would never expire."""
+        """Postpone the expiry of a key that a transaction holds.
+
+        Its expiry row has been consumed, so without a new row the key would never expire.
+        """
         evaluation = Evaluation(self.get, self.time_us)
         evaluation.renew(key, found, EXPIRY_DELAY_MS)
         self._install(evaluation)
         self.transactions.note_overdue(key, self.time_us)
 
     def revision_of(self, key: bytes) -> Revision:
-        """What a condition on ``key`` is compared with; 0 if it is absent."""
+        """Return the revision that a condition on ``key`` is compared with; 0 if the key is absent."""
         found = self._get_for_write(key)
         return 0 if found is None else found.revision
 
@@ -392,7 +416,10 @@ class ShardStateMachine:
         return result
 
     def finish_steps(self, statuses: bytes) -> None:
-        """Complete a transaction entry. Its checksum would not show that this replica lacks a hold; its outcomes do."""
+        """Complete a transaction entry by mixing the outcomes of its steps into the rolling hash.
+
+        The entry's checksum alone would not reveal a replica that lacks a hold.
+        """
         self._prefetch = None
         self.applied_hash = mix(mix(self.applied_hash, crc32(statuses)), self.revision)
         if self.last_applied == self.checked_index:
@@ -444,7 +471,7 @@ class ShardStateMachine:
         return BatchResult(first_revision, b"".join(outcomes), tuple(found_revisions))
 
     def _get_for_write(self, key: bytes) -> Stored | None:
-        """As ``get``, using what was prefetched unless an earlier group of the batch has written the key."""
+        """Read ``key`` like ``get``, but use the prefetched value unless the key has been written since."""
         if self._prefetch is None or key not in self._prefetch.found or self._buffer.find(key) is not MISSING:
             return self.get(key)
         stored = self._prefetch.found[key]
@@ -458,10 +485,11 @@ class ShardStateMachine:
             self._renewals.add(key, renewal, value_bytes if self._reader.level < RENEWALS_LEVEL else 0)
 
     def _apply_again(self, session: Session, batch: Batch) -> ApplyResult:
-        """Answer operations already applied with their first result and apply only the others.
+        """Apply a batch whose sequence number has results: return those results, and apply only the other operations.
 
-        Others there are when a batch was regrouped, or when this shard did not hold their keys at first
-        (certainly not applied then) and does so by now. An atomic batch is never applied in part.
+        An operation is applied if it has no result, because the batch was regrouped, or if it was not applied for being
+        outside of the range and its key is now inside. An atomic batch or group is applied only if that is true of all
+        its operations.
         """
         positions = batch.positions or range(len(batch.keys))
         known = session.first_results(batch.sequence)
@@ -487,7 +515,7 @@ class ShardStateMachine:
     # Reading.
 
     def get(self, key: bytes) -> Stored | None:
-        """The key as of ``last_applied``, or None when it is absent."""
+        """Return the key's value as of ``last_applied``, or None if it is absent."""
         found = self._buffer.find(key)
         if found is MISSING:
             self.lookups += 1
@@ -500,7 +528,10 @@ class ShardStateMachine:
         return self._renewals.apply_to(key, stored)
 
     def get_many(self, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
-        """The first of ``keys`` as of ``last_applied``, up to the one whose value passes ``bytes_max`` in all."""
+        """Return the values of ``keys`` as of ``last_applied``, with None for an absent key.
+
+        The list ends early, after the value that takes the total size above ``bytes_max``.
+        """
         records = [self._buffer.find(key) for key in keys]
         missing = [key for key, record in zip(keys, records, strict=True) if record is MISSING]
         flushed = iter(self._reader.get_many(self.shard, missing, bytes_max)) if missing else iter(())
@@ -511,7 +542,7 @@ class ShardStateMachine:
             if stored is not None:
                 bytes_max -= len(stored.value)
                 if bytes_max < 0:
-                    break  # At the latest where the store ended as well.
+                    break  # The store counts only its own values against the limit, so it cannot have stopped earlier.
         if self._renewals.size_bytes:
             for place, stored in enumerate(found):
                 if stored is not None:
@@ -519,11 +550,13 @@ class ShardStateMachine:
         return found
 
     def scan(self, start: bytes, end: bytes, entries_max: int, bytes_max: int, within: KeyRange | None = None) -> Page:
-        """Keys in [``start``, ``end``) as of ``last_applied``, ascending. An empty ``end`` means no end.
+        """Return a page of the keys in [``start``, ``end``) as of ``last_applied``. An empty ``end`` is unbounded.
 
-        Keys and values are at most ``bytes_max`` bytes together, unless the first alone is larger, and what else the
-        page costs is bounded by the same: so it may be short or empty although ``next_start`` says that there is more.
-        With ``within``, only those user keys of each slot; that costs a seek in each slot that has keys.
+        The keys and values total at most ``bytes_max`` bytes, unless the first row alone is larger. ``bytes_max`` also
+        limits the work of sorting and of skipping deleted keys, so a page may be short or empty although ``next_start``
+        is set.
+
+        ``within`` selects a range of user keys in each slot, at the cost of one seek per slot that has keys.
         """
         layers = self._buffer.layers()
         unordered = [layer.order(1 + bytes_max // ORDER_BYTES) for layer in layers]
@@ -540,13 +573,16 @@ class ShardStateMachine:
     # Flushing.
 
     def begin_flush(self) -> MachineImage:
-        """Move the buffer aside and return it with the state of this very moment; one flush at a time."""
+        """Freeze the buffered changes, and return them with the state at the same ``last_applied``.
+
+        Only one flush may be in flight.
+        """
         image = MachineImage(self.state(), self._buffer.begin_flush(), self.expiries.begin_flush())
         self._flushing_index = self.last_applied
         return attrs.evolve(image, renewals=self._renewals.begin_flush(image.expiries))
 
     def end_flush(self) -> None:
-        """The image that ``begin_flush`` gave is durable: reads of its keys go to the store from here on."""
+        """Record that the image from ``begin_flush`` is durable. Its keys are read from the store from here on."""
         self._buffer.end_flush()
         self.expiries.end_flush()
         self._renewals.end_flush()

@@ -16,13 +16,13 @@ from shardraft.kv.counters import parse_counter
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX
 
 PREFETCH_OPERATIONS_MIN: Final = 9
-"""A smaller batch cannot read much, so it is applied at once."""
+"""Smaller batches cannot read much, so they are applied without prefetching."""
 PREFETCH_TURN_BYTES_MAX: Final = 8 << 20
 """Bytes of values that a shard prefetches in one turn."""
 
 
 class Prefetch:
-    """What was read for the next entry. It stays valid, since nothing else is applied before that entry."""
+    """The values read ahead for the next entry. They stay valid, because nothing else is applied before that entry."""
 
     def __init__(self) -> None:
         self.found: dict[bytes, Stored | None] = {}
@@ -30,7 +30,7 @@ class Prefetch:
         self._next = 0
 
     def advance(self, batch: Batch, buffer: WriteBuffer, read: Callable[[bytes], Stored | None]) -> bool:
-        """Read one turn's worth of keys; True once all are read."""
+        """Read one turn's worth of keys. Returns whether all keys have been read."""
         bytes_left = PREFETCH_TURN_BYTES_MAX
         while self._next < len(batch.keys):
             if bytes_left <= 0:

@@ -1,15 +1,15 @@
-"""A key's record: its value as it lies in the write buffer, in the store and in copies.
+"""Records: the encoding of a key's value in the write buffer, in the store and in snapshots.
 
-A record is made once, where its operation is applied, and nobody makes it again: a flush gives these
-very bytes to the disk, and a copy passes them on. Little-endian::
+A record is encoded once, when its operation is applied. Flushes and snapshots copy the bytes unchanged. The layout is
+little-endian::
 
     checksum u32 | revision u64 | value
 
-The record of a key that expires says so in the highest bit of the revision, which no revision reaches. There 8 bytes
-precede the value: the milliseconds of the log's time at which the key ends.
+If the key expires, the highest bit of the revision field is set; no real revision reaches it. The value is then
+preceded by 8 bytes with the expiry time, in milliseconds of the log's time.
 
-The checksum is CRC-32 over routing key, revision and value, so that a flipped byte is noticed, and a
-value found under another key as well. Those of a whole batch are made by ``octets.put_records``.
+The checksum is a CRC-32 of the routing key and the rest of the record. So it detects both a corrupted byte and a record
+that is found under the wrong key. ``octets.put_records`` encodes the same format for a whole batch of puts.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ assert _HEADER.size == HEADER_BYTES
 
 
 def encode_record(key: bytes, stored: Stored) -> Record:
-    """The record of one routing key."""
+    """Return the record of ``stored`` under the routing key ``key``."""
     revision, value = stored.revision, stored.value
     if isinstance(stored, Expiring):
         revision, value = revision | _EXPIRES, _EXPIRY.pack(stored.expires_ms) + value
@@ -44,13 +44,13 @@ def encode_record(key: bytes, stored: Stored) -> Record:
 
 
 def revision_in(record: Record) -> Revision:
-    """The revision in a record that this process made or checked."""
+    """Return the revision in a record that this process has encoded or verified."""
     revision: Revision = _HEADER.unpack_from(record)[1]
     return revision if revision < _EXPIRES else revision - _EXPIRES
 
 
 def expiry_in(record: Record) -> int:
-    """When the key of such a record ends, in milliseconds of the log's time; 0: never."""
+    """Return the expiry time in a trusted record, in milliseconds of the log's time; 0 if the key never expires."""
     if _HEADER.unpack_from(record)[1] < _EXPIRES:
         return 0
     expires_ms: int = _EXPIRY.unpack_from(record, HEADER_BYTES)[0]
@@ -58,14 +58,14 @@ def expiry_in(record: Record) -> int:
 
 
 def stored_in(record: Record) -> Stored:
-    """What a record says that this process made or checked: memory is trusted, disks are not."""
+    """Decode a record without verifying its checksum. Use ``decode_record`` for an unverified record from disk."""
     revision = _HEADER.unpack_from(record)[1]
     value = record[HEADER_BYTES:]
     return Stored(revision, value) if revision < _EXPIRES else _expiring(revision, value)
 
 
 def decode_record(key: bytes, record: bytes) -> Stored:
-    """The value of a routing key. Raises ``StorageError`` when a byte of it, or of its key, was changed."""
+    """Verify and decode the record of a routing key. Raises ``StorageError`` if the record or key is corrupt."""
     opened = open_record(key, record)
     if opened is None:
         raise _damaged(key)
@@ -82,7 +82,7 @@ def _expiring(revision: Revision, value: bytes) -> Expiring:
 
 
 def check_record(key: bytes, record: bytes) -> None:
-    """Raises ``StorageError`` when ``decode_record`` would; for who passes the record on as it is."""
+    """Verify a record that is passed on without decoding. Raises ``StorageError`` if its checksum does not match."""
     if len(record) < HEADER_BYTES or crc32(record, crc32(key), _CHECKSUM.size) != _CHECKSUM.unpack_from(record)[0]:
         raise _damaged(key)
 

@@ -21,23 +21,23 @@ REWRITTEN_VALUE_BYTES_MAX: Final = 1024
 Part of the storage format: readers look for renewals of larger values only.
 """
 RENEWALS_LEVEL: Final = 2
-"""From this feature level on, the store saves renewals as such. Below it, a flush has to rewrite their values."""
+"""The feature level from which the store saves renewals as separate rows. Below it, a flush rewrites their values."""
 RENEWED_BYTES_MAX: Final = 16 << 20
-"""Below that level, a batch that renews more bytes of large values than this is refused as TooLarge."""
+"""Below ``RENEWALS_LEVEL``, a batch that renews more bytes of large values than this is rejected as TooLarge."""
 LOW_DISK_RENEWED_BYTES_MAX: Final = 4096
-"""The same limit while the leader is low on disk space."""
+"""Replaces ``RENEWED_BYTES_MAX`` while the leader is low on disk space."""
 
 
 @attrs.frozen(slots=True)
 class Renewal:
-    """The key expires at ``expires_ms`` if it is still at ``revision``; so later writes need not remove this."""
+    """A new expiry time for a key. It is valid only while the key has ``revision``, so writes need not remove it."""
 
     revision: Revision
     expires_ms: int
 
 
 def renewed(stored: Stored, renewal: Renewal | None) -> Stored:
-    """``stored`` with the expiry time of ``renewal``, if that applies to it."""
+    """Return ``stored`` with the expiry time of ``renewal``, or unchanged if the renewal is for another revision."""
     if renewal is None or renewal.revision != stored.revision:
         return stored
     return Expiring(stored.revision, stored.value, renewal.expires_ms)
@@ -53,23 +53,26 @@ class RenewalBuffer:
         self._flushing_bytes = 0
 
     def add(self, key: bytes, renewal: Renewal, rewritten_bytes: int) -> None:
-        """``rewritten_bytes`` take no memory. They count so that the buffer's limit also bounds a flush's disk use."""
+        """Buffer a renewal. ``rewritten_bytes`` is the size of the value if the flush has to rewrite it, otherwise 0.
+
+        Those bytes use no memory. They are counted so that the buffer's limit also bounds the disk writes of a flush.
+        """
         if key not in self._active:
             self.size_bytes += ENTRY_BYTES + len(key) + rewritten_bytes
         self._active[key] = renewal
 
     def apply_to(self, key: bytes, stored: Stored) -> Stored:
-        """``stored`` with its current expiry time."""
+        """Return ``stored`` with the expiry time of its latest buffered renewal, if that is valid."""
         return renewed(stored, self._active.get(key) or self._flushing.get(key))
 
     def begin_flush(self, expiries: Mapping[Expiry, bool]) -> Mapping[bytes, Renewal]:
-        """Move the renewals aside and return those whose expiry row is flushed too; the others are obsolete."""
+        """Freeze the renewals for a flush, and return those whose expiry row it adds. The others are obsolete."""
         self._flushing = {key: each for key, each in self._active.items() if expiries[each.expires_ms, key]}
         self._active = {}
         self._flushing_bytes = self.size_bytes
         return self._flushing
 
     def end_flush(self) -> None:
-        """The renewals that were moved aside are in the store."""
+        """Drop the flushed renewals, which must be readable from the store."""
         self._flushing = {}
         self.size_bytes -= self._flushing_bytes

@@ -1,4 +1,4 @@
-"""Ordered reads: what the write buffer and the store hold, merged until a page is full or has cost enough."""
+"""Range scans: merges the write buffer and the store in key order, until a page is full or its budget is spent."""
 
 from __future__ import annotations
 
@@ -14,26 +14,30 @@ from shardraft.kv.records import HEADER_BYTES, Record, decode_record, stored_in
 from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange
 
 Scan: TypeAlias = Generator[tuple[bytes, Record | None], None, None]
-"""Keys in ascending order with their records; none, or an empty one, says that the key is deleted."""
+"""Yields (key, record) in ascending key order. A record that is None or empty marks a deleted key."""
 
 ROW_BYTES: Final = 1024
-"""Passing a key takes about as long as copying so many bytes."""
+"""The cost of visiting one row, as the number of bytes that can be copied in the same time."""
 
 _key_of: Final = itemgetter(0)
 
 
 @attrs.frozen(slots=True)
 class Page:
-    """Live keys in ascending order, and what they cost in bytes copied."""
+    """One page of a scan: live keys in ascending order."""
 
     rows: list[tuple[bytes, Stored]]
     next_start: bytes | None
-    """Where the rest of the range begins, in which there may be more; None when nothing is left."""
+    """The key at which the scan continues, or None at the end of the range. The rest may have no live keys."""
     spent_bytes: int
+    """The cost of reading the page, including skipped rows, as a number of bytes copied."""
 
 
 def skip_scan(seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], start: bytes, within: KeyRange) -> Scan:
-    """Of each slot the user keys ``within``. ``seek`` gives the rows from a key on, and is called about once a slot."""
+    """Yield the rows of all slots whose user keys are in ``within``.
+
+    ``seek`` returns the rows from a routing key on, and is called about once per slot.
+    """
     low, high = within.start, within.end
     while True:
         slot = SLOTS_MAX
@@ -45,16 +49,16 @@ def skip_scan(seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], st
             yield row
         if slot == SLOTS_MAX:
             return
-        # Always forward, even where keys have no slots.
+        # Always advance past the current row, even if the keys have no slot prefix.
         start = max(slot.to_bytes(SLOT_BYTES, "big") + low, row[0] + b"\0")
 
 
 def read_page(changes: Sequence[Scan], stored: Scan, entries_max: int, bytes_max: int) -> Page:
-    """The first live keys of the buffer's ``changes``, newer ones first, and of what is ``stored`` below them.
+    """Merge the buffer's ``changes``, newest layer first, over the ``stored`` rows, and return the first live keys.
 
-    At most ``entries_max`` rows whose keys and values are at most ``bytes_max`` bytes together; a single larger row
-    comes alone. Any number of deleted and overwritten keys may lie between them, so the page also ends when it has
-    passed over ``bytes_max`` worth of those.
+    The page has at most ``entries_max`` rows, whose keys and values total at most ``bytes_max`` bytes. A single larger
+    row is returned alone. Any number of deleted or overwritten rows may come between live keys, so the page also ends
+    once skipping such rows has cost more than ``bytes_max``.
     """
     rows: list[tuple[bytes, Stored]] = []
     found_bytes = passed_bytes = 0

@@ -1,11 +1,11 @@
 """Exactly-once sessions (thesis 6.3; docs/protocol.md, "Sessions").
 
-An operation's identity is (session, sequence of the batch it was first sent in, position in it). The
-table keeps the first result of every operation whose sequence is not below the session's
-``answered_below``, so that a retry, however regrouped, is answered and never applied again.
+An operation is identified by (session, sequence number of the batch in which it was first sent, position in that
+batch). The table stores the result of every operation whose sequence number is at least the session's
+``answered_below``. So a retry gets the stored result and is not applied again, however the client has regrouped it.
 
-Everything here is replicated state: it depends on committed entries and the limits only, and time is
-the leader's time in those entries.
+The table is replicated state. It must depend only on committed entries and on the session limits, and all its times are
+the log's time.
 """
 
 from __future__ import annotations
@@ -24,55 +24,62 @@ from shardraft.types import Revision, SessionId
 
 @attrs.frozen(slots=True)
 class SessionRecord:
-    """One session as it stands in state and snapshots: results of sequences from ``answered_below`` up.
-
-    The results of one sequence stand together in the order in which they came to be. More than one
-    of them means that its operations were regrouped.
-    """
+    """The stored form of one session, in flushes and snapshots. It has the results from ``answered_below`` up."""
 
     session: SessionId
     last_used_us: int
     answered_below: int
     results: tuple[tuple[int, tuple[int, ...], BatchResult], ...]
-    """(sequence, positions or (), result), ascending by sequence."""
+    """(sequence number, positions or (), result), sorted by sequence number.
+
+    A sequence number has several results if its operations were applied in several entries. They are in the order of
+    those entries.
+    """
 
 
 @attrs.frozen(slots=True)
 class OperationResult:
-    """What became of one operation. ``found_revision`` is its item of ``BatchResult.found_revisions``, if any.
-
-    Not ``is_final``: certainly not applied because this shard did not hold the keys, its own or others of the
-    same atomic batch; the operation applies if it comes back when the shard does.
-    """
+    """The result of a single operation of a batch."""
 
     outcome: int
     revision: Revision
     found_revision: Revision = 0
+    """The operation's item of ``BatchResult.found_revisions``; 0 if it has none."""
     is_final: bool = True
+    """False if the operation was not applied because its key, or another of its atomic batch, was out of range.
+
+    A retry applies such an operation if the shard owns the keys by then.
+    """
 
 
 _RESULT_BYTES: Final = 24
+"""The stored size of a result, excluding its columns."""
 _SESSION_BYTES: Final = 36
-"""What a result takes in the stored state besides its columns, and a session besides its results."""
+"""The stored size of a session, excluding its results."""
 
 Group: TypeAlias = tuple[tuple[int, ...], BatchResult]
-"""Operations of one sequence that were applied together: positions, or () for all from 0 up, and their result."""
+"""The positions and the result of the operations of one batch that were applied together. () means 0, 1, 2 and
+so on.
+"""
 
 
 @attrs.define(slots=True, eq=False)
 class Session:
-    """One session; ``record`` is its exported form as long as nothing has changed."""
+    """The in-memory state of one client session."""
 
     session: SessionId
     last_used_us: int
     answered_below: int
+    """Batches with a lower sequence number are rejected, and their results are dropped. It never decreases."""
     results: dict[int, tuple[Group, ...]] = attrs.field(factory=dict)
+    """The results by sequence number, in the order in which they were applied."""
     record: SessionRecord | None = None
+    """The cached result of ``export``. Every change to the session must reset it to None."""
     size_bytes: int = _SESSION_BYTES
-    """What it takes in the stored state."""
+    """The session's stored size, including its results."""
 
     def use(self, time_us: int, answered_below: int) -> None:
-        """Note a batch of this session, and forget the results that its client holds."""
+        """Record that the session was used at ``time_us``, and drop the results below ``answered_below``."""
         self.last_used_us = time_us
         self.record = None
         if answered_below > self.answered_below:
@@ -87,12 +94,12 @@ class Session:
             for sequence in range(self.answered_below, answered_below):
                 self.size_bytes -= _bytes_of(results.pop(sequence, ()))
         else:
-            # The client chose the step: walking every sequence of it could take for ever.
+            # The client controls the size of the step, so iterating over its sequence numbers could take forever.
             self.results = {sequence: results[sequence] for sequence in results if sequence >= answered_below}
             self.size_bytes = _SESSION_BYTES + sum(map(_bytes_of, self.results.values()))
 
     def keep(self, sequence: int, positions: Sequence[int], result: BatchResult) -> None:
-        """Remember the result of these operations, none of which had a final one."""
+        """Store the result of the operations at ``positions``. None of them may have a final result already."""
         self.record = None
         known = self.results.get(sequence)
         group: Group = (tuple(positions) if positions else (), result)
@@ -100,10 +107,10 @@ class Session:
         self.results[sequence] = (group,) if known is None else (*known, group)
 
     def first_results(self, sequence: int) -> dict[int, OperationResult]:
-        """By position, what is known of the operations of ``sequence``.
+        """Return the known result of each operation of batch ``sequence``, by position.
 
-        Of two results of one position the later counts: there is one only where the earlier was not final.
-        A position has two at most, because none applies again unless the shard holds its key.
+        A position has a second result only if its first was not final, and then the second is returned. It never has a
+        third, because an operation is applied again only if the shard owns its key.
         """
         known: dict[int, OperationResult] = {}
         for positions, result in self.results.get(sequence, ()):
@@ -130,7 +137,7 @@ class Session:
 
 
 class SessionTable:
-    """All sessions of one shard, those used longest ago first."""
+    """All sessions of one shard, ordered from least to most recently used."""
 
     def __init__(self, records: Iterable[SessionRecord], limits: Limits) -> None:
         self._sessions_max = limits.sessions_max
@@ -139,9 +146,12 @@ class SessionTable:
         ordered = sorted(records, key=lambda record: (record.last_used_us, record.session))
         self._sessions = OrderedDict((record.session, Session.of(record)) for record in ordered)
         self._newest: Session | None = None
-        """The one that was used last, if any was: it is the last of all, as long as it is there."""
+        """The most recently used session, which is the last in ``_sessions``.
+
+        None after loading, or if it has ended.
+        """
         self._others_bytes = sum(session.size_bytes for session in self._sessions.values())
-        """What all sessions but the newest take in the stored state."""
+        """The stored size of all sessions except ``_newest``, the only session whose size can change."""
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -151,14 +161,14 @@ class SessionTable:
 
     @property
     def size_bytes(self) -> int:
-        """What all sessions take in the stored state, about."""
+        """The approximate stored size of all sessions."""
         return self._others_bytes + (self._newest.size_bytes if self._newest is not None else 0)
 
     def admit(self, batch: Batch, time_us: int) -> Session | Refusal:
-        """The session of ``batch``, opened if need be, or why the batch must not be applied.
+        """Return the session of ``batch``, opening it if necessary, or the reason why the batch must not be applied.
 
-        Even a refused batch tells that its session is in use and what its client holds. Leader's time
-        never goes back, so the table stays in order of last use.
+        A batch that is outside of the window still updates its session's last use and ``answered_below``. The log's
+        time never decreases, so the table stays sorted by last use.
         """
         session = self._sessions.get(batch.session)
         if session is None:
@@ -181,7 +191,7 @@ class SessionTable:
         return session
 
     def result_of(self, batch: Batch) -> BatchResult | None:
-        """The final result of an atomic batch, if its session has one."""
+        """Return the stored final result of an atomic batch, or None if there is none."""
         session = self._sessions.get(batch.session)
         groups = None if session is None else session.results.get(batch.sequence)
         if not groups or Outcome.WRONG_SHARD in groups[-1][1].outcomes:
@@ -189,22 +199,22 @@ class SessionTable:
         return groups[-1][1]
 
     def store_result(self, batch: Batch, result: BatchResult, time_us: int) -> None:
-        """Keep a transaction's result, unless the client has meanwhile acknowledged it or closed the session."""
+        """Store a transaction's result, unless its session has ended or ``answered_below`` has passed the batch."""
         if batch.session in self._sessions:
             session = self.admit(batch, time_us)
             if isinstance(session, Session):
                 session.keep(batch.sequence, (), result)
 
     def oldest_us(self) -> int | None:
-        """When the session used longest ago was last used, in leader's time; None without sessions."""
+        """Return the last use of the least recently used session, in the log's time, or None without sessions."""
         oldest = next(iter(self._sessions.values()), None)
         return None if oldest is None else oldest.last_used_us
 
     def _make_room(self, before_us: int) -> bool:
-        """End the session used longest ago, if that was before ``before_us``.
+        """Evict the least recently used session if its last use was before ``before_us``. Returns whether it did.
 
-        Among those used at the same microsecond the order of the table is this replica's own: one that started
-        from a snapshot has another. So the lowest id goes, on all of them.
+        Ties are broken by the lowest session id, so that all replicas evict the same session. The table's own order
+        among ties differs on a replica that started from a snapshot.
         """
         oldest_us = self.oldest_us()
         if oldest_us is None or oldest_us >= before_us:
@@ -221,12 +231,12 @@ class SessionTable:
             self._others_bytes -= session.size_bytes
 
     def close(self, session_id: SessionId) -> None:
-        """End a session whose client says that no batch of it can arrive any more."""
+        """Delete a session at its client's request. The client guarantees that none of its batches can still arrive."""
         if session_id in self._sessions:
             self._end(session_id)
 
     def expire(self, before_us: int) -> int:
-        """End the sessions last used before ``before_us``; how many that were."""
+        """Delete the sessions that were last used before ``before_us``, and return their number."""
         idle = [
             session.session
             for session in takewhile(lambda session: session.last_used_us < before_us, self._sessions.values())
@@ -236,12 +246,12 @@ class SessionTable:
         return len(idle)
 
     def export(self) -> tuple[SessionRecord, ...]:
-        """All sessions in order of their ids, so that equal tables have equal exports."""
+        """Return all sessions sorted by id, so that the export is identical on all replicas."""
         return tuple(self._sessions[session_id].export() for session_id in sorted(self._sessions))
 
 
 def _bytes_of(groups: Sequence[Group]) -> int:
-    """What the results of one sequence take in the stored state."""
+    """Return the stored size of the results of one sequence number."""
     size = 0
     for positions, result in groups:
         numbers = len(result.found_revisions) + len(result.revisions)
@@ -250,9 +260,9 @@ def _bytes_of(groups: Sequence[Group]) -> int:
 
 
 def split_result(result: BatchResult) -> list[OperationResult]:
-    """The result of each operation by itself."""
+    """Split the result of a batch into one result per operation."""
     found = iter(result.found_revisions)
-    # Only an atomic batch has ABORTED operations beside one that is WRONG_SHARD: it was turned away as a whole.
+    # ABORTED next to WRONG_SHARD means that a whole atomic batch was rejected for its range, so neither is final.
     passing = (Outcome.WRONG_SHARD, Outcome.ABORTED) if Outcome.WRONG_SHARD in result.outcomes else ()
     return [
         OperationResult(
@@ -266,7 +276,7 @@ def split_result(result: BatchResult) -> list[OperationResult]:
 
 
 def join_results(operations: Sequence[OperationResult]) -> BatchResult:
-    """One result for operations that may have been applied at different times."""
+    """Combine the results of operations, which may have been applied at different times, into one ``BatchResult``."""
     first = operations[0].revision
     revisions = tuple(operation.revision for operation in operations)
     return BatchResult(

@@ -1,4 +1,4 @@
-"""The log entries of splits, and what a shard's state remembers of them (docs/protocol.md, "Splits")."""
+"""The log entries of shard splits, and the split state of a shard (docs/protocol.md, "Splits")."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from shardraft.shards.splits import Split, decode_splits
 from shardraft.types import Index, ReplicaId, Revision, ShardId
 
 RECORD: Final = 1
-"""In the register shard: store the intent, if the stored one still has ``previous_epoch``."""
+"""Step in the register shard: store the new intent, if the stored intent still has ``previous_epoch``."""
 FLUSH: Final = 2
-"""In the parent: all replicas flush now, so that little is left to flush while writes wait for the split."""
+"""Step in the parent: all replicas flush, so that little is left to flush while writes wait for the split."""
 DIVIDE: Final = 3
-"""In the parent: carry out the intent if possible. Its epoch is used up either way."""
+"""Step in the parent: split the shard if possible. The intent's epoch is used up either way."""
 CANCEL: Final = 4
-"""In the parent: use up the intent's epoch."""
+"""Step in the parent: use up the intent's epoch without splitting, so that a late ``DIVIDE`` has no effect."""
 
 _STEP: Final = struct.Struct("<BQII")
 """action | previous epoch | last replica | length of the membership"""
@@ -27,13 +27,16 @@ _STATE: Final = struct.Struct("<IQIQQ")
 
 @attrs.frozen(slots=True)
 class SplitStep:
-    """The payload of a ``SPLIT`` entry. ``intent`` is from ``encode_splits``; the last two fields are the child's."""
+    """The payload of a ``SPLIT`` entry."""
 
     action: int
     intent: bytes = b""
+    """All earlier splits followed by this one, as encoded by ``encode_splits``."""
     previous_epoch: int = 0
     membership: bytes = b""
+    """The child's initial Raft configuration, encoded."""
     last_replica: ReplicaId = 0
+    """The child's initial ``MachineState.last_replica``."""
 
     @property
     def split(self) -> Split:
@@ -54,25 +57,26 @@ def decode_split_step(payload: bytes) -> SplitStep:
 
 @attrs.frozen(slots=True)
 class SplitState:
-    """The contents of ``MachineState.splits``.
-
-    A shard that came from a split has its ``parent``, and the ``first_revision`` that it inherited. One that was split
-    has its latest ``child``, and the ``split_index`` of that entry. The register shard has the latest ``intent``.
-    """
+    """A shard's record of the splits that it took part in: the decoded form of ``MachineState.splits``."""
 
     parent: ShardId = 0
+    """The shard that this one was split from; 0 if there is none."""
     first_revision: Revision = 0
+    """The parent's revision at that split, from which this shard continued."""
     child: ShardId = 0
+    """The shard that was most recently split off this one; 0 if there is none."""
     split_index: Index = 0
+    """The index of the entry that split off ``child``."""
     intent_epoch: int = 0
     intent: bytes = b""
+    """The latest recorded intent, whose epoch is ``intent_epoch``. Only the register shard has one."""
 
 
 NEVER_SPLIT: Final = SplitState()
 
 
 def encode_split_state(state: SplitState) -> bytes:
-    """Empty for a shard that has had no part in a split."""
+    """Encode ``state``. The result is empty for a shard that has never taken part in a split."""
     if state == NEVER_SPLIT:
         return b""
     fields = _STATE.pack(state.parent, state.first_revision, state.child, state.split_index, state.intent_epoch)

@@ -1,1 +1,11 @@
-"""The replicated state of transactions across shards (docs/protocol.md, "Transactions across shards")."""
+"""The replicated state of transactions across shards (docs/protocol.md, "Transactions across shards").
+
+This package only applies committed steps, deterministically. ``host.transactions`` decides which steps to propose.
+
+- ``steps``: the steps of two-phase commit, and their encoding in log entries.
+- ``table``: a shard's records, holds, receipts and open lists.
+- ``apply``: applies steps to a shard's state machine.
+- ``encoding``: the binary fields of steps, messages and stored state.
+
+Start with ``steps``, then read ``apply``.
+"""

@@ -31,7 +31,9 @@ _FINISHED: Final = StepResult(Status.FINISHED)
 
 
 def prefetch_steps(machine: ShardStateMachine, steps: Sequence[Step]) -> bool:
-    """Like ``ShardStateMachine.prefetch``, for the keys that ``steps`` will read."""
+    """Read ahead the keys that ``steps`` need. Returns whether they can be applied, like
+    ``ShardStateMachine.prefetch``.
+    """
     keys: list[bytes] = []
     for step in steps:
         if isinstance(step, (End, Abort, OpenList)) or (isinstance(step, (Begin, Prepare)) and step.is_read):
@@ -108,7 +110,7 @@ def _hold(machine: ShardStateMachine, transaction: TransactionId, part: Batch) -
     table, keys = machine.transactions, key_modes(part)
     if not machine.key_range.holds_all(part.keys):
         return StepResult(Status.WRONG_SHARD)
-    # Holds come before conditions: a held key may have a committed write that has not arrived here yet.
+    # Check holds before conditions: a held key may have a committed write that is not applied here yet.
     if table.blocker(keys) is not None:
         return StepResult(Status.KEY_HELD)
     conflict = find_conflict(machine, part)
@@ -161,7 +163,7 @@ def _is_conditional(batch: Batch, position: int) -> bool:
 
 
 def find_conflict(machine: ShardStateMachine, part: Batch) -> BatchResult | None:
-    """The result of ``part`` if one of its conditions fails now. Each operation sees the earlier ones."""
+    """Return the CONFLICT result of ``part``, or None if all its conditions hold. Each operation sees earlier ones."""
     written: dict[bytes, Revision] = {}
     for position, key in enumerate(part.keys):
         kind = part.kinds[position]
@@ -176,7 +178,7 @@ def find_conflict(machine: ShardStateMachine, part: Batch) -> BatchResult | None
 
 
 def whole_conflict(of_part: BatchResult, positions: Sequence[int], count: int) -> BatchResult:
-    """The result of a batch of ``count`` operations whose part at ``positions`` had a conflict."""
+    """Expand the conflict of the part at ``positions`` into the result of the whole batch of ``count`` operations."""
     return _conflict(count, positions[of_part.outcomes.index(Outcome.CONFLICT)], of_part.found_revisions[0])
 
 

@@ -31,11 +31,11 @@ class Writer:
         self._pieces.append(_HEADER.pack(kind, flag, shard, number >> POSITION_BITS, number % (1 << POSITION_BITS)))
 
     def numbers(self, numbers: Sequence[int]) -> None:
-        """A u32 count, then a u64 each."""
+        """Write a u32 count, then each number as a u64."""
         self._pieces.append(struct.pack(f"<I{len(numbers)}Q", len(numbers), *numbers))
 
     def strings(self, strings: Sequence[bytes]) -> None:
-        """A u32 count, a u32 length each, then the bytes."""
+        """Write a u32 count, a u32 length for each string, then the strings."""
         self._pieces.append(struct.pack(f"<{len(strings) + 1}I", len(strings), *[len(each) for each in strings]))
         self._pieces.extend(strings)
 

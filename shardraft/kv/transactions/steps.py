@@ -15,7 +15,7 @@ from shardraft.types import Index, ShardId
 ENTRY_STEPS_MAX: Final = 1 << POSITION_BITS
 
 TransactionId: TypeAlias = tuple[ShardId, int]
-"""The coordinator and its number for the transaction."""
+"""The coordinator's shard id, and the number that it assigned to the transaction."""
 
 LOST_RESULT: Final = BatchResult(0, b"")
 """Stored in the session when a recovery lost the outcome, so that a retry does not apply the batch again."""
@@ -86,6 +86,9 @@ class OpenList:
     numbers: tuple[int, ...]
 
     def is_finished(self, number: int) -> bool:
+        """Returns whether the transaction began at or before ``index`` and is not listed, so it can never be open
+        again.
+        """
         return number >> POSITION_BITS <= self.index and number not in self.numbers
 
 
@@ -111,26 +114,30 @@ class Status(IntEnum):
     WAITING = 10
     """Only in replies: the participant's leader has the step, but no outcome yet."""
     NO_DISK_SPACE = 11
-    """Only in replies."""
+    """Only in replies: the participant's leader is low on disk space."""
 
 
 @attrs.frozen(slots=True)
 class StepResult:
-    """After ``Begin``, ``number`` is the transaction's, or with SESSION_REFUSED the value of the ``Refusal``."""
+    """The result of applying one step."""
 
     status: Status
     number: int = 0
+    """For ``Begin``: the transaction's number, or with SESSION_REFUSED the value of the ``Refusal``."""
     result: BatchResult | None = None
 
 
 def part_to_prepare(batch: Batch, positions: Sequence[int]) -> Batch:
-    """The operations at ``positions``, without the values to write. A renewal keeps its TTL: its key must exist."""
+    """Return the operations at ``positions``, without the values to write.
+
+    A renewal retains its TTL, because that marks the operation as requiring its key to exist.
+    """
     values = [batch.values[each] if batch.kinds[each] == KEEP else b"" for each in positions]
     return _part(batch, positions, values, [batch.conditions[each] for each in positions] if batch.conditions else ())
 
 
 def part_to_apply(batch: Batch, positions: Sequence[int]) -> Batch:
-    """The operations at ``positions``, without their conditions."""
+    """Return the operations at ``positions``, without their conditions."""
     return _part(batch, positions, [batch.values[each] for each in positions], ())
 
 
@@ -140,7 +147,7 @@ def _part(batch: Batch, positions: Sequence[int], values: list[bytes], condition
 
 
 def positions_in(begin: Begin, shard: ShardId) -> list[int]:
-    """The positions of the operations that ``shard`` has."""
+    """Return the positions of the transaction's operations that belong to ``shard``."""
     return [position for position, owner in enumerate(begin.shards) if owner == shard]
 
 
@@ -154,7 +161,7 @@ _OPEN_LIST: Final = 7
 
 
 def encode_step(step: Step) -> bytes:
-    """An entry's payload is the concatenation of its encoded steps."""
+    """Encode one step. An entry's payload is the concatenation of its encoded steps."""
     writer = Writer()
     if isinstance(step, Begin):
         writer.header(_BEGIN, int(step.is_read), 0, 0)

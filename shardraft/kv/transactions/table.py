@@ -10,21 +10,22 @@ from shardraft.kv.transactions.steps import Begin, OpenList, TransactionId, enco
 from shardraft.octets.functions import measure
 from shardraft.types import Index, SessionId, ShardId
 
-# These decide the outcome of entries, so they are not settings. They are small because every flush stores the table.
+# These limits decide the outcomes of entries, so they are constants and not settings. They are small because every
+# flush stores the whole table.
 RECORDS_MAX: Final = 256
-"""Open transactions that one shard coordinates."""
+"""The most open transactions that one shard coordinates."""
 RECORDS_BYTES_MAX: Final = 16 << 20
-"""Their stored size."""
+"""The limit on the stored size of all transaction records of one shard."""
 HOLDS_BYTES_MAX: Final = 8 << 20
-"""The stored size of all holds of one shard."""
+"""The limit on the stored size of all holds of one shard."""
 EXPIRY_DELAY_MS: Final = 100
-"""A held key that is due to expire lives this much longer."""
+"""The time by which the expiry of a key is postponed while a transaction holds it."""
 
 KeyModes: TypeAlias = dict[bytes, bool]
 """True for a key that is written, which needs an exclusive hold. False for one that is checked, read or renewed."""
 
 _ITEM_BYTES: Final = 32
-"""The stored size of an operation or a held key besides its own bytes, about."""
+"""The approximate stored overhead of one operation or held key."""
 _LAST_STEP: Final = 16
 _RECORD: Final = 17
 _HOLD: Final = 18
@@ -44,7 +45,10 @@ def batch_bytes(batch: Batch) -> int:
 
 
 def records_fit(count: int, size_bytes: int) -> bool:
-    """A single record always fits, whatever size of batch the settings allow."""
+    """Returns whether ``count`` records of this total size are within the limits.
+
+    A single record always fits, whatever batch size the settings allow.
+    """
     return count == 1 or (count <= RECORDS_MAX and size_bytes <= RECORDS_BYTES_MAX)
 
 
@@ -70,26 +74,39 @@ class Hold:
         self._local_start_us: int | None = None
 
     def age_us(self, now_us: int, log_time_us: int) -> int:
-        """A lower bound, for timeouts and reports only. The log's time alone stands still in an idle shard."""
+        """Return a lower bound of the hold's age, for timeouts and reports only.
+
+        It uses the host's clock too, because the log's time does not advance in an idle shard.
+        """
         if self._local_start_us is None:
             self._local_start_us = now_us - (log_time_us - self.time_us)
         return now_us - self._local_start_us
 
 
 class TransactionTable:
-    """Replicated state, loaded from what ``encode`` returned. Its dictionaries have the same order on all replicas."""
+    """The replicated transaction state of one shard. ``encoded`` is a result of ``encode``.
+
+    The replicated dictionaries have the same order on all replicas.
+    """
 
     def __init__(self, encoded: bytes = b"") -> None:
         self.records: dict[int, TransactionRecord] = {}
+        """The open transactions that this shard coordinates, by number."""
         self.holds: dict[TransactionId, Hold] = {}
+        """The parts that are prepared here but not yet applied. A transaction never has both a hold and a receipt."""
         self.receipts: dict[TransactionId, BatchResult] = {}
+        """The results of the parts that were applied here, so that a repeated ``Apply`` does not write again."""
         self.open_lists: dict[ShardId, OpenList] = {}
+        """The latest open list of each coordinator, by which a late ``Prepare`` is rejected."""
         self.last_step_index: Index = 0
-        """The last entry that began a writing transaction or applied a part of one. Backups compare it."""
+        """The index of the last entry that began a writing transaction or applied a part. Backups compare it."""
         self.holders: dict[bytes, list[Hold]] = {}
-        """By key, oldest first: one exclusive hold, or any number of shared ones."""
+        """The holds on each key, oldest first: one exclusive hold, or any number of shared ones."""
         self.overdue_keys: dict[bytes, None] = {}
-        """Not replicated: held keys whose expiry was delayed. The leader takes them and keeps new holds off them."""
+        """Held keys whose expiry was postponed.
+
+        Not replicated: the leader drains it, and admits no new hold on them.
+        """
         self._overdue_since_us = 0
         self._numbers: dict[tuple[SessionId, int], int] = {}
         self.records_bytes = 0
@@ -109,7 +126,7 @@ class TransactionTable:
     # Records.
 
     def number_of(self, batch: Batch) -> int:
-        """The open transaction of this batch, or 0."""
+        """Return the number of the open transaction for ``batch``, or 0 if there is none."""
         return self._numbers.get((batch.session, batch.sequence), 0)
 
     def can_add_record(self, record: TransactionRecord) -> bool:
@@ -130,7 +147,7 @@ class TransactionTable:
     # Holds.
 
     def blocker(self, keys: KeyModes) -> Hold | None:
-        """The oldest hold that is incompatible with this use of ``keys``."""
+        """Return the oldest hold that conflicts with this use of ``keys``, or None."""
         oldest: Hold | None = None
         for key, is_exclusive in keys.items():
             holders = self.holders.get(key)
@@ -141,7 +158,7 @@ class TransactionTable:
         return oldest
 
     def blocks(self, batch: Batch) -> bool:
-        """Whether ``batch`` must wait for a hold."""
+        """Returns whether ``batch`` must wait for a hold."""
         return not self.holders.keys().isdisjoint(batch.keys) and self.blocker(key_modes(batch)) is not None
 
     def can_add_hold(self, hold: Hold) -> bool:
@@ -170,7 +187,7 @@ class TransactionTable:
     def note_overdue(self, key: bytes, time_us: int) -> None:
         if time_us - self._overdue_since_us >= 1000 * EXPIRY_DELAY_MS:
             self._overdue_since_us = time_us
-            self.overdue_keys.clear()  # On a follower nothing takes them.
+            self.overdue_keys.clear()  # Only a leader drains the keys, so they would accumulate on a follower.
         self.overdue_keys[key] = None
 
     # Open lists.
@@ -196,7 +213,7 @@ class TransactionTable:
     # The stored form.
 
     def encode(self) -> bytes:
-        """Empty for a shard that has never taken part in a transaction."""
+        """Encode the table. The result is empty for a shard that has never taken part in a transaction."""
         writer = Writer()
         if self.last_step_index:
             writer.header(_LAST_STEP, 0, 0, self.last_step_index << POSITION_BITS)
