@@ -1,1 +1,1 @@
-"""Tests of what is replicated: batches, sessions, the machine and its write buffer."""
+"""Tests of the replicated state: batches, sessions, the state machine and its write buffer."""

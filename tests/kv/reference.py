@@ -1,4 +1,4 @@
-"""What the machine must equal: a plain dict, and a memory of every operation's first result that never forgets."""
+"""A reference model of the state machine: a plain dict, and the first result of every operation, retained forever."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from shardraft.kv.commands import ANY_REVISION, PUT, Batch, Outcome
 from shardraft.shards.keyspace import KeyRange
 
 Identity = tuple[bytes, int, int]
-"""Session, sequence of the batch first sent, position in it."""
+"""An operation's (session, sequence number of its original batch, position in that batch)."""
 Told = tuple[Outcome, int, int]
-"""Outcome, revision, found revision."""
+"""An operation's (outcome, revision, found revision)."""
 Values = dict[bytes, tuple[int, bytes]]
 
 
 class Reference:
-    """One operation at a time, as docs/protocol.md, "Revisions" has it; no windows, no columns, no buffers."""
+    """Applies one operation at a time (docs/protocol.md, "Revisions"), without session windows or buffers."""
 
     def __init__(self, key_range: KeyRange) -> None:
         self.key_range = key_range
@@ -21,7 +21,7 @@ class Reference:
         self.revision = 0
         self.told: dict[Identity, Told] = {}
         self.turned_away: dict[Identity, Told] = {}
-        """Of atomic batches that the range did not hold: not applied, so they may come back."""
+        """The results of atomic batches with a key outside of the range. They were not applied, so a retry may be."""
 
     def apply(self, batch: Batch) -> list[Told]:
         positions = batch.positions or range(len(batch.keys))

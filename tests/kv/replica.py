@@ -1,4 +1,4 @@
-"""One replica of one shard for tests: a log, a machine, and a store in memory that the machine is flushed to."""
+"""A test replica of one shard: a log, a state machine and an in-memory store."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ LIMITS = Limits()
 
 @attrs.frozen
 class Op:
-    """One operation, as a test writes it down."""
+    """One operation of a test batch."""
 
     kind: int
     key: bytes
@@ -63,7 +63,7 @@ def batch_of(
     atomic: bool = False,
     positions: Sequence[int] = (),
 ) -> Batch:
-    """A batch of these operations; it has conditions only if one of them has one."""
+    """Return a batch of ``operations``. Its ``conditions`` are empty unless an operation has one."""
     has_conditions = any(operation.condition != ANY_REVISION for operation in operations)
     return Batch(
         session=session,
@@ -81,9 +81,10 @@ def batch_of(
 
 
 class MemoryStore:
-    """Flushed state: keys in a dict, and the machine's state as of the last flush. Counts its reads.
+    """An in-memory store of flushed state, which counts its reads.
 
-    With ``keeps_deletions`` a scan has to pass over what is deleted from then on, as where runs wait to be merged.
+    With ``keeps_deletions``, later deletions leave tombstones that a scan must skip, like unmerged runs in the real
+    store.
     """
 
     def __init__(self, state: MachineState) -> None:
@@ -133,7 +134,7 @@ class MemoryStore:
 
 
 class LogEntry(Protocol):
-    """A committed entry, which can be applied any number of times to machines that are there."""
+    """A committed entry. It can be applied again, to replay the log on a restarted state machine."""
 
     def apply(self, machine: ShardStateMachine, index: int) -> Any: ...
 
@@ -175,7 +176,7 @@ class _KeyExpiryEntry:
 
 
 class Replica:
-    """Applies entries in order, keeps them as a log, and can lose everything but log and store."""
+    """Applies entries in order and records them in a log. A crash loses everything except the log and the store."""
 
     def __init__(self, limits: Limits = LIMITS, key_range: KeyRange | None = None) -> None:
         state = MachineState(SHARD, key_range or KeyRange(), epoch=1)
@@ -187,13 +188,13 @@ class Replica:
         self.time_us = 0
 
     def apply(self, *batches: Batch) -> ApplyResult:
-        """Apply each batch as the next entry; the result of the last."""
+        """Apply each batch as the next entry, and return the result of the last."""
         results = [self._append(_BatchEntry(self.time_us, 1_000 + batch.sequence, batch)) for batch in batches]
         result: ApplyResult = results[-1]
         return result
 
     def write(self, *operations: Op, **batch_fields: Any) -> BatchResult:
-        """Apply one batch that is not refused."""
+        """Apply one batch, and assert that it is not refused."""
         result = self.apply(batch_of(*operations, **batch_fields))
         assert isinstance(result, BatchResult), result
         return result
@@ -229,14 +230,14 @@ class Replica:
         self.end_flush()
 
     def crash(self) -> None:
-        """Lose the memory; start from the store and replay the log."""
+        """Discard the state machine, restore it from the store and replay the log."""
         self.image = None
         self.machine = ShardStateMachine(self.store.state, self.store, self.limits)
         for index in range(self.machine.last_applied + 1, len(self.log) + 1):
             self.log[index - 1].apply(self.machine, index)
 
     def change_range(self, key_range: KeyRange) -> None:
-        """Own another range from here on, as after a split or a merge; the store agrees at once."""
+        """Change the shard's range, as a split or merge would, in both the store and the state machine."""
         self.flush()
         self.store.state = attrs.evolve(self.store.state, key_range=key_range, epoch=self.store.state.epoch + 1)
         self.machine.restore(self.store.state)

@@ -1,4 +1,4 @@
-"""The door refuses what must not be appended; every limit at its edge and one beyond."""
+"""Validation of batches before they are appended. Each limit is tested at its value and one beyond."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ PLAIN = batch_of(put(b"k1"), put(b"k2"))
         attrs.evolve(PLAIN, epoch=99),
     ],
 )
-def test_what_keeps_every_limit_passes(batch: Batch) -> None:
+def test_a_batch_within_all_limits_is_accepted(batch: Batch) -> None:
     machine().check(batch)
 
 
@@ -81,7 +81,7 @@ def test_what_keeps_every_limit_passes(batch: Batch) -> None:
         (attrs.evolve(PLAIN, positions=(0, 1), atomic=True), InvalidArgument, "never regrouped"),
     ],
 )
-def test_what_makes_no_sense_or_is_too_large_is_refused(batch: Batch, error: type[ShardraftError], text: str) -> None:
+def test_a_malformed_or_oversized_batch_is_refused(batch: Batch, error: type[ShardraftError], text: str) -> None:
     refusal = refusal_of(batch)
     assert type(refusal) is error
     assert text in str(refusal)
@@ -100,7 +100,7 @@ def test_slots_do_not_count_as_bytes_of_a_batch() -> None:
     assert "31 bytes is above the limit of 30" in str(refusal_of(more, slot_bytes=2))
 
 
-def test_a_batch_is_of_another_shard_only_if_every_key_is() -> None:
+def test_wrong_shard_is_raised_only_if_every_key_is_out_of_range() -> None:
     middle = machine(KeyRange(b"g", b"m"))
     middle.check(batch_of(put(b"a"), put(b"h"), put(b"z")))
     middle.check(batch_of(put(b"g"), put(b"l")))

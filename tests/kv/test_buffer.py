@@ -1,4 +1,4 @@
-"""The write buffer: what a read finds in which layer, how large it is, and what a flush takes."""
+"""The write buffer: reads across layers, size accounting, flushes and sorting."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.kv.replica import Replica, delete, put
 ONE, TWO = (encode_record(b"a", Stored(number, b"value")) for number in (1, 2))
 
 
-def test_a_read_finds_the_active_layer_then_the_one_being_flushed_then_neither() -> None:
+def test_a_read_checks_the_active_layer_before_the_flushing_layer() -> None:
     buffer = WriteBuffer()
     buffer.install({b"a": ONE, b"b": ONE, b"c": ONE})
     buffer.begin_flush()
@@ -41,7 +41,7 @@ def test_keys_and_values_are_counted_once_however_often_they_were_written() -> N
     assert layer.size_bytes == 3 + 5 + 2 * ENTRY_BYTES
 
 
-def test_what_is_being_flushed_counts_until_it_is_durable() -> None:
+def test_changes_count_towards_the_buffer_size_until_their_flush_is_durable() -> None:
     replica = Replica()
     assert replica.machine.buffer_bytes == 0
     replica.write(put(b"k", b"0123456789"), put(b"k", b"01234"))
@@ -55,7 +55,7 @@ def test_what_is_being_flushed_counts_until_it_is_durable() -> None:
     assert (replica.machine.buffer_bytes, replica.machine.is_flushing) == (one, False)
 
 
-def test_an_image_is_the_state_of_the_moment_it_was_taken() -> None:
+def test_a_flush_image_is_unaffected_by_later_writes() -> None:
     replica = Replica()
     replica.write(put(b"a"), put(b"b"))
     image = replica.begin_flush()
@@ -69,7 +69,7 @@ def test_an_image_is_the_state_of_the_moment_it_was_taken() -> None:
     assert [sequence for sequence, _, _ in image.state.sessions[0].results] == [0]
 
 
-def test_flushed_index_is_what_the_store_holds() -> None:
+def test_flushed_index_advances_only_when_a_flush_is_durable() -> None:
     replica = Replica()
     replica.write(put(b"a"))
     replica.begin_flush()
@@ -101,7 +101,7 @@ def keys_between(layer: Layer, start: bytes = b"", end: bytes = b"") -> list[byt
 
 
 @pytest.mark.parametrize("more", [1, 500])
-def test_a_layer_gives_its_keys_in_order_also_those_that_came_since_it_was_last_asked(more: int) -> None:
+def test_a_layer_scans_its_keys_in_order_including_those_added_after_a_sort(more: int) -> None:
     layer = Layer()
     layer.install({b"%04d" % (7 * number % 1000): ONE for number in range(100)})
     assert layer.order(1_000) == 0
@@ -129,7 +129,7 @@ def shuffled(count: int) -> list[bytes]:
     return [b"%06d" % (number * 7919 % 1_000_003) for number in range(count)]
 
 
-def test_a_full_layer_is_put_in_order_piece_by_piece() -> None:
+def test_a_full_layer_is_sorted_in_bounded_steps() -> None:
     layer = Layer()
     layer.install(dict.fromkeys(shuffled(100_000), ONE))
     left = 100_000
@@ -140,7 +140,7 @@ def test_a_full_layer_is_put_in_order_piece_by_piece() -> None:
 
 
 @pytest.mark.parametrize("fresh", [1, 10, 100])
-def test_what_few_new_keys_cost_does_not_grow_with_the_layer(fresh: int) -> None:
+def test_the_cost_of_sorting_a_few_new_keys_does_not_grow_with_the_layer(fresh: int) -> None:
     layer = Layer()
     keys = [CountedKey(key) for key in shuffled(22_000)]
     layer.install(dict.fromkeys(keys[:20_000], ONE))

@@ -1,7 +1,7 @@
-"""Exactly once under random retries, reorderings, regroupings, flushes, restarts and changes of the range.
+"""Exactly-once semantics under random retries, reordering, regrouping, flushes, restarts and range changes.
 
-Clients freeze batches, the network delivers them in any order and as often as it likes, whole or regrouped, and
-the machine must always equal a reference that remembers the first result of every operation for ever.
+The network delivers each batch any number of times, in any order, intact or regrouped. The state machine must always
+match a reference model that retains the first result of every operation forever.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ operations = st.lists(
 
 @attrs.define
 class Client:
-    """What one session has sent and holds results of."""
+    """The client's state of one session."""
 
     next_sequence: int = 0
     answered_below: int = 0
@@ -57,7 +57,7 @@ class ExactlyOnce(RuleBasedStateMachine):
 
     @rule(target=sent, session=st.sampled_from(SESSIONS), wanted=operations, atomic=st.booleans())
     def freeze(self, session: bytes, wanted: list[tuple[int, bytes, int]], atomic: bool) -> Batch:
-        """A client freezes a batch; every value written is unique, so that a second write would show."""
+        """Create a client's next batch. Every value is unique, so that a duplicate write would be detected."""
         client = self.clients[session]
         listed = []
         for kind, key, condition in wanted:
@@ -77,7 +77,7 @@ class ExactlyOnce(RuleBasedStateMachine):
 
     @rule(target=sent, batch=consumes(sent), mask=st.lists(st.booleans(), min_size=5, max_size=5))
     def regroup(self, batch: Batch, mask: list[bool]) -> object:
-        """After a map change some operations go one way and the others another."""
+        """Divide a batch in two, as a client does after a map change. The original batch may still be delivered."""
         places = range(len(batch.keys))
         groups = [[place for place in places if mask[place] == side] for side in (True, False)]
         if batch.atomic or not all(groups):
@@ -86,7 +86,7 @@ class ExactlyOnce(RuleBasedStateMachine):
 
     @rule(batches=st.lists(sent, min_size=1, max_size=6))
     def deliver(self, batches: list[Batch]) -> None:
-        """The network delivers batches: the first time, again, late, after their parts or before them."""
+        """Apply batches, each of which may be new, a duplicate, or a part of a batch that was already delivered."""
         for batch in batches:
             self.apply(batch)
 
@@ -112,14 +112,14 @@ class ExactlyOnce(RuleBasedStateMachine):
             assert batch.sequence < record.answered_below
 
     def check_revisions(self, batch: Batch, told: list[Told]) -> None:
-        """No two operations ever share a revision, whatever became of them."""
+        """Assert that no two operations share a revision, whatever their outcomes."""
         for position, (_, revision, _) in zip(batch.positions or range(len(told)), told, strict=True):
             identity = (batch.session, batch.sequence, position)
             assert self.revision_owner.setdefault(revision, identity) == identity
 
     @rule(session=st.sampled_from(SESSIONS), steps=st.integers(1, 4))
     def acknowledge(self, session: bytes, steps: int) -> None:
-        """The client holds more results; its later batches say so."""
+        """Advance a client's ``answered_below``, which its later batches carry."""
         client = self.clients[session]
         client.answered_below = min(client.answered_below + steps, client.next_sequence)
 
@@ -144,7 +144,7 @@ class ExactlyOnce(RuleBasedStateMachine):
 
     @rule(key_range=st.sampled_from(RANGES))
     def change_range(self, key_range: KeyRange) -> None:
-        """A split or merge: keys outside are another shard's for now, but this test has no other shard."""
+        """Change the range, as a split or merge would. The test has no second shard for the keys outside of it."""
         if self.replica.machine.is_flushing:
             self.replica.end_flush()
         self.replica.change_range(key_range)

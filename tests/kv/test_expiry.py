@@ -1,4 +1,4 @@
-"""Keys that expire, keeps, and sessions that are closed."""
+"""Key expiry, ``KEEP`` operations and closing sessions."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def keep(key: bytes, ttl_ms: int = 0, if_revision: int = ANY_REVISION) -> Op:
     return Op(KEEP, key, with_ttl(ttl_ms) if ttl_ms else b"", if_revision)
 
 
-def test_a_key_ends_when_it_is_due_and_takes_a_revision() -> None:
+def test_a_key_expires_when_it_is_due_and_takes_a_revision() -> None:
     replica = Replica()
     replica.time_us = 1
     replica.write(expiring(b"a", 10), expiring(b"b", 20))
@@ -43,7 +43,7 @@ def test_a_key_ends_when_it_is_due_and_takes_a_revision() -> None:
     assert replica.everything() == {b"b": Expiring(2, b"v", 21)}
 
 
-def test_a_keep_renews_even_what_is_due_and_leaves_the_revision() -> None:
+def test_a_keep_renews_even_an_overdue_key_and_does_not_change_its_revision() -> None:
     replica = Replica()
     replica.write(expiring(b"a", 10))
     replica.time_us = 15_000
@@ -53,7 +53,7 @@ def test_a_keep_renews_even_what_is_due_and_leaves_the_revision() -> None:
     assert replica.machine.expiries.first(KeyRange()) == (25, b"a")
 
 
-def test_an_expiry_spares_newer_values() -> None:
+def test_a_stale_expiry_row_does_not_delete_a_newer_value() -> None:
     replica = Replica()
     replica.write(expiring(b"a", 10), put(b"a", b"stays"), expiring(b"b", 10), put(b"b"), expiring(b"b", 30))
     assert replica.expire_keys(20).keys == ()
@@ -61,7 +61,7 @@ def test_an_expiry_spares_newer_values() -> None:
     assert replica.everything() == {b"a": Stored(2, b"stays")}
 
 
-def test_a_put_may_keep_the_time_that_is_left() -> None:
+def test_a_put_with_ttl_zero_preserves_the_expiry_time() -> None:
     replica = Replica()
     replica.write(expiring(b"a", 10), expiring(b"a", 0, b"w"), expiring(b"b", 0))
     assert replica.everything() == {b"a": Expiring(2, b"w", 10), b"b": Stored(3, b"v")}
@@ -77,7 +77,7 @@ def test_a_keep_guards_an_atomic_batch() -> None:
     assert replica.machine.expiries.first(KeyRange()) is None
 
 
-def test_one_entry_is_bounded_by_rows_stale_ones_included_and_by_bytes() -> None:
+def test_an_expiry_entry_is_bounded_by_bytes_and_by_rows_including_stale_ones() -> None:
     replica = Replica()
     replica.write(*[expiring(b"%d" % number, 1, bytes(100)) for number in range(9)], put(b"0"))
     assert replica.expire_keys(1, rows_max=3).keys == (b"1", b"2")
@@ -106,7 +106,7 @@ def test_a_replica_that_lacks_a_row_has_another_hash() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_replicas_expire_the_same_keys_whenever_they_flush(seed: int) -> None:
+def test_replicas_expire_the_same_keys_regardless_of_when_they_flush(seed: int) -> None:
     random, steady, restless = Random(seed), Replica(), Replica()
     for step in range(400):
         key, ttl_ms = b"%d" % random.randrange(6), random.randrange(4)
@@ -117,7 +117,7 @@ def test_replicas_expire_the_same_keys_whenever_they_flush(seed: int) -> None:
         if random.random() < 0.3:
             (restless.begin_flush if restless.image is None else restless.end_flush)()
         elif restless.image is not None and random.random() < 0.3:
-            restless.store.commit(restless.image)  # The store has it before the machine is told.
+            restless.store.commit(restless.image)  # The store has the image before ``end_flush`` is called.
         elif random.random() < 0.05:
             restless.crash()
     assert steady.everything() == restless.everything()
@@ -134,19 +134,19 @@ def test_replicas_expire_the_same_keys_whenever_they_flush(seed: int) -> None:
         expiring(bytes(EXPIRING_KEY_BYTES_MAX + 1), 1),
     ],
 )
-def test_what_could_not_be_applied_is_refused(operation: Op) -> None:
+def test_an_invalid_ttl_operation_is_refused(operation: Op) -> None:
     with pytest.raises(InvalidArgument):
         Replica(Limits(key_bytes_max=500)).machine.check(batch_of(operation))
 
 
-def test_the_time_to_live_does_not_count_as_value() -> None:
+def test_the_ttl_does_not_count_towards_the_value_size() -> None:
     machine = Replica().machine
     machine.check(batch_of(expiring(b"a", 1, bytes(LIMITS.value_bytes_max))))
     with pytest.raises(TooLarge):
         machine.check(batch_of(expiring(b"a", 1, bytes(LIMITS.value_bytes_max + 1))))
 
 
-def test_a_closed_session_makes_room_and_takes_no_more() -> None:
+def test_a_closed_session_frees_its_capacity_and_rejects_further_batches() -> None:
     replica, codec = Replica(Limits(sessions_max=1)), CapnpBatchCodec()
     replica.write(put(b"a"))
     closing = codec.decode_batch(codec.encode_batch(batch_of(sequence=1, opens_session=False)))

@@ -30,7 +30,7 @@ def test_a_batch_of_n_takes_n_consecutive_revisions(replica: Replica) -> None:
     assert replica.machine.revision == 4
 
 
-def test_it_takes_them_whatever_the_outcomes(replica: Replica) -> None:
+def test_operations_take_revisions_whatever_their_outcomes(replica: Replica) -> None:
     result = replica.write(put(b"a", if_revision=9), delete(b"gone"), put(b"b"))
     assert outcomes_of(result) == [CONFLICT, MISSING, WRITTEN]
     assert replica.machine.revision == 3
@@ -82,7 +82,7 @@ def test_an_absent_key_has_revision_zero(replica: Replica) -> None:
 
 
 @pytest.mark.parametrize("flushed", [False, True])
-def test_a_delete_of_a_key_removes_it_and_of_an_absent_one_changes_nothing(replica: Replica, flushed: bool) -> None:
+def test_a_delete_removes_a_key_and_changes_nothing_if_it_is_absent(replica: Replica, flushed: bool) -> None:
     replica.write(put(b"k"))
     if flushed:
         replica.flush()
@@ -92,7 +92,7 @@ def test_a_delete_of_a_key_removes_it_and_of_an_absent_one_changes_nothing(repli
     assert list(replica.begin_flush().changes) == [b"k"]
 
 
-def test_a_delete_of_a_key_that_never_was_leaves_nothing_to_flush(replica: Replica) -> None:
+def test_deleting_an_absent_key_leaves_nothing_to_flush(replica: Replica) -> None:
     replica.write(delete(b"never"))
     assert replica.machine.buffer_bytes == 0
     assert dict(replica.begin_flush().changes) == {}
@@ -125,7 +125,7 @@ def test_an_operation_of_unknown_kind_stops_the_replica(replica: Replica) -> Non
 
 
 def replica_with_keys_everywhere(replica: Replica) -> None:
-    """Keys in the store, in a flush under way and in the active layer, that hide each other, and deleted ones."""
+    """Write and delete overlapping keys in the store, in the flushing layer and in the active layer."""
     replica.write(put(b"stored", b"1"), put(b"old", b"2"), put(b"deleted", b"3"), put(b"deleted later", b"4"))
     replica.flush()
     replica.write(put(b"flushing", b"5"), put(b"old", b"6"), delete(b"deleted"), sequence=1)
@@ -133,7 +133,7 @@ def replica_with_keys_everywhere(replica: Replica) -> None:
     replica.write(put(b"active", b"7"), put(b"flushing", b"8"), delete(b"deleted later"), sequence=2)
 
 
-def test_many_keys_are_found_as_each_alone_is_and_the_store_is_asked_once(replica: Replica) -> None:
+def test_get_many_matches_get_and_reads_the_store_once(replica: Replica) -> None:
     replica_with_keys_everywhere(replica)
     keys = [b"old", b"stored", b"active", b"absent", b"deleted", b"flushing", b"deleted later", b"stored"]
     reads = replica.store.reads
@@ -143,7 +143,7 @@ def test_many_keys_are_found_as_each_alone_is_and_the_store_is_asked_once(replic
     assert [stored and stored.value for stored in found] == [b"6", b"1", b"7", None, None, b"8", None, b"1"]
 
 
-def test_many_keys_of_the_buffer_do_not_read_the_store(replica: Replica) -> None:
+def test_get_many_does_not_read_the_store_for_buffered_keys(replica: Replica) -> None:
     replica_with_keys_everywhere(replica)
     reads = replica.store.reads
     assert len(replica.machine.get_many([b"active", b"deleted", b"old"], 1 << 20)) == 3
@@ -151,7 +151,7 @@ def test_many_keys_of_the_buffer_do_not_read_the_store(replica: Replica) -> None
 
 
 @pytest.mark.parametrize("flushed", [(), (b"a", b"b", b"c", b"d"), (b"a", b"c"), (b"b", b"d")])
-def test_of_many_keys_those_after_the_one_that_fills_an_answer_are_left_out(
+def test_get_many_stops_after_the_value_that_exceeds_the_byte_limit(
     replica: Replica, flushed: tuple[bytes, ...]
 ) -> None:
     for sequence, keys in enumerate([flushed, [key for key in (b"a", b"b", b"c", b"d") if key not in flushed]]):
@@ -197,7 +197,7 @@ def test_an_atomic_batch_stops_at_its_first_conflict(replica: Replica) -> None:
 # Keys of other shards.
 
 
-def test_a_key_outside_the_range_is_refused_by_itself() -> None:
+def test_only_the_operations_outside_the_range_get_wrong_shard() -> None:
     replica = Replica(key_range=KeyRange(b"b", b"d"))
     result = replica.write(put(b"a"), put(b"b"), put(b"c"), put(b"d"), delete(b"e"))
     assert outcomes_of(result) == [WRONG_SHARD, WRITTEN, WRITTEN, WRONG_SHARD, WRONG_SHARD]
@@ -206,7 +206,7 @@ def test_a_key_outside_the_range_is_refused_by_itself() -> None:
 
 
 @pytest.mark.parametrize("outside", [b"a", b"d", b"z"])
-def test_one_key_outside_is_found_among_any_others(outside: bytes) -> None:
+def test_a_single_key_outside_the_range_is_detected(outside: bytes) -> None:
     replica = Replica(key_range=KeyRange(b"b", b"d"))
     assert outcomes_of(replica.write(put(b"b"), put(outside), put(b"c"))) == [WRITTEN, WRONG_SHARD, WRITTEN]
 
@@ -218,7 +218,7 @@ def test_an_atomic_batch_with_a_key_outside_changes_nothing() -> None:
     assert replica.everything() == {}
 
 
-def test_the_range_is_that_of_the_moment_of_applying() -> None:
+def test_the_range_is_checked_again_at_apply() -> None:
     replica = Replica()
     replica.machine.check(proposed_early := batch_of(put(b"a"), put(b"z")))
     replica.change_range(KeyRange(b"", b"m"))
@@ -236,7 +236,7 @@ def test_entries_are_applied_in_order_and_without_gap(replica: Replica) -> None:
             replica.machine.apply_noop(wrong, 1, 0, 0)
 
 
-def test_neither_term_nor_leaders_time_goes_back(replica: Replica) -> None:
+def test_the_term_and_time_of_entries_never_decrease(replica: Replica) -> None:
     replica.machine.apply_noop(1, 5, 100, 0)
     with pytest.raises(AssertionError, match="term went back"):
         replica.machine.apply_noop(2, 4, 100, 0)
@@ -244,7 +244,7 @@ def test_neither_term_nor_leaders_time_goes_back(replica: Replica) -> None:
         replica.machine.apply_noop(2, 5, 99, 0)
 
 
-def test_the_rolling_hash_names_every_entry_and_their_order() -> None:
+def test_the_rolling_hash_depends_on_every_entry_and_on_their_order() -> None:
     def hash_of(*checksums: int) -> int:
         state = MachineState(SHARD, KeyRange(), 1)
         machine = ShardStateMachine(state, MemoryStore(state), LIMITS)
@@ -270,7 +270,7 @@ def test_a_configuration_that_was_applied_is_part_of_the_state(replica: Replica)
     assert ShardStateMachine(machine.state(), replica.store, LIMITS).state() == machine.state()
 
 
-def test_a_restarted_machine_goes_on_exactly_where_the_state_was(replica: Replica) -> None:
+def test_a_restart_and_replay_restore_the_same_state(replica: Replica) -> None:
     replica.time_us = 50
     replica.write(put(b"a"), put(b"b"))
     replica.flush()
@@ -281,7 +281,7 @@ def test_a_restarted_machine_goes_on_exactly_where_the_state_was(replica: Replic
     assert replica.everything() == {b"b": Stored(2, b"value")}
 
 
-def test_after_a_copy_was_installed_only_the_copy_counts(replica: Replica) -> None:
+def test_installing_a_snapshot_discards_all_earlier_state(replica: Replica) -> None:
     donor = Replica()
     donor.write(put(b"from the donor"))
     donor.flush()

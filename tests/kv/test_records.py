@@ -1,4 +1,4 @@
-"""Records: what stands in one is what was put in, and any change of a byte is noticed."""
+"""Records survive encoding and decoding, and any corrupted byte is detected."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_a_record_is_read_as_it_was_written(key: bytes, value: bytes, revision: 
 
 
 @given(value=st.binary(max_size=30), revision=st.integers(0, 2**63 - 1), expires_ms=st.integers(1, 2**64 - 1))
-def test_the_record_of_a_key_that_expires_says_when(value: bytes, revision: int, expires_ms: int) -> None:
+def test_the_record_of_an_expiring_key_has_its_expiry_time(value: bytes, revision: int, expires_ms: int) -> None:
     stored = Expiring(revision, value, expires_ms)
     record = encode_record(b"key", stored)
     check_record(b"key", record)
@@ -32,7 +32,7 @@ def test_the_record_of_a_key_that_expires_says_when(value: bytes, revision: int,
 
 
 @given(value=st.binary(max_size=40), data=st.data())
-def test_any_flipped_bit_of_a_record_or_its_key_is_noticed(value: bytes, data: st.DataObject) -> None:
+def test_any_flipped_bit_of_a_record_or_its_key_is_detected(value: bytes, data: st.DataObject) -> None:
     key = b"some key"
     record = encode_record(key, Stored(7, value))
     bit = data.draw(st.integers(0, 8 * (len(key) + len(record)) - 1))
@@ -45,13 +45,13 @@ def test_any_flipped_bit_of_a_record_or_its_key_is_noticed(value: bytes, data: s
 
 
 @given(st.binary(max_size=30))
-def test_garbage_is_no_record(garbage: bytes) -> None:
+def test_random_bytes_are_rejected_as_a_record(garbage: bytes) -> None:
     with pytest.raises(StorageError, match="is damaged"):
         decode_record(b"key", garbage)
 
 
 @given(rows=st.lists(st.tuples(st.binary(min_size=1, max_size=20), st.binary(max_size=30)), max_size=10))
-def test_a_column_of_puts_has_the_records_that_each_would_have_alone(rows: list[tuple[bytes, bytes]]) -> None:
+def test_put_records_encodes_the_same_records_as_encode_record(rows: list[tuple[bytes, bytes]]) -> None:
     alone = {key: encode_record(key, Stored(2**40 + place, value)) for place, (key, value) in enumerate(rows)}
     together: dict[bytes, bytes | None] = {}
     put_records(together, [key for key, _ in rows], [value for _, value in rows], 2**40)

@@ -1,4 +1,4 @@
-"""What a shard remembers of its clients' results is counted as it lies in the state, and bounded."""
+"""The stored size of session results is tracked accurately, and limited."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ LIMITS = Limits(session_results_bytes_max=1000, session_idle_ms_min=IDLE_MS, ses
 
 
 def stored_bytes(replica: Replica) -> int:
-    """How much longer the stored state is for its sessions, but for a few bytes of padding."""
+    """Return the bytes that the sessions add to the encoded state, give or take some padding."""
     state = replica.machine.state()
     return len(encode_machine_state(state)) - len(encode_machine_state(attrs.evolve(state, sessions=())))
 
 
 def fill(replica: Replica) -> None:
-    """One session whose results take as much as a shard may remember."""
+    """Write batches in one session until its results reach ``session_results_bytes_max``."""
     sequence = 0
     while replica.machine.results_bytes < LIMITS.session_results_bytes_max:
         replica.write(*[put(b"%d" % number) for number in range(50)], sequence=sequence)
@@ -31,7 +31,7 @@ def fill(replica: Replica) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_count_is_what_the_stored_state_takes(seed: int) -> None:
+def test_results_bytes_matches_the_encoded_size_of_the_sessions(seed: int) -> None:
     random = Random(seed)
     replica = Replica(attrs.evolve(LIMITS, sessions_max=4))
     sequences = dict.fromkeys((b"%016d" % number for number in range(6)), 0)
@@ -49,7 +49,7 @@ def test_the_count_is_what_the_stored_state_takes(seed: int) -> None:
     assert abs(stored_bytes(replica) - replica.machine.results_bytes) < 48
 
 
-def test_a_shard_that_remembers_too_much_opens_no_session_and_serves_those_it_has() -> None:
+def test_at_the_results_limit_new_sessions_are_refused_and_existing_ones_are_served() -> None:
     replica = Replica(LIMITS)
     fill(replica)
     with pytest.raises(Overloaded, match="limit for session results"):
@@ -59,7 +59,7 @@ def test_a_shard_that_remembers_too_much_opens_no_session_and_serves_those_it_ha
     replica.machine.check(batch_of(put(b"k"), session=OTHER_SESSION))
 
 
-def test_where_much_is_remembered_idle_sessions_end_early() -> None:
+def test_idle_sessions_expire_early_when_results_are_large() -> None:
     replica = Replica(LIMITS)
     replica.write(put(b"k"))
     later_us = replica.time_us + IDLE_MS * 1000 + 1

@@ -17,7 +17,9 @@ NO_END, NO_LIMIT = b"", 1 << 40
 
 @pytest.fixture
 def replica() -> Replica:
-    """Keys k00 to k99: the even ones in the store, every fifth being flushed, every seventh active, k1x deleted."""
+    """Keys k00 to k99: every second is in the store, every fifth in the flushing layer and every seventh in the active
+    one. k10 to k19 are deleted.
+    """
     replica = Replica()
     replica.write(*(put(b"k%02d" % number) for number in range(0, 100, 2)))
     replica.flush()
@@ -39,14 +41,14 @@ def keys_of(page: Page) -> list[bytes]:
     return [key for key, _ in page.rows]
 
 
-def test_a_scan_gives_every_live_key_once_and_in_order(replica: Replica) -> None:
+def test_a_scan_returns_every_live_key_once_and_in_order(replica: Replica) -> None:
     page = replica.machine.scan(b"", NO_END, 1_000, NO_LIMIT)
     assert keys_of(page) == EXPECTED
     assert page.next_start is None
     assert all(stored == replica.machine.get(key) for key, stored in page.rows)
 
 
-def test_it_begins_at_its_start_and_ends_before_its_end(replica: Replica) -> None:
+def test_a_scan_includes_its_start_and_excludes_its_end(replica: Replica) -> None:
     scan = replica.machine.scan
     assert keys_of(scan(b"k02", b"k07", 100, NO_LIMIT)) == [b"k02", b"k04", b"k05", b"k06"]
     assert keys_of(scan(b"k021", b"k040", 100, NO_LIMIT)) == [b"k04"]
@@ -68,7 +70,7 @@ def test_pages_of_any_size_add_up_to_the_whole(replica: Replica, entries_max: in
     assert found == EXPECTED
 
 
-def test_a_page_ends_before_it_is_above_its_bytes_but_holds_one_row() -> None:
+def test_a_page_stays_within_its_byte_limit_but_has_at_least_one_row() -> None:
     replica = Replica()
     replica.write(put(b"a", b"v" * 49), put(b"b", b"v" * 49), put(b"c", b"v" * 500), put(b"d", b""))
     for flushed in (False, True):
@@ -97,7 +99,7 @@ JOBS = 500
 
 
 @pytest.mark.parametrize("flushed", [False, True])
-def test_a_page_ends_when_it_has_passed_over_enough_that_is_deleted(flushed: bool) -> None:
+def test_a_page_ends_after_skipping_too_many_deleted_keys(flushed: bool) -> None:
     replica = Replica()
     jobs = [b"job%04d" % number for number in range(JOBS)]
     replica.write(*map(put, jobs), put(b"z"))
@@ -106,7 +108,7 @@ def test_a_page_ends_when_it_has_passed_over_enough_that_is_deleted(flushed: boo
     if flushed:
         replica.store.keeps_deletions = True
         replica.flush()
-    replica.machine.scan(b"", NO_END, 1, NO_LIMIT)  # The buffer is in order from here on.
+    replica.machine.scan(b"", NO_END, 1, NO_LIMIT)  # Sorts the buffer, so that later pages do not.
     replica.store.reads = 0
     start, pages = b"", 0
     while not (page := replica.machine.scan(start, NO_END, 1, 20 * ROW_BYTES)).rows:
@@ -119,7 +121,7 @@ def test_a_page_ends_when_it_has_passed_over_enough_that_is_deleted(flushed: boo
     assert pages < JOBS // 8
 
 
-def test_values_that_were_overwritten_cost_what_they_are_long() -> None:
+def test_a_skipped_value_counts_towards_the_page_budget_by_its_size() -> None:
     replica = Replica()
     keys = [b"%02d" % number for number in range(10)]
     replica.write(*(put(key, bytes(100_000)) for key in keys))
@@ -143,7 +145,7 @@ layer_changes = st.dictionaries(keys, values, max_size=20)
     entries_max=st.integers(1, 12),
     bytes_max=st.integers(1, 40),
 )
-def test_a_scan_is_what_merging_everything_first_would_give(
+def test_paged_scans_match_a_full_merge_of_all_layers(
     stored: dict[bytes, Stored],
     changes: list[dict[bytes, Stored | None]],
     start: bytes,

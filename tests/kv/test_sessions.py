@@ -38,7 +38,7 @@ def test_a_retry_gets_the_first_result_again_and_does_not_apply(replica: Replica
 
 
 def test_a_retry_is_answered_by_its_sequence_whatever_the_order_of_arrival(replica: Replica) -> None:
-    """17 is refused on its way, 18 is applied, 17 is retried and must apply: highest-seen is not enough."""
+    """Batch 17 is refused, 18 is applied, and the retry of 17 must be applied: tracking the highest is not enough."""
     sequence_18 = batch_of(put(b"eighteen"), sequence=18, answered_below=17)
     sequence_17 = batch_of(put(b"seventeen"), sequence=17, answered_below=17)
     assert replica.apply(sequence_18) == BatchResult(1, bytes([WRITTEN]))
@@ -47,7 +47,7 @@ def test_a_retry_is_answered_by_its_sequence_whatever_the_order_of_arrival(repli
     assert set(replica.everything()) == {b"seventeen", b"eighteen"}
 
 
-def test_sequences_of_different_sessions_have_nothing_to_do_with_each_other(replica: Replica) -> None:
+def test_sequence_numbers_of_different_sessions_are_independent(replica: Replica) -> None:
     replica.write(put(b"k", b"one"))
     assert replica.write(put(b"k", b"two"), session=OTHER_SESSION).first_revision == 2
 
@@ -62,10 +62,10 @@ def test_a_failed_atomic_batch_stays_failed(replica: Replica) -> None:
     assert replica.everything() == {}
 
 
-# Opening and ending.
+# Opening, eviction and expiry.
 
 
-def test_a_session_is_opened_by_a_batch_that_says_so(replica: Replica) -> None:
+def test_only_a_batch_with_opens_session_opens_a_session(replica: Replica) -> None:
     assert replica.apply(batch_of(put(b"k"), opens_session=False)) is Refusal.SESSION_EXPIRED
     assert replica.everything() == {}
     replica.write(put(b"k"), opens_session=True)
@@ -73,7 +73,7 @@ def test_a_session_is_opened_by_a_batch_that_says_so(replica: Replica) -> None:
     assert replica.machine.session_count == 1
 
 
-def test_the_flag_may_stand_on_many_batches(replica: Replica) -> None:
+def test_opens_session_may_be_set_on_several_batches(replica: Replica) -> None:
     first = replica.write(put(b"k"), opens_session=True)
     replica.write(put(b"l"), opens_session=True, sequence=1)
     assert replica.apply(batch_of(put(b"k"), opens_session=True)) == first
@@ -91,7 +91,7 @@ def test_a_shard_holds_at_most_sessions_max(replica: Replica) -> None:
     replica.write(put(b"k"), session=b"one too many....")
 
 
-def test_a_full_table_makes_room_for_a_new_session_by_ending_the_one_used_longest_ago(replica: Replica) -> None:
+def test_a_full_table_evicts_the_least_recently_used_session(replica: Replica) -> None:
     for number in range(3):
         replica.time_us = number
         replica.write(put(b"k"), session=bytes([number]) * 16)
@@ -107,8 +107,8 @@ def test_a_full_table_makes_room_for_a_new_session_by_ending_the_one_used_longes
     assert replica.apply(late) is Refusal.SESSION_EXPIRED
 
 
-def test_sessions_used_at_the_same_moment_make_room_in_the_same_order_after_a_restart(replica: Replica) -> None:
-    """Replicas that applied every entry, and one that began from a snapshot, must end the same session."""
+def test_eviction_breaks_ties_the_same_way_after_a_restart(replica: Replica) -> None:
+    """A replica that applied every entry and a replica that started from a snapshot must evict the same session."""
     for number in (2, 0, 1):
         replica.write(put(b"k"), session=bytes([number]) * 16)
     restarted = Replica(replica.limits)
@@ -121,15 +121,15 @@ def test_sessions_used_at_the_same_moment_make_room_in_the_same_order_after_a_re
     assert replica.machine.state().sessions[0].session == bytes([1]) * 16
 
 
-def test_sessions_of_short_programs_never_fill_a_shard(replica: Replica) -> None:
-    """One program after the other, each with a session that it uses once."""
+def test_short_lived_clients_never_fill_the_session_table(replica: Replica) -> None:
+    """Clients run one after the other, and each uses its session once."""
     for number in range(1, 1000):
         replica.time_us += 1000 * IDLE_MS // 2
         replica.write(put(b"k"), session=number.to_bytes(16, "big"))
     assert replica.machine.session_count == 3
 
 
-def test_only_a_batch_that_opens_a_session_makes_room(replica: Replica) -> None:
+def test_only_a_batch_that_opens_a_session_causes_an_eviction(replica: Replica) -> None:
     for number in range(3):
         replica.write(put(b"k"), session=bytes([number]) * 16)
     replica.time_us = 2000 * IDLE_MS
@@ -139,7 +139,7 @@ def test_only_a_batch_that_opens_a_session_makes_room(replica: Replica) -> None:
     assert replica.machine.session_count == 3
 
 
-def test_an_expired_session_never_applies_a_batch_afresh(replica: Replica) -> None:
+def test_a_retry_in_an_expired_session_is_not_applied_again(replica: Replica) -> None:
     batch = batch_of(put(b"k", b"old"), opens_session=False)
     replica.apply(attrs.evolve(batch, opens_session=True))
     replica.write(put(b"k", b"new"), session=OTHER_SESSION)
@@ -159,14 +159,14 @@ def test_expiry_ends_sessions_last_used_before_the_time_in_the_entry(replica: Re
     assert replica.machine.session_count == 0
 
 
-def test_a_use_between_the_proposal_of_an_expiry_and_its_apply_keeps_the_session(replica: Replica) -> None:
+def test_a_session_used_after_its_expiry_was_proposed_does_not_expire(replica: Replica) -> None:
     replica.write(put(b"k"))
     replica.time_us = 500
     replica.write(put(b"k"), sequence=1)
     assert replica.expire(500) == 0
 
 
-def test_a_retry_is_a_use(replica: Replica) -> None:
+def test_a_retry_updates_the_sessions_last_use(replica: Replica) -> None:
     batch = batch_of(put(b"k"))
     first = replica.apply(batch)
     replica.time_us = 500
@@ -175,7 +175,7 @@ def test_a_retry_is_a_use(replica: Replica) -> None:
     assert replica.apply(batch) == first
 
 
-def test_an_expiry_is_worth_proposing_once_a_session_was_idle_for_its_timeout(replica: Replica) -> None:
+def test_an_expiry_is_due_once_a_session_has_been_idle_for_its_timeout(replica: Replica) -> None:
     assert replica.machine.expirable_before(10 * HOUR_US) is None
     replica.time_us = 77
     replica.write(put(b"k"))
@@ -214,13 +214,13 @@ def test_a_sequence_a_whole_window_above_the_oldest_unanswered_one_is_refused(re
     assert replica.apply(attrs.evolve(beyond, answered_below=1)) == BatchResult(2, bytes([WRITTEN]))
 
 
-def test_a_refused_batch_still_says_what_its_client_holds(replica: Replica) -> None:
+def test_a_refused_batch_still_advances_answered_below(replica: Replica) -> None:
     replica.write(put(b"k"), sequence=0)
     assert replica.apply(batch_of(put(b"k"), sequence=9, answered_below=2)) is Refusal.WINDOW_FULL
     assert replica.apply(batch_of(put(b"k"), sequence=0)) is Refusal.SESSION_EXPIRED
 
 
-def test_a_client_may_step_its_window_as_far_as_it_likes(replica: Replica) -> None:
+def test_answered_below_may_advance_by_any_amount(replica: Replica) -> None:
     far = 2**63
     replica.write(put(b"k"), sequence=0)
     replica.write(put(b"k"), sequence=far, answered_below=far)
@@ -233,11 +233,11 @@ def test_a_client_may_step_its_window_as_far_as_it_likes(replica: Replica) -> No
 
 
 def part(*positions: int, sequence: int = 0) -> Batch:
-    """Some operations of one batch, regrouped after a map change: position n puts key "kn"."""
+    """Return a regrouped batch with the operations at ``positions``. Position n puts the key "kn"."""
     return batch_of(*(put(b"k%d" % position) for position in positions), sequence=sequence, positions=positions)
 
 
-def test_regrouped_parts_of_a_batch_apply_each_by_itself(replica: Replica) -> None:
+def test_regrouped_parts_of_a_batch_are_applied_independently(replica: Replica) -> None:
     assert replica.apply(part(0, 2)) == BatchResult(1, bytes([WRITTEN] * 2))
     assert replica.apply(part(1)) == BatchResult(3, bytes([WRITTEN]))
     assert replica.apply(part(0, 2)) == BatchResult(1, bytes([WRITTEN] * 2))
@@ -263,7 +263,7 @@ def test_a_whole_batch_after_one_of_its_parts_applies_only_the_others(replica: R
     assert replica.machine.revision == 4
 
 
-def test_conflicts_found_first_are_told_again_however_regrouped(replica: Replica) -> None:
+def test_a_regrouped_retry_returns_the_original_conflicts(replica: Replica) -> None:
     replica.write(put(b"a"), put(b"b"), session=OTHER_SESSION)
     replica.write(put(b"a", if_absent=True), put(b"c"), put(b"b", if_absent=True))
     replica.write(delete(b"a"), delete(b"b"), session=OTHER_SESSION, sequence=1)
@@ -285,7 +285,7 @@ def test_a_key_outside_the_range_was_not_applied_and_applies_once_the_range_hold
     assert replica.machine.revision == 4
 
 
-def test_what_applied_before_the_range_shrank_keeps_its_result() -> None:
+def test_a_batch_applied_before_the_range_shrank_retains_its_result() -> None:
     replica = Replica()
     batch = batch_of(put(b"a"), put(b"z"))
     first = replica.apply(batch)
@@ -293,7 +293,7 @@ def test_what_applied_before_the_range_shrank_keeps_its_result() -> None:
     assert replica.apply(batch) == first
 
 
-def test_an_atomic_batch_that_did_not_fit_the_range_applies_whole_when_it_does() -> None:
+def test_an_out_of_range_atomic_batch_is_applied_once_the_range_covers_it() -> None:
     replica = Replica(key_range=KeyRange(b"", b"m"))
     batch = batch_of(put(b"a"), put(b"z"), atomic=True)
     turned_away = replica.apply(batch)
@@ -308,14 +308,14 @@ def test_an_atomic_batch_that_did_not_fit_the_range_applies_whole_when_it_does()
 
 
 def test_an_atomic_batch_is_never_applied_in_part(replica: Replica) -> None:
-    """No correct client sends this: one sequence for two batches, the second of them atomic and longer."""
+    """No correct client does this: it reuses a sequence number for a longer, atomic batch."""
     replica.write(put(b"k0"))
     longer = batch_of(put(b"k0"), put(b"k1"), atomic=True)
     assert outcomes_of(replica.apply(longer)) == [WRITTEN, ABORTED]
     assert replica.everything().keys() == {b"k0"}
 
 
-def test_retries_of_what_the_shard_does_not_hold_neither_count_nor_pile_up() -> None:
+def test_retries_for_keys_out_of_range_take_no_revisions_and_add_no_results() -> None:
     replica = Replica(key_range=KeyRange(b"", b"m"))
     batch = batch_of(put(b"z"), delete(b"y"))
     first = replica.apply(batch)
@@ -325,7 +325,7 @@ def test_retries_of_what_the_shard_does_not_hold_neither_count_nor_pile_up() -> 
     assert replica.machine.revision == 2
 
 
-# The table is state.
+# The table as replicated state.
 
 
 def test_the_table_survives_a_restart(replica: Replica) -> None:
@@ -340,7 +340,7 @@ def test_the_table_survives_a_restart(replica: Replica) -> None:
     assert replica.machine.revision == 5
 
 
-def test_a_record_tells_all_of_a_session(replica: Replica) -> None:
+def test_a_session_record_has_all_of_the_sessions_state(replica: Replica) -> None:
     replica.time_us = 40
     replica.apply(part(1, sequence=3), part(0, sequence=3), part(0, sequence=2))
     assert replica.machine.state().sessions == (
@@ -365,7 +365,7 @@ def test_records_are_exported_in_order_of_session_whatever_the_order_of_use(repl
     assert [record.session[:1] for record in replica.machine.state().sessions] == [b"a", b"b", b"c"]
 
 
-def test_a_restarted_table_expires_what_the_running_one_would(replica: Replica) -> None:
+def test_a_restored_table_expires_the_same_sessions(replica: Replica) -> None:
     for time_us, session in ((10, b"c" * 16), (20, b"a" * 16), (30, b"b" * 16)):
         replica.time_us = time_us
         replica.write(put(b"k"), session=session)
@@ -376,7 +376,7 @@ def test_a_restarted_table_expires_what_the_running_one_would(replica: Replica) 
     assert [record.session[:1] for record in replica.machine.state().sessions] == [b"a", b"b"]
 
 
-def test_only_sessions_used_since_the_last_export_are_exported_anew(replica: Replica) -> None:
+def test_only_sessions_used_since_the_last_export_are_exported_again(replica: Replica) -> None:
     replica.write(put(b"k"), session=b"a" * 16)
     replica.write(put(b"k"), session=b"b" * 16)
     earlier = replica.machine.state().sessions
@@ -386,7 +386,7 @@ def test_only_sessions_used_since_the_last_export_are_exported_anew(replica: Rep
     assert len(later[1].results) == 2
 
 
-def test_a_retry_after_an_export_shows_in_the_next_one(replica: Replica) -> None:
+def test_a_retry_after_an_export_updates_the_next_export(replica: Replica) -> None:
     batch = batch_of(put(b"k"))
     replica.apply(batch)
     replica.flush()
