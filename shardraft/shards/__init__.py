@@ -1,5 +1,15 @@
-"""Who owns which keys: slots, key ranges, the shard map. Pure.
+"""The partitioning of keys: maps a user's key to a routing key, and a routing key to a shard.
 
-What this room does: turns a user's key into a routing key and a routing key into a shard. What
-it never does: move data, talk to hosts, or decide what the map should be.
+The package is pure, and shared by hosts and routers. It never moves data, contacts a host or decides what the shard map
+should be.
+
+- ``keyspace``: slots, tags, routing keys and key ranges.
+- ``shard_map``: the range and Raft configuration of each shard, and the addresses of the hosts.
+- ``splits``: the description and encoding of splits.
+- ``boundaries``: finds the key at which to split a shard.
+- ``marks``: operator settings that are stored with the map, such as draining a host.
+- ``lineage``: the first index and revision after a forced recovery or a restore.
+- ``founding``: founding ids, and the identity that hosts present to each other.
+
+Start with ``keyspace``, then read ``shard_map``.
 """

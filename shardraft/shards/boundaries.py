@@ -1,4 +1,4 @@
-"""Finds where a shard can be divided: between two keys, and in the middle of its data."""
+"""Finds the boundary at which to split a shard: between two given keys, or in the middle of its data."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, Partitioning
 from shardraft.shards.splits import outside_tags
 
 CANDIDATES_MAX: Final = 256
-"""Boundaries that a search for the middle remembers. The middle is then off by about 1 % of the shard at most."""
+"""The most candidate boundaries that ``MiddleFinder`` retains. Its error is then about 1 % of the shard at most."""
 
 
 def boundary_between(low: bytes, high: bytes, partitioning: Partitioning) -> bytes:
-    """A boundary above the routing key ``low`` and not above ``high``; empty if the two must stay together."""
+    """Return a boundary in (``low``, ``high``], or b"" if these two routing keys must stay in one shard."""
     if partitioning is Partitioning.HASH:
         low_slot, high_slot = _slot_of(low), _slot_of(high)
         return ((low_slot + high_slot + 1) // 2).to_bytes(SLOT_BYTES, "big") if low_slot < high_slot else b""
@@ -24,18 +24,21 @@ def boundary_between(low: bytes, high: bytes, partitioning: Partitioning) -> byt
 
 
 def slots_in(key_range: KeyRange, slots: int) -> int:
-    """How many of a hash cluster's ``slots`` the range has."""
+    """Return the number of slots in ``key_range``, in a cluster with ``slots`` hash slots."""
     return (_slot_of(key_range.end) if key_range.end else slots) - _slot_of(key_range.start)
 
 
 def middle_slot(key_range: KeyRange, slots: int) -> bytes:
-    """The boundary that gives both halves equally many slots; empty if the range has only one."""
+    """Return the boundary that gives both halves equally many slots, or b"" if the range has only one slot."""
     count = slots_in(key_range, slots)
     return (_slot_of(key_range.start) + count // 2).to_bytes(SLOT_BYTES, "big") if count > 1 else b""
 
 
 def is_inside(boundary: bytes, key_range: KeyRange, partitioning: Partitioning, slots: int) -> bool:
-    """Whether a boundary from ``boundary_between`` divides the range. Clients can name keys outside of it."""
+    """Returns whether a boundary from ``boundary_between`` divides ``key_range``.
+
+    It may not if it was derived from client requests, whose keys can be outside of the range.
+    """
     if boundary == key_range.start or not key_range.holds(boundary):
         return False
     return partitioning is Partitioning.RANGE or _slot_of(boundary) < slots
@@ -46,7 +49,9 @@ def _slot_of(routing_key: bytes) -> int:
 
 
 class MiddleFinder:
-    """Takes keys in ascending order, and finds the boundary that halves their size, in one pass and bounded memory."""
+    """Finds the boundary that halves a shard's data, in one pass over its keys in ascending order and bounded
+    memory.
+    """
 
     def __init__(self, partitioning: Partitioning) -> None:
         self.size = 0
@@ -54,7 +59,7 @@ class MiddleFinder:
         self._partitioning = partitioning
         self._last = b""
         self._candidates: list[tuple[int, bytes]] = []
-        """Boundaries, each after the size of all keys below it."""
+        """The (total size of the keys below the boundary, boundary) of each candidate, ascending."""
         self._spacing = 0
         self._next_size = 1
 
@@ -79,7 +84,10 @@ class MiddleFinder:
         self._next_size = self._candidates[-1][0] + self._spacing
 
     def middle(self) -> tuple[bytes, int]:
-        """The best boundary and the size below it. The boundary is empty if all keys must stay together."""
+        """Return the boundary nearest to the middle, and the size below it.
+
+        Returns (b"", 0) if no split is possible.
+        """
         if not self._candidates:
             return b"", 0
         _, below, boundary = min([(abs(2 * size - self.size), size, each) for size, each in self._candidates])

@@ -1,8 +1,8 @@
-"""Founding ids, and what hosts tell each other about their identity (docs/protocol.md, "Cluster identity").
+"""Founding ids, and the identity that hosts present to each other (docs/protocol.md, "Cluster identity").
 
-A founding id is one byte that says how the cluster got it, followed by random bytes. An incomplete id is a prefix of
-every id that it may become: empty while nothing is known, and ``UPGRADED`` alone in a cluster that predates founding
-ids and has not committed its own yet.
+The first byte of a founding id gives its origin (``FRESH``, ``UPGRADED`` or ``RESTORED``), and the rest is random. An
+incomplete id is a prefix of every id that it may become. It is empty while nothing is known, and ``UPGRADED`` alone in
+a cluster that predates founding ids and has not committed one yet.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ UPGRADED: Final = b"\x02"
 RESTORED: Final = b"\x03"
 
 FOUNDERS_MAX: Final = 256
-"""A hello has space for this many founders' directories. Further ones are known only to the hosts that met them."""
+"""The most founders whose directories a hello lists. Further ones are known only to hosts that connected to them."""
 
 
 def is_complete(founding_id: bytes) -> bool:
@@ -27,7 +27,7 @@ def is_complete(founding_id: bytes) -> bool:
 
 
 def may_match(one: bytes, other: bytes) -> bool:
-    """Whether two founding ids, which may be incomplete, can belong to the same cluster."""
+    """Returns whether two founding ids, which may be incomplete, can belong to the same cluster."""
     return one.startswith(other) or other.startswith(one)
 
 
@@ -46,26 +46,27 @@ class Vote:
 
 @attrs.frozen(slots=True)
 class Directory:
-    """A data directory. ``generation`` is 0 unless it replaced an emptied one; its starts are counted from there."""
+    """The identity of a host's data directory."""
 
     id: int = 0
     generation: int = 0
+    """0 unless the directory replaced an emptied one. Its incarnations are counted from this number."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
 class PeerIdentity:
-    """The identity that a host or learner presents to another one. Programs before 0.2.0 present none.
-
-    ``founders`` lists the first directory of each founding host. The remaining fields describe the recipient: the
-    start and directory in which the sender last met it, whether a process with its id is connected right now, and
-    whether the sender would accept it as a voter host.
-    """
+    """The identity that a host or learner presents in its hello. Versions before 0.2.0 present none."""
 
     founding_id: bytes = b""
     directory: Directory = attrs.field(factory=Directory)
     vote: Vote = attrs.field(factory=Vote)
     founders: tuple[tuple[HostId, int], ...] = ()
+    """The id of the first data directory of each founding host."""
     met_incarnation: int = 0
+    """The last incarnation of the recipient that the sender has seen."""
     met_directory: Directory = attrs.field(factory=Directory)
+    """The recipient's data directory, as the sender remembers it."""
     is_connected: bool = False
+    """Whether a process with the recipient's host id is currently connected to the sender."""
     is_unwelcome: bool = False
+    """Whether the sender would reject the recipient as a voter host."""

@@ -1,9 +1,8 @@
 """Slots, tags and ranges of routing keys (docs/protocol.md, "Keys and shards").
 
-A user's key becomes a *routing key* once, in the router; everything below knows routing keys
-only. With hash partitioning it is a two-byte slot, most significant byte first, and then the
-user's key, so that a range of slots is a range of routing keys; with range partitioning it is
-the user's key itself.
+The router converts a user's key into a *routing key*, and all layers below it use only routing keys. With hash
+partitioning, the routing key is a big-endian two-byte slot followed by the user's key, so a range of slots is a range
+of routing keys. With range partitioning, it is the user's key itself.
 """
 
 from __future__ import annotations
@@ -22,11 +21,14 @@ SLOT_BYTES: Final = 2
 SLOTS_MAX: Final = 1 << (8 * SLOT_BYTES)
 """More slots than this do not fit the two bytes of a routing key."""
 LOCKS: Final = b".locks/"
-"""What the keys of locks begin with; with range partitioning it follows the lock's name."""
+"""The prefix of lock keys. With range partitioning it comes after the lock's name instead."""
 
 
 class Partitioning(IntEnum):
-    """How user keys become routing keys; fixed when the cluster is made. Numbers are never reused."""
+    """How user keys are converted to routing keys.
+
+    It is fixed when the cluster is founded. Numbers are never reused.
+    """
 
     HASH = 1
     """A two-byte slot, then the user's key (the default)."""
@@ -35,13 +37,13 @@ class Partitioning(IntEnum):
 
     @property
     def slot_bytes(self) -> int:
-        """How many leading bytes of a routing key are not the user's."""
+        """The length of the slot prefix of a routing key; 0 with range partitioning."""
         return SLOT_BYTES if self is Partitioning.HASH else 0
 
 
 @attrs.frozen(slots=True)
 class KeyRange:
-    """Routing keys from ``start`` up to and without ``end``; an empty ``end`` means no end."""
+    """The routing keys in [``start``, ``end``). An empty ``end`` is unbounded."""
 
     start: bytes = b""
     end: bytes = b""
@@ -50,63 +52,66 @@ class KeyRange:
         return self.start <= key and (not self.end or key < self.end)
 
     def holds_all(self, keys: Sequence[bytes]) -> bool:
-        """Whether each of ``keys``, at least one, is in it."""
+        """Returns whether all of ``keys`` are in the range. ``keys`` must not be empty."""
         return are_within(keys, self.start, self.end)
 
     def is_empty(self) -> bool:
-        """Whether no key can be in it."""
+        """Returns whether the range contains no possible key."""
         return bool(self.end) and self.end <= self.start
 
     def overlap(self, other: KeyRange) -> KeyRange:
-        """The keys in both; it is empty when there is none."""
+        """Return the intersection of the two ranges, for which ``is_empty`` is True if they are disjoint."""
         ends = [end for end in (self.end, other.end) if end]
         return KeyRange(max(self.start, other.start), min(ends, default=b""))
 
 
 def slot_of(key: bytes, slots: int) -> int:
-    """The slot of a user's key: CRC-16 (XMODEM, initial value 0) of its tag, modulo ``slots``.
+    """Return the slot of a user's key: the CRC-16 (XMODEM, initial value 0) of its tag, modulo ``slots``.
 
-    The tag runs from the first ``{`` to the next ``}``; without one, or with an empty one, it is the
-    whole key (docs/protocol.md, "Keys and shards").
+    The tag is the text between the first ``{`` and the next ``}``. If there is none, or it is empty, the whole key is
+    hashed (docs/protocol.md, "Keys and shards").
     """
     return tag_crc16(key) % slots
 
 
 @cache
 def slot_heads(slots: int) -> tuple[bytes, ...]:
-    """What the routing keys of each slot begin with, where keys are spread over so many slots."""
+    """Return the two-byte routing key prefix of each slot, indexed by slot."""
     return tuple([slot.to_bytes(SLOT_BYTES, "big") for slot in range(slots)])
 
 
 def routing_key(key: bytes, partitioning: Partitioning, slots: int) -> bytes:
-    """The routing key of a user's key; ``slots`` (1 to 65,536) matters with hash partitioning only."""
+    """Return the routing key of a user's key. ``slots`` (1 to 65,536) is used only with hash partitioning."""
     if partitioning is Partitioning.RANGE:
         return key
     return slot_of(key, slots).to_bytes(SLOT_BYTES, "big") + key
 
 
 def user_key(routing: bytes, partitioning: Partitioning) -> bytes:
-    """The user's key in a routing key."""
+    """Return the user's key in a routing key."""
     return routing if partitioning is Partitioning.RANGE else routing[SLOT_BYTES:]
 
 
 def slot_range(first: int, last_exclusive: int) -> KeyRange:
-    """The routing keys of the slots from ``first`` up to and without ``last_exclusive`` (0 to 65,536)."""
+    """Return the range of routing keys of the slots in [``first``, ``last_exclusive``), both from 0 to 65,536."""
     assert 0 <= first < last_exclusive <= SLOTS_MAX, f"no slots from {first} to {last_exclusive}"
     return KeyRange(_boundary(first), _boundary(last_exclusive))
 
 
 def prefix_range(prefix: bytes) -> KeyRange:
-    """The keys that begin with ``prefix``. Its end is the prefix with its last byte that can grow grown by one."""
+    """Return the range of the keys that begin with ``prefix``.
+
+    Its end is the prefix without trailing 0xff bytes, with the last remaining byte incremented.
+    """
     head = prefix.rstrip(b"\xff")
     return KeyRange(prefix, head[:-1] + bytes([head[-1] + 1]) if head else b"")
 
 
 def split_evenly(parts: int, units: int) -> tuple[KeyRange, ...]:
-    """``parts`` ranges that cover all keys, their boundaries evenly among the first ``units`` two-byte numbers.
+    """Return ``parts`` ranges that cover all keys, with boundaries spread evenly over ``units`` two-byte prefixes.
 
-    ``units`` is the number of slots with hash partitioning, 65,536 with range partitioning. Raises
-    ``ValueError`` unless each part can have at least one unit.
+    ``units`` is the number of slots with hash partitioning, and 65,536 with range partitioning. Raises ``ValueError``
+    unless each part gets at least one unit.
     """
     if not 1 <= parts <= units <= SLOTS_MAX:
         raise ValueError(f"the keys cannot be split into {parts} parts along {units} boundaries")
@@ -115,5 +120,5 @@ def split_evenly(parts: int, units: int) -> tuple[KeyRange, ...]:
 
 
 def _boundary(number: int) -> bytes:
-    # No routing key lies below slot 0 or above the last slot, so the outermost boundaries are open ones.
+    # No routing key is below slot 0 or above the last slot, so the outermost boundaries are unbounded.
     return b"" if number in (0, SLOTS_MAX) else number.to_bytes(SLOT_BYTES, "big")

@@ -1,4 +1,4 @@
-"""Where the counters of a recovered or restored shard start (docs/protocol.md, "Lineage")."""
+"""The first index and revision of a shard after a forced recovery or a restore (docs/protocol.md, "Lineage")."""
 
 from __future__ import annotations
 
@@ -7,18 +7,24 @@ from typing import Final
 from shardraft.types import Index
 
 NUMBERS_PER_SECOND: Final = 1 << 20
-"""No shard gives out revisions as fast. At this rate they stay below 2**53, exact in JSON, until the year 2242."""
+"""The rate at which the start of a recovery epoch grows with the clock. No shard assigns revisions this fast.
+
+At this rate, revisions stay below 2**53, and so are exact in JSON, until the year 2242.
+"""
 NUMBERS_GAP: Final = 1 << 40
-"""More than can have been given out, unseen, behind the highest number that is known."""
+"""More indexes or revisions than lost hosts can have assigned beyond the highest that the survivors know."""
 SMALL_GAP: Final = 1000
-"""The same for terms and replica numbers."""
+"""The margin by which a recovery skips terms, replica ids and map epochs, past any that only lost hosts knew."""
 
 
 def first_number(highest: int, wall_us: int) -> Index:
-    """Where indexes and revisions of a new life begin; ``highest`` is known of the old, ``wall_us`` the time of day.
+    """Return the number from which a new recovery epoch counts its indexes and revisions.
 
-    The clock orders lives that know nothing of each other, like two from one backup. So a life begins ahead of the
-    clock only where the clock cannot be right: every life of the next twelve days would begin below it.
+    ``highest`` is the highest known index or revision of the old epoch, and ``wall_us`` is the Unix time.
+
+    The number is normally derived from the clock, which also orders unrelated epochs, such as two restores of one
+    backup. If that is not safely above ``highest``, the clock must be wrong, and the number is at least ``NUMBERS_GAP``
+    above ``highest``. This is only a fallback, because clock-based epochs of the next twelve days would start below it.
     """
     by_clock = wall_us * NUMBERS_PER_SECOND // 1_000_000
     began_by_clock = highest >= NUMBERS_GAP

@@ -1,4 +1,4 @@
-"""What an operator said about hosts and the planner. Every host keeps all of it with its map; the newest counts."""
+"""Marks: operator settings for hosts and the planner. Every host stores all of them with its map; the newest wins."""
 
 from __future__ import annotations
 
@@ -11,18 +11,19 @@ import attrs
 from shardraft.types import HostId
 
 MARKS_MAX: Final = 4096
-"""Marks in one map; beyond, the oldest are forgotten."""
+"""The most marks in one map. Beyond it, the oldest are dropped."""
 AWAY_MS_MAX: Final = 30 * 86_400_000
-"""A longer absence is refused: drain the host."""
+"""The longest maintenance period. A host that will be down for longer must be drained instead."""
 DRAIN_LOST: Final = 2
 """The value of a ``DRAIN`` mark for a host that ``recover`` fenced. Older versions read it as an ordinary drain."""
 
 
 class MarkKind(IntEnum):
-    """Numbers are never reused."""
+    """The setting that a mark controls. The numbers are never reused."""
 
     DRAIN = 1
     AWAY = 2
+    """The host is in maintenance."""
     PLANNER_OFF = 3
     RESHAPE = 4
     """Shards may be split."""
@@ -30,20 +31,22 @@ class MarkKind(IntEnum):
 
 @attrs.frozen(slots=True)
 class Mark:
-    """The last word on one matter; ``host`` is 0 for a switch of the whole cluster.
-
-    ``version`` is above that of every mark which its author saw. ``value`` is 0 for one that is taken back or over, the
-    milliseconds that remain for ``AWAY``, and otherwise 1 or ``DRAIN_LOST``.
-    """
+    """The value of one operator setting, which is identified by ``kind`` and ``host``."""
 
     kind: MarkKind
     host: HostId
+    """The host that the mark applies to; 0 for a setting of the whole cluster."""
     version: int
+    """Higher than the version of every mark that its author had seen."""
     value: int
+    """The remaining milliseconds for ``AWAY``, and 1 or ``DRAIN_LOST`` for other kinds. 0 if cleared or expired."""
 
 
 def newest(marks: Iterable[Mark]) -> tuple[Mark, ...]:
-    """The last word on each matter, the oldest first. Of equal versions the lower value counts: time only runs out."""
+    """Return the newest mark for each (kind, host), sorted by version.
+
+    Between equal versions the lower value wins, because the remaining maintenance time only decreases.
+    """
     found: dict[tuple[int, HostId], Mark] = {}
     for mark in sorted(marks, key=lambda each: (each.version, -each.value)):
         found[int(mark.kind), mark.host] = mark
@@ -51,5 +54,5 @@ def newest(marks: Iterable[Mark]) -> tuple[Mark, ...]:
 
 
 def gist(marks: Iterable[Mark]) -> list[Mark]:
-    """The marks without the time that remains, on which no two hosts agree."""
+    """Return the marks with their values capped at 1, for comparison. Hosts never agree on the remaining time."""
     return [Mark(mark.kind, mark.host, mark.version, min(mark.value, 1)) for mark in marks]

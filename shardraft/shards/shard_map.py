@@ -1,4 +1,4 @@
-"""The shard map: which shard owns which range of routing keys, and where its voters are."""
+"""The shard map: the range of routing keys that each shard owns, and the hosts of its replicas."""
 
 from __future__ import annotations
 
@@ -34,21 +34,18 @@ _SHARD_ID_MAX: Final = 2**32 - 1
 
 @attrs.frozen(slots=True)
 class Shard:
-    """One shard: its range of routing keys and its Raft configuration.
-
-    ``membership_index`` is that of the entry which brought the configuration, 0 for the first one: of two that
-    are told, the higher is the later.
-    """
+    """One shard: its range of routing keys and its Raft configuration."""
 
     shard: ShardId
     key_range: KeyRange
     membership: Membership
     membership_index: Index = 0
+    """The log index of the entry that set ``membership``; 0 for the initial one. The higher index is the newer."""
 
     def without(self, host: HostId) -> Shard:
-        """The shard for somebody who need not know ``host`` in it; any configuration that is told counts for more.
+        """Return the shard without its replica on ``host``, unless that is the only voter.
 
-        The only voter stays, since a shard has one.
+        A changed result has ``membership_index`` 0, so any configuration from the shard's log supersedes it.
         """
         membership = self.membership
         replica = membership.replica_on(host)
@@ -71,7 +68,7 @@ def _drop(replicas: tuple[ReplicaId, ...], replica: ReplicaId) -> tuple[ReplicaI
 
 @attrs.frozen(slots=True)
 class HostAddress:
-    """A voter host and where it listens ("HOST:PORT")."""
+    """A voter host and its listening address, as "HOST:PORT"."""
 
     host: HostId
     endpoint: str
@@ -79,11 +76,13 @@ class HostAddress:
 
 @attrs.frozen(slots=True)
 class ShardMap:
-    """``shards`` are sorted by range and cover all keys without gap or overlap; ``epoch`` grows with each split.
+    """The shards and voter hosts of a cluster.
 
-    ``splits`` are all that have happened since the cluster was founded, in order.
+    ``shards`` are sorted by range, and cover all keys without gap or overlap. ``splits`` lists all splits since the
+    cluster was founded, in order, and ``epoch`` increases with each.
 
-    Raises ``ValueError`` when that is not so, or when a shard names a host that the map does not.
+    Raises ``ValueError`` if these invariants do not hold, or if a shard has a replica on a host that is not in
+    ``hosts``.
     """
 
     cluster_id: bytes
@@ -94,7 +93,7 @@ class ShardMap:
     shards: tuple[Shard, ...]
     marks: tuple[Mark, ...] = ()
     splits: tuple[Split, ...] = ()
-    # Look-up tables, derived from the fields above once, because the router looks up every operation.
+    # Lookup tables, derived once from the fields above, because the router does a lookup for every operation.
     _starts: list[bytes] = attrs.field(init=False, eq=False, repr=False)
     _by_slot: tuple[Shard, ...] = attrs.field(init=False, eq=False, repr=False)
     _slot_heads: tuple[bytes, ...] = attrs.field(init=False, eq=False, repr=False)
@@ -133,19 +132,21 @@ class ShardMap:
         slots: int = SLOTS_DEFAULT,
         voters_max: int = 5,
     ) -> ShardMap:
-        """The map a cluster begins with, epoch 1: ``shards`` equal parts with the ids 1 to ``shards``.
+        """Return the initial map of a cluster: epoch 1, and ``shards`` equal ranges with the ids 1 to ``shards``.
 
-        Each shard has as many voters as there are hosts, but at most ``voters_max`` (1, 3 or 5), and the
-        next lower odd number when that is even. Its replica 1 lies on another host in turn for each
-        shard, and replicas 2 and up on the hosts after that. Raises ``ValueError`` for no hosts, other
-        numbers of voters, or more shards than slots.
+        Each shard has 1, 3 or 5 voters: as many as the number of hosts and ``voters_max`` allow. Its replicas are on
+        consecutive hosts, and the host of replica 1 rotates from shard to shard.
+
+        Raises ``ValueError`` if there are no hosts, if ``voters_max`` is not 1, 3 or 5, or if there are more shards
+        than slots.
         """
         if voters_max not in VOTERS_ALLOWED:
             raise ValueError(f"a shard has 1, 3 or 5 voters, not {voters_max}")
         if not hosts:
             raise ValueError("a cluster needs at least one host")
         voters = max(count for count in VOTERS_ALLOWED if count <= min(len(hosts), voters_max))
-        # Each shard begins where the one before ended, if leaders still go round: then replicas are even as well.
+        # Starting each shard's replicas where the previous shard's ended spreads them evenly. That is done only if
+        # replica 1, the first leader, still rotates through all hosts.
         stride = voters if voters_max == 3 and len(hosts) % voters else 1
         ranges = split_evenly(shards, slots if partitioning is Partitioning.HASH else SLOTS_MAX)
         return cls(
@@ -161,9 +162,11 @@ class ShardMap:
         )
 
     def joined_with(self, other: ShardMap) -> ShardMap:
-        """The later of the two maps (of equal epochs this one), with the hosts and latest configurations of both.
+        """Merge two maps: return the one with the higher epoch, plus the hosts and newer configurations of the other.
 
-        This very map when the other has nothing to add. A host is where this map says, if it does.
+        With equal epochs this map is the base, and is returned itself if ``other`` adds nothing. If both maps list a
+        host, the address in the base map wins. Configurations are not merged if the epochs differ and the base map has
+        no splits.
         """
         later, earlier = (other, self) if other.epoch > self.epoch else (self, other)
         joined = later.with_hosts(earlier.hosts)
@@ -173,10 +176,11 @@ class ShardMap:
         return joined if shards == later.shards else attrs.evolve(joined, shards=shards)
 
     def with_splits(self, splits: tuple[Split, ...], epoch: int = 0) -> ShardMap:
-        """This cluster's map after exactly ``splits``, at ``epoch`` or else that of the last split.
+        """Return this cluster's map after exactly ``splits``. The epoch is ``epoch``, or if that is 0, the last
+        split's.
 
-        A shard that this map lacks gets its parent's configuration, until a later one is heard. Raises ``ValueError``
-        for a split that is impossible.
+        A shard that is not in this map gets its parent's configuration, until a newer one is received. Raises
+        ``ValueError`` for an impossible split.
         """
         founders = self._founders()
         if splits and len(founders) + len(splits) > SHARDS_MAX:
@@ -196,7 +200,7 @@ class ShardMap:
         return attrs.evolve(self, epoch=epoch or last_epoch, shards=ordered, splits=splits)
 
     def _founders(self) -> list[Shard]:
-        """The shards that the cluster was founded with, each with the range that it had then."""
+        """Return the shards that the cluster was founded with, each with its original range."""
         children = {split.child for split in self.splits}
         founders = [shard for shard in self.shards if shard.shard not in children]
         ends = [*[shard.key_range.start for shard in founders[1:]], b""]
@@ -212,7 +216,7 @@ class ShardMap:
             raise ValueError("a boundary ends at its first }, so that keys with one {tag} stay together")
 
     def first_range(self, shard: ShardId) -> KeyRange:
-        """The range that a shard of this map had before any of its own splits. Its log starts with that range."""
+        """Return the range that ``shard`` had before it was first split. A replay of its log starts with that range."""
         last = self._by_id[shard]
         descendants = {shard}
         for split in self.splits:
@@ -223,7 +227,7 @@ class ShardMap:
         return KeyRange(self._by_id[shard].key_range.start, last.key_range.end)
 
     def ancestors_of(self, shard: ShardId) -> list[ShardId]:
-        """The shard that ``shard`` was split from, the one that that was split from, and so on."""
+        """Return the ancestors of ``shard``, nearest first: the shard that it was split from, its parent, and so on."""
         ancestors: list[ShardId] = []
         for split in reversed(self.splits):
             if split.child == (ancestors[-1] if ancestors else shard):
@@ -232,12 +236,16 @@ class ShardMap:
 
     @property
     def next_shard(self) -> ShardId:
-        """The id for the next child. A forced recovery skips epochs, and so the ids that lost hosts may have used."""
+        """The id for the next child. When a forced recovery skips epochs, this skips the ids that lost hosts may have
+        used.
+        """
         skipped = self.epoch - (self.splits[-1].epoch if self.splits else FIRST_EPOCH)
         return max(self._by_id) + 1 + skipped
 
     def is_undone(self, shard: ShardId) -> bool:
-        """Whether a forced recovery has skipped this id. A child that lost hosts gave it to is gone for good."""
+        """Returns whether a forced recovery skipped this id. A child that lost hosts created with it is permanently
+        gone.
+        """
         return shard not in self._by_id and shard < self.next_shard
 
     @property
@@ -251,22 +259,22 @@ class ShardMap:
         return any(mark.kind is MarkKind.RESHAPE and mark.value > 0 for mark in self.marks)
 
     def with_hosts(self, places: Iterable[HostAddress]) -> ShardMap:
-        """The map with those of ``places`` whose hosts it lacks; this very one if there are none."""
+        """Return the map with those of ``addresses`` whose hosts it lacks, or this same object if there are none."""
         more = [place for place in places if self.host_by_id(place.host) is None]
         if not more:
             return self
         return attrs.evolve(self, hosts=tuple(sorted([*self.hosts, *more], key=lambda place: place.host)))
 
     def shard_of(self, routing: bytes) -> Shard:
-        """The shard that owns a routing key; there always is one."""
+        """Return the shard that owns a routing key. Every key has one."""
         return self.shards[bisect_right(self._starts, routing) - 1]
 
     def shard_of_slot(self, slot: int) -> Shard:
-        """The shard that owns a slot, 0 up to and without ``slots``; hash partitioning only."""
+        """Return the shard that owns ``slot``, which must be in [0, ``slots``). Only for hash partitioning."""
         return self._by_slot[slot]
 
     def locate(self, key: bytes) -> tuple[Shard, bytes]:
-        """The shard of a *user's* key, and its routing key."""
+        """Return the shard and the routing key of a *user's* key."""
         by_slot = self._by_slot
         if by_slot:
             slot = slot_of(key, self.slots)
@@ -274,23 +282,23 @@ class ShardMap:
         return self.shard_of(key), key
 
     def routing_key(self, key: bytes) -> bytes:
-        """The routing key of a user's key."""
+        """Return the routing key of a user's key."""
         return routing_key(key, self.partitioning, self.slots)
 
     def shards_over(self, key_range: KeyRange) -> tuple[Shard, ...]:
-        """The shards that own any part of ``key_range``, in order; a scan visits these."""
+        """Return the shards that own any part of ``key_range``, in key order."""
         return tuple(shard for shard in self.shards if not shard.key_range.overlap(key_range).is_empty())
 
     def shard_by_id(self, shard: ShardId) -> Shard | None:
-        """The shard of that id, or None when the map has none."""
+        """Return the shard with this id, or None if it is not in the map."""
         return self._by_id.get(shard)
 
     def host_by_id(self, host: HostId) -> HostAddress | None:
-        """The voter host of that id, or None when the map has none."""
+        """Return the address of the voter host with this id, or None if it is not in the map."""
         return self._host_by_id.get(host)
 
     def shards_on(self, host: HostId) -> tuple[Shard, ...]:
-        """The shards that have a replica on ``host``, in order of their ranges."""
+        """Return the shards that have a replica on ``host``, in key order."""
         return tuple(shard for shard in self.shards if shard.membership.replica_on(host))
 
 
@@ -308,7 +316,7 @@ def _check_slots(shard_map: ShardMap) -> None:
     if not 1 <= shard_map.slots <= SLOTS_MAX:
         raise ValueError(f"a map has 1 to {SLOTS_MAX} slots, not {shard_map.slots}")
     if shard_map.partitioning is Partitioning.HASH:
-        # Two bytes that begin a slot, or nothing: a boundary inside a slot would tear keys of one tag apart.
+        # A boundary must be empty or the start of a slot. Otherwise it could separate keys that share a tag.
         for start in shard_map._starts:
             if start and (len(start) != SLOT_BYTES or int.from_bytes(start, "big") >= shard_map.slots):
                 raise ValueError(f"the boundary {start.hex()} is not where one of {shard_map.slots} slots begins")

@@ -1,4 +1,4 @@
-"""What a split is, and where a range may be divided (docs/protocol.md, "Splits")."""
+"""The description and encoding of shard splits, and the rule for range boundaries (docs/protocol.md, "Splits")."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from shardraft.types import ShardId
 SPLITS_LEVEL: Final = 2
 """The feature level that splits need."""
 SHARDS_MAX: Final = 1024
-"""Shards of one cluster. A split that would make one more is refused."""
+"""The most shards in one cluster. A split that would exceed it is rejected."""
 FIRST_EPOCH: Final = 1
 """The epoch of a cluster that has never been split, and of every replica that has applied nothing."""
 REGISTER_SHARD: Final = 1
-"""The shard whose log puts all splits in one order."""
+"""The shard whose log records every split, and so gives all splits a total order."""
 BOUNDARY_BYTES_MAX: Final = 500
-"""No key is longer."""
+"""The longest boundary, which is the length of the longest possible key."""
 
 _SPLIT: Final = struct.Struct("<QIIH")
 """epoch | parent | child | length of the boundary"""
@@ -35,14 +35,14 @@ class Split:
 
 
 def encode_splits(splits: tuple[Split, ...]) -> bytes:
-    """An *intent* has this form: all splits that have happened, followed by the one that is to happen."""
+    """Encode a list of splits. An *intent* is such a list: all completed splits, followed by the next one."""
     return b"".join(
         [_SPLIT.pack(each.epoch, each.parent, each.child, len(each.boundary)) + each.boundary for each in splits]
     )
 
 
 def decode_splits(encoded: bytes) -> tuple[Split, ...]:
-    """Raises ``ValueError`` for malformed bytes."""
+    """Decode the result of ``encode_splits``. Raises ``ValueError`` for malformed bytes."""
     splits: list[Split] = []
     offset = 0
     while offset < len(encoded):
@@ -58,6 +58,6 @@ def decode_splits(encoded: bytes) -> tuple[Split, ...]:
 
 
 def outside_tags(boundary: bytes) -> bytes:
-    """A range boundary, cut after its first ``}``: keys that begin with one tag, such as a lock's, stay together."""
+    """Truncate a range boundary after its first ``}``, so that keys with one tag, such as a lock's, stay together."""
     end = boundary.find(b"}") + 1
     return boundary[:end] if end else boundary
