@@ -33,8 +33,8 @@ HASH, RANGE = Partitioning.HASH, Partitioning.RANGE
         (b"\x00\xff{", 0xCC03),
     ],
 )
-def test_slots_are_golden(key: bytes, slot: int) -> None:
-    """These numbers never change: they decide where keys of existing clusters lie."""
+def test_slots_match_their_pinned_values(key: bytes, slot: int) -> None:
+    """These numbers must never change: they determine where existing clusters store their keys."""
     assert slot_of(key, 16_384) == slot % 16_384
     assert slot_of(key, 1_024) == slot % 1_024
     assert slot_of(key, 1) == 0
@@ -61,7 +61,7 @@ def test_without_a_tag_or_with_an_empty_one_the_whole_key_is_hashed(key: bytes) 
 
 
 def _crc16(data: bytes) -> int:
-    """CRC-16/XMODEM as its definition says it: polynomial 0x1021, bit by bit."""
+    """Compute CRC-16/XMODEM from its definition: polynomial 0x1021, bit by bit."""
     register = 0
     for byte in data:
         register ^= byte << 8
@@ -137,7 +137,7 @@ def test_a_prefix_is_a_range(prefix: bytes, end: bytes) -> None:
 
 @settings(deadline=None, derandomize=True)
 @given(prefix=st.binary(max_size=3), key=st.binary(max_size=6))
-def test_a_prefix_range_holds_exactly_what_begins_with_it(prefix: bytes, key: bytes) -> None:
+def test_a_prefix_range_holds_exactly_the_keys_with_that_prefix(prefix: bytes, key: bytes) -> None:
     assert prefix_range(prefix).holds(key) == key.startswith(prefix)
 
 
@@ -156,6 +156,6 @@ def test_keys_are_split_evenly_and_without_gap(parts: int) -> None:
 
 
 @pytest.mark.parametrize(("parts", "units"), [(0, 8), (9, 8), (1, SLOTS_MAX + 1), (-1, 8)])
-def test_keys_are_not_split_into_parts_without_a_slot(parts: int, units: int) -> None:
+def test_an_invalid_number_of_parts_or_units_is_refused(parts: int, units: int) -> None:
     with pytest.raises(ValueError, match=f"{parts} parts"):
         split_evenly(parts, units)

@@ -1,4 +1,4 @@
-"""The shard map: bootstrap, look-up, and what is no map."""
+"""The shard map: bootstrap, lookup, validation and merging."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_cluster_begins_with_equal_shards_numbered_from_one() -> None:
     ] * 8
 
 
-def test_voters_go_round_the_hosts_so_that_each_is_first_about_as_often() -> None:
+def test_bootstrap_rotates_the_first_voter_through_the_hosts() -> None:
     shard_map = bootstrap(host_count=4, shards=4, voters_max=3)
     assert [[member.host for member in shard.membership.members] for shard in shard_map.shards] == [
         [10, 11, 12],
@@ -88,12 +88,12 @@ def test_a_range_partitioned_cluster_splits_the_first_two_bytes_evenly() -> None
         ({"slots": 65_537}, "8 parts"),
     ],
 )
-def test_what_cannot_be_a_cluster_is_refused(options: dict[str, int], text: str) -> None:
+def test_invalid_bootstrap_options_are_refused(options: dict[str, int], text: str) -> None:
     with pytest.raises(ValueError, match=text):
         bootstrap(**options)
 
 
-# Look-up.
+# Lookup.
 
 
 @settings(deadline=None, derandomize=True)
@@ -143,7 +143,7 @@ def test_a_scan_visits_the_shards_that_its_range_touches() -> None:
     assert visited(prefix_range(b"\xff")) == [4]
 
 
-def test_equal_maps_are_equal_and_may_be_changed_by_evolving() -> None:
+def test_maps_compare_by_value_and_support_evolve() -> None:
     shard_map = bootstrap()
     assert shard_map == bootstrap()
     assert hash(shard_map) == hash(bootstrap())
@@ -152,7 +152,7 @@ def test_equal_maps_are_equal_and_may_be_changed_by_evolving() -> None:
     assert later.shard_of_slot(5) == shard_map.shard_of_slot(5)
 
 
-# What is no map.
+# Validation.
 
 VOTERS = Membership.of({1: 10, 2: 11, 3: 12})
 
@@ -162,7 +162,7 @@ def three_shards(*boundaries: tuple[bytes, bytes]) -> ShardMap:
     return ShardMap(CLUSTER, 1, RANGE, 1_024, hosts(3), shards)
 
 
-def test_ranges_that_cover_everything_in_order_are_a_map() -> None:
+def test_sorted_ranges_that_cover_all_keys_are_accepted() -> None:
     three_shards((b"", b"b"), (b"b", b"m"), (b"m", b""))
 
 
@@ -224,14 +224,14 @@ def test_impossible_hosts_and_slots_are_refused(changes: dict[str, Any], text: s
         attrs.evolve(bootstrap(), **changes)
 
 
-def test_with_hash_partitioning_no_slot_lies_in_two_shards() -> None:
+def test_with_hash_partitioning_a_boundary_inside_a_slot_is_refused() -> None:
     halves = (Shard(1, KeyRange(b"", b"\x00\x05x"), VOTERS), Shard(2, KeyRange(b"\x00\x05x", b""), VOTERS))
     with pytest.raises(ValueError, match="not where one of 1024 slots begins"):
         ShardMap(CLUSTER, 1, HASH, 1_024, hosts(3), halves)
 
 
 def joining_maps() -> tuple[ShardMap, ShardMap]:
-    """The map of a cluster at its beginning, and one in which host 4 took the place of host 3 in shard 1."""
+    """Return a cluster's initial map, and a later map in which host 4 has replaced host 3 in shard 1."""
     hosts = tuple(HostAddress(host, f"h{host}:1") for host in (1, 2, 3))
     first = ShardMap.bootstrap(b"c" * 16, hosts, 2)
     shards = (attrs.evolve(first.shards[0], membership=Membership.of({1: 1, 2: 2, 4: 4}), membership_index=9),)
@@ -239,21 +239,21 @@ def joining_maps() -> tuple[ShardMap, ShardMap]:
     return first, moved
 
 
-def test_maps_of_one_epoch_are_joined_into_what_either_knows_last() -> None:
+def test_merging_maps_of_one_epoch_takes_the_newest_configurations() -> None:
     first, moved = joining_maps()
     assert first.joined_with(moved) == moved
     assert moved.joined_with(first) is moved
     assert first.joined_with(first) is first
 
 
-def test_of_maps_of_different_epochs_the_later_stands_and_no_host_is_forgotten() -> None:
+def test_merging_maps_of_different_epochs_takes_the_later_with_all_hosts() -> None:
     first, moved = joining_maps()
     later = attrs.evolve(first, epoch=2)
     assert moved.joined_with(later) == later.joined_with(moved) == attrs.evolve(later, hosts=moved.hosts)
     assert first.joined_with(later) is later
 
 
-def test_a_host_that_both_maps_name_is_where_the_first_says() -> None:
+def test_merging_maps_of_one_epoch_prefers_the_addresses_of_the_first() -> None:
     first, moved = joining_maps()
     elsewhere = attrs.evolve(moved, hosts=(HostAddress(1, "x:1"), *moved.hosts[1:]))
     assert first.joined_with(elsewhere).hosts == moved.hosts

@@ -35,7 +35,7 @@ def test_the_child_gets_the_upper_part_and_the_members_of_its_parent():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_any_map_of_a_cluster_gives_every_other(seed):
+def test_with_splits_converts_between_any_two_maps_of_a_cluster(seed):
     maps = [founded()]
     for number in Random(seed).sample([*range(1, 512), *range(513, 1024)], 12):
         maps.append(split_at(maps[-1], slot(number)))
